@@ -20,7 +20,7 @@ import suite
 import tables
 from clusters import NODES, Failed, Nezha, say
 from collection import Watch
-from common import parse_size, size_name
+from common import parse_size, probe_disk, size_name
 from figures import Figures
 from memory_limit import MemoryLimit
 from suite import OVER_TIME, PHASES, RAW, Results, load_clients_of, scan_clients_of
@@ -164,9 +164,7 @@ class Suite(common.Stage):
         """Measures the raw disk and an echo over loopback for these sizes."""
         options = self.options
         group = suite.group_of(turn.size, options.clients)
-        arguments = ["disk", "--json", "--dir", self.work / "disk", "--size", group, "--writers", NODES]
-        arguments += ["--seconds", options.raw_seconds]
-        cached, direct = (self.bench.json(arguments + kind, [], 120) for kind in ([], ["--direct"]))
+        cached, direct = (probe_disk(self.bench, self.work, group, options.raw_seconds, *kind) for kind in ([], ["--direct"]))
         disk = max(cached, direct, key=lambda probe: probe["mb_per_second"])
         measured = {"group": group, "disk_mb": disk["mb_per_second"], "syncs": disk["syncs_per_second"]}
         measured["disk_direct_mb"] = direct["mb_per_second"]

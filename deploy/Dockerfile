@@ -5,7 +5,7 @@
 #                                                     built on Debian, and uses a base image of Debian packages
 
 # The Debian release determines the version of the C library in the image.
-ARG BASE=rust:1.90-bookworm
+ARG BASE=rust:1.95-bookworm
 
 FROM ${BASE} AS build
 LABEL nezha.stage=build

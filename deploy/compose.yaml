@@ -80,7 +80,7 @@ services:
     <<: *tool
     profiles: [tools]
 
-  # Usage: compose.sh --profile ycsb up ycsb
+  # Usage: compose.sh --profile ycsb run --rm ycsb
   ycsb-load:
     <<: *tool
     profiles: [ycsb]

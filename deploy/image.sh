@@ -2,15 +2,15 @@
 # Builds the image. Usage: image.sh [TAG]. Default: nezha:dev.
 #
 # BASE       Base image of the build stage. A Rust image compiles kvd and kvctl. `debian` copies binaries that were built on
-#            this machine into an image of the same Debian release. Default: rust:1.90-bookworm if it exists locally or in a
-#            reachable registry, else debian.
+#            this machine into an image of the same Debian release. Default: the one in Dockerfile if it exists locally or
+#            in a reachable registry, else debian.
 # BINARIES   With `debian`: the directory of kvd and kvctl. Default: target/release.
 # VERSION    With a Rust image: the version to compile in, see Dockerfile. Copied binaries already contain their version.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 tag=${1:-nezha:dev}
-rust=rust:1.90-bookworm
+rust=$(sed -n 's/^ARG BASE=//p' deploy/Dockerfile)
 base=${BASE:-}
 if [ -z "$base" ]; then
     if docker image inspect "$rust" >/dev/null 2>&1 || docker pull --quiet "$rust" 2>/dev/null; then

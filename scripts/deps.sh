@@ -54,7 +54,7 @@ for group in "$@"; do
         need_command losetup mount
         # deploy/monitoring/test.py also needs promtool, which is in the same package.
         need_command promtool prometheus
-        # tests/etcd/ uses Debian's etcdctl, compiles etcd's tests, and gets etcd from PyPI.
+        # tests/etcd/ uses Debian's etcdctl, compiles etcd's tests, and gets a client from PyPI.
         need_command etcdctl etcd-client
         need_command go golang-go
         if ! [ -e /usr/share/gocode/src/go.etcd.io/etcd/tests/e2e ]; then missing+=(golang-etcd-server-dev); fi
@@ -73,8 +73,6 @@ for group in "$@"; do
         ;;
     bench)
         need_plots
-        # benches/paper.py gets etcd from PyPI.
-        if ! python3 -m pip --version >/dev/null 2>&1; then missing+=(python3-pip); fi
         ;;
     *)
         echo "deps.sh: unknown group $group" >&2
@@ -84,7 +82,7 @@ for group in "$@"; do
 done
 
 if ! command -v cargo >/dev/null; then
-    echo "cargo not found: install Rust 1.90 or newer (https://rustup.rs) and try again" >&2
+    echo "cargo not found: install Rust 1.95 or newer (https://rustup.rs) and try again" >&2
     exit 1
 fi
 if [ "${#missing[@]}" -gt 0 ]; then

@@ -186,6 +186,7 @@ def etcd(section, options):
     section.run("python3", "-B", "tests/etcd/compare.py", "--calls", 30_000 if options.all else 3000)
     section.run("python3", "-B", "tests/etcd/etcdctl.py")
     section.run("python3", "-B", "tests/etcd/gateway_client.py")
+    section.run("python3", "-B", "tests/etcd/go_client.py")
     section.run("python3", "-B", "tests/etcd/suites.py", *(["--all"] if options.all else []))
 
 

@@ -52,4 +52,5 @@ pub mod internals {
         AppliedState, Engine, Index, IndexEntry, IndexEntryMeta, IndexError, IndexView, Lease, MapEngine,
         RocksEngine, RocksOptions, ScanItem, ScanRange, ValueLocation, WriteSet, block_cache,
     };
+    pub use nezha_api::etcd::AlarmMember;
 }

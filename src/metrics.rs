@@ -50,6 +50,14 @@ metric! {
     )
 }
 metric! {
+    /// When the certificates of this member expire, by port.
+    CERTIFICATE_EXPIRY: IntGaugeVec = register_int_gauge_vec!(
+        "nezha_certificate_expiry_timestamp_seconds",
+        "Time at which the certificate of a port expires, in seconds since 1970.",
+        &["port"]
+    )
+}
+metric! {
     /// Proposed writes without an outcome.
     PROPOSALS_PENDING: IntGauge = register_int_gauge!(
         "etcd_server_proposals_pending",

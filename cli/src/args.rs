@@ -59,7 +59,8 @@ pub struct Global {
     /// Output format [default: simple; table for status and members on a terminal]
     #[arg(short = 'w', long = "write-out", global = true, value_name = "FORMAT")]
     pub format: Option<Format>,
-    /// Timeout of the command, such as 500ms, 5s or 2m [default: 10s]
+    /// Time after which the command ends, such as 500ms, 5s or 2m [default: none; a request fails after 10s without progress, and
+    /// a large value has one more minute for each MiB]
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub timeout: Option<Duration>,
     /// Encoding of keys in arguments and output

@@ -1,16 +1,44 @@
 //! The client and the output settings of a command.
 
 use std::io::IsTerminal;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_api::client::{Client, ClientError, ClientOptions, Dialer};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::args::{Format, Global, VERSION};
 use crate::encoding::Encoding;
 use crate::error::CliError;
 
-/// Default timeout; also stated in `--help`.
+/// Default timeout of a request; also stated in `--help`.
 pub const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Requests end at most this long before the command, so that it can print their errors.
+const PRINT_TIME_MAX: Duration = Duration::from_millis(100);
+
+/// Text about the progress of a command, which completes "timed out after 3s: ..." if --timeout ends the command.
+#[derive(Clone, Default)]
+pub struct Progress(Arc<Mutex<Option<String>>>);
+
+impl Progress {
+    /// Replaces the text.
+    pub fn set(&self, text: impl Into<String>) {
+        *self.0.lock() = Some(text.into());
+    }
+
+    /// Removes the text, so that a timeout prints the default text.
+    pub fn clear(&self) {
+        *self.0.lock() = None;
+    }
+
+    /// Returns the text; `None` for the default text.
+    pub fn text(&self) -> Option<String> {
+        self.0.lock().clone()
+    }
+}
 
 pub struct Context {
     pub client: Client,
@@ -20,9 +48,12 @@ pub struct Context {
     pub format: Option<Format>,
     /// Encoding of keys.
     pub encoding: Encoding,
+    /// Timeout of a request.
     pub timeout: Duration,
-    /// Whether --timeout was set: it also limits commands that wait without a limit by default.
-    pub timeout_given: bool,
+    /// When all requests end; set by --timeout.
+    pub deadline: Option<Instant>,
+    /// Text for a timeout of the command.
+    pub progress: Progress,
     pub stdout_is_terminal: bool,
     pub stderr_is_terminal: bool,
     pub color: bool,
@@ -30,14 +61,18 @@ pub struct Context {
 
 impl Context {
     /// Creates the client, which connects on first use. `endpoints_from` is the source of the endpoints, for `--debug`.
-    pub fn new(global: &Global, endpoints_from: &str) -> Result<Context, CliError> {
+    pub fn new(global: &Global, endpoints_from: &str, progress: Progress) -> Result<Context, CliError> {
         let timeout = global.timeout.unwrap_or(TIMEOUT);
+        let deadline = global.timeout.map(|timeout| {
+            let print_time = (timeout / 20).min(PRINT_TIME_MAX);
+            Instant::now() + timeout.saturating_sub(print_time)
+        });
         let dialer = global
             .tls
             .dialer()
             .and_then(|dialer| dialer.for_endpoints(&global.endpoints.0));
         let dialer = dialer.map_err(ClientError::from)?;
-        let client = Client::connect(&global.endpoints.0, options(timeout, &dialer))?;
+        let client = Client::connect(&global.endpoints.0, options(timeout, deadline, &dialer))?;
         let stdout_is_terminal = std::io::stdout().is_terminal();
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let context = Context {
@@ -47,7 +82,8 @@ impl Context {
             format: global.format,
             encoding: global.encoding,
             timeout,
-            timeout_given: global.timeout.is_some(),
+            deadline,
+            progress,
             stdout_is_terminal,
             stderr_is_terminal: std::io::stderr().is_terminal(),
             color: stdout_is_terminal && !no_color,
@@ -60,7 +96,22 @@ impl Context {
 
     /// Returns a client of the same endpoints with another timeout.
     pub fn client_with_timeout(&self, timeout: Duration) -> Result<Client, CliError> {
-        Ok(Client::connect(&self.endpoints, options(timeout, &self.dialer))?)
+        Ok(Client::connect(
+            &self.endpoints,
+            options(timeout, self.deadline, &self.dialer),
+        )?)
+    }
+
+    /// Returns the time until the requests end, at most `timeout`.
+    pub fn time_left(&self, timeout: Duration) -> Duration {
+        let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
+        self.deadline
+            .map_or(timeout, |deadline| left(deadline).min(timeout))
+    }
+
+    /// Whether --timeout has expired, so that no further request can be sent.
+    pub fn has_expired(&self) -> bool {
+        self.time_left(Duration::MAX) <= PRINT_TIME_MAX
     }
 
     /// Returns the format of commands that print a table by default.
@@ -104,9 +155,12 @@ impl Context {
     }
 }
 
-fn options(timeout: Duration, dialer: &Dialer) -> ClientOptions {
+fn options(timeout: Duration, deadline: Option<Instant>, dialer: &Dialer) -> ClientOptions {
     ClientOptions {
         timeout,
+        deadline,
+        // A pipeline is for many concurrent requests. The error of a unary call is more specific.
+        pipelined: false,
         dialer: dialer.clone(),
         sync_interval: None,
         ..ClientOptions::default()

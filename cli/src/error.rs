@@ -159,10 +159,10 @@ fn exit_of(error: &ClientError) -> Exit {
     }
 }
 
-/// Whether an endpoint timed out, and none reported that there is no leader.
+/// Whether an endpoint timed out, and none reported that there is no leader; or whether there was no time for an attempt.
 fn timed_out(failures: &[EndpointFailure]) -> bool {
     let any = |kind| failures.iter().any(|failure| failure.kind == kind);
-    any(FailureKind::TimedOut) && !any(FailureKind::NoLeader)
+    failures.is_empty() || any(FailureKind::TimedOut) && !any(FailureKind::NoLeader)
 }
 
 /// Returns the next step, if the error does not state it.

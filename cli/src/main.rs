@@ -10,13 +10,15 @@ mod output;
 mod tls;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches};
+use nezha_api::ClientError;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use args::{Cli, Command};
-use context::Context;
+use context::{Context, Progress};
 use error::{CliError, Exit};
 
 #[tokio::main(worker_threads = 2)]
@@ -45,11 +47,15 @@ async fn main() -> ExitCode {
         | Command::LogLevel(_)
         | Command::Bench(_) => false,
     };
+    let progress = Progress::default();
     // Without this handler, the exit code would be that of the signal.
     if let Ok(interrupt) = signal(SignalKind::interrupt()) {
         tokio::spawn(exit_when_interrupted(interrupt, writes));
     }
-    match run(cli, endpoints_from).await {
+    if let Some(timeout) = cli.global.timeout {
+        tokio::spawn(exit_after(timeout, progress.clone(), writes));
+    }
+    match run(cli, endpoints_from, progress).await {
         Ok(()) => ExitCode::from(Exit::Ok as u8),
         Err(error) if error.is_broken_pipe() => ExitCode::from(Exit::Ok as u8),
         Err(error) => {
@@ -62,25 +68,59 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn run(cli: Cli, endpoints_from: &str) -> Result<(), CliError> {
-    let context = Context::new(&cli.global, endpoints_from)?;
-    match cli.command {
-        Command::Put(args) => cmd::put::run(&context, args).await,
-        Command::Get(args) => cmd::get::run(&context, args).await,
-        Command::Del(args) => cmd::del::run(&context, args).await,
-        Command::Scan(args) => cmd::scan::run(&context, args).await,
-        Command::Txn(args) => cmd::txn::run(&context, args).await,
-        Command::Lease(command) => cmd::lease::run(&context, command).await,
-        Command::Health(args) => cmd::health::run(&context, args).await,
-        Command::Status(args) => cmd::status::run(&context, args).await,
-        Command::Member(command) => cmd::member::run(&context, command).await,
-        Command::Leader(command) => cmd::leader::run(&context, command).await,
-        Command::LogLevel(args) => cmd::log_level::run(&context, args).await,
-        Command::Purge(args) => cmd::purge::run(&context, args).await,
-        Command::Gc(command) => cmd::gc::run(&context, command).await,
-        Command::Check(command) => cmd::check::run(&context, command).await,
-        Command::Bench(args) => cmd::bench::run(&context, args).await,
+async fn run(cli: Cli, endpoints_from: &str, progress: Progress) -> Result<(), CliError> {
+    let context = Context::new(&cli.global, endpoints_from, progress)?;
+    let result = run_command(&context, cli.command).await;
+    match (result, context.progress.text()) {
+        // The text of the command is more specific than the error of its last request.
+        (Err(CliError::Client(ClientError::Unavailable { .. })), Some(text)) if context.has_expired() => {
+            Err(CliError::Member {
+                exit: Exit::Timeout,
+                text: timed_out(context.timeout, &text),
+            })
+        }
+        (result, _) => result,
     }
+}
+
+async fn run_command(context: &Context, command: Command) -> Result<(), CliError> {
+    match command {
+        Command::Put(args) => cmd::put::run(context, args).await,
+        Command::Get(args) => cmd::get::run(context, args).await,
+        Command::Del(args) => cmd::del::run(context, args).await,
+        Command::Scan(args) => cmd::scan::run(context, args).await,
+        Command::Txn(args) => cmd::txn::run(context, args).await,
+        Command::Lease(command) => cmd::lease::run(context, command).await,
+        Command::Health(args) => cmd::health::run(context, args).await,
+        Command::Status(args) => cmd::status::run(context, args).await,
+        Command::Member(command) => cmd::member::run(context, command).await,
+        Command::Leader(command) => cmd::leader::run(context, command).await,
+        Command::LogLevel(args) => cmd::log_level::run(context, args).await,
+        Command::Purge(args) => cmd::purge::run(context, args).await,
+        Command::Gc(command) => cmd::gc::run(context, command).await,
+        Command::Check(command) => cmd::check::run(context, command).await,
+        Command::Bench(args) => cmd::bench::run(context, args).await,
+    }
+}
+
+/// Exits when --timeout has expired, also while the command waits for stdin or is blocked by a full pipe.
+async fn exit_after(timeout: Duration, progress: Progress, writes: bool) {
+    tokio::time::sleep(timeout).await;
+    let usual = if writes {
+        "the request may still take effect"
+    } else {
+        "the output is incomplete"
+    };
+    let text = progress.text();
+    nezha_api::errln!("{}", timed_out(timeout, text.as_deref().unwrap_or(usual)));
+    std::process::exit(Exit::Timeout as i32);
+}
+
+fn timed_out(timeout: Duration, progress: &str) -> String {
+    format!(
+        "timed out after {}: {progress}",
+        humantime::format_duration(timeout)
+    )
 }
 
 /// Exits on Ctrl-C, also while the command is blocked by a full pipe.

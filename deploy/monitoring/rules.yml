@@ -29,6 +29,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} corrupt files"
 
+      - alert: NezhaCertificateExpires
+        expr: nezha_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of the {{ $labels.port }} port of {{ $labels.instance }} expires within 30 days"
+
       - alert: NezhaInconsistentReplica
         expr: nezha_replica_inconsistent > 0
         labels: {severity: critical}
@@ -55,6 +61,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "1 % of the log writes on {{ $labels.instance }} take more than {{ $value }} s"
+
+      - alert: NezhaSlowCommits
+        expr: nezha_raft_pending_commit_seconds > 5
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Writes wait: the oldest log entry on {{ $labels.instance }} has waited {{ $value }} s for its commit"
 
       - alert: NezhaMemberLags
         expr: nezha_raft_member_lag_entries > 100000

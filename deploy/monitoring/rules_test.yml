@@ -14,6 +14,8 @@ tests:
       - {series: 'etcd_server_leader_changes_seen_total{job="nezha",instance="n2"}', values: '3x30'}
       - {series: 'nezha_corrupt_files{instance="n1"}', values: '1x30'}
       - {series: 'nezha_corrupt_files{instance="n2"}', values: '0x30'}
+      - {series: 'nezha_certificate_expiry_timestamp_seconds{instance="n1",port="peer"}', values: '2500000x30'}
+      - {series: 'nezha_certificate_expiry_timestamp_seconds{instance="n2",port="peer"}', values: '2700000x30'}
       - {series: 'nezha_replica_inconsistent{instance="n1"}', values: '1x30'}
       - {series: 'nezha_replica_inconsistent{instance="n2"}', values: '0x30'}
       - {series: 'nezha_disk_free_bytes{instance="n1"}', values: '200x30'}
@@ -27,6 +29,8 @@ tests:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="nezha",instance="n1",le="+Inf"}', values: '0+60x30'}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="nezha",instance="n2",le="0.1"}', values: '0+60x30'}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="nezha",instance="n2",le="+Inf"}', values: '0+60x30'}
+      - {series: 'nezha_raft_pending_commit_seconds{instance="n1"}', values: '0+60x30'}
+      - {series: 'nezha_raft_pending_commit_seconds{instance="n2"}', values: '1x30'}
       - {series: 'nezha_raft_member_lag_entries{instance="n3",member="n1"}', values: '200000x30'}
       - {series: 'nezha_raft_member_lag_entries{instance="n3",member="n2"}', values: '10x30'}
       - {series: 'grpc_server_handled_total{job="nezha",instance="n1",grpc_code="OK"}', values: '0+80x30'}
@@ -54,6 +58,11 @@ tests:
           - exp_labels: {severity: critical, instance: n1}
             exp_annotations: {summary: "n1 has 1 corrupt files"}
       - eval_time: 20m
+        alertname: NezhaCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1, port: peer}
+            exp_annotations: {summary: "The certificate of the peer port of n1 expires within 30 days"}
+      - eval_time: 20m
         alertname: NezhaInconsistentReplica
         exp_alerts:
           - exp_labels: {severity: critical, instance: n1}
@@ -73,6 +82,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: nezha, instance: n1}
             exp_annotations: {summary: "1 % of the log writes on n1 take more than 0.991 s"}
+      - eval_time: 20m
+        alertname: NezhaSlowCommits
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: n1}
+            exp_annotations: {summary: "Writes wait: the oldest log entry on n1 has waited 1200 s for its commit"}
       - eval_time: 20m
         alertname: NezhaMemberLags
         exp_alerts:

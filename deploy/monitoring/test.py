@@ -46,6 +46,10 @@ def promtool(*words, text=None):
         sys.exit(f"promtool {' '.join(map(str, words))}: {done.stdout}{done.stderr}")
 
 
+# The cluster of this test has no certificates.
+NEEDS_TLS = "alert NezhaCertificateExpires"
+
+
 def queries():
     """Returns the queries of the dashboard and of the rules, by name."""
     found = {}
@@ -88,7 +92,7 @@ def scrape(directory):
                 stdout=subprocess.DEVNULL,
                 check=True,
             )
-        found = queries()
+        found = {name: query for name, query in queries().items() if name != NEEDS_TLS}
         missing = [f"{name}: {query}" for name, query in found.items() if not result(query)]
         if missing:
             sys.exit("no result for\n  " + "\n  ".join(missing))

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_vlog::fs::Fs;
+use nezha_vlog::fs::{Fs, create_dir_durable};
 use nezha_vlog::{SegmentBytes, SegmentId, ValueRef};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -27,7 +27,7 @@ impl ValueSegments {
     /// Errors: `Corruption`, `UnknownVersion` or `UnexpectedFile` for the first file that is not a valid segment; `Io`.
     /// Blocking: reads header and trailer of each segment.
     pub fn open(fs: &Arc<dyn Fs>, dir: &Path) -> Result<ValueSegments, Error> {
-        fs.create_dir_all(dir).map_err(Error::io("create", dir))?;
+        create_dir_durable(fs.as_ref(), dir).map_err(Error::io("create", dir))?;
         for name in fs.list(dir).map_err(Error::io("list", dir))? {
             if is_temporary(&name) {
                 let path = dir.join(name);

@@ -1,11 +1,18 @@
-//! gRPC codec of all services: prost's codec, but it reserves the encoded length of a message first.
+//! gRPC codec of all services: prost's codec, but it reserves the encoded length of a message first, and limits the memory of a
+//! decoded transaction.
 
+use std::any::TypeId;
 use std::marker::PhantomData;
 
-use prost::Message;
+use bytes::Buf;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost::{DecodeError, Message};
 use tonic::Status;
-use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
+
+use crate::etcd::TxnRequest;
+use crate::{SUBMESSAGES_MAX, errors};
 
 /// Codec that the generated clients and servers use. Encodes messages `T` and decodes messages `U`.
 pub struct SizedCodec<T, U>(PhantomData<(T, U)>);
@@ -24,14 +31,14 @@ where
     type Encode = T;
     type Decode = U;
     type Encoder = SizedEncoder<T>;
-    type Decoder = ProstDecoder<U>;
+    type Decoder = LimitedDecoder<U>;
 
     fn encoder(&mut self) -> SizedEncoder<T> {
         SizedEncoder(ProstEncoder::default())
     }
 
-    fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstCodec::<T, U>::default().decoder()
+    fn decoder(&mut self) -> LimitedDecoder<U> {
+        LimitedDecoder(ProstCodec::<T, U>::default().decoder())
     }
 }
 
@@ -51,4 +58,59 @@ impl<T: Message> Encoder for SizedEncoder<T> {
     fn buffer_settings(&self) -> BufferSettings {
         self.0.buffer_settings()
     }
+}
+
+/// Decoder of [`SizedCodec`]. Refuses a transaction with more than [`SUBMESSAGES_MAX`] submessages. Other requests of clients have no
+/// lists, or a low limit on their size.
+pub struct LimitedDecoder<U>(ProstDecoder<U>);
+
+impl<U: Message + Default + 'static> Decoder for LimitedDecoder<U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        if TypeId::of::<U>() == TypeId::of::<TxnRequest>() && buffer.remaining() > SUBMESSAGES_MAX {
+            // The buffer of tonic is contiguous.
+            let count = count_submessages(buffer.chunk());
+            check_submessages(
+                count.map_err(|error| errors::invalid_request("message", &error.to_string()))?,
+            )?;
+        }
+        self.0.decode(buffer)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        self.0.buffer_settings()
+    }
+}
+
+/// Checks the number of submessages in a request. Errors: INVALID_REQUEST above [`SUBMESSAGES_MAX`].
+pub fn check_submessages(count: usize) -> Result<(), Status> {
+    if count > SUBMESSAGES_MAX {
+        let text = format!("has more than {SUBMESSAGES_MAX} submessages; split the transaction");
+        return Err(errors::invalid_request("message", &text));
+    }
+    Ok(())
+}
+
+/// Counts the submessages in the lists of an encoded transaction. Stops above [`SUBMESSAGES_MAX`].
+fn count_submessages(txn: &[u8]) -> Result<usize, DecodeError> {
+    // Numbers of the fields that lead to further lists: `success` and `failure`, and `request_txn` of their operations.
+    const OF_TXN: &[u32] = &[2, 3];
+    const OF_OPERATION: &[u32] = &[4];
+    let (mut count, mut messages) = (0, vec![(txn, OF_TXN)]);
+    while let Some((mut rest, nested)) = messages.pop() {
+        while !rest.is_empty() && count <= SUBMESSAGES_MAX {
+            let (number, wire_type) = decode_key(&mut rest)?;
+            let start = rest;
+            skip_field(wire_type, number, &mut rest, DecodeContext::default())?;
+            count += 1;
+            if wire_type == WireType::LengthDelimited && nested.contains(&number) {
+                let mut content = &start[..start.len() - rest.len()];
+                decode_varint(&mut content)?;
+                messages.push((content, if nested == OF_TXN { OF_OPERATION } else { OF_TXN }));
+            }
+        }
+    }
+    Ok(count)
 }

@@ -65,6 +65,8 @@ impl Options {
         )?;
         let scans_max = self.scans_max.unwrap_or(64);
         check_range("scans-max", scans_max as u64, 1, 10_000)?;
+        let max_txn_ops = self.max_txn_ops.unwrap_or(128);
+        check_range("max-txn-ops", max_txn_ops as u64, 1, 10_000)?;
         let log_segment_bytes = self.log_segment_bytes.unwrap_or(128 * MIB);
         check_range("log-segment-bytes", log_segment_bytes, MIB, 2048 * MIB)?;
         let log_cache_bytes = self.log_cache_bytes.unwrap_or(32 * MIB);
@@ -113,6 +115,7 @@ impl Options {
             read_bytes_max,
             admission_timeout: self.admission_timeout.unwrap_or(Duration::from_secs(5)),
             scans_max,
+            max_txn_ops,
             scan_chunk_bytes: 1 << 20,
             scan_lifetime: self.scan_lifetime.unwrap_or(Duration::from_secs(600)),
             log_segment_bytes,

@@ -118,6 +118,8 @@ pub struct Config {
     pub admission_timeout: Duration,
     /// Maximum number of open scans; default 64, at least 1.
     pub scans_max: usize,
+    /// Maximum number of comparisons or operations in a list of a transaction; default 128, range 1 to 10,000.
+    pub max_txn_ops: usize,
     /// Maximum lifetime of a scan; default 10 min.
     pub scan_lifetime: Duration,
     /// Approximate size of a message of a scan, bytes; 1 MiB. Only simulations change it.

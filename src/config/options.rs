@@ -17,13 +17,13 @@ pub struct Options {
     /// Data directory; created if missing
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Address to listen on for clients [default: 127.0.0.1:7379]
+    /// Address to listen on for clients; for a host name, all its addresses [default: 127.0.0.1:7379]
     #[arg(long, value_name = "HOST:PORT")]
     pub listen_client: Option<String>,
     /// Additional address for clients of etcd [default without a value: 127.0.0.1:2379]
     #[arg(long, value_name = "HOST:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:2379")]
     pub listen_etcd: Option<String>,
-    /// Address to listen on for other members [default: 127.0.0.1:7380]
+    /// Address to listen on for other members; for a host name, all its addresses [default: 127.0.0.1:7380]
     #[arg(long, value_name = "HOST:PORT")]
     pub listen_peer: Option<String>,
     /// Additional addresses for /metrics and health checks, such as http://0.0.0.0:2381; https:// needs --cert-file
@@ -59,6 +59,10 @@ pub struct Options {
     /// Maximum number of open scans [default: 64]
     #[arg(long, value_name = "N")]
     pub scans_max: Option<usize>,
+    /// Maximum number of comparisons or operations in each list of a transaction, up to 10000; use the same value on all
+    /// members [default: 128]
+    #[arg(long, value_name = "N")]
+    pub max_txn_ops: Option<usize>,
     /// Maximum lifetime of a scan [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub scan_lifetime: Option<Duration>,
@@ -236,6 +240,7 @@ impl Options {
             read_bytes_max: self.read_bytes_max.or(lower.read_bytes_max),
             admission_timeout: self.admission_timeout.or(lower.admission_timeout),
             scans_max: self.scans_max.or(lower.scans_max),
+            max_txn_ops: self.max_txn_ops.or(lower.max_txn_ops),
             scan_lifetime: self.scan_lifetime.or(lower.scan_lifetime),
             log_segment_bytes: self.log_segment_bytes.or(lower.log_segment_bytes),
             log_cache_bytes: self.log_cache_bytes.or(lower.log_cache_bytes),

@@ -136,10 +136,11 @@ impl GcWorker {
         let executor = store.executor().clone();
         let measured = executor.spawn_blocking(move || -> Result<Space, JobError> {
             let stats = store.segment_stats(purgeable)?;
+            let full = store.log().disk_full().is_some();
             Ok(Space {
                 pressure: automatic.then(|| pressure(&stats.segments, stats.usage, &limits)),
                 paused,
-                disk: disk.with_free_bytes(store.disk_space()?.free),
+                disk: Disk { full, ..disk }.with_free_bytes(store.disk_space()?.free),
                 unstalled_bytes_per_second,
             })
         });

@@ -330,7 +330,9 @@ impl GcWorker {
             .spawn_blocking(move || store.delete_obsolete_files());
         match deleted.await {
             Ok(Ok(deleted)) => self.state().files_deleted += deleted.files,
-            Ok(Err(error)) => tracing::warn!(%error, "cannot delete obsolete files, retrying"),
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "cannot delete some obsolete files; the next start deletes them")
+            }
             Err(error) => tracing::warn!(%error, "deletion of obsolete files was interrupted, retrying"),
         }
     }

@@ -25,7 +25,9 @@ pub struct Disk {
     pub free_bytes: u64,
     /// Bytes reserved for gc.
     pub reserve_bytes: u64,
-    /// Puts are rejected. Set when less than the reserve is free, cleared when 5/4 of the reserve are free.
+    /// The log waits for space: the disk refused its last write.
+    pub full: bool,
+    /// Puts are rejected. Set when the disk is full or less than the reserve is free, cleared when 5/4 of the reserve are free.
     pub low: bool,
 }
 
@@ -39,19 +41,19 @@ impl Disk {
         };
         Disk {
             free_bytes,
-            low: free_bytes < needed,
+            low: self.full || free_bytes < needed,
             ..self
         }
     }
 
     /// Whether deletes are admitted: they may use the first quarter of the reserve.
     fn accepts_deletes(&self) -> bool {
-        self.free_bytes >= self.reserve_bytes - self.reserve_bytes / 4
+        !self.full && self.free_bytes >= self.reserve_bytes - self.reserve_bytes / 4
     }
 
     /// Whether appends from the leader are accepted: they may use the first half of the reserve.
     pub(super) fn accepts_appends(&self) -> bool {
-        self.free_bytes >= self.reserve_bytes / 2
+        !self.full && self.free_bytes >= self.reserve_bytes / 2
     }
 }
 
@@ -185,6 +187,7 @@ impl WriteController {
             disk: Disk {
                 free_bytes: u64::MAX,
                 reserve_bytes: disk_reserve_bytes,
+                full: false,
                 low: false,
             },
             unstalled_bytes_per_second: 0,

@@ -14,6 +14,7 @@ mod timers;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nezha_api::etcd::AlarmType;
 use nezha_api::log::request::Request as LogRequest;
 use nezha_api::log::{LeaseCheckpoint, LeaseRevoke, lease_checkpoint};
 use parking_lot::Mutex;
@@ -23,7 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::raft::{RaftHandle, ReadError, ServerState};
 use crate::storage::index::Lease;
 use crate::storage::{ApplyResult, Store};
-use crate::txn::request_draft;
+use crate::txn::{Refusal, request_draft};
 use timers::Timers;
 
 /// Shortest TTL in seconds: shorter ones would end during an election.
@@ -186,15 +187,21 @@ impl Lessor {
         None
     }
 
-    /// Proposes to revoke the leases that have expired.
+    /// Proposes to revoke the leases that have expired. Does nothing while the alarm CORRUPT is active.
     fn revoke_expired(self: &Arc<Self>, now: Instant) {
+        if self.store.index().state().has_alarm(AlarmType::Corrupt) {
+            return;
+        }
         let expired = self.state.lock().timers.take_expired(now, REVOKES_MAX);
         for (id, grant_index) in expired {
             let revoke = LogRequest::LeaseRevoke(LeaseRevoke { id, grant_index });
             let lessor = self.clone();
             tokio::spawn(async move {
                 let written = lessor.raft.write(request_draft(revoke, &[])).await;
-                let is_over = matches!(written.map(|written| written.result), Ok(ApplyResult::Request(_)));
+                let is_over = match written.map(|written| written.result) {
+                    Ok(ApplyResult::Request(result)) => !matches!(result, Err(Refusal::Alarm(_))),
+                    _ => false,
+                };
                 lessor.state.lock().timers.revoked(id, grant_index, is_over);
                 lessor.changed.notify_waiters();
                 tracing::debug!(lease = format!("{id:x}"), is_over, "revoked an expired lease");
@@ -317,6 +324,11 @@ impl Lessor {
         written.map(drop).map_err(|error| ReadError::Unavailable {
             reason: error.to_string(),
         })
+    }
+
+    /// Returns the number of leases whose time this member measures.
+    pub fn lease_count(&self) -> usize {
+        self.state.lock().timers.len()
     }
 
     /// Returns the remaining time of a lease; `None` if this member does not measure it.

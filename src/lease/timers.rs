@@ -160,6 +160,10 @@ impl Timers {
         };
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
     pub(super) fn remaining(&self, id: i64, now: Instant) -> Option<Duration> {
         let timer = self.by_id.get(&id)?;
         Some(timer.expires.saturating_duration_since(now))

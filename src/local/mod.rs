@@ -14,6 +14,7 @@ use nezha_api::v1::StatusRequest;
 use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
 use nezha_api::{errln, outln};
 use nezha_tls::ClusterCertificates;
+use nezha_vlog::fs::{OsFs, create_dir_durable};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -313,7 +314,7 @@ fn is_transient(code: i32) -> bool {
 
 /// Starts a node, and the thread that writes its log.
 fn start(member: &Member) -> io::Result<(Child, JoinHandle<()>)> {
-    std::fs::create_dir_all(&member.dir)?;
+    create_dir_durable(&OsFs, &member.dir)?;
     let (output, stderr) = io::pipe()?;
     let child = Command::new(std::env::current_exe()?)
         .args(&member.args)

@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nezha_vlog::fs::{Fs, OsFs};
+use nezha_vlog::fs::{Fs, OsFs, create_dir_durable, sync_parent};
 use rustix::fs::{FlockOperation, flock};
 
 use super::error::IdentityError;
@@ -94,7 +94,7 @@ impl DataDir {
     /// Like [`DataDir::open`], but accesses all files except LOCK through `on`, which must use the same files as the
     /// operating system.
     pub fn open_on(on: Arc<dyn Fs>, path: &Path) -> Result<DataDir, IdentityError> {
-        fs::create_dir_all(path).map_err(|error| match fs::read_link(path) {
+        create_dir_durable(on.as_ref(), path).map_err(|error| match fs::read_link(path) {
             Ok(target) => IdentityError::DanglingLink {
                 link: path.to_path_buf(),
                 target,
@@ -260,12 +260,11 @@ impl DataDir {
             "identity",
             &identity.fields(),
         )?;
-        if let Some(parent) = self.path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            self.fs
-                .sync_dir(parent)
-                .map_err(checksummed_file::io_error("sync", parent))?;
-        }
-        Ok(())
+        // The process that created the directory may have been killed before it was durable.
+        sync_parent(self.fs.as_ref(), &self.path).map_err(checksummed_file::io_error(
+            "sync the parent directory of",
+            &self.path,
+        ))
     }
 
     /// Checks that the identity is that of node `name` of cluster `cluster_id` (`None`: any).

@@ -2,6 +2,9 @@
 //! Method: each error once, on real directories.
 
 use std::fs;
+use std::sync::Arc;
+
+use nezha_vlog::fs::{CrashFs, Fs, FsOperation, InjectedError};
 
 use super::*;
 
@@ -30,6 +33,26 @@ fn an_identity_is_created_once_and_read_back() {
         DataDir::open(dir.path()).unwrap().identity().unwrap(),
         Some(identity())
     );
+}
+
+/// The file system may otherwise lose the whole directory in a power cut, with all acknowledged writes.
+#[test]
+fn every_created_parent_directory_is_synced() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("a/b/c");
+    fs::create_dir_all(&dir).unwrap();
+    let open = |fs: &CrashFs| DataDir::open_on(Arc::new(fs.clone()), &dir);
+    let fs = || {
+        let fs = CrashFs::new();
+        fs.create_dir_all(root.path()).unwrap();
+        fs
+    };
+    for synced in 0..3 {
+        let fs = fs();
+        fs.inject(FsOperation::SyncDir, synced, InjectedError::Eio);
+        assert!(open(&fs).is_err(), "{synced} of 3 directories are synced");
+    }
+    open(&fs()).unwrap();
 }
 
 #[test]

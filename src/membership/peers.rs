@@ -293,7 +293,10 @@ impl Peers {
         next.insert(id, peer);
         let line = |(id, peer): (&u64, &Peer)| ("peer".to_owned(), peer.line(*id));
         let fields = next.iter().map(line).collect();
-        checksummed_file::write(self.fs.as_ref(), &self.path, "peers", &fields)?;
+        // Log the error here, because the callers only retry.
+        checksummed_file::write(self.fs.as_ref(), &self.path, "peers", &fields).inspect_err(
+            |error| tracing::warn!(%error, "recording the start of a member failed, retrying"),
+        )?;
         let mut known = self.lock();
         known.peers = next;
         known.added += usize::from(is_new);

@@ -40,7 +40,7 @@ pub enum NodeError {
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
     /// Log, index or values.
-    #[error(transparent)]
+    #[error("{0}{next}", next = next_step(.0))]
     Store(#[from] StoreError),
     /// Raft did not start.
     #[error(transparent)]
@@ -143,6 +143,14 @@ impl NodeError {
             Self::RaftStopped { log_failed: true, .. } => LOG_FAILED,
             _ => OTHER,
         }
+    }
+}
+
+/// The next step, unless the message of the error contains it.
+fn next_step(error: &StoreError) -> String {
+    match error {
+        StoreError::Corruption { .. } => format!(". Next: {}", crate::membership::REPLACE_NODE),
+        _ => String::new(),
     }
 }
 

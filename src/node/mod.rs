@@ -28,7 +28,7 @@ use crate::membership::announce::Announcer;
 use crate::membership::bootstrap::{self, Established};
 use crate::membership::{BootstrapError, DataDir, Identity};
 use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
-use crate::server::{self, Leadership, NodeState, PeerPort, PeerRouter, Router, Services};
+use crate::server::{self, Certificates, Leadership, NodeState, PeerPort, PeerRouter, Router, Services};
 use crate::storage::index::{Engine, NO_SPACE_LEFT, RocksEngine, RocksOptions};
 use crate::storage::{Store, StoreOptions};
 pub use serve::run_process;
@@ -42,6 +42,8 @@ use signals::StopSignals;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time for connections to close when the node stops.
 const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Interval of HTTP/2 pings between members. Forwarded calls of clients wait until a lost leader is noticed.
+const PEER_PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Blocking threads for work other than scans: apply, log reads, point reads, administration.
 const BLOCKING_THREADS_SPARE: usize = 512;
@@ -178,9 +180,8 @@ impl Node {
         } = parts.env.clone();
         let client_tls = tls::acceptor(&config.client_tls, &config.advertise_client)?;
         let peer_tls = tls::acceptor(&config.peer_tls, &config.advertise_peer)?;
-        if let Some(dialer) = tls::peer_dialer(&config.peer_tls)? {
-            net.dialer = dialer;
-        }
+        let dialer = tls::peer_dialer(&config.peer_tls)?.unwrap_or(net.dialer);
+        net.dialer = dialer.with_ping_interval(PEER_PING_INTERVAL);
         let disk_reserve_bytes = check_space(&config, parts.fs.as_ref())?;
         let (dir, fs) = (config.data_dir.clone(), parts.fs.clone());
         let open = if parts.lock {
@@ -204,6 +205,7 @@ impl Node {
             incarnation,
             found.is_some(),
         );
+        let certificates = Certificates::new(client_tls.clone(), peer_tls.clone());
         let (client_limits, peer_limits) = server::port_limits(server::raise_open_files_limit());
         let mut clients = Vec::new();
         if let Some(addr) = &config.listen_etcd {
@@ -277,8 +279,12 @@ impl Node {
         let write_controller = Arc::new(WriteController::new(disk_reserve_bytes));
         let settings = gc_settings(&config);
         let gc = GcWorker::spawn(store.clone(), raft.clone(), write_controller, settings);
-        let state = NodeState::new(&config, &identity, raft, store, net.dialer.clone());
+        let state = NodeState::new(&config, &identity, raft, store, net.dialer.clone(), certificates);
         let state = Arc::new(state);
+        tokio::spawn({
+            let state = state.clone();
+            async move { state.certificates.watch().await }
+        });
         let lessor = Lessor::new(state.raft.clone(), state.store.clone(), config.election_timeout);
         let lessor = Arc::new(lessor);
         tokio::spawn(lessor.clone().run());
@@ -408,8 +414,10 @@ async fn listen(
         PortTls::Files(options) if options.trusted_ca_file.is_some() => return Ok(listener),
         PortTls::SelfSigned | PortTls::Files(_) => "without authentication",
     };
-    if let Some(bound) = listener.local_addr()
-        && !bound.ip().is_loopback()
+    for bound in listener
+        .local_addrs()
+        .iter()
+        .filter(|bound| !bound.ip().is_loopback())
     {
         tracing::warn!(
             %bound,

@@ -95,10 +95,7 @@ pub(super) async fn open_store(
     });
     let (store, writer, recovered) = opened.await??;
     if let Some(cut) = &recovered.truncated {
-        tracing::warn!(
-            ?cut,
-            "truncated torn log tail; only unacknowledged writes were lost"
-        );
+        tracing::warn!(?cut, "removed an unfinished write at the end of the log");
     }
     let (segments, last) = (
         recovered.segments.len(),

@@ -77,6 +77,7 @@ impl Planted {
             membership: Bytes::new(),
             max_node_id: 3,
             revision: 50,
+            alarms: Vec::new(),
         };
         store.install(&staging.finish(meta).unwrap()).unwrap();
         log.purge(id(100), Box::new(|done| done.unwrap())).unwrap();
@@ -410,11 +411,11 @@ fn a_torn_tail_is_not_corruption_but_a_value_ref_into_it_is() {
         .map(|entry| entry.unwrap().path())
         .max()
         .unwrap();
-    let end = fs::metadata(&newest).unwrap().len();
     let mut bytes = fs::read(&newest).unwrap();
     let record = encode_record(139, b"b-04", &[7; 60]);
-    // The start of an unfinished group, with a complete record in it.
-    bytes.extend_from_slice(b"NZGR");
+    // An unfinished group, whose first sector is lost, with a complete record in it.
+    let offset = (bytes.len() + 1).next_multiple_of(512);
+    bytes.resize(offset, 0);
     bytes.extend_from_slice(&record);
     fs::write(&newest, bytes).unwrap();
     let report = planted.check();
@@ -423,7 +424,7 @@ fn a_torn_tail_is_not_corruption_but_a_value_ref_into_it_is() {
     planted.change(|index| {
         let at = ValueRef {
             segment,
-            offset: end + 4,
+            offset: offset as u64,
             value_len: 60,
         };
         let head = EntryMeta {

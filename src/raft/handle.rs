@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use nezha_api::client::Dialer;
@@ -24,6 +24,7 @@ use super::log_storage::LogStore;
 use super::log_writer::{GroupTimes, LogWriter};
 use super::network::NetworkFactory;
 use super::network::{PeerServer, Raft};
+use super::pending_commit::OldestUncommitted;
 use super::purge_limit::PurgeLimit;
 use super::read_index::{ReadIndex, ReadPoint};
 use super::responder::CallbackResponder;
@@ -74,8 +75,10 @@ pub struct RaftHandle {
     durable_purge: watch::Receiver<Option<u64>>,
     purge_limit: PurgeLimit,
     corruption: FirstCorruption,
+    durable_term: Arc<AtomicU64>,
     group_times: Arc<GroupTimes>,
-    stages: Arc<WriteStages>,
+    pub(super) stages: Arc<WriteStages>,
+    pub(super) oldest_uncommitted: OldestUncommitted,
     catch_up_limiter: CatchUpLimiter,
     writer: Arc<Mutex<Option<LogWriter>>>,
 }
@@ -101,6 +104,7 @@ impl RaftHandle {
             Some(store.clone()),
         );
         let (durable_purge, corruption) = (log.durable_purge(), log.corruption());
+        let durable_term = log.durable_term();
         let catch_up_limiter = log.catch_up_limiter();
         let state_machine = StateMachine::new(store.clone(), settings.flush.clone(), log.stages());
         let stages = log.stages();
@@ -125,7 +129,12 @@ impl RaftHandle {
         })?;
         is_started.store(true, Ordering::Release);
         peers
-            .attach(raft.clone(), store.clone(), purge_limit.clone())
+            .attach(
+                raft.clone(),
+                store.clone(),
+                purge_limit.clone(),
+                network.failures().clone(),
+            )
             .map_err(StartError::Twice)?;
         let reads = ReadIndex::spawn(raft.clone());
         Ok(Self {
@@ -136,8 +145,10 @@ impl RaftHandle {
             durable_purge,
             purge_limit,
             corruption,
+            durable_term,
             group_times: writer.times(),
             stages,
+            oldest_uncommitted: OldestUncommitted::default(),
             catch_up_limiter,
             writer: Arc::new(Mutex::new(Some(writer))),
         })
@@ -159,6 +170,11 @@ impl RaftHandle {
         self.raft.is_initialized().await.map_err(|e| AdminError::Unknown {
             reason: e.to_string(),
         })
+    }
+
+    /// Returns the highest durable term, for response headers. It cannot decrease after a crash.
+    pub fn durable_term(&self) -> u64 {
+        self.durable_term.load(Ordering::Relaxed)
     }
 
     /// Waits until the entries that were committed before a restart are applied. Local reads must wait for this.
@@ -206,6 +222,11 @@ impl RaftHandle {
         })
         .await;
         rx.await.unwrap_or_else(|_| Err(raft_stopped()))
+    }
+
+    /// Whether this member is a leader that no quorum has confirmed for an election timeout.
+    pub fn has_lost_quorum(&self) -> bool {
+        super::read_index::has_lost_quorum(&self.raft)
     }
 
     /// Waits until a quorum confirms that this member is the leader, and every entry committed before the call is

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use nezha_vlog::{Log, Seq, SyncCallback};
@@ -28,6 +29,7 @@ pub struct LogStore {
     guard: Option<Arc<Store>>,
     purged: watch::Sender<Option<u64>>,
     stages: Arc<WriteStages>,
+    durable_term: Arc<AtomicU64>,
 }
 
 impl LogStore {
@@ -37,6 +39,7 @@ impl LogStore {
         let (purged, _) = watch::channel(log.purged().map(|id| id.index));
         let executor = guard.as_ref().map(|store| store.executor().clone());
         Self {
+            durable_term: Arc::new(AtomicU64::new(log.vote().map_or(0, |vote| vote.term))),
             reader: LogReader::new(log.clone(), durable, inline_max, executor.unwrap_or_default()),
             log,
             guard,
@@ -53,6 +56,11 @@ impl LogStore {
     /// Stages of the last writes. The state machine must record theirs.
     pub(crate) fn stages(&self) -> Arc<WriteStages> {
         self.stages.clone()
+    }
+
+    /// Highest term that is durable on this member.
+    pub(crate) fn durable_term(&self) -> Arc<AtomicU64> {
+        self.durable_term.clone()
     }
 
     /// Rate limiter of the log entries and snapshots for lagging members.
@@ -86,9 +94,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (tx, rx) = oneshot::channel();
+        let vote = vote_to_vlog(vote);
         self.log
             .save_vote(
-                vote_to_vlog(vote),
+                vote,
                 Box::new(move |result| {
                     let _ = tx.send(result);
                 }),
@@ -96,7 +105,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .map_err(to_io)?;
         rx.await
             .map_err(|_| io::Error::other("the log writer stopped"))?
-            .map_err(to_io)
+            .map_err(to_io)?;
+        self.durable_term.fetch_max(vote.term, Ordering::Relaxed);
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {

@@ -67,7 +67,11 @@ impl LogWriter {
     /// After a failed write or sync, the log is poisoned and the process exits immediately with [`EXIT_LOG_FAILED`].
     /// Entries that were not synced must not be acknowledged, and RocksDB's destructor, which would flush, must not run
     /// (I7).
-    pub fn spawn(log: &Log, writer: Writer, executor: &Executor) -> io::Result<Self> {
+    pub fn spawn(log: &Log, mut writer: Writer, executor: &Executor) -> io::Result<Self> {
+        writer.on_disk_full(|error| match error {
+            Some(error) => tracing::warn!(error, "disk full: the log waits for free space"),
+            None => tracing::info!("disk has free space again: the log continues"),
+        });
         let (tx, durable) = watch::channel(log.durable_seq());
         let times = Arc::new(GroupTimes::default());
         let (run_times, step_times) = (times.clone(), times.clone());
@@ -81,11 +85,14 @@ impl LogWriter {
                 exit_failed(&run_executor, &error);
             }
         };
+        let mut last_group = Instant::now();
         let step = move |writer: &mut Writer| {
             let begun = Instant::now();
-            match writer.step() {
+            let is_idle = begun - last_group >= writer.options().idle_wait;
+            match if is_idle { writer.flush() } else { writer.step() } {
                 Ok(Some(seq)) => {
-                    step_times.record(begun.elapsed());
+                    last_group = Instant::now();
+                    step_times.record(last_group - begun);
                     tx.send_replace(seq);
                 }
                 Ok(None) => {}

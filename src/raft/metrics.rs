@@ -8,6 +8,7 @@ use openraft::{RaftMetrics, ServerState};
 
 use super::errors::AdminError;
 use super::handle::RaftHandle;
+use super::network::PeerFailure;
 use super::types::{LogId, Node, NodeId, TypeConfig};
 
 /// A member of the cluster.
@@ -103,6 +104,21 @@ impl RaftHandle {
                 .collect(),
             stopped: m.running_state.err().map(|e| e.to_string()),
         }
+    }
+
+    /// Returns the members that have not responded to this leader or candidate for some seconds, and why.
+    pub fn unreachable_members(&self) -> Vec<(Node, PeerFailure)> {
+        let mut failures = self.network.failures().reportable().into_iter().peekable();
+        if failures.peek().is_none() {
+            return Vec::new();
+        }
+        let members = self.metrics().members;
+        let with_node = |(id, failure)| {
+            // A removed member is missing.
+            let member = members.iter().find(|member| member.id == id)?;
+            Some((member.node.clone(), failure))
+        };
+        failures.filter_map(with_node).collect()
     }
 
     /// Returns a watcher of [`RaftHandle::metrics`].

@@ -1,5 +1,5 @@
 //! Implements the storage, network and state machine of openraft, one trait per file. The interface for the server is
-//! [`RaftHandle`]. No other module uses openraft.
+//! [`RaftHandle`]. No other module uses openraft. `OPENRAFT.md` lists what openraft requires.
 //!
 //! Path of a write: [`RaftHandle::propose`] -> openraft -> `log_storage` (append: sets log index and checksum, makes the
 //! entry readable, and queues it for the log-writer thread) -> `network` (in parallel) -> `log_reader` (keys and value
@@ -18,6 +18,7 @@ mod log_writer;
 mod membership;
 mod metrics;
 mod network;
+mod pending_commit;
 #[cfg(debug_assertions)]
 mod planted_bugs;
 mod purge_limit;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::{Instant as _, ReadPolicy};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::errors::ReadError;
@@ -19,6 +19,9 @@ const ROUNDS_MAX: usize = 2;
 
 /// Maximum number of attempts of a round that no quorum confirms.
 const ATTEMPTS: u32 = 5;
+
+/// Interval at which a waiting round checks whether this leader has lost its quorum.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Confirmed read index: every entry up to `log_index` is applied on this member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +81,34 @@ impl ReadIndex {
     }
 }
 
+/// Whether this member is a leader that no quorum has confirmed for the longest election timeout. etcd's leader would step down,
+/// but openraft's does not.
+pub(super) fn has_lost_quorum(raft: &Raft) -> bool {
+    // A follower waits for the lease and then for its timeout: see `Settings::to_openraft`.
+    let limit = Duration::from_millis(2 * raft.config().election_timeout_max);
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let needs_others = metrics
+        .membership_config
+        .membership()
+        .voter_ids()
+        .any(|id| id != metrics.id);
+    needs_others
+        && metrics
+            .last_quorum_acked
+            .is_some_and(|acked| acked.into_inner().elapsed() > limit)
+}
+
+async fn wait_quorum_lost(raft: &Raft) -> ReadError {
+    loop {
+        tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
+        if has_lost_quorum(raft) {
+            let reason = "no responses within the election timeout".into();
+            return ReadError::Unavailable { reason };
+        }
+    }
+}
+
 async fn confirm(raft: &Raft) -> Result<ReadPoint, ReadError> {
     #[cfg(debug_assertions)]
     if let Some(point) = super::planted_bugs::unconfirmed(raft).await? {
@@ -85,7 +116,12 @@ async fn confirm(raft: &Raft) -> Result<ReadPoint, ReadError> {
     }
     let mut attempt = 1;
     loop {
-        match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+        let confirmed = tokio::select! {
+            biased;
+            confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex) => confirmed,
+            error = wait_quorum_lost(raft) => return Err(error),
+        };
+        match confirmed {
             Ok(linearizer) => {
                 let state = linearizer
                     .await_ready(raft)

@@ -47,8 +47,6 @@ impl Settings {
             // values.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
-            // A follower gets log entries, not a snapshot, as long as the leader has the entries.
-            replication_lag_threshold: u64::MAX,
             // The log reader limits requests by bytes.
             max_payload_entries: 4096,
             enable_pre_vote: Some(true),

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use futures::stream::Fuse;
 use futures::{FutureExt, Stream, StreamExt};
-use nezha_vlog::{EntryMeta, OpMeta};
+use nezha_vlog::{EntryMeta, command_memory_bytes};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
 use super::codec::{entry_to_meta, log_id_from_vlog, max_node_id, stored_membership};
 use super::drop_on_blocking::DropOnBlocking;
-use super::full_disk::{SPACE_RETRY_PAUSE, retry_until_space};
+use super::full_disk::{SpaceWait, retry_until_space};
 use super::log_writer::to_io;
 use super::snapshot::{Snapshot, SnapshotBuilder, SnapshotData, SnapshotStream};
 use super::types::{LogId, Proposal, SnapshotMeta, StoredMembership, TypeConfig};
@@ -25,8 +25,8 @@ use crate::storage::{ApplyContext, ApplyResult, Store};
 
 /// Maximum number of entries in a write batch.
 const BATCH_ENTRIES: usize = 512;
-/// Bytes of inline values at which a write batch is complete.
-const BATCH_INLINE_BYTES: u64 = 4 << 20;
+/// Maximum memory of the entries in a write batch, in bytes; the last entry may exceed it.
+const BATCH_BYTES: u64 = 4 << 20;
 
 /// First and longest pause before a failed flush is retried. It doubles after each failure.
 const FLUSH_RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -128,9 +128,9 @@ async fn next_batch(entries: &mut Fuse<impl Stream<Item = Item> + Unpin>) -> Opt
     let mut batch = Vec::new();
     let mut bytes = 0;
     while let Some(item) = next {
-        bytes += inline_bytes(&item);
+        bytes += memory_bytes(&item);
         batch.push(item);
-        next = if batch.len() < BATCH_ENTRIES && bytes < BATCH_INLINE_BYTES {
+        next = if batch.len() < BATCH_ENTRIES && bytes < BATCH_BYTES {
             entries.next().now_or_never().flatten()
         } else {
             None
@@ -139,11 +139,11 @@ async fn next_batch(entries: &mut Fuse<impl Stream<Item = Item> + Unpin>) -> Opt
     (!batch.is_empty()).then_some(batch)
 }
 
-/// Bytes of values that are stored inline in the index.
-fn inline_bytes(item: &Item) -> u64 {
+/// Memory that a command needs, in bytes. Other entries are small.
+fn memory_bytes(item: &Item) -> u64 {
     match item {
         Ok((entry, _)) => match &entry.payload {
-            EntryPayload::Normal(Proposal::Metadata(_, ops)) => ops.iter().map(OpMeta::inline_bytes).sum(),
+            EntryPayload::Normal(Proposal::Metadata(request, ops)) => command_memory_bytes(request, ops),
             _ => 0,
         },
         Err(_) => 0,
@@ -196,6 +196,7 @@ async fn apply_with_space(
     mut metas: Vec<EntryMeta>,
     responds: Arc<HashSet<u64>>,
 ) -> io::Result<Vec<ApplyResult>> {
+    let mut wait = SpaceWait::new(store, "apply");
     loop {
         let (applier, responds) = (store.clone(), responds.clone());
         let applied = store
@@ -214,11 +215,10 @@ async fn apply_with_space(
         match applied.await.map_err(io::Error::other)? {
             Ok(outcomes) => return outcomes.map_err(io::Error::other),
             Err((unapplied, error)) => {
-                tracing::warn!(operation = "apply", %error, "no disk space, retrying");
+                wait.pause(error.into()).await?;
                 metas = unapplied;
             }
         }
-        tokio::time::sleep(SPACE_RETRY_PAUSE).await;
     }
 }
 
@@ -274,7 +274,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (store, staged) = (self.store.clone(), Arc::new(staged.into_inner()));
         let at = meta.last_log_id;
         let install = move || store.install(&staged);
-        retry_until_space(self.store.executor(), "install snapshot", install).await?;
+        retry_until_space(&self.store, "install snapshot", install).await?;
         let switch_ms = started.elapsed().as_secs_f64() * 1000.0;
         let store = self.store.clone();
         self.store.executor().spawn_detached(move || {
@@ -293,7 +293,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if !self.is_started.load(Ordering::Acquire) {
             let store = self.store.clone();
             let flush = move || store.flush();
-            retry_until_space(self.store.executor(), "flush index", flush).await?;
+            retry_until_space(&self.store, "flush index", flush).await?;
         }
         SnapshotStream::open(&self.store).await
     }
@@ -303,7 +303,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 mod tests {
     use bytes::Bytes;
     use futures::stream;
-    use nezha_vlog::{OpKind, Precondition, SegmentId, ValueRef};
+    use nezha_vlog::{OpKind, OpMeta, Precondition, SegmentId, ValueRef};
 
     use super::*;
     use crate::raft::types::Entry;

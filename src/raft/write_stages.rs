@@ -64,6 +64,12 @@ impl WriteStages {
         push(&mut self.0.lock().applies, Apply { last_index, started });
     }
 
+    /// Returns when the entry `index` was submitted to the log; `None` if it is not durable yet.
+    pub fn queued_at(&self, index: u64) -> Option<Instant> {
+        let recent = self.0.lock();
+        first_with(&recent.appends, |append| append.last_index >= index).map(|append| append.queued)
+    }
+
     /// Returns the times of the entry `index`; `None` if it is too old.
     pub fn of(&self, index: u64, groups: &GroupTimes) -> Option<StageTimes> {
         let recent = self.0.lock();

@@ -3,12 +3,14 @@
 //! A gRPC server reads a complete message before it calls the handler. A limit in the handler would not help: a hundred
 //! connections that send 16 MiB each would already be in memory. Therefore [`AdmittedBody`] first reads only the five
 //! bytes with the length of the message, and the rest when the budget has enough free bytes. Until then, the rest
-//! remains in the flow-control window of the sender. The response to a forwarded get is admitted in the same way. Large
-//! responses are passed to the connection in chunks, and release their bytes after the last chunk. (I12)
+//! remains in the flow-control window of the sender. A message may arrive slowly, unless others wait for its memory: see
+//! `uploads`. The response to a forwarded get is admitted in the same way. Large responses are passed to the connection in
+//! chunks, and release their bytes after the last chunk. (I12)
 
 use std::collections::VecDeque;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -17,11 +19,12 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use nezha_api::errors;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, Sleep};
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::calls::Call;
+use super::uploads::{Upload, Uploads};
 
 /// Maximum number of messages that wait for a budget with their bytes unread; further ones are rejected immediately.
 /// Together with the window of a call, this limits the unread bytes to 256 MiB, and to the same number again for
@@ -29,15 +32,16 @@ use super::calls::Call;
 pub(super) const UNREAD_MAX: usize = 1024;
 /// Added to the size of each message, for headers, tasks and the index entry.
 const MESSAGE_OVERHEAD_BYTES: u64 = 1 << 10;
-/// Maximum time for an admitted message to arrive and its stream to end, plus [`arrival_time`] of the bytes that have arrived.
-/// Otherwise a stalled sender would block others.
-pub const ARRIVAL_WAIT: Duration = Duration::from_secs(5);
-/// Minimum rate of a sender.
-const ARRIVAL_BYTES_PER_SECOND: u64 = 1 << 20;
+/// A waiting request cuts off slow uploads each time that this fraction (1/n) of the maximum wait has passed.
+const RELEASE_SHARE: u32 = 5;
+/// Minimum time between these cuts.
+const RELEASE_WAIT_MIN: Duration = Duration::from_millis(10);
 /// Size of the chunks of a large response.
 const CHUNK_BYTES: usize = 128 << 10;
 /// Size of the prefix of a gRPC message: compression flag and length.
 const PREFIX_BYTES: usize = 5;
+/// Maximum compression ratio of gzip.
+const GZIP_RATIO_MAX: u64 = 1032;
 /// Retry delay for clients if the budget is exhausted.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
@@ -53,15 +57,49 @@ pub struct Budget {
     free: Arc<Semaphore>,
     /// Slots for messages that wait unread.
     unread: Arc<Semaphore>,
+    /// Messages that are arriving. They have reserved their bytes.
+    pub(super) uploads: Uploads,
+    /// Counts the arriving messages that are larger than `total`.
+    overflow: Option<Arc<Budget>>,
 }
 
 /// Reserved bytes of a [`Budget`], released when the last clone is dropped.
 #[derive(Debug, Clone)]
-pub struct Permit(#[expect(dead_code, reason = "held for its drop")] Arc<OwnedSemaphorePermit>);
+pub struct Permit {
+    reserved: Arc<OwnedSemaphorePermit>,
+    /// Bytes of another budget.
+    other: Option<Arc<OwnedSemaphorePermit>>,
+}
+
+impl Permit {
+    /// Returns the number of reserved bytes.
+    pub fn bytes(&self) -> usize {
+        self.reserved.num_permits() + self.other.as_ref().map_or(0, |other| other.num_permits())
+    }
+
+    /// Returns a permit that also holds the bytes of `other`.
+    pub fn with(self, other: Option<Permit>) -> Permit {
+        Permit {
+            other: other.map(|other| other.reserved),
+            ..self
+        }
+    }
+
+    /// Releases the bytes beyond `bytes`, unless the permit has clones.
+    pub fn shrink_to(&mut self, bytes: u64) {
+        if let Some(reserved) = Arc::get_mut(&mut self.reserved) {
+            let kept = usize::try_from(bytes).unwrap_or(usize::MAX);
+            drop(reserved.split(reserved.num_permits().saturating_sub(kept)));
+        }
+    }
+}
 
 impl From<OwnedSemaphorePermit> for Permit {
     fn from(permit: OwnedSemaphorePermit) -> Self {
-        Self(Arc::new(permit))
+        Self {
+            reserved: Arc::new(permit),
+            other: None,
+        }
     }
 }
 
@@ -77,7 +115,15 @@ impl Budget {
             wait,
             free: Arc::new(Semaphore::new(total as usize)),
             unread: Arc::new(Semaphore::new(UNREAD_MAX)),
+            uploads: Uploads::new(node),
+            overflow: None,
         }
+    }
+
+    /// Lets `overflow` count the arriving messages that are larger than this whole budget.
+    pub fn with_overflow(mut self, overflow: Budget) -> Self {
+        self.overflow = Some(Arc::new(overflow));
+        self
     }
 
     /// Reserves `bytes`, at most the whole budget, if they are free and no task is waiting.
@@ -121,14 +167,22 @@ impl Budget {
         if let Some(permit) = self.try_acquire(bytes) {
             return Some(permit);
         }
-        let taken = tokio::time::timeout_at(until, self.free.clone().acquire_many_owned(self.clamp(bytes)));
-        taken.await.ok()?.ok().map(Permit::from)
+        let taken = tokio::time::timeout_at(until, self.acquire_in_order(bytes));
+        taken.await.ok()?
     }
 
-    /// Reserves `bytes`, at most the whole budget. Waits in order of arrival, without a limit.
+    /// Reserves `bytes`, at most the whole budget. Waits in order of arrival, without a limit. If the budget stays exhausted,
+    /// cuts off slow uploads.
     pub async fn acquire_in_order(&self, bytes: u64) -> Option<Permit> {
-        let taken = self.free.clone().acquire_many_owned(self.clamp(bytes));
-        taken.await.ok().map(Permit::from)
+        let count = self.clamp(bytes);
+        let mut taken = pin!(self.free.clone().acquire_many_owned(count));
+        let release_wait = (self.wait / RELEASE_SHARE).max(RELEASE_WAIT_MIN);
+        loop {
+            match tokio::time::timeout(release_wait, &mut taken).await {
+                Ok(permit) => return permit.ok().map(Permit::from),
+                Err(_) => self.uploads.release_memory(count.into()),
+            }
+        }
     }
 
     /// Waits until all bytes are free. Returns `false` if this takes longer than `limit`.
@@ -193,11 +247,6 @@ impl ResponsePermit {
     }
 }
 
-/// Returns the time that `bytes` need at the minimum rate.
-pub fn arrival_time(bytes: u64) -> Duration {
-    Duration::from_micros(bytes.saturating_mul(1_000_000) / ARRIVAL_BYTES_PER_SECOND)
-}
-
 type Acquire = Pin<Box<dyn Future<Output = Result<Option<Permit>, Status>> + Send>>;
 
 enum State {
@@ -230,8 +279,8 @@ pub struct MessageLimit {
     pub message_bytes_max: u64,
     /// Creates the error for a larger message.
     pub too_large: fn(actual: u64, limit: u64) -> Status,
-    /// Whether a slow sender causes an error here. Otherwise the reader has its own deadline.
-    pub has_sender_timeout: bool,
+    /// Whether this is an upload of a client. Otherwise the reader has its own deadline.
+    pub is_upload: bool,
     /// Messages up to this size are not counted, because the limits of calls and streams are sufficient for them. If it is 0, each
     /// message has a permit.
     pub uncounted_bytes_max: u64,
@@ -248,14 +297,15 @@ pub struct AdmittedBody {
     buffered: Bytes,
     state: State,
     until: Instant,
-    /// Deadline of the sender. The timer is created when the body first waits for the sender.
-    due: Instant,
-    timer: Option<Pin<Box<Sleep>>>,
+    upload: Option<Upload>,
 }
 
 impl AdmittedBody {
     /// Wraps `inner`, and stores the permits in `slot`. `until` is the deadline of the caller.
     pub fn new(inner: Body, limit: MessageLimit, slot: PermitSlot, until: Instant) -> Self {
+        let upload = limit
+            .is_upload
+            .then(|| Upload::new(limit.budget.uploads.clone(), until));
         Self {
             inner,
             limit,
@@ -263,8 +313,16 @@ impl AdmittedBody {
             buffered: Bytes::new(),
             state: State::Prefix,
             until,
-            due: until,
-            timer: None,
+            upload,
+        }
+    }
+
+    /// Returns the memory to reserve for a message of `bytes` bytes. For gzip, this is the largest possible size,
+    /// because a decoded field keeps the whole decompressed message in memory.
+    fn memory_bytes(&self, bytes: u64) -> u64 {
+        match self.buffered.first() {
+            Some(0) | None => bytes,
+            Some(_) => (bytes * GZIP_RATIO_MAX).min(self.limit.message_bytes_max),
         }
     }
 
@@ -278,37 +336,23 @@ impl AdmittedBody {
     fn open(&mut self, permit: Option<Permit>) {
         let message = self.message_bytes().unwrap_or(0) + PREFIX_BYTES as u64;
         self.state = State::Open(message);
+        if let Some(upload) = &mut self.upload {
+            let reserved = permit.as_ref().map_or(0, Permit::bytes);
+            upload.start(reserved as u64, self.buffered.len() as u64);
+        }
         if let Some(permit) = permit {
             self.slot.fill(permit);
-            self.due = self.until.min(Instant::now() + ARRIVAL_WAIT);
-            self.timer = None;
         }
     }
 
-    /// Polls for the next frame, and returns an error after the deadline of the sender. This includes a complete
-    /// message whose stream stays open, because the decoder reads to the end of the stream.
+    /// Polls for the next frame, and returns an error if the sender has failed. This includes a complete message whose stream
+    /// stays open, because the decoder reads to the end of the stream. A stream of messages may pause between them.
     fn poll_sender(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let polled = Pin::new(&mut self.inner).poll_frame(cx);
-        if polled.is_ready() || !self.limit.has_sender_timeout {
-            return polled;
+        let may_pause = self.limit.messages == Messages::Many && matches!(self.state, State::Prefix);
+        match &mut self.upload {
+            Some(upload) if !may_pause => upload.poll_frame(cx, &mut self.inner),
+            _ => Pin::new(&mut self.inner).poll_frame(cx),
         }
-        if self.limit.messages == Messages::Many && matches!(self.state, State::Prefix) {
-            return Poll::Pending;
-        }
-        let due = self.due;
-        let timer = self
-            .timer
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep_until(due)));
-        while timer.deadline() < due {
-            // Bytes have arrived since.
-            timer.as_mut().reset(due);
-        }
-        ready!(timer.as_mut().poll(cx));
-        let node = &self.limit.budget.node;
-        Poll::Ready(Some(Err(errors::timed_out(
-            node,
-            "the request message to arrive",
-        ))))
     }
 
     /// Admits a message of `bytes`, rejects it, or waits for the budget.
@@ -316,11 +360,17 @@ impl AdmittedBody {
         if bytes > self.limit.message_bytes_max {
             return Err((self.limit.too_large)(bytes, self.limit.message_bytes_max));
         }
-        if self.limit.uncounted_bytes_max > 0 && bytes <= self.limit.uncounted_bytes_max {
+        let memory = self.memory_bytes(bytes);
+        if self.limit.uncounted_bytes_max > 0 && memory <= self.limit.uncounted_bytes_max {
             self.open(None);
             return Ok(());
         }
-        let (budget, bytes) = (self.limit.budget.clone(), bytes + MESSAGE_OVERHEAD_BYTES);
+        let (budget, bytes) = (&self.limit.budget, memory + MESSAGE_OVERHEAD_BYTES);
+        let overflow = budget
+            .overflow
+            .as_deref()
+            .filter(|_| bytes > u64::from(budget.total));
+        let budget = overflow.unwrap_or(budget).clone();
         match budget.try_acquire(bytes) {
             Some(permit) => self.open(Some(permit)),
             None => {
@@ -351,12 +401,16 @@ impl AdmittedBody {
             ));
         }
         let bytes = buffered.min(left);
-        self.due = self.until.min(self.due + arrival_time(bytes));
         let data = self
             .buffered
             .split_to(usize::try_from(bytes).unwrap_or(usize::MAX));
         self.state = match self.limit.messages {
-            Messages::Many if bytes == left => State::Prefix,
+            Messages::Many if bytes == left => {
+                if let Some(upload) = &mut self.upload {
+                    upload.start(0, 0);
+                }
+                State::Prefix
+            }
             _ => State::Open(left - bytes),
         };
         Ok(Frame::data(data))
@@ -411,6 +465,18 @@ impl HttpBody for AdmittedBody {
     }
 }
 
+/// Number of chunks of a response that the connection has taken, in the extensions of the response: a client that reads slowly
+/// makes progress.
+#[derive(Debug, Clone, Default)]
+pub struct SentChunks(Arc<AtomicU64>);
+
+impl SentChunks {
+    /// Returns the number.
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
 /// Body of a large response, split into chunks. Releases its permit after the last chunk.
 ///
 /// The connection buffers a complete frame as soon as its window has one free byte. Small chunks limit these buffers to
@@ -419,6 +485,7 @@ pub struct ChunkedBody {
     inner: Body,
     rest: Bytes,
     _permit: Option<ResponsePermit>,
+    sent: SentChunks,
     /// The call that ends with the response.
     call: Option<Call>,
 }
@@ -430,7 +497,16 @@ impl ChunkedBody {
             inner,
             rest: Bytes::new(),
             _permit: permit,
+            sent: SentChunks::default(),
             call,
+        }
+    }
+
+    /// Counts the chunks in `sent`.
+    pub fn counted(self, sent: Option<SentChunks>) -> Self {
+        Self {
+            sent: sent.unwrap_or_default(),
+            ..self
         }
     }
 }
@@ -457,6 +533,7 @@ impl HttpBody for ChunkedBody {
                 other => return Poll::Ready(other),
             }
         }
+        this.sent.0.fetch_add(1, Ordering::Relaxed);
         let chunk = this.rest.split_to(this.rest.len().min(CHUNK_BYTES));
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }

@@ -67,7 +67,7 @@ fn limit(budget: &Budget, message_bytes_max: u64) -> MessageLimit {
         messages: Messages::One,
         message_bytes_max,
         too_large: |actual, limit| errors::value_too_large(actual as usize, limit as usize),
-        has_sender_timeout: true,
+        is_upload: true,
         uncounted_bytes_max: 0,
         budget: budget.clone(),
     }
@@ -138,6 +138,26 @@ async fn a_small_message_is_not_counted_where_the_limit_says_so() {
 }
 
 /// A response may consist of trailers without a message: this is how gRPC returns an error.
+/// A small message could exhaust the memory when it is decompressed.
+#[tokio::test]
+async fn a_compressed_message_reserves_its_largest_possible_size() {
+    for (bytes, reserved) in [(10, 10 * GZIP_RATIO_MAX), (1000, 50_000)] {
+        let (budget, slot) = (budget(100_000), PermitSlot::default());
+        let mut compressed = message(bytes);
+        compressed[0] = 1;
+        let mut body = AdmittedBody::new(
+            body(&compressed, 100),
+            limit(&budget, 50_000),
+            slot.clone(),
+            later(),
+        );
+        all(&mut body).await.unwrap();
+        assert_eq!(budget.acquired(), reserved + MESSAGE_OVERHEAD_BYTES);
+        drop(slot.take());
+        assert_eq!(budget.acquired(), 0);
+    }
+}
+
 #[tokio::test]
 async fn trailers_pass() {
     let trailers = Frame::trailers(tonic::codegen::http::HeaderMap::new());
@@ -213,23 +233,25 @@ async fn a_stalled_sender_times_out() {
     }
 }
 
-/// Regression: a sender that stalled after the prefix of a large message held its bytes of the budget for a minute.
-#[tokio::test]
-async fn an_admitted_message_has_time_by_the_bytes_that_have_arrived() {
-    let budget = budget(8 << 20);
-    let mut admitted = AdmittedBody::new(
-        silent_after(&message(4 << 20)[..2 << 20]),
-        limit(&budget, 8 << 20),
-        PermitSlot::default(),
-        later(),
+/// Regression: many senders that stalled after the prefix of a large message kept the budget from all others.
+#[tokio::test(start_paused = true)]
+async fn a_message_gets_the_memory_of_a_stalled_one() {
+    let budget = budget(1500);
+    let admitted = |body| AdmittedBody::new(body, limit(&budget, 1000), PermitSlot::default(), later());
+    let (mut stalled, mut next) = (
+        admitted(silent_after(&message(400)[..100])),
+        admitted(body(&message(400), 100)),
     );
-    next(&mut admitted).await.unwrap().unwrap();
-    assert!(budget.acquired() > 4 << 20);
-    let wait = admitted.due.saturating_duration_since(Instant::now());
-    assert!(
-        wait > Duration::from_secs(5) && wait <= Duration::from_secs(7),
-        "{wait:?}"
+    let (stalled, next) = tokio::join!(
+        async {
+            let result = all(&mut stalled).await;
+            drop(stalled);
+            result
+        },
+        all(&mut next)
     );
+    assert_eq!(reason(&stalled.unwrap_err()), Some(Reason::Overloaded));
+    assert_eq!(next.unwrap(), message(400));
 }
 
 #[tokio::test]

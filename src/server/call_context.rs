@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use nezha_api::transfer_time;
+use prost::Message;
 use tokio::time::Instant;
 use tonic::Request;
+use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
 use super::admission::{Permit, PermitSlot};
@@ -12,15 +15,20 @@ use super::admission::{Permit, PermitSlot};
 pub const FORWARDED: &str = "nezha-forwarded";
 /// Header of a client that wants the error NOT_LEADER instead of forwarding.
 pub const NO_FORWARD: &str = "nezha-no-forward";
+/// Header of requests that are compressed.
+pub const ENCODING: &str = "grpc-encoding";
 /// Header with the timeout of the caller.
 pub const TIMEOUT: &str = "grpc-timeout";
-/// Timeout of a call without this header.
+/// Timeout of a call without this header. It starts when the message has arrived, because a slow sender may need longer. Large messages
+/// have more time, see [`transfer_time`].
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(60);
 /// Maximum timeout.
 const DEADLINE_MAX: Duration = Duration::from_secs(3600);
+/// Deadline of an upload without the header: none.
+const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// Arrival time of the request headers, in the extensions of the request. Deadlines count from then, because the
-/// message may wait for admission before the handler runs.
+/// Arrival time of the request headers, in the extensions of the request. Deadlines of callers count from then, because
+/// the message may wait for admission before the handler runs.
 #[derive(Debug, Clone, Copy)]
 pub struct Arrival(pub Instant);
 
@@ -28,7 +36,7 @@ pub struct Arrival(pub Instant);
 #[derive(Debug, Clone)]
 pub struct CallContext {
     /// Whether another member has forwarded the call.
-    pub forwarded: bool,
+    forwarded: bool,
     /// Arrival of the request.
     pub arrived: Instant,
     /// Slightly before the deadline of the caller, so that it receives a specific error instead of its own timeout.
@@ -44,11 +52,15 @@ pub struct CallContext {
 
 impl CallContext {
     /// Reads the metadata of `request` and takes its permit.
-    pub fn of<T>(request: &Request<T>) -> Self {
+    pub fn of<T: Message>(request: &Request<T>) -> Self {
         let extensions = request.extensions();
         let arrived = extensions.get::<Arrival>().map(|arrival| arrival.0);
         let mut call = Self::from_metadata(request.metadata(), arrived.unwrap_or_else(Instant::now));
         call.permit = extensions.get::<PermitSlot>().and_then(PermitSlot::take);
+        if call.permit.is_some() && !call.deadline_stated {
+            // The connections to the other members may be slow.
+            call.deadline += transfer_time(request.get_ref().encoded_len());
+        }
         call
     }
 
@@ -60,7 +72,7 @@ impl CallContext {
             forwarded: set(FORWARDED),
             no_forward: set(NO_FORWARD),
             arrived,
-            deadline: stated.unwrap_or(arrived + DEADLINE_DEFAULT),
+            deadline: stated.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT),
             deadline_stated: stated.is_some(),
             permit: None,
             copies: None,
@@ -98,10 +110,11 @@ impl CallContext {
     }
 }
 
-/// Returns the deadline of a request that arrived at `arrived`, where `timeout` is the value of the header.
-pub fn deadline(timeout: Option<&str>, arrived: Instant) -> Instant {
+/// Returns when the message of a request must have arrived. `arrived` is when its `headers` arrived.
+pub fn upload_deadline(headers: &HeaderMap, arrived: Instant) -> Instant {
+    let timeout = headers.get(TIMEOUT).and_then(|value| value.to_str().ok());
     let stated = timeout.and_then(|text| stated_deadline(text, arrived));
-    stated.unwrap_or(arrived + DEADLINE_DEFAULT)
+    stated.unwrap_or(arrived + UNLIMITED)
 }
 
 fn stated_deadline(text: &str, arrived: Instant) -> Option<Instant> {
@@ -184,17 +197,30 @@ mod tests {
 
     /// Regression: after waiting for admission, a call had its full timeout again.
     #[test]
-    fn the_deadline_counts_from_the_arrival() {
+    fn the_deadline_of_a_caller_counts_from_the_arrival() {
         let arrived = Instant::now() - Duration::from_secs(1);
-        for timeout in [Some("2S"), None, Some("nonsense")] {
+        let mut request = Request::new(());
+        request.extensions_mut().insert(Arrival(arrived));
+        request.metadata_mut().insert(TIMEOUT, "2S".parse().unwrap());
+        let deadline = CallContext::of(&request).deadline;
+        let headers = request.into_parts().0.into_headers();
+        assert_eq!(deadline, upload_deadline(&headers, arrived));
+        assert!(deadline < arrived + Duration::from_secs(2));
+    }
+
+    /// Regression: a value that needed more than a minute to arrive was rejected.
+    #[test]
+    fn without_a_deadline_the_time_of_the_upload_does_not_count() {
+        for timeout in [None, Some("nonsense")] {
             let mut request = Request::new(());
+            let arrived = Instant::now() - DEADLINE_DEFAULT;
             request.extensions_mut().insert(Arrival(arrived));
             if let Some(text) = timeout {
                 request.metadata_mut().insert(TIMEOUT, text.parse().unwrap());
             }
-            assert_eq!(CallContext::of(&request).deadline, deadline(timeout, arrived));
+            assert!(CallContext::of(&request).deadline >= arrived + 2 * DEADLINE_DEFAULT);
+            let headers = request.into_parts().0.into_headers();
+            assert!(upload_deadline(&headers, arrived) > arrived + DEADLINE_MAX);
         }
-        assert!(deadline(Some("2S"), arrived) < arrived + Duration::from_secs(2));
-        assert_eq!(deadline(None, arrived), arrived + DEADLINE_DEFAULT);
     }
 }

@@ -1,6 +1,9 @@
-//! Forwards calls to the leader, at most once per call, over one shared connection.
+//! Forwards calls to the leader, at most once per call, over shared connections.
+
+use std::time::Duration;
 
 use nezha_api::errors::{self, ApiError, LeaderHint};
+use prost::Message;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
@@ -8,6 +11,9 @@ use tonic::{Request, Response, Status};
 
 use super::call_context::{CallContext, FORWARDED};
 use super::node_state::NodeState;
+
+/// Interval at which a forwarded read checks whether there is a new leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Which node serves a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +35,7 @@ pub enum CallKind {
 
 impl NodeState {
     /// Returns the metadata and the message of a call. Errors: STOPPING.
-    pub fn admit<Q>(&self, request: Request<Q>) -> Result<(CallContext, Q), Status> {
+    pub fn admit<Q: Message>(&self, request: Request<Q>) -> Result<(CallContext, Q), Status> {
         let call = CallContext::of(&request);
         self.check_admission()?;
         Ok((call, request.into_inner()))
@@ -56,7 +62,7 @@ impl NodeState {
     /// Forwards a call by `send` and returns the response; `None` if this node is the leader.
     ///
     /// Errors: those of [`NodeState::route`] and [`NodeState::forward`].
-    pub async fn try_forward<Q: Clone, A, F>(
+    pub async fn try_forward<Q: Message + Clone, A, F>(
         &self,
         call: &CallContext,
         kind: CallKind,
@@ -77,10 +83,10 @@ impl NodeState {
 
     /// Forwards `message` by `send` to the peer port of `leader`.
     ///
-    /// Errors: those of the leader, unchanged. NOT_LEADER (proposed=false) if the leader is unreachable or the
-    /// connection broke during a read. TIMED_OUT if a read timed out. OUTCOME_UNKNOWN if the connection broke or the
+    /// Errors: those of the leader, unchanged. NOT_LEADER (proposed=false) if the leader is unreachable, or if the
+    /// connection broke or the leader changed during a read. TIMED_OUT if a read timed out. OUTCOME_UNKNOWN if the connection broke or the
     /// deadline expired after a write may have been sent.
-    pub async fn forward<Q, A, F>(
+    pub async fn forward<Q: Message, A, F>(
         &self,
         leader: LeaderHint,
         call: &CallContext,
@@ -98,7 +104,7 @@ impl NodeState {
             .filter(|_| info.leader.as_ref() == Some(&leader));
         let channel = self
             .leader_connection
-            .channel(addr.ok_or_else(|| self.not_leader())?)?;
+            .channel(addr.ok_or_else(|| self.not_leader())?, message.encoded_len())?;
         let mut request = Request::new(message);
         request
             .metadata_mut()
@@ -109,13 +115,31 @@ impl NodeState {
         if call.deadline_stated {
             request.set_timeout(call.deadline.saturating_duration_since(Instant::now()));
         }
-        match tokio::time::timeout_at(call.deadline, send(channel, request)).await {
+        let response = tokio::select! {
+            biased;
+            response = tokio::time::timeout_at(call.deadline, send(channel, request)) => response,
+            // A leader that hangs or is cut off keeps its connections open.
+            () = self.wait_successor(&leader), if kind == CallKind::Read => return Err(self.not_leader()),
+        };
+        match response {
             Ok(Ok(response)) => {
                 let (_, message, extensions) = response.into_parts();
                 Ok(Response::from_parts(Default::default(), message, extensions))
             }
             Ok(Err(status)) => Err(self.forward_error(&leader, kind, status)),
             Err(_) => Err(no_response(&self.name, &leader, kind)),
+        }
+    }
+
+    /// Waits until this node knows another leader than `leader`.
+    async fn wait_successor(&self, leader: &LeaderHint) {
+        while self
+            .leader_info()
+            .leader
+            .as_ref()
+            .is_none_or(|now| now.id == leader.id)
+        {
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
     }
 

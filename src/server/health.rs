@@ -10,7 +10,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::Health;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::maintenance::MaintenanceServer;
+use super::maintenance::{Affects, Check, MaintenanceServer};
 
 /// Interval between the checks of a watch.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ impl HealthChecks {
             "nezha.v1.MaintenanceService" => ServingStatus::Serving,
             "" | "nezha.v1.KvService" | "nezha.v1.PipelineService" | "nezha.v1.ClusterService" => {
                 let checks = self.0.checks().await;
-                let is_ready = |(name, problem): &(&str, String)| *name == "write" || problem.is_empty();
+                let is_ready = |check: &Check| check.affects != Affects::Reads || check.problem.is_empty();
                 if checks.iter().all(is_ready) {
                     ServingStatus::Serving
                 } else {

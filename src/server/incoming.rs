@@ -166,7 +166,7 @@ mod tests {
     #[tokio::test]
     async fn accepting_pauses_after_a_failure_and_continues() {
         let listener = Transport::default().bind("127.0.0.1:0").await.unwrap();
-        let addr = listener.local_addr().unwrap();
+        let addr = listener.local_addrs()[0];
         let mut incoming = Incoming::new(listener, 1);
         let before = Instant::now();
         incoming
@@ -184,7 +184,7 @@ mod tests {
     #[tokio::test]
     async fn a_new_connection_replaces_the_oldest_pending_one() {
         let listener = Transport::default().bind("127.0.0.1:0").await.unwrap();
-        let addr = listener.local_addr().unwrap();
+        let addr = listener.local_addrs()[0];
         let mut incoming = Incoming::new(listener, 2);
         let mut clients = Vec::new();
         let mut accept = async || {

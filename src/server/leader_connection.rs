@@ -1,4 +1,4 @@
-//! The connection to the leader, over which this node forwards calls.
+//! The connections to the leader, over which this node forwards calls.
 
 use std::time::Duration;
 
@@ -12,23 +12,28 @@ use super::listener::PEER_PORT;
 
 /// Timeout of connecting to the leader.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
-/// Keep-alive pings detect a lost connection to the leader. The leader may still be reachable over another network.
-/// Forwarded writes then have an unknown outcome.
-const PING_INTERVAL: Duration = Duration::from_secs(2);
-const PING_WAIT: Duration = Duration::from_secs(3);
 /// Flow-control windows of the connection to the leader, in bytes. Scans with slow clients and responses that wait for
 /// admission must not block other calls, so the window of the connection is the sum of the windows of all calls: 32
 /// MiB.
 const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = PEER_PORT.streams_max * STREAM_WINDOW_BYTES;
 
-/// The connection to the leader.
+/// Messages above this size use a separate connection, so that other calls do not wait behind them if the network is slow.
+const LARGE_MESSAGE_BYTES: usize = 64 << 10;
+
+/// The connections to the leader: one for large messages, and one for all others.
 ///
-/// Invariant: at most one connection, replaced when the address of the leader changes.
+/// Invariant: at most one leader. A change of its address replaces the connections.
 #[derive(Default)]
 pub struct LeaderConnection {
     dialer: Dialer,
-    current: Mutex<Option<(String, Channel)>>,
+    current: Mutex<Option<(String, Channels)>>,
+}
+
+#[derive(Clone)]
+struct Channels {
+    small: Channel,
+    large: Channel,
 }
 
 impl LeaderConnection {
@@ -39,25 +44,33 @@ impl LeaderConnection {
         }
     }
 
-    /// Returns a channel to the leader with the peer address `endpoint`.
-    pub fn channel(&self, endpoint: &str) -> Result<Channel, Status> {
+    /// Returns a channel to the leader with the peer address `endpoint`, for a message of `bytes` bytes.
+    pub fn channel(&self, endpoint: &str, bytes: usize) -> Result<Channel, Status> {
         let mut current = self.current.lock();
-        if let Some((at, channel)) = &*current
-            && at == endpoint
-        {
-            return Ok(channel.clone());
-        }
+        let channels = match &*current {
+            Some((at, channels)) if at == endpoint => channels.clone(),
+            _ => {
+                let channels = self.connect(endpoint)?;
+                *current = Some((endpoint.to_owned(), channels.clone()));
+                channels
+            }
+        };
+        Ok(if bytes > LARGE_MESSAGE_BYTES {
+            channels.large
+        } else {
+            channels.small
+        })
+    }
+
+    fn connect(&self, endpoint: &str) -> Result<Channels, Status> {
         let to = Endpoint::from_shared(format!("http://{endpoint}"))
             .map_err(|e| errors::invalid_request("leader_endpoint", &format!("{endpoint}: {e}")))?
             .connect_timeout(CONNECT_WAIT)
-            .tcp_nodelay(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_WAIT)
-            .keep_alive_while_idle(true);
-        let channel = self.dialer.lazy(to);
-        *current = Some((endpoint.to_owned(), channel.clone()));
-        Ok(channel)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        Ok(Channels {
+            small: self.dialer.lazy(to.clone()),
+            large: self.dialer.lazy(to),
+        })
     }
 }

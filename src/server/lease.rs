@@ -26,8 +26,11 @@ use super::node_state::NodeState;
 use crate::lease::{Lessor, TTL_MAX, TTL_MIN};
 use crate::raft::ReadError;
 use crate::storage::ApplyResult;
-use crate::storage::index::{IndexError, IndexView, Lease};
+use crate::storage::index::{IndexError, IndexView};
 use crate::txn::{Refusal, RequestResult, request_draft};
+
+/// Memory that each item of a list of leases or keys takes, without the bytes of a key.
+const ITEM_BYTES: u64 = 64;
 
 /// Implements `LeaseService`.
 #[derive(Clone)]
@@ -101,11 +104,6 @@ impl LeaseServer {
     }
 }
 
-/// Creates a client without a limit on responses, because a lease may have a million keys.
-fn client(channel: Channel) -> LeaseServiceClient<Channel> {
-    LeaseServiceClient::new(channel).max_decoding_message_size(usize::MAX)
-}
-
 #[tonic::async_trait]
 impl LeaseService for LeaseServer {
     async fn grant(
@@ -117,7 +115,7 @@ impl LeaseService for LeaseServer {
             let text = format!("is {} s, limit {TTL_MAX} s", message.ttl);
             return Err(errors::invalid_request("TTL", &text));
         }
-        let send = async |channel: Channel, request| client(channel).grant(request).await;
+        let send = async |channel, request| LeaseServiceClient::new(channel).grant(request).await;
         let node = self.node();
         if let Some(response) = node.try_forward(&call, CallKind::Write, &message, send).await? {
             return Ok(response);
@@ -152,7 +150,7 @@ impl LeaseService for LeaseServer {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let (call, message) = self.node().admit(request)?;
-        let send = async |channel: Channel, request| client(channel).revoke(request).await;
+        let send = async |channel, request| LeaseServiceClient::new(channel).revoke(request).await;
         let node = self.node();
         if let Some(response) = node.try_forward(&call, CallKind::Write, &message, send).await? {
             return Ok(response);
@@ -171,7 +169,7 @@ impl LeaseService for LeaseServer {
         request: Request<LeaseKeepAliveRequest>,
     ) -> Result<Response<LeaseKeepAliveResponse>, Status> {
         let (call, message) = self.node().admit(request)?;
-        let send = async |channel: Channel, request| client(channel).keep_alive(request).await;
+        let send = async |channel, request| LeaseServiceClient::new(channel).keep_alive(request).await;
         let node = self.node();
         if let Some(response) = node.try_forward(&call, CallKind::Read, &message, send).await? {
             return Ok(response);
@@ -217,8 +215,9 @@ impl LeaseService for LeaseServer {
         let id = message.id;
         let mut lease = self.view(&call, move |view| view.lease(id)).await?;
         let (mut keys, mut permit) = (Vec::new(), None);
-        if let Some(Lease { key_bytes, .. }) = lease.filter(|lease| message.keys && lease.keys > 0) {
-            permit = Some(self.kv.responses.acquire(key_bytes, call.deadline).await?);
+        if let Some(found) = lease.filter(|lease| message.keys && lease.keys > 0) {
+            let bytes = found.key_bytes + found.keys * ITEM_BYTES;
+            permit = Some(self.kv.responses.acquire(bytes, call.deadline).await?);
             let read = move |view: &dyn IndexView| Ok((view.lease(id)?, view.lease_keys(id)?));
             (lease, keys) = self.view(&call, read).await?;
         }
@@ -238,18 +237,28 @@ impl LeaseService for LeaseServer {
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let (call, message) = self.node().admit(request)?;
-        let send = async |channel: Channel, request| client(channel).list(request).await;
+        let slot = PermitSlot::default();
+        let send = async |channel: Channel, request| {
+            let counted = self
+                .kv
+                .count_response(channel, CallKind::Read, slot.clone(), call.deadline);
+            let client = LeaseServiceClient::new(counted);
+            client.max_decoding_message_size(usize::MAX).list(request).await
+        };
         let node = self.node();
         if let Some(response) = node.try_forward(&call, CallKind::Read, &message, send).await? {
-            return Ok(response);
+            return Ok(with_permit(response.into_inner(), slot.take()));
         }
+        let bytes = self.lessor.lease_count() as u64 * ITEM_BYTES;
+        let permit = self.kv.responses.acquire(bytes, call.deadline).await?;
         let mut leases = self.view(&call, |view| view.leases()).await?;
         // By expiry, as in etcd.
         leases.sort_by_cached_key(|(id, _)| self.lessor.remaining(*id));
         let leases = leases.into_iter().map(|(id, _)| LeaseStatus { id });
-        Ok(Response::new(LeaseLeasesResponse {
+        let response = LeaseLeasesResponse {
             header: self.header(),
             leases: leases.collect(),
-        }))
+        };
+        Ok(with_permit(response, Some(permit)))
     }
 }

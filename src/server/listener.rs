@@ -2,38 +2,34 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
-use nezha_tls::TlsAcceptor;
+use nezha_tls::{Interceptor, PONG_TIMEOUT, ProgressTimeout, TlsAcceptor};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep};
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
 use tower::ServiceExt;
 
+use super::authority_filter::AuthorityFilter;
 use super::incoming::{Incoming, Pending, PendingConnection};
 use crate::env::{Io, Listener};
 use crate::metrics::{CLIENT_RECEIVED_BYTES, CLIENT_SENT_BYTES, CONNECTIONS, TLS_HANDSHAKE_FAILURES};
 
 /// Length of the HTTP/2 connection preface. Each HTTP/1.1 request with a Host header is longer.
 const PREFACE_BYTES: usize = 24;
-/// Keep-alive pings detect lost connections.
+/// First bytes of the preface.
+const PREFACE_START: &[u8] = b"PRI ";
+/// Interval of HTTP/2 pings. Clients that do not respond are lost, see [`ProgressTimeout`].
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-const PING_WAIT: Duration = Duration::from_secs(5);
 /// Maximum number of streams that a client resets before they are accepted; more end the connection (rapid reset
 /// attack).
 const RESET_STREAMS_MAX: usize = 128;
-/// Maximum time for which a client reads nothing of a response; checked at this interval.
-const WRITE_WAIT: Duration = Duration::from_secs(30);
 /// Maximum size of the headers of a request.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// Maximum time to receive the headers of an HTTP/1.1 request, and lifetime of an idle HTTP/1.1 connection.
@@ -188,14 +184,14 @@ pub async fn serve<S>(
                     }
                 },
             };
-            let stream = Connection {
-                stream,
+            let interceptor = ConnectionInterceptor {
                 is_client: is_client_port,
-                read: 0,
+                received: 0,
+                is_http2: false,
+                authority: AuthorityFilter::new(PREFACE_BYTES),
                 pending: pending.clone(),
-                write_timer: None,
-                has_written: false,
             };
+            let stream = ProgressTimeout::new(stream, interceptor);
             let service = service.map_request(move |request: Request<hyper::body::Incoming>| {
                 pending.request_arrived();
                 request.map(Body::new)
@@ -234,100 +230,46 @@ fn http(limits: &PortLimits) -> Builder<TokioExecutor> {
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_pending_accept_reset_streams(RESET_STREAMS_MAX)
         .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_WAIT);
+        .keep_alive_timeout(PONG_TIMEOUT);
     http
 }
 
-/// An accepted connection, after the TLS handshake.
-struct Connection {
-    stream: Box<dyn Io>,
-    /// Whether to count the bytes.
+/// Recognises HTTP/2. Counts the bytes of a client's connection, and changes its requests so that the HTTP/2 library accepts them.
+struct ConnectionInterceptor {
     is_client: bool,
-    /// Read bytes, up to the length of the preface.
-    read: usize,
+    /// Received bytes, up to the length of the preface.
+    received: usize,
+    is_http2: bool,
+    authority: AuthorityFilter,
     pending: Arc<Pending>,
-    /// Fires while a write waits. Created by the first such write.
-    write_timer: Option<Pin<Box<Sleep>>>,
-    /// Whether a write has succeeded since the timer was set.
-    has_written: bool,
 }
 
-impl Connection {
-    /// Counts the written bytes. Fails if a client reads nothing for too long, because its response keeps memory that others need.
-    fn check_written(
-        &mut self,
-        cx: &mut Context<'_>,
-        written: Poll<io::Result<usize>>,
-    ) -> Poll<io::Result<usize>> {
-        if !self.is_client {
-            return written;
+impl Interceptor for ConnectionInterceptor {
+    fn received(&mut self, data: &mut [u8]) {
+        if self.is_client {
+            CLIENT_RECEIVED_BYTES.inc_by(data.len() as u64);
         }
-        if written.is_ready() {
-            if let Poll::Ready(Ok(bytes)) = &written {
-                CLIENT_SENT_BYTES.inc_by(*bytes as u64);
-            }
-            self.has_written = true;
-            return written;
-        }
-        let timer = self
-            .write_timer
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(WRITE_WAIT)));
-        while timer.as_mut().poll(cx).is_ready() {
-            if !std::mem::take(&mut self.has_written) {
-                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-            }
-            timer.as_mut().reset(Instant::now() + WRITE_WAIT);
-        }
-        Poll::Pending
-    }
-}
-
-impl AsyncRead for Connection {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        let before = buf.filled().len();
-        let polled = Pin::new(&mut this.stream).poll_read(cx, buf);
-        let read = buf.filled().len() - before;
-        if this.is_client {
-            CLIENT_RECEIVED_BYTES.inc_by(read as u64);
-        }
-        if this.read < PREFACE_BYTES {
-            this.read += read;
-            if this.read >= PREFACE_BYTES {
-                this.pending.preface_arrived();
+        if self.received < PREFACE_BYTES {
+            self.is_http2 |= self.received == 0 && data.starts_with(PREFACE_START);
+            self.received += data.len();
+            if self.received >= PREFACE_BYTES {
+                self.pending.preface_arrived();
             }
         }
-        polled
-    }
-}
-
-impl AsyncWrite for Connection {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        let written = Pin::new(&mut this.stream).poll_write(cx, buf);
-        this.check_written(cx, written)
+        if self.is_client && self.is_http2 {
+            self.authority.apply(data);
+        }
     }
 
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        let written = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
-        this.check_written(cx, written)
+    fn sent(&mut self, bytes: usize) {
+        if self.is_client {
+            CLIENT_SENT_BYTES.inc_by(bytes as u64);
+        }
     }
 
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
+    /// There are no pings in HTTP/1.1.
+    fn sends_pings(&self) -> bool {
+        self.is_http2
     }
 }
 

@@ -3,11 +3,14 @@
 //! A call passes `incoming` (limits connections), `listener` (TLS, HTTP), `router` (selects the service, limits the message size) and
 //! `admission` (limits the bytes in flight), and reaches a service: `kv`, `pipeline`, `lease`, `cluster` or `maintenance`. `etcd`
 //! translates the etcd API. `http` and `health` serve metrics and health checks.
+//! `authority_filter` replaces `:authority` in requests, and `certificates` warns before certificates expire.
 //! `forward` forwards calls to the leader.
 
 mod admission;
+mod authority_filter;
 mod call_context;
 mod calls;
+mod certificates;
 mod cluster;
 mod etcd;
 mod forward;
@@ -24,6 +27,7 @@ mod peer_port;
 mod pipeline;
 mod router;
 mod slow_requests;
+mod uploads;
 
 use std::sync::Arc;
 
@@ -35,6 +39,7 @@ use kv::KvStore;
 use lease::LeaseServer;
 use maintenance::{Hasher, MaintenanceServer};
 
+pub use certificates::Certificates;
 pub use cluster::{Leadership, ReplicaCheck};
 pub use listener::{METRICS_PORT, PortLimits, port_limits, raise_open_files_limit, serve};
 pub use node_state::NodeState;
@@ -73,7 +78,7 @@ impl Services {
         Self {
             node: node.clone(),
             etcd_cluster: etcd::ClusterServer::new(node.clone(), client_tls, peer_tls),
-            etcd_maintenance: etcd::MaintenanceServer::new(node.clone(), maintenance.clone(), hasher),
+            etcd_maintenance: etcd::MaintenanceServer::new(kv.clone(), maintenance.clone(), hasher),
             maintenance,
             leases: LeaseServer::new(kv.clone(), lessor),
             kv,

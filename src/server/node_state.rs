@@ -11,6 +11,7 @@ use nezha_api::etcd;
 use nezha_api::v1::ResponseHeader;
 use tonic::Status;
 
+use super::certificates::Certificates;
 use super::leader_connection::LeaderConnection;
 use crate::config::Config;
 use crate::membership::Identity;
@@ -35,6 +36,8 @@ pub struct NodeState {
     pub store: Arc<Store>,
     cluster_id: u64,
     pub(super) leader_connection: LeaderConnection,
+    /// Certificates of the ports.
+    pub certificates: Certificates,
     leader: ArcSwap<LeaderInfo>,
     stopping: AtomicBool,
     ready: AtomicBool,
@@ -84,6 +87,7 @@ impl NodeState {
         raft: RaftHandle,
         store: Arc<Store>,
         dialer: Dialer,
+        certificates: Certificates,
     ) -> Self {
         Self {
             name: config.name.clone(),
@@ -93,6 +97,7 @@ impl NodeState {
             raft,
             store,
             leader_connection: LeaderConnection::new(dialer),
+            certificates,
             stopping: AtomicBool::new(false),
             ready: AtomicBool::new(false),
             slow_request: config.slow_request,
@@ -168,6 +173,7 @@ impl NodeState {
         let mut last_leader = None;
         loop {
             let metrics = self.raft.metrics();
+            self.raft.track_commits();
             let info = LeaderInfo::from(&metrics);
             if info != **self.leader.load() {
                 if info.leader != self.leader.load().leader {
@@ -213,7 +219,7 @@ impl NodeState {
             cluster_id: self.cluster_id,
             member_id: self.node_id,
             revision: revision.cast_signed(),
-            raft_term: self.leader_info().term,
+            raft_term: self.raft.durable_term(),
         }
     }
 

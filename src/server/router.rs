@@ -21,16 +21,17 @@ use nezha_api::{MESSAGE_BYTES_MAX, errors};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tonic::body::Body;
-use tonic::codegen::http::{Request, Response, Version, header};
+use tonic::codec::CompressionEncoding::Gzip;
+use tonic::codegen::http::{HeaderMap, Request, Response, Version, header};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::{Code, Status};
 use tonic_health::pb::health_server::HealthServer;
 
 use super::Services;
 use super::admission::{
-    AdmittedBody, Budget, ChunkedBody, MessageLimit, Messages, Permit, PermitSlot, ResponsePermit,
+    AdmittedBody, Budget, ChunkedBody, MessageLimit, Messages, Permit, PermitSlot, ResponsePermit, SentChunks,
 };
-use super::call_context::{Arrival, FORWARDED, TIMEOUT, deadline};
+use super::call_context::{Arrival, ENCODING, FORWARDED, upload_deadline};
 use super::calls::Call;
 use super::cluster::ClusterServer;
 use super::etcd::{self, Gateway};
@@ -52,12 +53,13 @@ const ENVELOPE_BYTES: u64 = 512 << 10;
 const CALLS_MAX: usize = 4096;
 /// Retry delay for clients above this limit.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
-/// Deadline of a stream: unlimited, because each message has its own.
-const STREAM_LIFETIME: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// Interval at which calls check if this member has started.
 const START_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum message size of a call without a value. Fits three keys of maximum size (start, end, resume key), with a margin.
 const SMALL_MESSAGE_BYTES_MAX: u64 = 8 * KEY_BYTES_MAX;
+
+/// Header with the encodings that the client accepts.
+const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 
 /// Maximum size of the messages of a keep-alive stream, and of calls of the standard services.
 const STREAM_MESSAGE_BYTES_MAX: u64 = 1 << 10;
@@ -117,25 +119,26 @@ impl Router {
     /// Serves `services` from now on. Later calls change nothing.
     pub fn open(&self, services: &Services) {
         let message_bytes_max = services.kv.value_bytes_max() + ENVELOPE_BYTES;
-        // `MessageLimit` has the limits of the calls.
         let kv = KvServer::new(services.kv.clone());
-        let txn = TxnServiceServer::new(kv.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let kv = KvServiceServer::new(kv).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let etcd_kv = EtcdKvServer::new(etcd::KvServer::new(services.kv.clone()))
-            .max_decoding_message_size(MESSAGE_BYTES_MAX);
         let pipeline_bytes_max = pipeline::VALUE_BYTES_MAX + ENVELOPE_BYTES;
-        let pipeline = PipelineServiceServer::new(PipelineServer::new(services.kv.clone()))
-            .max_decoding_message_size(usize::try_from(pipeline_bytes_max).unwrap_or(usize::MAX));
         let routes = Routes {
-            etcd_kv,
-            etcd_lease: EtcdLeaseServer::new(etcd::LeaseServer::new(services.leases.clone())),
-            etcd_cluster: EtcdClusterServer::new(services.etcd_cluster.clone()),
-            etcd_maintenance: EtcdMaintenanceServer::new(services.etcd_maintenance.clone()),
+            etcd_kv: EtcdKvServer::new(etcd::KvServer::new(services.kv.clone()))
+                .accept_compressed(Gzip)
+                .send_compressed(Gzip),
+            etcd_lease: EtcdLeaseServer::new(etcd::LeaseServer::new(services.leases.clone()))
+                .accept_compressed(Gzip)
+                .send_compressed(Gzip),
+            etcd_cluster: EtcdClusterServer::new(services.etcd_cluster.clone())
+                .accept_compressed(Gzip)
+                .send_compressed(Gzip),
+            etcd_maintenance: EtcdMaintenanceServer::new(services.etcd_maintenance.clone())
+                .accept_compressed(Gzip)
+                .send_compressed(Gzip),
             requests: services.requests.clone(),
-            kv,
-            txn,
+            txn: TxnServiceServer::new(kv.clone()),
+            kv: KvServiceServer::new(kv),
             lease: LeaseServiceServer::new(services.leases.clone()),
-            pipeline,
+            pipeline: PipelineServiceServer::new(PipelineServer::new(services.kv.clone())),
             cluster: ClusterServiceServer::new(ClusterServer::new(services.node.clone())),
             maintenance: MaintenanceServiceServer::new(services.maintenance.clone()),
             standard: standard_services(services),
@@ -143,7 +146,7 @@ impl Router {
                 messages: Messages::One,
                 message_bytes_max,
                 too_large: value_request_too_large,
-                has_sender_timeout: true,
+                is_upload: true,
                 uncounted_bytes_max: 0,
                 budget: services.requests.clone(),
             },
@@ -151,7 +154,7 @@ impl Router {
                 messages: Messages::One,
                 message_bytes_max: MESSAGE_BYTES_MAX as u64,
                 too_large: small_request_too_large,
-                has_sender_timeout: true,
+                is_upload: true,
                 uncounted_bytes_max: 0,
                 budget: services.requests.clone(),
             },
@@ -159,7 +162,7 @@ impl Router {
                 messages: Messages::Many,
                 message_bytes_max: pipeline_bytes_max,
                 too_large: pipeline_request_too_large,
-                has_sender_timeout: true,
+                is_upload: true,
                 uncounted_bytes_max: 0,
                 budget: services.requests.clone(),
             },
@@ -167,7 +170,7 @@ impl Router {
                 messages: Messages::One,
                 message_bytes_max: SMALL_MESSAGE_BYTES_MAX,
                 too_large: small_request_too_large,
-                has_sender_timeout: true,
+                is_upload: true,
                 uncounted_bytes_max: SMALL_MESSAGE_BYTES_MAX,
                 budget: services.requests.clone(),
             },
@@ -175,7 +178,7 @@ impl Router {
                 messages: Messages::Many,
                 message_bytes_max: STREAM_MESSAGE_BYTES_MAX,
                 too_large: small_request_too_large,
-                has_sender_timeout: true,
+                is_upload: true,
                 uncounted_bytes_max: STREAM_MESSAGE_BYTES_MAX,
                 budget: services.requests.clone(),
             },
@@ -251,7 +254,11 @@ impl Service<Request<Body>> for Router {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
+    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
+        // As in etcd, the response is compressed only if the request is.
+        if !request.headers().contains_key(ENCODING) {
+            request.headers_mut().remove(ACCEPT_ENCODING);
+        }
         let path = request.uri().path();
         let is_etcd = path.starts_with("/etcdserverpb.") || path.starts_with("/v3");
         // The member that has forwarded a request converts the error.
@@ -277,7 +284,7 @@ impl Router {
                 tokio::time::sleep(START_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(etcd::START_WAIT, wait).await;
+        let _ = tokio::time::timeout(etcd::LEADER_WAIT, wait).await;
     }
 
     fn serve(&mut self, request: Request<Body>) -> ResponseFuture {
@@ -301,6 +308,7 @@ impl Router {
             return reject(self.starting());
         };
         let Ok(slot) = self.calls.clone().try_acquire_owned() else {
+            routes.requests.uploads.release_call();
             call.finish(Code::ResourceExhausted);
             return reject(errors::overloaded(
                 &self.name,
@@ -311,69 +319,45 @@ impl Router {
         let Some((service, method)) = path.trim_start_matches('/').split_once('/') else {
             return reject(Status::unimplemented(format!("unknown method: {path}")));
         };
+        // Only the JSON gateway sends requests that already have a permit.
+        let is_gateway = request.extensions().get::<Permit>().is_some();
+        macro_rules! serve {
+            ($service:ident, $limit:expr, chunked: $chunked:expr) => {{
+                let limit: &MessageLimit = $limit;
+                let decoded_bytes_max = usize::try_from(limit.message_bytes_max).unwrap_or(usize::MAX);
+                let (request, permit) = admitted(request, limit);
+                let mut service = routes
+                    .$service
+                    .clone()
+                    .max_decoding_message_size(decoded_bytes_max);
+                respond(
+                    service.call(request),
+                    call,
+                    slot,
+                    permit,
+                    $chunked,
+                    is_gateway,
+                )
+            }};
+        }
         match service {
-            "nezha.v1.KvService" => {
-                let (request, permit) = admitted(request, routes.kv_limit(method));
-                let response = routes.kv.clone().call(request);
-                respond(response, call, slot, permit, method == "Scan")
-            }
-            "nezha.v1.TxnService" => {
-                let (request, permit) = admitted(request, routes.kv_limit(method));
-                respond(routes.txn.clone().call(request), call, slot, permit, false)
-            }
-            "nezha.v1.LeaseService" => {
-                let (request, permit) = admitted(request, &routes.small_request);
-                respond(routes.lease.clone().call(request), call, slot, permit, false)
-            }
-            "etcdserverpb.KV" => {
-                let (request, permit) = admitted(request, routes.kv_limit(method));
-                respond(routes.etcd_kv.clone().call(request), call, slot, permit, false)
-            }
+            "nezha.v1.KvService" => serve!(kv, routes.kv_limit(method), chunked: method == "Scan"),
+            "nezha.v1.TxnService" => serve!(txn, routes.kv_limit(method), chunked: false),
+            "nezha.v1.LeaseService" => serve!(lease, &routes.small_request, chunked: false),
+            "nezha.v1.PipelineService" => serve!(pipeline, &routes.pipeline_request, chunked: true),
+            "nezha.v1.ClusterService" => serve!(cluster, &routes.small_request, chunked: false),
+            "nezha.v1.MaintenanceService" => serve!(maintenance, &routes.small_request, chunked: false),
+            "etcdserverpb.KV" => serve!(etcd_kv, routes.kv_limit(method), chunked: false),
             "etcdserverpb.Lease" if method == "LeaseKeepAlive" => {
-                let (request, permit) = admitted(request, &routes.small_stream);
-                respond(routes.etcd_lease.clone().call(request), call, slot, permit, true)
+                serve!(etcd_lease, &routes.small_stream, chunked: true)
             }
-            "etcdserverpb.Lease" => {
-                let (request, permit) = admitted(request, &routes.small_request);
-                respond(routes.etcd_lease.clone().call(request), call, slot, permit, false)
-            }
-            "etcdserverpb.Cluster" => {
-                let (request, permit) = admitted(request, &routes.small_request);
-                respond(
-                    routes.etcd_cluster.clone().call(request),
-                    call,
-                    slot,
-                    permit,
-                    false,
-                )
-            }
-            "etcdserverpb.Maintenance" => {
-                let (request, permit) = admitted(request, &routes.small_request);
-                let response = routes.etcd_maintenance.clone().call(request);
-                respond(response, call, slot, permit, false)
-            }
-            "nezha.v1.PipelineService" => {
-                let (request, permit) = admitted(request, &routes.pipeline_request);
-                respond(routes.pipeline.clone().call(request), call, slot, permit, true)
-            }
-            "nezha.v1.ClusterService" => {
-                let (request, permit) = admitted(request, &routes.small_request);
-                respond(routes.cluster.clone().call(request), call, slot, permit, false)
-            }
-            "nezha.v1.MaintenanceService" => {
-                let (request, permit) = admitted(request, &routes.small_request);
-                respond(
-                    routes.maintenance.clone().call(request),
-                    call,
-                    slot,
-                    permit,
-                    false,
-                )
-            }
+            "etcdserverpb.Lease" => serve!(etcd_lease, &routes.small_request, chunked: false),
+            "etcdserverpb.Cluster" => serve!(etcd_cluster, &routes.small_request, chunked: false),
+            "etcdserverpb.Maintenance" => serve!(etcd_maintenance, &routes.small_request, chunked: false),
             service if service.starts_with("grpc.") => {
                 let (request, permit) = admitted(request, &routes.small_stream);
                 let response = Box::pin(routes.standard.clone().call(request));
-                respond(response, call, slot, permit, true)
+                respond(response, call, slot, permit, true, false)
             }
             _ => reject(Status::unimplemented(format!("unknown service: {service}"))),
         }
@@ -386,10 +370,10 @@ fn admitted(request: Request<Body>, limit: &MessageLimit) -> (Request<Body>, Per
     let (mut parts, body) = request.into_parts();
     parts.extensions.insert(permit.clone());
     parts.extensions.insert(Arrival(arrived));
-    let stated = parts.headers.get(TIMEOUT).and_then(|value| value.to_str().ok());
     let until = match limit.messages {
-        Messages::One | Messages::WriteResponse => deadline(stated, arrived),
-        Messages::Many => arrived + STREAM_LIFETIME,
+        Messages::One | Messages::WriteResponse => upload_deadline(&parts.headers, arrived),
+        // Each message of a stream has its own deadline.
+        Messages::Many => upload_deadline(&HeaderMap::new(), arrived),
     };
     let mut limit = limit.clone();
     if let Some(counted) = parts.extensions.remove::<Permit>() {
@@ -402,13 +386,14 @@ fn admitted(request: Request<Body>, limit: &MessageLimit) -> (Request<Body>, Per
 }
 
 /// Returns the response, and releases the slot of the call. Scans have their own slots. `chunked`: the response is a
-/// stream, and the call ends with it.
+/// stream, and the call ends with it. `is_gateway`: the JSON gateway has sent the request, and sends the response in chunks.
 fn respond(
     response: ResponseFuture,
     call: Call,
     slot: OwnedSemaphorePermit,
     permit: PermitSlot,
     chunked: bool,
+    is_gateway: bool,
 ) -> ResponseFuture {
     Box::pin(async move {
         let response = response.await?;
@@ -418,7 +403,6 @@ fn respond(
             call.finish(status.code());
             return Ok(status.into_http());
         }
-        // The JSON gateway also needs it.
         let permit = response.extensions().get::<ResponsePermit>().cloned();
         let stream = if chunked && status.is_none() {
             Some(call)
@@ -426,10 +410,11 @@ fn respond(
             call.finish(status.map_or(Code::Ok, |status| status.code()));
             None
         };
-        if permit.is_none() && stream.is_none() {
+        if (permit.is_none() || is_gateway) && stream.is_none() {
             return Ok(response);
         }
-        Ok(response.map(|body| Body::new(ChunkedBody::new(body, permit, stream))))
+        let sent = response.extensions().get::<SentChunks>().cloned();
+        Ok(response.map(|body| Body::new(ChunkedBody::new(body, permit, stream).counted(sent))))
     })
 }
 

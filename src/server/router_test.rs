@@ -43,7 +43,7 @@ async fn put(body: &'static str) -> Option<Status> {
         messages: Messages::One,
         message_bytes_max: SMALL_MESSAGE_BYTES_MAX,
         too_large: small_request_too_large,
-        has_sender_timeout: true,
+        is_upload: true,
         uncounted_bytes_max: 0,
         budget: Budget::new("requests", "n1", 1 << 20, Duration::from_secs(1)),
     };

@@ -13,15 +13,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use nezha_api::etcd::AlarmType;
 use nezha_api::log::Request;
-use nezha_vlog::{EntryMeta, EntryMetaPayload, LogId, OpMeta, ValueRef};
+use nezha_vlog::{EntryMeta, EntryMetaPayload, LogId, OpKind, OpMeta, ValueRef};
 use parking_lot::MutexGuard;
 use prost::Message;
 
 use super::planted_bugs::{Bug, planted};
 use super::{Store, StoreError, SuperVersion};
-use crate::storage::index::{Index, IndexEntry, IndexError, ValueLocation, WriteSet};
-use crate::txn::{Pair, Refusal, RequestResult, Visitor, select, visit_range};
+use crate::storage::index::{AppliedState, Index, IndexEntry, IndexError, ValueLocation, WriteSet};
+use crate::txn::{Pair, RANGES_BYTES_MAX, RangeMemory, Refusal, RequestResult, Visitor, select, visit_range};
 
 use batch::Batch;
 pub(crate) use batch::account;
@@ -147,14 +148,14 @@ impl Store {
                     return;
                 };
                 drop(pinned);
-                let mut memory = 0;
-                // The client of the others has stopped waiting.
-                for range in pending.into_iter().filter(|range| !range.result.is_closed()) {
+                let mut memory = RangeMemory::new(RANGES_BYTES_MAX);
+                for range in pending {
                     let visit = |visitor: &mut Visitor<'_>| {
                         visit_range(&range.request, view, &range.overlay, visitor)
                     };
                     let value = |(key, entry): &Pair| super_version.read(entry, key);
-                    let selected = select(&range.request, &mut memory, visit, &value);
+                    let is_canceled = || range.result.is_closed();
+                    let selected = select(&range.request, &mut memory, visit, &value, &is_canceled);
                     // The client may have disconnected.
                     let _ = range.result.send(selected);
                 }
@@ -194,6 +195,17 @@ impl Store {
 
     pub(super) fn commits(&self) -> MutexGuard<'_, ()> {
         self.commits.lock()
+    }
+}
+
+/// Checks that no alarm forbids a change, as in etcd. `adds_data`: it writes values or grants leases.
+pub fn check_alarms(state: &AppliedState, adds_data: bool) -> Result<(), Refusal> {
+    if state.has_alarm(AlarmType::Corrupt) {
+        Err(Refusal::Alarm(AlarmType::Corrupt))
+    } else if adds_data && state.has_alarm(AlarmType::Nospace) {
+        Err(Refusal::Alarm(AlarmType::Nospace))
+    } else {
+        Ok(())
     }
 }
 
@@ -288,7 +300,10 @@ fn apply_batch(
                 batch.state.membership = bytes;
                 ApplyResult::None
             }
-            Payload::Write(op) => ApplyResult::Write(batch.write(entry.log_id.index, op)?),
+            Payload::Write(op) => match check_alarms(&batch.state, op.kind == OpKind::Put) {
+                Ok(()) => ApplyResult::Write(batch.write(entry.log_id.index, op)?),
+                Err(refusal) => ApplyResult::Request(Err(refusal)),
+            },
             Payload::Request(request, values) => {
                 let mut applier = RequestApplier {
                     batch: &mut batch,

@@ -57,9 +57,12 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the cause is a full disk.
+    /// Whether a write failed for lack of space, or the disk has less free space than a flush needs.
     pub fn is_no_space(&self) -> bool {
-        matches!(self, StoreError::Index(IndexError::NoSpace { .. })) || caused_by_no_space(self)
+        matches!(
+            self,
+            StoreError::Index(IndexError::DiskFull { .. } | IndexError::NoSpace { .. })
+        ) || caused_by_no_space(self)
     }
 
     /// Converts an error of the log in `log_dir`.
@@ -74,11 +77,23 @@ impl StoreError {
                 offset,
                 reason: reason.to_string(),
             },
-            nezha_vlog::Error::NoSuchSegment(segment) => StoreError::Corruption {
+            nezha_vlog::Error::RecoveryFailed {
+                case,
+                segment,
+                offset,
+                reason,
+            } => StoreError::Corruption {
                 file: nezha_vlog::format::segment_path(log_dir, segment),
-                offset: 0,
-                reason: "file is missing".to_owned(),
+                offset,
+                reason: format!("{reason} ({case})"),
             },
+            nezha_vlog::Error::NoSuchSegment(segment) | nezha_vlog::Error::MissingSegment { segment, .. } => {
+                StoreError::Corruption {
+                    file: nezha_vlog::format::segment_path(log_dir, segment),
+                    offset: 0,
+                    reason: "file is missing".to_owned(),
+                }
+            }
             other => StoreError::Log(other),
         }
     }
@@ -101,12 +116,13 @@ impl StoreError {
     }
 }
 
-/// Whether a source of `error` is the `StorageFull` error of the operating system.
+/// Whether a source of `error` is an error of the operating system for a full disk or an exceeded quota.
 pub fn caused_by_no_space(error: &(dyn std::error::Error + 'static)) -> bool {
+    let kinds = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
     std::iter::successors(Some(error), |error| error.source()).any(|error| {
         error
             .downcast_ref::<io::Error>()
-            .is_some_and(|error| error.kind() == io::ErrorKind::StorageFull)
+            .is_some_and(|error| kinds.contains(&error.kind()))
     })
 }
 

@@ -55,7 +55,7 @@ use crate::storage::index::{Engine, Index, IndexEntry};
 
 #[cfg(any(test, debug_assertions))]
 pub use apply::apply_entries;
-pub use apply::{ApplyContext, ApplyResult, Relocation, WriteResult};
+pub use apply::{ApplyContext, ApplyResult, Relocation, WriteResult, check_alarms};
 pub use consistency::{Inconsistency, LogFacts, check_order, check_segments};
 pub use corruption::CorruptFile;
 pub use error::{StoreError, caused_by_no_space};
@@ -451,11 +451,12 @@ fn write_current(data: &DataDir, number: u64) -> Result<(), StoreError> {
 }
 
 fn create_store_dir(data: &DataDir, number: u64) -> Result<(), StoreError> {
-    let values = values_dir(data, number);
-    Ok(data
-        .fs()
-        .create_dir_all(&values)
-        .map_err(checksummed_file::io_error("create", &values))?)
+    for dir in [values_dir(data, number), index_dir(data, number)] {
+        data.fs()
+            .create_dir_all(&dir)
+            .map_err(checksummed_file::io_error("create", &dir))?;
+    }
+    Ok(())
 }
 
 /// Syncs the directories of a store, so that their entries are durable.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use nezha_api::etcd::AlarmMember;
 use nezha_gc::SegmentWriter;
 use nezha_vlog::{Log, LogId, SegmentId, decode_record};
 use parking_lot::Mutex;
@@ -39,6 +40,8 @@ pub struct SnapshotMeta {
     pub max_node_id: u64,
     /// Revision of the store.
     pub revision: u64,
+    /// Active alarms.
+    pub alarms: Vec<AlarmMember>,
 }
 
 /// A key of a snapshot.
@@ -221,6 +224,7 @@ impl SnapshotStager {
         self.state.membership = meta.membership;
         self.state.max_node_id = meta.max_node_id;
         self.state.revision = meta.revision;
+        self.state.alarms = meta.alarms;
         let leases = std::mem::take(&mut self.leases).into_iter();
         self.commit(leases.map(|(id, lease)| (id, Some(lease))).collect())?;
         self.index.flush()?;

@@ -23,6 +23,7 @@ pub(super) fn meta() -> SnapshotMeta {
         membership,
         max_node_id: 4,
         revision: 900,
+        alarms: Vec::new(),
     }
 }
 
@@ -285,15 +286,23 @@ fn invalid_snapshots_are_rejected() {
 fn empty_snapshot_can_be_installed() {
     let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
     let (node_before, _) = old_node(&fs, &engine);
-    node_before
-        .store
-        .install(&stage(&node_before.store, &Rows::new()).unwrap())
-        .unwrap();
+    let alarms = vec![nezha_api::etcd::AlarmMember {
+        member_id: 2,
+        alarm: 1,
+    }];
+    let meta = SnapshotMeta {
+        alarms: alarms.clone(),
+        ..meta()
+    };
+    let staged = node_before.store.stage().unwrap().finish(meta).unwrap();
+    node_before.store.install(&staged).unwrap();
+    drop(staged);
     assert!(node_before.rows().is_empty());
     drop(node_before);
     let node = node(&fs, &engine);
     assert!(node.rows().is_empty());
-    assert_eq!(node.store.index().state().applied, Some(id(SNAPSHOT_AT)));
+    let state = node.store.index().state();
+    assert_eq!((state.applied, state.alarms), (Some(id(SNAPSHOT_AT)), alarms));
 }
 
 #[test]

@@ -391,6 +391,13 @@ fn crashes_lose_no_acknowledged_write() {
     }
 }
 
+/// A leader with corrupt files transfers leadership only to a member that returns its status, which contains the disk usage.
+#[test]
+fn the_disk_usage_is_known_without_rocksdb() {
+    let node = map_node(&CrashFs::new(), &Arc::new(MapEngine::default())).unwrap();
+    assert!(node.store.disk_bytes().unwrap() > 0);
+}
+
 #[test]
 fn index_behind_the_purge_point_is_rejected() {
     let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));

@@ -7,16 +7,13 @@ use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-/// Maximum number of comparisons or operations in a list. In a nested transaction, the longest list of each enclosing
-/// transaction reduces it.
-const OPERATIONS_MAX: usize = 128;
-
 /// Maximum number of transactions inside of each other. All members must be able to decode the log entry, and protobuf decoders
 /// refuse messages with more than 100 levels, of which a nested transaction takes two.
 const LEVELS_MAX: usize = 32;
 
-/// Maximum number of comparisons and operations in total. Bounds the time for which a transaction blocks all others.
-const TOTAL_MAX: usize = 10_000;
+/// Maximum number of comparisons and operations in total: three lists with the highest limit that kvd accepts. Bounds the time for
+/// which a transaction blocks all others.
+const TOTAL_MAX: usize = 30_000;
 
 /// Why a request is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -32,9 +29,12 @@ pub enum InvalidRequest {
     LeaseProvided,
     /// A list is too long, or all lists together.
     #[error(
-        "too many comparisons or operations: limit {OPERATIONS_MAX} per list, minus the longest list of each enclosing transaction, and {TOTAL_MAX} in total; split the transaction"
+        "too many comparisons or operations: limit {list_max} per list (--max-txn-ops, reduced by the longest list of each enclosing transaction), {TOTAL_MAX} in total; split the transaction or raise --max-txn-ops"
     )]
-    TooManyOperations,
+    TooManyOperations {
+        /// Limit of each list in this transaction.
+        list_max: usize,
+    },
     /// Too many transactions are inside of each other.
     #[error("transactions are nested too deeply: limit {LEVELS_MAX} levels")]
     TooDeep,
@@ -49,9 +49,10 @@ pub enum InvalidRequest {
     NoOperation,
 }
 
-/// Validates a transaction.
-pub fn check(txn: &TxnRequest) -> Result<(), InvalidRequest> {
-    check_lists(txn, OPERATIONS_MAX, LEVELS_MAX, &mut 0)?;
+/// Validates a transaction whose lists have at most `max_txn_ops` comparisons or operations. In a nested transaction, the longest
+/// list of each enclosing transaction reduces this limit.
+pub fn check(txn: &TxnRequest, max_txn_ops: usize) -> Result<(), InvalidRequest> {
+    check_lists(txn, max_txn_ops, LEVELS_MAX, &mut 0)?;
     check_writes(&txn.success)?;
     check_writes(&txn.failure).map(drop)
 }
@@ -100,15 +101,27 @@ pub fn is_serializable(txn: &TxnRequest) -> bool {
         })
 }
 
-/// Whether the response may contain the keys of a range.
-pub fn returns_ranges(txn: &TxnRequest) -> bool {
-    let mut operations = txn.success.iter().chain(&txn.failure);
-    operations.any(|operation| match &operation.request {
-        Some(Request::RequestRange(range)) => !range.range_end.is_empty(),
-        Some(Request::RequestDeleteRange(delete)) => delete.prev_kv && !delete.range_end.is_empty(),
-        Some(Request::RequestTxn(nested)) => returns_ranges(nested),
-        _ => false,
-    })
+/// Returns a read for each range whose keys the response may contain, in both branches.
+pub fn returned_ranges(txn: &TxnRequest) -> Vec<RangeRequest> {
+    let mut ranges = Vec::new();
+    for operation in txn.success.iter().chain(&txn.failure) {
+        match &operation.request {
+            Some(Request::RequestRange(range)) if !range.range_end.is_empty() => ranges.push(RangeRequest {
+                revision: 0,
+                ..range.clone()
+            }),
+            Some(Request::RequestDeleteRange(delete)) if delete.prev_kv && !delete.range_end.is_empty() => {
+                ranges.push(RangeRequest {
+                    key: delete.key.clone(),
+                    range_end: delete.range_end.clone(),
+                    ..RangeRequest::default()
+                });
+            }
+            Some(Request::RequestTxn(nested)) => ranges.append(&mut returned_ranges(nested)),
+            _ => {}
+        }
+    }
+    ranges
 }
 
 fn check_key(key: &Bytes) -> Result<(), InvalidRequest> {
@@ -121,19 +134,18 @@ fn check_key(key: &Bytes) -> Result<(), InvalidRequest> {
 
 fn check_lists(
     txn: &TxnRequest,
-    operations_max: usize,
+    list_max: usize,
     levels_max: usize,
     total: &mut usize,
 ) -> Result<(), InvalidRequest> {
     let inner_levels = levels_max.checked_sub(1).ok_or(InvalidRequest::TooDeep)?;
     *total += txn.compare.len() + txn.success.len() + txn.failure.len();
+    let too_many = InvalidRequest::TooManyOperations { list_max };
     if *total > TOTAL_MAX {
-        return Err(InvalidRequest::TooManyOperations);
+        return Err(too_many);
     }
     let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
-    let left = operations_max
-        .checked_sub(longest)
-        .ok_or(InvalidRequest::TooManyOperations)?;
+    let left = list_max.checked_sub(longest).ok_or(too_many)?;
     for compare in &txn.compare {
         check_key(&compare.key)?;
     }

@@ -23,12 +23,15 @@ use prost::Message;
 pub use branch::{Branch, Step, TxnState};
 pub use check::{
     InvalidRequest, check, check_delete_range, check_put, check_range, is_read_only, is_serializable,
-    returns_ranges,
+    returned_ranges,
 };
 pub use prepare::{PrepareError, PreparedTxn, copied_keys, prepare, reads_values};
 pub use read::read;
 pub use result::{OperationResult, RangeRead, Refusal, RequestResult, TxnResult, check_revision};
-pub use select::{Overlay, Pair, RangeError, RangeResult, Visitor, has_filters, select, visit_range};
+pub use select::{
+    Overlay, Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult, Visitor, has_filters, pair_bytes,
+    range_bytes_max, select, visit_range,
+};
 
 use crate::storage::index::ScanRange;
 

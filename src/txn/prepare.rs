@@ -31,6 +31,9 @@ pub enum PrepareError {
     /// It does not fit into a log entry.
     #[error("transaction too large: limit {BODY_LEN_MAX} bytes; split it")]
     TooLarge,
+    /// The caller no longer waits for the result.
+    #[error("the caller has disconnected")]
+    Canceled,
     /// A value cannot be read.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -38,10 +41,15 @@ pub enum PrepareError {
 
 /// Converts `txn`. The values come from `state`; apply detects if they have changed since.
 ///
-/// Blocking: reads values if a comparison or `ignore_value` needs them.
-pub fn prepare(txn: TxnRequest, state: &SuperVersion) -> Result<PreparedTxn, PrepareError> {
+/// Blocking: reads values if a comparison or `ignore_value` needs them, until `is_canceled` returns true.
+pub fn prepare(
+    txn: TxnRequest,
+    state: &SuperVersion,
+    is_canceled: &dyn Fn() -> bool,
+) -> Result<PreparedTxn, PrepareError> {
     let mut preparer = Preparer {
         state,
+        is_canceled,
         values: Vec::new(),
         value_bytes: 0,
     };
@@ -80,6 +88,7 @@ pub fn copied_keys(txn: &TxnRequest) -> Vec<Bytes> {
 
 struct Preparer<'a> {
     state: &'a SuperVersion,
+    is_canceled: &'a dyn Fn() -> bool,
     values: Vec<(Bytes, Bytes)>,
     /// Size of the records of all puts.
     value_bytes: u64,
@@ -154,7 +163,7 @@ impl Preparer<'_> {
         &self,
         compare: &etcd::Compare,
         requested: &Bytes,
-    ) -> Result<ComparedValues, StoreError> {
+    ) -> Result<ComparedValues, PrepareError> {
         let mut compared = ComparedValues {
             holds: true,
             keys: 0,
@@ -162,10 +171,14 @@ impl Preparer<'_> {
         };
         let mut failed = Ok(());
         let range = key_range(&compare.key, &compare.range_end);
-        self.state.index().scan(&range, &mut |item| {
+        let scanned = self.state.index().scan(&range, &mut |item| {
             let ScanItem::Row { key, entry } = item else {
                 return ControlFlow::Continue(());
             };
+            if (self.is_canceled)() {
+                failed = Err(PrepareError::Canceled);
+                return ControlFlow::Break(());
+            }
             compared.keys += 1;
             if compared.keys > COMPARED_KEYS_MAX {
                 // Apply refuses the transaction.
@@ -177,13 +190,14 @@ impl Preparer<'_> {
                 match self.state.read(&entry, &key) {
                     Ok(value) => compared.holds = result_holds(compare.result, value.cmp(requested)),
                     Err(error) => {
-                        failed = Err(error);
+                        failed = Err(error.into());
                         return ControlFlow::Break(());
                     }
                 }
             }
             ControlFlow::Continue(())
-        })?;
+        });
+        scanned.map_err(StoreError::from)?;
         failed?;
         compared.holds &= compared.keys > 0;
         Ok(compared)

@@ -8,21 +8,23 @@ use nezha_api::log::Txn;
 
 use super::branch::{Branch, Step, TxnState};
 use super::result::{OperationResult, RangeRead, Refusal, RequestResult, TxnResult, check_revision};
-use super::select::{Overlay, Pair, RangeError, select, visit_range};
+use super::select::{Overlay, Pair, RangeError, RangeMemory, select, visit_range};
 use crate::storage::index::{IndexEntryMeta, IndexError, IndexView, ScanRange};
 use crate::storage::{StoreError, SuperVersion};
 
 /// Runs a transaction that contains only range reads, at one consistent state.
 ///
-/// Blocking: reads the index.
+/// Blocking: reads the index, until `is_canceled` returns true.
 pub fn read(
     txn: &Txn,
     super_version: &Arc<SuperVersion>,
+    mut memory: RangeMemory,
+    is_canceled: &dyn Fn() -> bool,
 ) -> Result<Result<RequestResult, Refusal>, RangeError> {
     let mut result = Ok(Err(Refusal::Conflict));
     super_version
         .index()
-        .view(&mut |view| result = read_view(txn, super_version, view))
+        .view(&mut |view| result = read_view(txn, super_version, &mut memory, is_canceled, view))
         .map_err(StoreError::from)?;
     result
 }
@@ -30,6 +32,8 @@ pub fn read(
 fn read_view(
     txn: &Txn,
     super_version: &Arc<SuperVersion>,
+    memory: &mut RangeMemory,
+    is_canceled: &dyn Fn() -> bool,
     view: &dyn IndexView,
 ) -> Result<Result<RequestResult, Refusal>, RangeError> {
     let chosen = Branch::choose(txn, &mut ViewState(view)).map_err(StoreError::from)?;
@@ -38,7 +42,7 @@ fn read_view(
         Err(refusal) => return Ok(Err(refusal)),
     };
     let state = view.state();
-    let (mut operations, mut memory) = (Vec::with_capacity(branch.steps.len()), 0);
+    let mut operations = Vec::with_capacity(branch.steps.len());
     for step in &branch.steps {
         // The transaction contains no other operations.
         let Step::Range(range) = step else { continue };
@@ -49,9 +53,10 @@ fn read_view(
         let value = |(key, entry): &Pair| super_version.read(entry, key);
         let selected = select(
             range,
-            &mut memory,
+            memory,
             |visitor| visit_range(range, view, &overlay, visitor),
             &value,
+            is_canceled,
         )?;
         operations.push(OperationResult::Range(
             state.revision,

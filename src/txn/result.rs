@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use nezha_api::etcd::RangeRequest;
+use nezha_api::etcd::{AlarmType, RangeRequest};
 use tokio::sync::oneshot;
 
 use super::select::{Pair, RangeError, RangeResult};
@@ -88,6 +88,10 @@ pub enum Refusal {
     Compacted,
     /// The requested revision does not exist yet.
     FutureRevision,
+    /// An alarm forbids the change.
+    Alarm(AlarmType),
+    /// Too many alarms are active.
+    TooManyAlarms,
 }
 
 /// Checks the revision of a read. The store keeps only the current one.

@@ -161,6 +161,7 @@ TRANSACTIONS = [
     ("reads only", txn(get("a"), get(*ALL, limit=1), get("x"))),
     ("reads after writes", txn(put("m", "1", prev_kv=True), get("m"), delete("b", prev_kv=True), get(*ALL), get("b"))),
     ("read of the revision before its writes", txn(put("m", "2"), get("m", revision="now"), get("m"))),
+    ("one key, sorted by value", txn(delete("x"), get("m", sort_target="VALUE", sort_order="ASCEND"))),
     ("deletes that change nothing", txn(delete("x"), delete("c", "a"), get("a"))),
     ("a delete that changes nothing, then a put", txn(delete("x"), put("m", "3"), delete("x", "y"))),
     ("failure", txn(put("m", "4"), compare=[when("a", "VERSION", "EQUAL", 0)], failure=[get("a"), put("n", "1")])),
@@ -276,16 +277,39 @@ LEASES = [
     ("after the expiry", time_to_live(6)),
 ]
 
+NOSPACE = {"memberID": 4, "alarm": "NOSPACE"}
+CORRUPT = {"memberID": 5, "alarm": "CORRUPT"}
+
 ALARMS = [
     ("none", maintenance("alarm")),
-    ("alarm: activate", maintenance("alarm", action="ACTIVATE", memberID="member", alarm="NOSPACE")),
-    ("alarm: all", maintenance("alarm", action="GET")),
-    ("alarm: of another member", maintenance("alarm", memberID=5)),
-    ("of another kind", maintenance("alarm", alarm="CORRUPT")),
-    ("alarm: put in the branch that does not run", txn(put("a"), compare=[when("a", "VERSION", "LESS", 0)])),
-    ("delete while puts are refused", delete("a")),
-    ("alarm: deactivate", maintenance("alarm", action="DEACTIVATE", memberID="member", alarm="NOSPACE")),
+    ("no alarm", maintenance("alarm", action="ACTIVATE", memberID="member")),
+    ("activate", maintenance("alarm", action="ACTIVATE", **NOSPACE)),
+    ("activate again", maintenance("alarm", action="ACTIVATE", **NOSPACE)),
+    ("all", maintenance("alarm", action="GET")),
+    ("of another member", maintenance("alarm", memberID=5)),
+    ("of another type", maintenance("alarm", alarm="CORRUPT")),
+    ("NOSPACE", put("a")),
+    ("NOSPACE", txn(put("a"), compare=[when("a", "VERSION", "LESS", 0)])),
+    ("NOSPACE", txn(get("a"), delete("a"))),
+    ("NOSPACE", grant(8, 60)),
+    ("NOSPACE", get(*ALL)),
+    ("NOSPACE", delete("a")),
+    ("NOSPACE", maintenance("status")),
+    ("deactivate another one", maintenance("alarm", action="DEACTIVATE", memberID=5, alarm="NOSPACE")),
+    ("deactivate", maintenance("alarm", action="DEACTIVATE", **NOSPACE)),
     ("deactivated", maintenance("alarm")),
+    ("deactivated", grant(8, 60)),
+    ("activate", maintenance("alarm", action="ACTIVATE", **CORRUPT)),
+    ("CORRUPT", put("a")),
+    ("CORRUPT", delete("a")),
+    ("CORRUPT", txn(get("a"), delete("a"))),
+    ("CORRUPT", grant(9, 60)),
+    ("CORRUPT", ("lease/revoke", {"ID": 8})),
+    ("CORRUPT", get(*ALL)),
+    ("CORRUPT", txn(get("a"))),
+    ("CORRUPT", maintenance("status")),
+    ("deactivate", maintenance("alarm", action="DEACTIVATE", **CORRUPT)),
+    ("deactivated", ("lease/revoke", {"ID": 8})),
 ]
 
 GATEWAY = [
@@ -317,7 +341,7 @@ GATEWAY = [
 # Named calls. The path `sleep` only waits for a number of seconds.
 FIXED = KEYS + TRANSACTIONS + DUPLICATES + COMPARES + SERVER + LEASES + ALARMS + GATEWAY
 
-# Calls that end the process of etcd 3.5.1. Only Nezha receives them.
+# Calls that end the process of etcd 3.5.16. Only Nezha receives them.
 CRASHES = [
     ("crash: unknown sort_target", get("a", sort_target=9)),
     ("crash: unknown sort_target in a transaction", txn(get("a", sort_target=9))),

@@ -122,16 +122,8 @@ DIFFERENCES = [
         lambda _, nezha: nezha["http_status"] == 501,
     ),
     Difference(
-        "Alarms",
-        "`NOSPACE` refuses puts until an operator deactivates it",
-        "none; `ACTIVATE` is not supported",
-        "Nezha accepts puts again when the disk has free space.",
-        r"\(alarm: .*\)",
-        lambda _, nezha: nezha["http_status"] in (200, 501) and "alarms" not in nezha,
-    ),
-    Difference(
         "Unknown number in `sort_order` or `sort_target`",
-        "version 3.5.1 ignores the order, and crashes because of the target",
+        "version 3.5.16 ignores the order, and crashes because of the target",
         "refused with `invalid sort option`",
         "Later versions of etcd do so, too.",
         r"\((crash: )?unknown sort_.*\)",
@@ -139,7 +131,7 @@ DIFFERENCES = [
     ),
     Difference(
         "Unknown number in `action` or `alarm`; `ignore_value` after a delete of the key in the same transaction",
-        "version 3.5.1 crashes",
+        "version 3.5.16 crashes",
         "a response or an error",
         "A bug of etcd.",
         r"\(crash: .*\)",
@@ -164,18 +156,26 @@ DIFFERENCES = [
     Difference(
         "Nested transactions",
         "limited only by the length of lists",
-        "up to 32 levels, and 10,000 operations in total",
+        "up to 32 levels, and 30,000 operations in total",
         "A transaction delays all others.",
         r"\(33 levels\)",
         refusal("too many operations in txn request"),
     ),
     Difference(
-        "JSON: base64 for URLs or without padding",
+        "JSON: unknown name of an enum",
+        "ignored by the package of Debian 13",
         "refused",
-        "accepted",
-        "The JSON format of protobuf allows both.",
-        r"\(base64 .*\)",
-        lambda etcd, nezha: (etcd["http_status"], nezha["http_status"]) == (400, 200),
+        "Otherwise, a misspelled `sort_order` would be ignored. Other builds of version 3.5 refuse it, too.",
+        r"\(malformed: (enum in lower case|unknown enum in a comparison)\)",
+        lambda _, nezha: nezha["http_status"] == 400,
+    ),
+    Difference(
+        "JSON: GET instead of POST",
+        "status 501 in the package of Debian 13",
+        "status 405",
+        "Other builds of version 3.5 return 405, too.",
+        r"\(GET instead of POST\)",
+        lambda etcd, nezha: (etcd["http_status"], nezha["http_status"]) == (501, 405),
     ),
     Difference(
         "JSON: error text for a malformed request",
@@ -183,7 +183,7 @@ DIFFERENCES = [
         "another text with the same code",
         "The parsers differ.",
         r"\(malformed: .*\)\.(error|message)",
-        lambda etcd, nezha: bool(etcd and nezha),
+        lambda _, nezha: bool(nezha),
     ),
     Difference(
         "JSON: unknown path",
@@ -192,6 +192,14 @@ DIFFERENCES = [
         "Clients of gRPC receive the same code.",
         r"\(unknown path\)",
         lambda _, nezha: nezha["http_status"] == 501 and "error" in nezha,
+    ),
+    Difference(
+        "JSON: field `error`",
+        "not in the package of Debian 13",
+        "the same text as `message`",
+        "Other builds of version 3.5 have it, and clients read it.",
+        r"\.error",
+        lambda etcd, nezha: etcd == nezha or etcd is None and bool(nezha),
     ),
 ]
 

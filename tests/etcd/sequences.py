@@ -70,7 +70,7 @@ class Generator:
         while True:
             path, body = self.nested(DEPTH)
             text = json.dumps(body)
-            # etcd 3.5.1 crashes if a transaction deletes a key and then puts it with ignore_value or ignore_lease.
+            # etcd 3.5.16 crashes if a transaction deletes a key and then puts it with ignore_value or ignore_lease.
             if "ignore_" not in text or not re.search(r'delete_range": {"key": "[^"]*", "range_end": "\\u0000"', text):
                 return path, body
 

@@ -16,6 +16,9 @@ sys.path.append(str(ROOT / "benches"))
 
 import clusters
 
+# Settings of Go for its packages from Debian, among them the source of etcd 3.4.
+GOPATH = pathlib.Path("/usr/share/gocode")
+GO = {"GO111MODULE": "off", "GOPATH": str(GOPATH), "GOCACHE": str(ROOT / "target/test/go")}
 # File system in memory, for the data of servers. Without it, the default directory for temporary files.
 MEMORY = "/dev/shm" if os.path.isdir("/dev/shm") else None
 # Fields of type bytes in requests. Calls contain them as text with one character per byte.

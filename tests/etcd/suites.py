@@ -21,15 +21,14 @@ from servers import ROOT, clusters
 
 HERE = pathlib.Path(__file__).resolve().parent
 TARGET = ROOT / "target/test/suites"
-# Go packages from Debian, among them the source of etcd 3.4.
-GOPATH = pathlib.Path("/usr/share/gocode")
-E2E = GOPATH / "src/go.etcd.io/etcd/tests/e2e"
+E2E = servers.GOPATH / "src/go.etcd.io/etcd/tests/e2e"
 # Tests of the etcd v3 API.
 SELECTED = "^Test(Ctl)?V3"
 # These pass even if the server does not support the call.
 MEANINGLESS = "Timeout$|Version|EndpointStatus"
-# Tests of features that Nezha does not have. Many of them wait until a timeout.
-UNSUPPORTED = "Auth|User|Role|Watch"
+# Tests of features that Nezha does not have. Many of them wait until a timeout. The tests of locks and elections, which need
+# watches, can pass without them, because they do not check every command.
+UNSUPPORTED = "Auth|User|Role|Watch|Lock|Elect"
 # Tests that run at the same time. Most of them wait.
 WORKERS = 4
 TIMEOUT = 60
@@ -61,8 +60,7 @@ def build_client():
 def build_e2e():
     """Compiles etcd's end-to-end tests. Returns the test program."""
     program = TARGET / "etcd-e2e"
-    environment = os.environ | {"GO111MODULE": "off", "GOPATH": str(GOPATH), "GOCACHE": str(TARGET / "go")}
-    subprocess.run(["go", "test", "-c", "-o", program], cwd=E2E, env=environment, check=True)
+    subprocess.run(["go", "test", "-c", "-o", program], cwd=E2E, env=os.environ | servers.GO, check=True)
     return program
 
 
@@ -125,7 +123,7 @@ def compare(suite, results):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kvd", default=ROOT / "target/release/kvd", type=pathlib.Path, help="kvd binary (%(default)s)")
-    parser.add_argument("--all", action="store_true", help="also run the end-to-end tests of users and watches")
+    parser.add_argument("--all", action="store_true", help="also run the end-to-end tests of users, watches and locks")
     options = parser.parse_args()
     client_tests, e2e_tests = build_client(), build_e2e()
     skipped = MEANINGLESS if options.all else f"{MEANINGLESS}|{UNSUPPORTED}"

@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 use etcd_client::{
     Client, Compare, CompareOp, ConnectOptions, Error, GetOptions, PutOptions, Txn, TxnOp, TxnOpResponse,
 };
+use nezha_api::errors::ApiError;
 use nezha_api::etcd::MemberListRequest;
 use nezha_api::etcd::cluster_client::ClusterClient;
+use rustix::process::Signal;
 use tokio::io::AsyncWriteExt;
 use tonic::transport::Endpoint;
 
-use crate::harness::block_on;
 use crate::harness::cluster::Cluster;
+use crate::harness::{block_on, eventually};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -38,7 +40,7 @@ async fn succeeds_or_waits<T>(mut call: impl AsyncFnMut() -> Result<T, Error>) -
         let began = Instant::now();
         match call().await {
             Ok(done) => return done,
-            Err(error) => assert!(began.elapsed() > Duration::from_secs(4), "{error}"),
+            Err(error) => assert!(began.elapsed() > Duration::from_millis(1400), "{error}"),
         }
     }
 }
@@ -77,6 +79,53 @@ fn calls_wait_for_the_successor_of_a_dead_leader() {
         let (read, listed) = tokio::join!(read, listed);
         assert_eq!(read.kvs()[0].value(), b"1");
         assert_eq!(listed.into_inner().members.len(), 3);
+    });
+}
+
+/// Regression: a leader without a majority reported itself as the leader, and its reads failed only after 4.5 s.
+#[test]
+fn a_leader_without_a_majority_reports_no_leader() {
+    let mut cluster = Cluster::new(3).plaintext().start_and_serve();
+    block_on(async {
+        let leader = cluster.leader().await;
+        let options = ConnectOptions::new()
+            .with_require_leader(true)
+            .with_timeout(Duration::from_secs(3));
+        let client = Client::connect([&cluster.nodes[leader].client], Some(options))
+            .await
+            .unwrap();
+        cluster.nodes[(leader + 1) % 3].kill();
+        cluster.nodes[(leader + 2) % 3].kill();
+        eventually("the error `no leader`", PATIENCE, || async {
+            let error = client.clone().get("a", None).await.unwrap_err().to_string();
+            error.contains("etcdserver: no leader").then_some(()).ok_or(error)
+        })
+        .await;
+        let status = client.clone().status().await.unwrap();
+        assert_ne!(status.leader(), leader as u64 + 1);
+    });
+}
+
+/// Regression: a forwarded read waited for a leader that hangs, although the other members had elected a new one.
+#[test]
+fn a_forwarded_read_does_not_wait_for_a_replaced_leader() {
+    let mut cluster = Cluster::new(3).plaintext().start_and_serve();
+    block_on(async {
+        // On a busy machine, the connection to the leader may time out before the election ends.
+        for _ in 0..4 {
+            let leader = cluster.leader().await;
+            let follower = cluster.nodes[(leader + 1) % 3].conn().patience(PATIENCE);
+            follower.put_surely("a", "1").await;
+            cluster.nodes[leader].process().signal(Signal::STOP);
+            let error = follower.get("a").await.err();
+            let hint = error.and_then(|status| ApiError::from_status(&status).leader);
+            if hint.is_none_or(|hint| hint.id != leader as u64 + 1) {
+                return;
+            }
+            cluster.nodes[leader].process().signal(Signal::CONT);
+            cluster.wait_serving().await;
+        }
+        panic!("each read waited for the old leader, and then redirected to it");
     });
 }
 

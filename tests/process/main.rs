@@ -14,6 +14,7 @@
 
 mod harness;
 
+mod alarms;
 mod api;
 mod bad_input;
 mod cli;
@@ -26,6 +27,7 @@ mod gc_raft;
 mod idle;
 mod kills;
 mod large_values;
+mod last_write;
 mod local;
 mod members;
 mod monitoring;
@@ -34,11 +36,15 @@ mod partition;
 mod pipeline;
 mod planted_bugs;
 mod power_cut;
+mod range_memory;
 mod reads;
 mod recover;
 mod refusals;
+mod refused_writes;
 mod replicas;
 mod scans;
+mod slow_clients;
+mod slow_network;
 mod snapshots;
 mod space;
 mod stops;

@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
+use nezha_jepsen::cluster::trace::Tracer;
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -12,6 +14,7 @@ use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
+use crate::corruption::log_files;
 use crate::harness::cluster::{Cluster, Node};
 use crate::harness::process::{program, run};
 use crate::harness::{block_on, eventually};
@@ -33,7 +36,7 @@ async fn exchange(addr: &str, request: &[u8]) -> String {
 }
 
 /// Returns status code and body.
-async fn http(addr: &str, path: &str) -> (u16, String) {
+pub async fn http(addr: &str, path: &str) -> (u16, String) {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
     let response = exchange(addr, request.as_bytes()).await;
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or((&response, ""));
@@ -117,7 +120,25 @@ fn health_checks_are_truthful_with_and_without_a_majority() {
             code == 503 && body.starts_with(r#"{"health":"false","reason":"no majority"#),
             "{body}"
         );
-        assert_eq!(http(&addrs[0], "/livez").await.0, 200);
+        for (path, code) in [
+            ("/health?serializable=true", 200),
+            ("/health?exclude=NOSPACE&serializable=true", 200),
+            ("/readyz?exclude=linearizable_read", 200),
+            ("/readyz/serializable_read", 200),
+            ("/readyz/data_corruption", 200),
+            ("/readyz/non_learner", 200),
+            ("/readyz/linearizable_read", 503),
+        ] {
+            assert_eq!(http(&addrs[0], path).await.0, code, "{path}");
+        }
+        // `/livez` does not wait for other checks, of which the member runs 16 at a time.
+        let others = join_all((0..60).map(|_| http(&addrs[0], "/readyz")));
+        let livez = async {
+            for _ in 0..15 {
+                assert_eq!(http(&addrs[0], "/livez").await.0, 200);
+            }
+        };
+        tokio::join!(others, livez);
         let endpoint = ["--endpoints", &cluster.nodes[0].client, "--timeout", "3s"];
         let (code, out, _) = run(
             &program("kvctl"),
@@ -127,6 +148,58 @@ fn health_checks_are_truthful_with_and_without_a_majority() {
         assert!(code == 6 && out.contains("serves no linearizable reads"), "{out}");
         let maintenance = grpc_health(&cluster.nodes[0], "nezha.v1.MaintenanceService").await;
         assert_eq!(maintenance, Ok(SERVING));
+    });
+}
+
+/// Regression: `kvctl status` reported a healthy cluster while no write succeeded for minutes.
+#[test]
+fn a_slow_commit_is_reported_with_the_slow_members() {
+    let (mut cluster, addrs) = monitored();
+    block_on(async {
+        let leader = cluster.leader().await;
+        cluster.wait_caught_up().await;
+        let mut tracers = Vec::new();
+        for i in (0..3).filter(|i| *i != leader) {
+            let log = log_files(&cluster.nodes[i].dir).pop().expect("a log file");
+            let (pid, output) = (
+                cluster.nodes[i].process().pid(),
+                cluster.root().join(format!("trace{i}")),
+            );
+            let delay = "fdatasync:delay_enter=12000000";
+            tracers.push(Tracer::inject_into(pid, output, delay, &log).unwrap());
+        }
+        let conn = cluster.nodes[leader].conn().patience(PATIENCE);
+        let put = tokio::spawn(async move { conn.put("slow", "write").await });
+        let slow = format!("n{} is slow", (leader + 1) % 3 + 1);
+        for addr in &addrs {
+            eventually("a slow commit", PATIENCE, || async {
+                // The code stays right: orchestrators must not restart a member for this.
+                match http(addr, "/health").await {
+                    (200, body) if body.contains("for its commit") && body.contains(&slow) => Ok(()),
+                    other => Err(format!("{other:?}")),
+                }
+            })
+            .await;
+        }
+        let status = ["--endpoints", &cluster.nodes[leader].client, "status"];
+        let (code, out, _) = run(&program("kvctl"), &status, PATIENCE);
+        assert!(
+            code == 6 && out.contains("but writes wait: log entry") && out.contains(&slow),
+            "{out}"
+        );
+        let (code, body) = http(&addrs[0], "/readyz?verbose").await;
+        assert!(
+            code == 200 && body.contains("[+]commit slow: log entry"),
+            "{body}"
+        );
+        let (_, metrics) = http(&addrs[leader], "/metrics").await;
+        let age = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("nezha_raft_pending_commit_seconds "));
+        assert!(age.unwrap().parse::<u64>().unwrap() >= 5, "{age:?}");
+        drop(tracers);
+        put.await.unwrap().unwrap();
+        assert!(http(&addrs[0], "/health").await.1.contains(r#""reason":"""#));
     });
 }
 
@@ -265,5 +338,26 @@ fn malformed_http1_disturbs_no_client() {
         let response = exchange(&addr, put.as_bytes()).await;
         assert!(response.starts_with("HTTP/1.1 405 "), "{response}");
         assert!(!cluster.nodes[0].conn().get("h1").await.unwrap().found);
+    });
+}
+
+/// Regression: a follower still reported the outages that it had seen as a leader or candidate, and `kvctl status` failed.
+#[test]
+fn a_follower_reports_no_outages_from_before_the_election() {
+    let mut cluster = Cluster::serving_steadily(3);
+    block_on(async {
+        let old = cluster.leader().await;
+        let (new, absent) = ((old + 1) % 3, (old + 2) % 3);
+        cluster.nodes[absent].kill();
+        let reports = async |count: usize| {
+            let reported = cluster.status(old).await.unreachable_members;
+            (reported.len() == count)
+                .then_some(())
+                .ok_or(format!("{reported:?}"))
+        };
+        eventually("the report of the outage", PATIENCE, || reports(1)).await;
+        cluster.transfer_leader(old, new).await;
+        // After 10 s, the report would expire anyway.
+        eventually("the end of the report", Duration::from_secs(7), || reports(0)).await;
     });
 }

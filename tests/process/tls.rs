@@ -172,6 +172,34 @@ async fn load(endpoints: &[String], dialer: &Dialer, stop: &AtomicBool) -> u64 {
     rounds
 }
 
+/// Regression: `kvctl status` reported a healthy cluster although two members could not reach the third one.
+#[test]
+fn the_status_names_members_that_cannot_reach_each_other() {
+    let mut cluster = Cluster::serving(3);
+    let yesterday = SystemTime::now() - Duration::from_secs(24 * 3600);
+    let (host, _) = cluster.nodes[2].peer.rsplit_once(':').unwrap();
+    let expired = certificates().ca().issue_until("n3", &[host], yesterday).unwrap();
+    let (cert, key) = expired.write(cluster.root(), "expired").unwrap();
+    cluster.nodes[2].kill();
+    cluster.nodes[2].extra = vec![
+        format!("--peer-cert-file={}", cert.display()),
+        format!("--peer-key-file={}", key.display()),
+    ];
+    cluster.nodes[2].start();
+    let endpoint = cluster.nodes[0].client.clone();
+    block_on(eventually("a status with the cause", PATIENCE, || async {
+        let (code, out, _) = kvctl(false, &["--endpoints", &endpoint, "status"]);
+        let is_complete = out.contains(") has been unreachable for")
+            && out.contains("the certificate of the server has expired")
+            && out.contains("the certificate of the peer port has expired");
+        if code == 6 && is_complete {
+            Ok(())
+        } else {
+            Err(out)
+        }
+    }));
+}
+
 #[test]
 fn certificates_and_ca_are_replaced_during_load_without_a_failed_request() {
     let mut cluster = Cluster::new(3).steady();

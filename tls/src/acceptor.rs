@@ -1,7 +1,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use rustls::ServerConfig;
@@ -11,7 +11,8 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::server::TlsStream;
 
-use crate::allowed_names::NameVerifier;
+use crate::allowed_names::ClientVerifier;
+use crate::error::explain_to_server;
 use crate::{AllowedNames, IssuedCertificate, TlsError, files, provider};
 
 /// Minimum interval between two readings of the files.
@@ -56,25 +57,29 @@ impl AcceptorOptions {
         })
     }
 
-    fn config(&self, contents: &Contents) -> Result<Arc<ServerConfig>, TlsError> {
-        let chain = files::certificates(&self.cert_file, &contents.cert)?;
+    fn load(&self, contents: Contents) -> Result<Loaded, TlsError> {
+        let chain = files::own_certificates(&self.cert_file, &contents.cert)?;
+        let expiry = files::expiry(&chain);
         let key = files::private_key(&self.key_file, &contents.key)?;
         let builder =
             ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
         let builder = if let (Some(file), Some(pem)) = (&self.trusted_ca_file, &contents.trusted_ca) {
-            let mut verifier =
-                WebPkiClientVerifier::builder_with_provider(files::roots(file, pem)?, provider());
+            let (roots, mut trusted) = files::roots(file, pem)?;
+            let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
             if let (Some(file), Some(lists)) = (&self.crl_file, &contents.crl) {
+                trusted.revocation_lists = files::revocation_lists(file, lists)?;
                 verifier = verifier
-                    .with_crls(files::revocation_lists(file, lists)?)
+                    .with_crls(trusted.revocation_lists.clone())
                     .allow_unknown_revocation_status();
             }
-            let inner = verifier.build().map_err(|error| TlsError::File {
-                file: file.display().to_string(),
-                reason: error.to_string(),
-            })?;
-            let allowed = self.allowed_names.clone();
-            builder.with_client_cert_verifier(Arc::new(NameVerifier { inner, allowed }))
+            let inner = verifier
+                .build()
+                .map_err(|error| files::verifier_error(&error, self.crl_file.as_deref()))?;
+            builder.with_client_cert_verifier(Arc::new(ClientVerifier {
+                inner,
+                trusted,
+                allowed: self.allowed_names.clone(),
+            }))
         } else {
             builder.with_no_client_auth()
         };
@@ -84,16 +89,8 @@ impl AcceptorOptions {
                 file: self.cert_file.display().to_string(),
                 reason: format!("{error}; does {} belong to it?", self.key_file.display()),
             })?;
-        Ok(finish(config))
+        Ok(Loaded::new(config, expiry, Some(contents)))
     }
-}
-
-fn finish(mut config: ServerConfig) -> Arc<ServerConfig> {
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    // A resumed session would skip the check of the client certificate, which may have been revoked.
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.send_tls13_tickets = 0;
-    Arc::new(config)
 }
 
 /// Accepts TLS connections of a port. Cheap to clone.
@@ -102,20 +99,40 @@ pub struct TlsAcceptor {
     /// `None`: a fixed certificate.
     options: Option<AcceptorOptions>,
     loaded: Arc<Mutex<Loaded>>,
+    /// When the files were last read.
+    read_at: Arc<tokio::sync::Mutex<Instant>>,
 }
 
 struct Loaded {
     config: Arc<ServerConfig>,
+    /// When the certificate or one of its issuers expires.
+    expiry: Option<SystemTime>,
     contents: Option<Contents>,
-    read_at: Instant,
+}
+
+impl Loaded {
+    fn new(mut config: ServerConfig, expiry: Option<SystemTime>, contents: Option<Contents>) -> Self {
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        // A resumed session would skip the check of the client certificate, which may have been revoked.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Self {
+            config: Arc::new(config),
+            expiry,
+            contents,
+        }
+    }
 }
 
 impl TlsAcceptor {
     /// Reads the files. Errors: a file is missing or invalid.
     pub fn new(options: AcceptorOptions) -> Result<Self, TlsError> {
-        let contents = options.read()?;
-        let config = options.config(&contents)?;
-        Ok(Self::with(config, Some(options), Some(contents)))
+        let loaded = options.load(options.read()?)?;
+        Ok(Self {
+            options: Some(options),
+            loaded: Arc::new(Mutex::new(loaded)),
+            read_at: Arc::new(tokio::sync::Mutex::new(Instant::now())),
+        })
     }
 
     /// Uses `certificate`, and accepts clients without a certificate.
@@ -123,39 +140,36 @@ impl TlsAcceptor {
         let unusable = |error| TlsError::Config(format!("invalid certificate: {error}"));
         let chain = CertificateDer::from_pem_slice(certificate.cert.as_bytes()).map_err(unusable)?;
         let key = PrivateKeyDer::from_pem_slice(certificate.key.as_bytes()).map_err(unusable)?;
+        let chain = vec![chain];
+        let expiry = files::expiry(&chain);
         let config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
-            .with_single_cert(vec![chain], key)?;
-        Ok(Self::with(finish(config), None, None))
+            .with_single_cert(chain, key)?;
+        Ok(Self {
+            options: None,
+            loaded: Arc::new(Mutex::new(Loaded::new(config, expiry, None))),
+            read_at: Arc::new(tokio::sync::Mutex::new(Instant::now())),
+        })
     }
 
-    fn with(config: Arc<ServerConfig>, options: Option<AcceptorOptions>, contents: Option<Contents>) -> Self {
-        let loaded = Loaded {
-            config,
-            contents,
-            read_at: Instant::now(),
-        };
-        Self {
-            options,
-            loaded: Arc::new(Mutex::new(loaded)),
-        }
+    /// Returns when the certificate or one of its issuers in the file expires. Reads changed files.
+    pub async fn expiry(&self) -> Option<SystemTime> {
+        self.config().await;
+        self.loaded.lock().expiry
     }
 
-    /// Returns the configuration for a new connection. Reads the files again if the last time was a second ago.
+    /// Returns the configuration for a new connection. Reads the files again if the last time was a second ago. Other connections
+    /// wait until then, because the old configuration may be too old for them.
     async fn config(&self) -> Arc<ServerConfig> {
-        let is_due = {
-            let mut loaded = self.loaded.lock();
-            let is_due = self.options.is_some() && loaded.read_at.elapsed() >= RELOAD_INTERVAL;
-            if is_due {
-                loaded.read_at = Instant::now();
+        if self.options.is_some() {
+            let mut read_at = self.read_at.lock().await;
+            if read_at.elapsed() >= RELOAD_INTERVAL {
+                let this = self.clone();
+                // It fails only if the process is ending.
+                let _ = tokio::task::spawn_blocking(move || this.reload()).await;
+                *read_at = Instant::now();
             }
-            is_due
-        };
-        if is_due {
-            let this = self.clone();
-            // It fails only if the process is ending.
-            let _ = tokio::task::spawn_blocking(move || this.reload()).await;
         }
         self.loaded.lock().config.clone()
     }
@@ -168,15 +182,13 @@ impl TlsAcceptor {
             if self.loaded.lock().contents.as_ref() == Some(&contents) {
                 return Ok(None);
             }
-            Ok(Some((options.config(&contents)?, contents)))
+            options.load(contents).map(Some)
         });
         match changed {
             Ok(None) => {}
-            Ok(Some((config, contents))) => {
+            Ok(Some(loaded)) => {
                 tracing::info!(cert = %options.cert_file.display(), "loaded changed certificate files");
-                let mut loaded = self.loaded.lock();
-                loaded.config = config;
-                loaded.contents = Some(contents);
+                *self.loaded.lock() = loaded;
             }
             Err(error) => tracing::warn!(%error, "invalid certificate files, using the previous ones"),
         }
@@ -197,7 +209,7 @@ impl TlsAcceptor {
                 };
                 // The connection is closed anyway.
                 let _ = tokio::time::timeout(LINGER_TIME, closing).await;
-                Err(error)
+                Err(explain_to_server(error))
             }
         }
     }

@@ -10,6 +10,8 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use crate::trusted_certificates::{Purpose, TrustedCertificates, verify_signatures_with_inner};
+
 /// Allowed names of certificates; a certificate needs at least one of them. Empty: every name is allowed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AllowedNames {
@@ -47,14 +49,15 @@ impl AllowedNames {
     }
 }
 
-/// Also checks the names of client certificates that `inner` accepts.
+/// Accepts the client certificates that `inner` accepts or that are trusted themselves, if they have an allowed name.
 #[derive(Debug)]
-pub(crate) struct NameVerifier {
+pub(crate) struct ClientVerifier {
     pub(crate) inner: Arc<dyn ClientCertVerifier>,
+    pub(crate) trusted: TrustedCertificates,
     pub(crate) allowed: AllowedNames,
 }
 
-impl ClientCertVerifier for NameVerifier {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.inner.root_hint_subjects()
     }
@@ -65,30 +68,13 @@ impl ClientCertVerifier for NameVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
+        if let Err(error) = self.inner.verify_client_cert(end_entity, intermediates, now) {
+            self.trusted
+                .verify_rejected(end_entity, intermediates, Purpose::Client, error)?;
+        }
         self.allowed.check(end_entity)?;
-        Ok(verified)
+        Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
+    verify_signatures_with_inner!();
 }

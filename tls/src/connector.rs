@@ -2,14 +2,17 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::diagnosis::{parse, unsupported_chain};
 use crate::error::explain;
+use crate::trusted_certificates::{Purpose, TrustedCertificates, verify_signatures_with_inner};
 use crate::{AllowedNames, Http2Stream, TlsError, files, provider};
 
 /// Files and checks of a client.
@@ -28,7 +31,9 @@ pub struct ConnectorOptions {
 }
 
 impl ConnectorOptions {
-    fn config(&self) -> Result<ClientConfig, TlsError> {
+    /// Reads the files. Also returns why a server may reject the client certificate. That is not an error yet: the server may
+    /// trust the certificate itself, or not ask for one.
+    fn config(&self) -> Result<(ClientConfig, Option<String>), TlsError> {
         let builder =
             ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
         let builder = if self.insecure_skip_verify {
@@ -36,24 +41,30 @@ impl ConnectorOptions {
                 .dangerous()
                 .with_custom_certificate_verifier(Arc::new(AcceptAll(provider())))
         } else {
-            let roots = match &self.trusted_ca_file {
+            let (roots, mut trusted) = match &self.trusted_ca_file {
                 Some(file) => files::roots(file, &files::read(file)?)?,
-                None => NATIVE_ROOTS.clone(),
+                None => (NATIVE_ROOTS.clone(), TrustedCertificates::default()),
             };
             let mut verifier = WebPkiServerVerifier::builder_with_provider(roots, provider());
             if let Some(file) = &self.crl_file {
+                trusted.revocation_lists = files::revocation_lists(file, &files::read(file)?)?;
                 verifier = verifier
-                    .with_crls(files::revocation_lists(file, &files::read(file)?)?)
+                    .with_crls(trusted.revocation_lists.clone())
                     .allow_unknown_revocation_status();
             }
-            let verifier = verifier.build().map_err(|error| {
-                TlsError::Config(format!("{error}; set the CA of the servers, kvctl: --cacert"))
-            })?;
-            builder.with_webpki_verifier(verifier)
+            let inner = verifier
+                .build()
+                .map_err(|error| files::verifier_error(&error, self.crl_file.as_deref()))?;
+            let verifier = Arc::new(ServerVerifier { inner, trusted });
+            builder.dangerous().with_custom_certificate_verifier(verifier)
         };
+        let mut rejection_cause = None;
         let mut config = match &self.client_cert {
             Some((cert, key)) => {
-                let chain = files::certificates(cert, &files::read(cert)?)?;
+                let chain = files::own_certificates(cert, &files::read(cert)?)?;
+                let parsed: Vec<_> = chain.iter().map_while(parse).collect();
+                rejection_cause = unsupported_chain(&parsed, Purpose::Client)
+                    .map(|cause| format!("{}: {cause}", cert.display()));
                 let private_key = files::private_key(key, &files::read(key)?)?;
                 let config = builder.with_client_auth_cert(chain, private_key);
                 config.map_err(|error| TlsError::File {
@@ -64,7 +75,7 @@ impl ConnectorOptions {
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(config)
+        Ok((config, rejection_cause))
     }
 }
 
@@ -93,10 +104,11 @@ impl TlsConnector {
     {
         let options = self.0.clone();
         let loaded = tokio::task::spawn_blocking(move || options.config()).await;
-        let config = Arc::new(loaded.map_err(io::Error::other)??);
+        let (config, rejection_cause) = loaded.map_err(io::Error::other)??;
+        let explain = |error| explain(error, rejection_cause.as_deref());
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let connector = tokio_rustls::TlsConnector::from(config);
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
         let stream = connector.connect(name, stream).await.map_err(explain)?;
         let certificates = stream.get_ref().1.peer_certificates();
         if let Some(certificate) = certificates.and_then(<[_]>::first) {
@@ -104,8 +116,38 @@ impl TlsConnector {
                 TlsError::Handshake(format!("the name in the certificate of {host} is not allowed"))
             })?;
         }
-        Http2Stream::open(stream).await
+        Http2Stream::open_with(stream, explain).await
     }
+}
+
+/// Accepts the certificates that `inner` accepts or that are trusted themselves.
+#[derive(Debug)]
+struct ServerVerifier {
+    inner: Arc<WebPkiServerVerifier>,
+    trusted: TrustedCertificates,
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verified =
+            self.inner
+                .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
+        if let Err(error) = verified {
+            self.trusted
+                .verify_rejected(end_entity, intermediates, Purpose::Server, error)?;
+            verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    verify_signatures_with_inner!();
 }
 
 /// Accepts every certificate whose key the server has.

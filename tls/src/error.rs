@@ -1,5 +1,6 @@
 use std::io;
 
+use crate::diagnosis::Diagnosis;
 use rustls::{AlertDescription, CertificateError, Error as RustlsError};
 
 /// Error of a certificate file or of a TLS handshake. The text contains the cause and the next step.
@@ -39,12 +40,31 @@ impl From<TlsError> for io::Error {
     }
 }
 
-/// Converts an error that a client gets during the handshake, or before the first response.
-pub(crate) fn explain(error: io::Error) -> io::Error {
-    let cause = error
-        .get_ref()
-        .and_then(|cause| cause.downcast_ref::<RustlsError>());
-    match cause {
+fn rustls_error(error: &io::Error) -> Option<&RustlsError> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Converts an error that a server gets during the handshake.
+pub(crate) fn explain_to_server(error: io::Error) -> io::Error {
+    match rustls_error(&error).and_then(Diagnosis::of) {
+        Some(cause) => io::Error::new(
+            error.kind(),
+            format!("invalid certificate of the client (its --cert or --peer-cert-file): {cause}"),
+        ),
+        None => error,
+    }
+}
+
+/// Converts an error that a client gets during the handshake, or before the first response. `rejection_cause` is a known defect
+/// of the client certificate, because an alert contains no text.
+pub(crate) fn explain(error: io::Error, rejection_cause: Option<&str>) -> io::Error {
+    match rustls_error(&error) {
+        Some(RustlsError::AlertReceived(
+            AlertDescription::CertificateUnknown | AlertDescription::UnsupportedCertificate,
+        )) => {
+            let cause = rejection_cause.unwrap_or("see the log of the server for the cause");
+            TlsError::Handshake(format!("the server rejects the client certificate: {cause}")).into()
+        }
         Some(cause) => TlsError::Handshake(describe(cause)).into(),
         None if error.kind() == io::ErrorKind::UnexpectedEof => io::Error::new(
             io::ErrorKind::ConnectionAborted,
@@ -58,20 +78,25 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
 fn describe(error: &RustlsError) -> String {
     const NO_TLS: &str =
         "the server does not use TLS on this port; connect without TLS, or enable it with --cert-file";
+    const UNTRUSTED: &str = "the certificate of the server is not from a trusted CA; set the CA with --cacert (kvctl) or \
+                             --peer-trusted-ca-file (kvd), and append intermediate CAs to the certificate file of the server";
     const RENEW: &str = "renew it, or check the clocks of both machines";
+    if let Some(cause) = Diagnosis::of(error) {
+        return format!("invalid certificate of the server (its --cert-file or --peer-cert-file): {cause}");
+    }
     match error {
         RustlsError::InvalidCertificate(error) => match error {
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                "the certificate of the server is not from a trusted CA; set the CA with --cacert (kvctl) or \
-                 --peer-trusted-ca-file (kvd)"
-                    .to_owned()
-            }
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => UNTRUSTED.to_owned(),
             CertificateError::Expired
             | CertificateError::ExpiredContext { .. }
             | CertificateError::NotValidYet
             | CertificateError::NotValidYetContext { .. } => {
                 format!("the certificate of the server has expired or is not valid yet; {RENEW}")
             }
+            CertificateError::NotValidForNameContext { expected, presented } if presented.is_empty() => format!(
+                "the certificate of the server has no names (subjectAltName); issue one for {}",
+                expected.to_str()
+            ),
             CertificateError::NotValidForNameContext { expected, presented } => format!(
                 "the certificate of the server is not valid for {}, only for {}; connect to one of these names, or \
                  issue a certificate for this one",

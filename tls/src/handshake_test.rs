@@ -11,13 +11,13 @@ use tokio::net::{TcpListener, TcpStream};
 use super::*;
 
 /// A CA and a server that requires client certificates from it.
-struct Setup {
+pub(crate) struct Setup {
     dir: TempDir,
     ca: Authority,
 }
 
 impl Setup {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let (dir, ca) = (tempfile::tempdir().unwrap(), Authority::new("test CA").unwrap());
         std::fs::write(dir.path().join("ca.pem"), ca.pem()).unwrap();
         let setup = Self { dir, ca };
@@ -26,7 +26,7 @@ impl Setup {
         setup
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
@@ -34,7 +34,7 @@ impl Setup {
         certificate.write(self.dir.path(), name).unwrap();
     }
 
-    fn server(&self) -> AcceptorOptions {
+    pub(crate) fn server(&self) -> AcceptorOptions {
         AcceptorOptions {
             cert_file: self.path("server.pem"),
             key_file: self.path("server-key.pem"),
@@ -44,7 +44,7 @@ impl Setup {
         }
     }
 
-    fn client(&self) -> ConnectorOptions {
+    pub(crate) fn client(&self) -> ConnectorOptions {
         ConnectorOptions {
             trusted_ca_file: Some(self.path("ca.pem")),
             client_cert: Some((self.path("client.pem"), self.path("client-key.pem"))),
@@ -54,7 +54,10 @@ impl Setup {
 }
 
 /// Sends one request. `None`: without TLS. Returns the error of the client.
-async fn request(acceptor: Option<&TlsAcceptor>, client: Option<ConnectorOptions>) -> Result<(), String> {
+pub(crate) async fn request(
+    acceptor: Option<&TlsAcceptor>,
+    client: Option<ConnectorOptions>,
+) -> Result<(), String> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let acceptor = acceptor.cloned();
@@ -123,6 +126,8 @@ async fn clients_verify_the_server() {
     let acceptor = || TlsAcceptor::new(setup.server()).unwrap();
     setup.write("server", &setup.ca.issue("n1", &["elsewhere"]).unwrap());
     expect(Some(&acceptor()), Some(setup.client()), "only for").await;
+    setup.write("server", &setup.ca.issue("n1", &[]).unwrap());
+    expect(Some(&acceptor()), Some(setup.client()), "has no names").await;
     let expired = SystemTime::now() - Duration::from_secs(60);
     setup.write(
         "server",
@@ -236,6 +241,21 @@ async fn changed_files_are_used_without_a_restart() {
     expect(Some(&acceptor), Some(setup.client()), "not from a trusted CA").await;
 }
 
+/// Regression: only the first of several connections used the new files.
+#[tokio::test]
+async fn connections_that_arrive_together_all_use_the_changed_files() {
+    let setup = Setup::new();
+    let acceptor = TlsAcceptor::new(setup.server()).unwrap();
+    let replaced = Authority::new("test CA").unwrap();
+    std::fs::write(setup.path("ca.pem"), replaced.pem()).unwrap();
+    setup.write("server", &replaced.issue("n1", &["localhost"]).unwrap());
+    setup.write("client", &replaced.issue("app", &[]).unwrap());
+    tokio::time::sleep(Duration::from_millis(1100)).await;
+    let one = || request(Some(&acceptor), Some(setup.client()));
+    let (first, second, third) = tokio::join!(one(), one(), one());
+    first.and(second).and(third).unwrap();
+}
+
 #[test]
 fn invalid_files_are_named() {
     let setup = Setup::new();
@@ -274,4 +294,86 @@ fn invalid_files_are_named() {
             .to_string()
             .contains("/missing")
     );
+}
+
+/// Runs openssl in the directory of `setup`.
+pub(crate) fn openssl(setup: &Setup, arguments: &str) {
+    let command = std::process::Command::new("openssl")
+        .args(arguments.split(' '))
+        .current_dir(setup.dir.path())
+        .output();
+    let output = command.unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
+
+/// One certificate is certificate and CA of both sides, as `openssl req -x509` makes it.
+#[tokio::test]
+async fn a_certificate_can_be_its_own_ca() {
+    let setup = Setup::new();
+    let make = "req -x509 -newkey rsa:2048 -nodes -keyout server-key.pem -out server.pem -subj /CN=store -addext \
+                subjectAltName=DNS:localhost -days";
+    openssl(&setup, &format!("{make} 30"));
+    for (from, to) in [
+        ("server.pem", "ca.pem"),
+        ("server.pem", "client.pem"),
+        ("server-key.pem", "client-key.pem"),
+    ] {
+        std::fs::copy(setup.path(from), setup.path(to)).unwrap();
+    }
+    let acceptor = TlsAcceptor::new(setup.server()).unwrap();
+    request(Some(&acceptor), Some(setup.client())).await.unwrap();
+    let month = Duration::from_secs(30 * 24 * 3600);
+    let left = acceptor.expiry().await.unwrap().duration_since(SystemTime::now());
+    assert!(month - left.unwrap() < Duration::from_secs(60));
+    // It is trusted only for its own name.
+    openssl(&setup, &format!("{make} 30").replace("localhost", "elsewhere"));
+    std::fs::copy(setup.path("server.pem"), setup.path("ca.pem")).unwrap();
+    let (client, server) = (
+        ConnectorOptions {
+            client_cert: None,
+            ..setup.client()
+        },
+        AcceptorOptions {
+            trusted_ca_file: None,
+            ..setup.server()
+        },
+    );
+    let other = TlsAcceptor::new(server).unwrap();
+    expect(Some(&other), Some(client), "only for").await;
+    // A client that does not trust this certificate rejects it.
+    std::fs::write(setup.path("ca.pem"), setup.ca.pem()).unwrap();
+    expect(Some(&acceptor), Some(setup.client()), "not from a trusted CA").await;
+}
+
+#[test]
+fn errors_for_unsupported_certificates_name_the_fix() {
+    let setup = Setup::new();
+    openssl(
+        &setup,
+        "req -newkey rsa:2048 -nodes -keyout server-key.pem -out request.pem -subj /CN=store",
+    );
+    openssl(
+        &setup,
+        "x509 -req -in request.pem -signkey server-key.pem -out server.pem",
+    );
+    let error = TlsAcceptor::new(setup.server()).err().unwrap().to_string();
+    assert!(
+        error.contains("server.pem: the certificate has version 1") && error.contains("-extfile"),
+        "{error}"
+    );
+    setup.write("server", &setup.ca.issue("n1", &["localhost"]).unwrap());
+    openssl(
+        &setup,
+        "pkey -in server-key.pem -aes256 -passout pass:secret -out encrypted.pem",
+    );
+    let encrypted = AcceptorOptions {
+        key_file: setup.path("encrypted.pem"),
+        ..setup.server()
+    };
+    let error = TlsAcceptor::new(encrypted).err().unwrap().to_string();
+    assert!(error.contains("openssl pkey -in"), "{error}");
 }

@@ -37,6 +37,14 @@ impl Http2Stream {
     ///
     /// Errors: the server requires TLS, rejects the client certificate, or closes the connection.
     pub async fn open(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> io::Result<Self> {
+        Self::open_with(stream, |error| explain(error, None)).await
+    }
+
+    /// As [`Http2Stream::open`], with a function that converts the error of the first read.
+    pub(crate) async fn open_with(
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        explain: impl FnOnce(io::Error) -> io::Error,
+    ) -> io::Result<Self> {
         let mut stream: Box<dyn Stream> = Box::new(stream);
         let sent = async {
             stream.write_all(PREFACE).await?;

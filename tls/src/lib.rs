@@ -1,4 +1,4 @@
-//! TLS of servers and clients.
+//! Connections of servers and clients: TLS, and the timeout of connections without progress.
 //!
 //! Certificates, trusted CAs and revocation lists are files, and are read again without a restart: by a server when a
 //! connection arrives, at most once per second, and by a client for each connection. Open connections stay open.
@@ -9,10 +9,15 @@ mod allowed_names;
 mod authority;
 mod cluster;
 mod connector;
+mod diagnosis;
 mod error;
 mod files;
 mod http2_stream;
+mod progress;
+mod trusted_certificates;
 
+#[cfg(test)]
+mod compatibility_test;
 #[cfg(test)]
 mod handshake_test;
 
@@ -23,6 +28,7 @@ pub use cluster::ClusterCertificates;
 pub use connector::{ConnectorOptions, TlsConnector};
 pub use error::TlsError;
 pub use http2_stream::Http2Stream;
+pub use progress::{Interceptor, PONG_TIMEOUT, PROGRESS_TIMEOUT, ProgressTimeout, set_socket_options};
 
 /// Returns rustls's crypto provider.
 fn provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {

@@ -112,11 +112,12 @@ pub struct EntryMeta {
 }
 
 impl EntryMeta {
-    /// Total length of the inline values in bytes.
-    pub fn inline_bytes(&self) -> u64 {
+    /// Memory that the payload needs, in bytes.
+    pub fn memory_bytes(&self) -> u64 {
         match &self.payload {
-            EntryMetaPayload::Blank | EntryMetaPayload::Membership(_) => 0,
-            EntryMetaPayload::Command { ops, .. } => ops.iter().map(OpMeta::inline_bytes).sum(),
+            EntryMetaPayload::Blank => 0,
+            EntryMetaPayload::Membership(bytes) => bytes.len() as u64,
+            EntryMetaPayload::Command { request, ops } => command_memory_bytes(request, ops),
         }
     }
 }
@@ -135,6 +136,11 @@ pub enum EntryMetaPayload {
         /// The operation of a put or delete, or the values of a request.
         ops: Vec<OpMeta>,
     },
+}
+
+/// Memory that the metadata of a command needs, in bytes.
+pub fn command_memory_bytes(request: &Bytes, ops: &[OpMeta]) -> u64 {
+    request.len() as u64 + ops.iter().map(OpMeta::memory_bytes).sum::<u64>()
 }
 
 /// Metadata of one operation of a command.
@@ -170,8 +176,8 @@ impl OpMeta {
         }
     }
 
-    /// Length of the inline value in bytes.
-    pub fn inline_bytes(&self) -> u64 {
-        self.inline.as_ref().map_or(0, |value| value.len() as u64)
+    fn memory_bytes(&self) -> u64 {
+        let inline = self.inline.as_ref().map_or(0, Bytes::len);
+        (size_of::<OpMeta>() + self.key.len() + inline) as u64
     }
 }

@@ -7,12 +7,13 @@
 //! **Segment header**, 160 bytes. The first 16 bytes keep their meaning in every version.
 //! ```text
 //!   0   8  magic "NEZHALOG"
-//!   8   4  format version, 2
+//!   8   4  format version, 3
 //!  12   4  crc32 of bytes 0..12
 //!  16   8  segment id
 //!  24   8  id of the segment before it, 0 if it is the first
 //!  32 120  hard state of the log after all segments before this one
-//! 152   4  reserved
+//! 152   4  salt: a random number that the checksums of group headers and footers cover, so that a client cannot write a value
+//!          that contains a valid one
 //! 156   4  crc32 of bytes 0..156
 //! ```
 //! **Hard state**, 120 bytes: the vote, then three optional log ids.
@@ -24,16 +25,18 @@
 //! ```
 //! Log indexes are at most 2^64 - 2.
 //!
-//! **Group header**, 48 bytes. A group contains the frames that one sync covers.
+//! **Group**: a header of 48 bytes, the frames that one sync covers, and the trailer "NZGE". Each byte of the trailer has
+//! several set bits, so that one flipped bit cannot make the last sector of a group look lost.
 //! ```text
 //!   0   4  magic "NZGR"
 //!   4   4  number of frames, at least 1
 //!   8   8  segment id
 //!  16   8  offset of this group in the segment
 //!  24   8  durable before: all bytes below this offset were synced before this group was written
-//!  32   8  length of the group, including this header
-//!  40   4  reserved
-//!  44   4  crc32 of bytes 0..44
+//!  32   8  length of the group, including header and trailer
+//!  40   4  zero sectors: number of sectors of 512 bytes in which the group has only zeros. Sectors that a power cut has lost
+//!          also contain zeros, so a torn group has more zero sectors than its header states
+//!  44   4  crc32 of the salt and bytes 0..44
 //! ```
 //! **Frame**, a header of 40 bytes and a body. Its checksum does not cover values, because each value record has a checksum
 //! of its own.
@@ -88,7 +91,7 @@
 //!         72 120  hard state after this segment
 //!        192   4  crc32 of the footer before the key log ids      196   4  crc32 of the key log ids
 //!        200   4  number of value records ever written to the segment
-//!        204   4  crc32 of summary bytes 0..204
+//!        204   4  crc32 of the salt and summary bytes 0..204
 //!        208   8  magic "NEZHAEND"
 //! ```
 
@@ -109,11 +112,13 @@ pub use segment_header::SegmentHeader;
 use crate::ids::SegmentId;
 
 /// Format version that this build reads and writes.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 /// Magic number at the start of a segment.
 pub const SEGMENT_MAGIC: [u8; 8] = *b"NEZHALOG";
 /// Magic number at the start of a group.
 pub const GROUP_MAGIC: [u8; 4] = *b"NZGR";
+/// Magic number at the end of a group.
+pub const GROUP_TRAILER: [u8; 4] = *b"NZGE";
 /// Magic number at the start of a footer.
 pub const FOOTER_MAGIC: [u8; 8] = *b"NEZHAFTR";
 /// Magic number at the end of a sealed segment.
@@ -122,6 +127,8 @@ pub const END_MAGIC: [u8; 8] = *b"NEZHAEND";
 pub const SEGMENT_HEADER_LEN: u64 = 160;
 /// Length of a group header in bytes.
 pub const GROUP_HEADER_LEN: u64 = 48;
+/// Length of a group trailer in bytes.
+pub const GROUP_TRAILER_LEN: u64 = GROUP_TRAILER.len() as u64;
 /// Length of a frame header in bytes.
 pub const FRAME_HEADER_LEN: u64 = 40;
 /// Length of a command before its request, in bytes.

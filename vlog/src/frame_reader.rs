@@ -9,7 +9,8 @@ use crate::command::{Command, CommandLayout, CommandSource, decode_command};
 use crate::entry::{Entry, EntryMeta, EntryMetaPayload, OpMeta, Payload, detach};
 use crate::error::{DecodeError, Error};
 use crate::format::{
-    FRAME_HEADER_LEN, FrameCrc, FrameHeader, FrameKind, GROUP_HEADER_LEN, GroupHeader, segment_path,
+    FRAME_HEADER_LEN, FrameCrc, FrameHeader, FrameKind, GROUP_HEADER_LEN, GROUP_TRAILER, GROUP_TRAILER_LEN,
+    GroupHeader, segment_path,
 };
 use crate::fs::File;
 use crate::ids::SegmentId;
@@ -191,10 +192,10 @@ impl FrameReader {
         })
     }
 
-    /// Reads the header of the group at `offset`.
-    pub(crate) fn group_header(&mut self, offset: u64) -> Result<GroupHeader, ReadError> {
+    /// Reads the header of the group at `offset`. `salt` is that of the segment.
+    pub(crate) fn group_header(&mut self, salt: u32, offset: u64) -> Result<GroupHeader, ReadError> {
         let bytes = self.bytes(offset, GROUP_HEADER_LEN)?;
-        Ok(GroupHeader::decode(&bytes, self.segment, offset)?)
+        Ok(GroupHeader::decode(&bytes, self.segment, salt, offset)?)
     }
 
     /// Reads the frames of a group. `verify_values` also reads the values: a group that may not be durable can be torn inside
@@ -216,15 +217,24 @@ impl FrameReader {
             at = frame.end();
             frames.push(frame);
         }
-        if at != group.end() {
-            let reason = DecodeError::Mismatch {
-                field: "end of the group",
-                expected: group.end(),
-                got: at,
-            };
-            return Err((group.offset, reason.into()));
-        }
+        self.group_trailer(group, at).map_err(|e| (at, e))?;
         Ok(frames)
+    }
+
+    /// Reads and verifies the trailer of a group whose last frame ends at `end`.
+    pub(crate) fn group_trailer(&mut self, group: &GroupHeader, end: u64) -> Result<(), ReadError> {
+        if end != group.trailer() {
+            let reason = DecodeError::Mismatch {
+                field: "end of the last frame",
+                expected: group.trailer(),
+                got: end,
+            };
+            return Err(reason.into());
+        }
+        if *self.bytes(end, GROUP_TRAILER_LEN)? != GROUP_TRAILER {
+            return Err(DecodeError::BadMagic("group trailer").into());
+        }
+        Ok(())
     }
 
     /// Reads the value records of `frame` and verifies their checksums. The error contains the offset of the record.

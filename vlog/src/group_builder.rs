@@ -6,8 +6,9 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes};
 
 use crate::entry::{Entry, Payload};
-use crate::format::{FrameHeader, FrameKind, GROUP_HEADER_LEN, GroupHeader};
+use crate::format::{FrameHeader, FrameKind, GROUP_HEADER_LEN, GROUP_MAGIC, GROUP_TRAILER, GroupHeader};
 use crate::ids::SegmentId;
+use crate::sectors::ZeroSectors;
 
 /// Bodies up to this length are copied into the buffer: cheaper than another slice in the system call.
 const COPY_MAX: usize = 4 << 10;
@@ -16,9 +17,10 @@ const COPY_MAX: usize = 4 << 10;
 #[derive(Debug)]
 pub(crate) struct GroupBuilder {
     segment: SegmentId,
+    salt: u32,
     offset: u64,
     /// Offset of the next frame, in bytes from the segment start.
-    pub(crate) end: u64,
+    end: u64,
     frames: u32,
     buffer: Vec<u8>,
     parts: Vec<Part>,
@@ -30,16 +32,29 @@ enum Part {
     Shared(Bytes),
 }
 
+impl Part {
+    fn bytes<'a>(&'a self, buffer: &'a [u8]) -> &'a [u8] {
+        match self {
+            Part::Buffer(range) => buffer.get(range.clone()).unwrap_or_default(),
+            Part::Shared(bytes) => bytes,
+        }
+    }
+}
+
 impl GroupBuilder {
     /// Starts a group at `offset`. The segment must be durable up to there.
-    pub(crate) fn new(segment: SegmentId, offset: u64) -> GroupBuilder {
+    pub(crate) fn new(segment: SegmentId, salt: u32, offset: u64) -> GroupBuilder {
         let header_len = GROUP_HEADER_LEN as usize;
+        // `finish` counts the zero sectors before it encodes the header, whose magic number is not zero.
+        let mut buffer = GROUP_MAGIC.to_vec();
+        buffer.resize(header_len, 0);
         GroupBuilder {
             segment,
+            salt,
             offset,
             end: offset + GROUP_HEADER_LEN,
             frames: 0,
-            buffer: vec![0; header_len],
+            buffer,
             parts: vec![Part::Buffer(0..header_len)],
         }
     }
@@ -100,29 +115,32 @@ impl GroupBuilder {
         self.frames == 0
     }
 
-    /// Completes the group header; returns the bytes to write at the group's offset.
-    pub(crate) fn finish(&mut self) -> Vec<IoSlice<'_>> {
+    /// Completes the group; returns the bytes to write at the group's offset, and the offset of its end.
+    pub(crate) fn finish(&mut self) -> (Vec<IoSlice<'_>>, u64) {
+        self.push_bytes(&GROUP_TRAILER);
+        let mut zero_sectors = ZeroSectors::from(self.offset);
+        self.parts
+            .iter()
+            .for_each(|part| zero_sectors.add(part.bytes(&self.buffer)));
         let header = GroupHeader {
             segment: self.segment,
             offset: self.offset,
             durable_before: self.offset,
             len: self.end - self.offset,
             frames: self.frames,
+            zero_sectors: zero_sectors.count(),
         };
         self.buffer
             .get_mut(..GROUP_HEADER_LEN as usize)
             .unwrap_or_default()
-            .copy_from_slice(&header.encode());
+            .copy_from_slice(&header.encode(self.salt));
         let slices: Vec<IoSlice<'_>> = self
             .parts
             .iter()
-            .map(|part| match part {
-                Part::Buffer(range) => IoSlice::new(self.buffer.get(range.clone()).unwrap_or_default()),
-                Part::Shared(bytes) => IoSlice::new(bytes),
-            })
+            .map(|part| IoSlice::new(part.bytes(&self.buffer)))
             .collect();
         let total: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
         assert_eq!(total, header.len, "group length");
-        slices
+        (slices, header.end())
     }
 }

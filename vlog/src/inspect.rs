@@ -232,14 +232,14 @@ impl Inspector<'_> {
         let summary = if is_active {
             None
         } else {
-            self.summary(file.as_ref(), id, len, is_newest)?
+            self.summary(file.as_ref(), id, header.salt, len, is_newest)?
         };
         let end = summary
             .as_ref()
             .map_or(truncated.map_or(len, |tail| tail.offset), |summary| {
                 summary.offset
             });
-        let mut content = SegmentContent::new(id, header.hard_state);
+        let mut content = SegmentContent::new(header);
         let complete = self.groups(file.clone(), id, end, &mut content)?;
         if let Some(summary) = summary {
             self.footer(file.as_ref(), id, &summary, &content, complete)?;
@@ -260,12 +260,13 @@ impl Inspector<'_> {
         &mut self,
         file: &dyn File,
         id: SegmentId,
+        salt: u32,
         len: u64,
         is_newest: bool,
     ) -> Result<Option<FooterSummary>, Error> {
         let at = len.saturating_sub(SUMMARY_LEN);
         let bytes = self.read(file, id, at, len - at)?;
-        match FooterSummary::decode(&bytes, id, len) {
+        match FooterSummary::decode(&bytes, id, salt, len) {
             Ok(summary) => Ok(Some(summary)),
             Err(_) if is_newest => Ok(None),
             Err(reason) => {
@@ -292,7 +293,7 @@ impl Inspector<'_> {
             .and(summary.decode_key_log_ids(key_log_ids).map(drop))
         {
             self.report_corruption(id, offset, reason);
-        } else if complete && bytes != content.footer(offset).encode() {
+        } else if complete && bytes != content.footer(offset).encode(content.salt) {
             self.report_corruption(id, offset, DecodeError::FooterMismatch);
         } else {
             let (bytes, entries) = (bytes.len() as u64, summary.count);
@@ -318,7 +319,7 @@ impl Inspector<'_> {
         let mut at = SEGMENT_HEADER_LEN;
         let mut complete = true;
         while at < end {
-            let group = match reader.group_header(at) {
+            let group = match reader.group_header(content.salt, at) {
                 Ok(group) if group.end() <= end => group,
                 Ok(group) => {
                     self.report_corruption(
@@ -373,13 +374,8 @@ impl Inspector<'_> {
             self.records(reader, id, &frame)?;
             at = frame.end();
         }
-        if at != group.end() {
-            let reason = DecodeError::Mismatch {
-                field: "end of the group",
-                expected: group.end(),
-                got: at,
-            };
-            self.report_corruption(id, group.offset, reason);
+        if let Err(e) = reader.group_trailer(group, at) {
+            self.read_failed(id, at, e)?;
             return Ok(false);
         }
         Ok(true)

@@ -52,9 +52,8 @@ impl Log {
         options.validate()?;
         let recovered = recover::open(fs.as_ref(), dir)?;
         let files = SegmentFiles::new(fs, dir.to_path_buf(), options.open_files, options.table_bytes);
-        let (segment, end) = (recovered.state.active.segment, recovered.state.active_bytes);
         let shared = Arc::new(LogInner::new(recovered.state, files, options));
-        let writer = Writer::new(shared.clone(), recovered.file, segment, end);
+        let writer = Writer::new(shared.clone(), recovered.file);
         let log = Log {
             shared: shared.clone(),
             _close_on_drop: Arc::new(CloseOnDrop(shared)),
@@ -171,6 +170,11 @@ impl Log {
     /// Whether a write or sync failed, so that the log accepts no more writes (I7).
     pub fn is_poisoned(&self) -> bool {
         self.shared.state().poison.is_some()
+    }
+
+    /// The error of the write that waits for free disk space; `None` if no write waits.
+    pub fn disk_full(&self) -> Option<String> {
+        self.shared.state().disk_full.clone()
     }
 
     /// The highest durable submission.

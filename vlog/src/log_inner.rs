@@ -11,6 +11,16 @@ use crate::options::Options;
 use crate::segment_files::SegmentFiles;
 use crate::write_queue::{Submission, run_callbacks};
 
+/// Why [`LogInner::wait_for_group`] returned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wakeup {
+    /// The next group is ready, or the log is poisoned.
+    Group,
+    /// The log is idle, and a write is queued that needs no sync.
+    Idle,
+    Closed,
+}
+
 const NOT_POISONED: &str = "no thread panics while it holds the log's state";
 
 /// State shared by [`crate::Log`] and [`crate::Writer`].
@@ -47,11 +57,11 @@ impl LogInner {
     ) -> Result<Seq, Error> {
         let (seq, wake) = {
             let mut state = self.state();
-            // Without a sync request the writer sleeps without a timeout; the first request starts its wait for a group.
+            // The first sync request starts the writer's wait for a group.
             let was_idle = !state.queue.needs_sync();
             let seq = submission(&mut state)?;
             let ready = was_idle || state.is_group_ready(self.options.group_bytes);
-            (seq, state.queue.needs_sync() && ready)
+            (seq, state.queue.needs_sync() && ready || state.is_writer_asleep)
         };
         if wake {
             self.writer_wakeup.notify_one();
@@ -67,28 +77,39 @@ impl LogInner {
         self.durable_seq.fetch_max(seq, Ordering::Release);
     }
 
-    /// Blocks until a sync is requested, and then, for `group_wait` at most, until the group is large enough. Returns
-    /// whether the log is closed.
-    pub(crate) fn wait_for_group(&self) -> bool {
+    /// Blocks until a sync is requested, and then, for `group_wait` at most, until the group is large enough. Without a request,
+    /// blocks until the log is idle and a write is queued.
+    pub(crate) fn wait_for_group(&self) -> Wakeup {
         let mut state = self.state();
-        let mut requested = None;
+        let (mut idle_since, mut requested) = (Instant::now(), None);
         while !state.closed && state.poison.is_none() {
-            if !state.queue.needs_sync() {
+            let left = if state.queue.needs_sync() {
+                let waited = requested.get_or_insert_with(Instant::now).elapsed();
+                let left = self.options.group_wait.saturating_sub(waited);
+                if left.is_zero() || state.is_group_ready(self.options.group_bytes) {
+                    return Wakeup::Group;
+                }
+                left
+            } else {
+                self.options.idle_wait.saturating_sub(idle_since.elapsed())
+            };
+            if !left.is_zero() {
+                let woken = self.writer_wakeup.wait_timeout(state, left);
+                state = woken.expect(NOT_POISONED).0;
+            } else if state.queue.is_empty() {
+                state.is_writer_asleep = true;
                 state = self.writer_wakeup.wait(state).expect(NOT_POISONED);
-                continue;
+                state.is_writer_asleep = false;
+                idle_since = Instant::now();
+            } else {
+                return Wakeup::Idle;
             }
-            let waited = requested.get_or_insert_with(Instant::now).elapsed();
-            let left = self.options.group_wait.saturating_sub(waited);
-            if left.is_zero() || state.is_group_ready(self.options.group_bytes) {
-                break;
-            }
-            state = self
-                .writer_wakeup
-                .wait_timeout(state, left)
-                .expect(NOT_POISONED)
-                .0;
         }
-        state.closed
+        if state.closed {
+            Wakeup::Closed
+        } else {
+            Wakeup::Group
+        }
     }
 
     /// Poisons the log after a failed write or sync: `group`, all queued writes and all later ones fail.

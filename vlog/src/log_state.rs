@@ -48,7 +48,11 @@ pub(crate) struct LogState {
     pub(crate) active_bytes: u64,
     pub(crate) sealed: BTreeMap<SegmentId, SegmentInfo>,
     pub(crate) poison: Option<Poison>,
+    /// The failed write that the writer repeats until the file system has space.
+    pub(crate) disk_full: Option<String>,
     pub(crate) closed: bool,
+    /// Whether the writer waits without a timeout, because nothing is queued.
+    pub(crate) is_writer_asleep: bool,
 }
 
 impl LogState {
@@ -71,7 +75,9 @@ impl LogState {
             active_bytes,
             sealed,
             poison: None,
+            disk_full: None,
             closed: false,
+            is_writer_asleep: false,
         }
     }
 

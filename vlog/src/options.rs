@@ -17,6 +17,9 @@ pub struct Options {
     /// Longest time that a group waits for more entries. It waits only if 16 or more entries are in flight (submitted, and
     /// not known to be committed) and the group has less than half of them. Duration, default 1 ms, 0 disables waiting.
     pub group_wait: Duration,
+    /// If no sync is requested for this time, the writer writes the committed log id that is still queued. Recovery then knows
+    /// that the group before it, which may contain the last write of a client, was durable. Duration, default 100 ms.
+    pub idle_wait: Duration,
     /// Groups of at least this length are written with direct I/O: copying a large value into the page cache costs more CPU
     /// than everything else. For shorter groups the additional wait for the disk costs more. Bytes, default 256 KiB, at
     /// least 1.
@@ -34,6 +37,7 @@ impl Default for Options {
             cache_bytes: 32 << 20,
             group_bytes: 8 << 20,
             group_wait: Duration::from_millis(1),
+            idle_wait: Duration::from_millis(100),
             uncached_group_bytes: 256 << 10,
             table_bytes: 32 << 20,
             open_files: 512,
@@ -63,6 +67,12 @@ impl Options {
     /// Sets `group_wait`.
     pub fn with_group_wait(mut self, wait: Duration) -> Options {
         self.group_wait = wait;
+        self
+    }
+
+    /// Sets `idle_wait`.
+    pub fn with_idle_wait(mut self, wait: Duration) -> Options {
+        self.idle_wait = wait;
         self
     }
 

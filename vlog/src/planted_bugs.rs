@@ -9,6 +9,8 @@ pub(crate) enum Bug {
     VoteUnordered,
     /// `skip-crc`: the checksum of a value record is not verified.
     SkipCrc,
+    /// `corrupt-as-torn`: recovery truncates a corrupt last group like an unfinished write.
+    CorruptAsTorn,
 }
 
 /// Whether `bug` is enabled. Reads the environment once.
@@ -20,6 +22,7 @@ pub(crate) fn planted(bug: Bug) -> bool {
         Ok("ack-before-fsync") => Some(Bug::AckBeforeFsync),
         Ok("vote-unordered") => Some(Bug::VoteUnordered),
         Ok("skip-crc") => Some(Bug::SkipCrc),
+        Ok("corrupt-as-torn") => Some(Bug::CorruptAsTorn),
         _ => None,
     });
     *enabled == Some(bug)

@@ -17,8 +17,8 @@ use crate::segment_ranges::SegmentRange;
 
 /// Entries located while the log's state is locked once. Limits how long the lock is held.
 const CHUNK_ENTRIES: u64 = 2048;
-/// Bytes of inline values in the result of one [`Log::entry_metas`] call.
-const INLINE_BYTES: u64 = 4 << 20;
+/// Maximum memory of the result of one [`Log::entry_metas`] call, in bytes; the last entry may exceed it.
+const METADATA_BYTES: u64 = 4 << 20;
 
 /// Locations of consecutive entries: first those that must be read from disk, then those in the entry cache.
 struct Chunk {
@@ -93,8 +93,8 @@ impl Log {
 
     /// Reads the metadata of entries: log ids, keys, value pointers, and the values of up to `inline_max` bytes.
     ///
-    /// Shape: consecutive entries of `range`, as in [`Log::entries`]. The result also ends after the entry with which its
-    /// inline values reach 4 MiB: call again for the rest.
+    /// Shape: consecutive entries of `range`, as in [`Log::entries`]. The result ends early when it uses 4 MiB
+    /// of memory: call again for the rest.
     /// Errors: `NotDurable` if one of the entries is not durable yet; `Corruption`, `Io`.
     /// Blocking: not for cached entries; otherwise positioned reads, which skip longer values.
     pub fn entry_metas(&self, range: Range<u64>, inline_max: u32) -> Result<Vec<EntryMeta>, Error> {
@@ -105,10 +105,10 @@ impl Log {
 
     fn read_entry_metas(&self, range: Range<u64>, inline_max: u32) -> Result<Vec<EntryMeta>, Error> {
         let mut metas: Vec<EntryMeta> = Vec::new();
-        let mut inline_bytes = 0;
+        let mut bytes = 0;
         let mut is_full = |meta: &EntryMeta| {
-            inline_bytes += meta.inline_bytes();
-            inline_bytes >= INLINE_BYTES
+            bytes += meta.memory_bytes();
+            bytes >= METADATA_BYTES
         };
         let mut next = range.start;
         let mut previous = None;

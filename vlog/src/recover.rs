@@ -3,7 +3,8 @@
 //! Recovery relies on this order of writes. A group is written after the previous group was synced, and a footer after the
 //! last group was synced. A segment is created after the previous footer was synced; its header and directory entry are
 //! synced before its first group is written. So a crash leaves at most one unfinished write, and that is in the newest
-//! segment. Recovery truncates nothing but the bytes of this write (I9).
+//! segment. Recovery truncates nothing but this write, and only if it is unfinished (I9): the file ends within it, or one of its
+//! sectors is lost, and contains only zeros.
 //!
 //! | Case | Found | Result |
 //! |---|---|---|
@@ -14,12 +15,13 @@
 //! | `SealedWithoutSuccessor` | the newest segment ends with the footer that matches its groups | creates the next segment |
 //! | `FooterTorn` | after the last group, the start of a footer that is not valid | truncates |
 //! | `ZeroTail` | after the last group, only zeros | truncates |
-//! | `GroupHeaderTorn` | after the last group, an invalid group header, and no valid group after it | truncates |
+//! | `GroupHeaderTorn` | after the last group, a group header with a lost sector, and no valid group after it | truncates |
 //! | `GroupTruncated` | the last group is longer than the rest of the file | truncates |
-//! | `GroupTorn` | the last group ends the file, but the checksum of a frame or record in it is wrong | truncates |
+//! | `GroupTorn` | the last group is invalid, and a sector of it is lost | truncates |
 //! | `TruncationAcrossSegments` | a truncation removes entries of earlier segments | noted |
 //! | `CommittedCorrected` | the committed log id is above the last entry | set to the last entry (I3) |
 //! | `PurgedSegmentsMissing` | a segment is missing, and all its entries are purged | noted |
+//! | `LastGroupCorrupt` | the last group is invalid, but no sector of it is lost | error |
 //! | `DurableDataCorrupt` | a corrupt group, frame or record, followed by a valid group, a footer or other bytes | error |
 //! | `SegmentHeaderCorrupt` | a corrupt header of a segment that is not the newest, or that is longer than a header | error |
 //! | `FooterCorrupt` | a segment that is not the newest does not end with a valid footer | error |
@@ -28,9 +30,11 @@
 //! | `UnknownVersion` | a segment has another format version | error |
 //! | `UnexpectedFile` | a file is not a segment | error |
 //!
-//! Recovery cannot tell a corrupt last group from a torn one, nor a file that something else truncated: `GroupHeaderTorn`,
-//! `GroupTruncated` and `GroupTorn` truncate in each case. So the caller has to report [`RecoveryReport::truncated`] to the
-//! operator.
+//! A crash is not the only possible cause of a shorter file or of a sector with zeros: a disk can also confirm a sync too early.
+//! So the caller has to report [`RecoveryReport::truncated`] to the operator.
+//!
+//! If another group follows a group, recovery knows that the first one was durable. So the writer adds a group when the log
+//! becomes idle. Recovery verifies all checksums of the last group, and of the last group with entries.
 //!
 //! What a process reads after a restart is not necessarily durable. After a kill or a failed sync, the end of the log may
 //! exist in the page cache only, in pages that are marked clean. Therefore recovery rewrites the last group (or the header)
@@ -38,6 +42,7 @@
 
 mod log_builder;
 mod newest_segment;
+mod unfinished_write;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -61,7 +66,7 @@ pub struct RecoveryReport {
     pub case: RecoveryCase,
     /// Further cases that applied.
     pub notes: Vec<RecoveryCase>,
-    /// The torn or corrupt end of the log that was truncated.
+    /// The unfinished write that was removed.
     pub truncated: Option<TruncatedTail>,
     /// All segments, oldest first.
     pub segments: Vec<SegmentInfo>,
@@ -95,7 +100,7 @@ pub(crate) fn open(fs: &dyn Fs, dir: &Path) -> Result<RecoveredLog, Error> {
     let ids = list_segments(fs, dir)?;
     let mut log = LogBuilder::new(dir);
     let newest = match ids.split_last() {
-        None => newest_segment::create_first(fs, dir)?,
+        None => newest_segment::create_first(fs, &log)?,
         Some((newest, sealed)) => {
             for &id in sealed {
                 log.read_sealed(fs, id)?;

@@ -19,6 +19,7 @@ pub enum RecoveryCase {
     TruncationAcrossSegments,
     CommittedCorrected,
     PurgedSegmentsMissing,
+    LastGroupCorrupt,
     DurableDataCorrupt,
     SegmentHeaderCorrupt,
     FooterCorrupt,
@@ -30,7 +31,7 @@ pub enum RecoveryCase {
 
 impl RecoveryCase {
     /// All cases, in the order of the table.
-    pub const ALL: [RecoveryCase; 20] = [
+    pub const ALL: [RecoveryCase; 21] = [
         RecoveryCase::NewLog,
         RecoveryCase::CleanEnd,
         RecoveryCase::NewSegmentEmpty,
@@ -44,6 +45,7 @@ impl RecoveryCase {
         RecoveryCase::TruncationAcrossSegments,
         RecoveryCase::CommittedCorrected,
         RecoveryCase::PurgedSegmentsMissing,
+        RecoveryCase::LastGroupCorrupt,
         RecoveryCase::DurableDataCorrupt,
         RecoveryCase::SegmentHeaderCorrupt,
         RecoveryCase::FooterCorrupt,

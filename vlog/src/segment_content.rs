@@ -1,7 +1,7 @@
 //! What one segment contains, and what the log is after it.
 
 use crate::error::DecodeError;
-use crate::format::{Footer, FrameHeader, FrameKind};
+use crate::format::{Footer, FrameHeader, FrameKind, SegmentHeader};
 use crate::hard_state::HardState;
 use crate::ids::{LogId, SegmentId, Vote};
 use crate::log_id_list::LogIdList;
@@ -31,6 +31,8 @@ pub struct SegmentInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentContent {
     pub(crate) segment: SegmentId,
+    /// From the header of the segment.
+    pub(crate) salt: u32,
     /// Hard state of the whole log after the last applied frame.
     pub(crate) hard_state: HardState,
     /// Index of the first entry in `offsets`; meaningless while it is empty.
@@ -47,11 +49,12 @@ pub(crate) struct SegmentContent {
 }
 
 impl SegmentContent {
-    /// An empty segment of a log whose earlier segments end with `hard_state`.
-    pub(crate) fn new(segment: SegmentId, hard_state: HardState) -> SegmentContent {
+    /// A segment with only this header.
+    pub(crate) fn new(header: SegmentHeader) -> SegmentContent {
         SegmentContent {
-            segment,
-            hard_state,
+            segment: header.segment,
+            salt: header.salt,
+            hard_state: header.hard_state,
             first: 0,
             offsets: Vec::new(),
             log_ids: LogIdList::default(),

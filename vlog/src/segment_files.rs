@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::error::{DecodeError, Error};
-use crate::format::{FooterSummary, SUMMARY_LEN, SegmentHeader, segment_path};
+use crate::format::{FooterSummary, SEGMENT_HEADER_LEN, SUMMARY_LEN, SegmentHeader, segment_path};
 use crate::fs::{File, Fs};
 use crate::ids::SegmentId;
 
@@ -41,6 +41,8 @@ pub(crate) struct OffsetTable {
     pub(crate) offsets: Vec<u32>,
     /// End of the last group, in bytes from the segment start.
     pub(crate) end: u64,
+    /// From the header of the segment.
+    pub(crate) salt: u32,
 }
 
 impl OffsetTable {
@@ -106,12 +108,13 @@ impl SegmentFiles {
         let file = self.file(segment)?;
         let io = || Error::io("read", &segment_path(&self.dir, segment));
         let len = file.len().map_err(io())?;
+        let read = |at: u64, bytes: u64| file.read_vec_at(bytes as usize, at).map_err(io());
+        let header = read(0, SEGMENT_HEADER_LEN.min(len))?;
+        let header = SegmentHeader::decode(&header, segment).map_err(Error::corruption(segment, 0))?;
         let at = len.saturating_sub(SUMMARY_LEN);
-        let mut bytes = vec![0; SUMMARY_LEN.min(len) as usize];
-        file.read_exact_at(&mut bytes, at).map_err(io())?;
-        let summary = FooterSummary::decode(&bytes, segment, len).map_err(Error::corruption(segment, at))?;
-        let mut bytes = vec![0; summary.table_len() as usize];
-        file.read_exact_at(&mut bytes, summary.offset).map_err(io())?;
+        let summary = FooterSummary::decode(&read(at, len - at)?, segment, header.salt, len)
+            .map_err(Error::corruption(segment, at))?;
+        let bytes = read(summary.offset, summary.table_len())?;
         let offsets = summary
             .decode_table(&bytes)
             .map_err(Error::corruption(segment, summary.offset))?;
@@ -119,6 +122,7 @@ impl SegmentFiles {
             first: summary.first,
             offsets,
             end: summary.offset,
+            salt: header.salt,
         });
         self.cache_offset_table(segment, table.clone());
         Ok(table)

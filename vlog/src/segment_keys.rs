@@ -15,6 +15,7 @@ use crate::log::Log;
 pub struct SegmentKeyReader {
     dir: PathBuf,
     segment: SegmentId,
+    salt: u32,
     reader: FrameReader,
     /// Offset of the next group.
     next: u64,
@@ -37,13 +38,14 @@ impl Log {
     /// Errors: `NoSuchSegment`; `Corruption` if the footer is corrupt; `Io`. Blocking: may read the footer.
     pub fn segment_keys(&self, segment: SegmentId) -> Result<SegmentKeyReader, Error> {
         let files = &self.shared.files;
-        let end = files.offset_table(segment)?.end;
+        let table = files.offset_table(segment)?;
         Ok(SegmentKeyReader {
             dir: files.dir.clone(),
             segment,
-            reader: FrameReader::new(files.file(segment)?, segment, end),
+            salt: table.salt,
+            reader: FrameReader::new(files.file(segment)?, segment, table.end),
             next: SEGMENT_HEADER_LEN,
-            end,
+            end: table.end,
         })
     }
 }
@@ -61,7 +63,7 @@ impl SegmentKeyReader {
         let read_before = self.reader.bytes_read;
         let group = self
             .reader
-            .group_header(self.next)
+            .group_header(self.salt, self.next)
             .map_err(|e| at((self.next, e)))?;
         let frames = self.reader.group(&group, false).map_err(at)?;
         self.next = group.end();

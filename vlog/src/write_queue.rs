@@ -205,6 +205,10 @@ impl WriteQueue {
         self.submissions.drain(..).collect()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.submissions.is_empty()
+    }
+
     /// Whether a queued submission needs a sync.
     pub(crate) fn needs_sync(&self) -> bool {
         self.totals.sync_requests > 0

@@ -10,11 +10,13 @@ use crate::format::{FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_path
 use crate::fs::{File, Preallocation};
 use crate::group_builder::GroupBuilder;
 use crate::ids::{SegmentId, Seq};
-use crate::log_inner::LogInner;
+use crate::log_inner::{LogInner, Wakeup};
 use crate::log_state::Poison;
+use crate::options::Options;
 use crate::planted_bugs::{Bug, planted};
 use crate::segment_content::SegmentContent;
 use crate::segment_files::{OffsetTable, create_segment};
+use crate::space_wait::SpaceWait;
 use crate::write_queue::{LogWrite, Submission, run_callbacks};
 
 /// Writes what is submitted to a [`crate::Log`]. Each log has exactly one writer.
@@ -26,20 +28,22 @@ pub struct Writer {
     /// File of the active segment.
     file: Arc<dyn File>,
     segment: SegmentId,
+    salt: u32,
     /// End of the last durable group, in bytes from the segment start.
     end: u64,
     preallocation: Preallocation,
-    /// A group that could not be written because the disk was full.
+    /// A group that could not be written for lack of space.
     postponed: Option<Vec<Submission>>,
+    space_wait: SpaceWait,
 }
 
-/// Pause before the writer tries a group again that failed because the disk was full.
-const DISK_FULL_PAUSE: Duration = Duration::from_millis(200);
+/// Pause before the writer repeats a group that failed for lack of space.
+const NO_SPACE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Why a group is not durable.
 enum WriteError {
-    /// The disk is full. The durable part of the segment is intact, so the same group can be written again.
-    DiskFull,
+    /// There is no space. The durable part of the segment is intact, so the same group can be written again.
+    NoSpace(Poison),
     /// It is unknown what the disk contains. (I7)
     Fatal(Poison),
 }
@@ -54,26 +58,49 @@ struct WrittenFrame {
 }
 
 impl Writer {
-    pub(crate) fn new(shared: Arc<LogInner>, file: Arc<dyn File>, segment: SegmentId, end: u64) -> Writer {
+    pub(crate) fn new(shared: Arc<LogInner>, file: Arc<dyn File>) -> Writer {
+        let (segment, salt, end) = {
+            let state = shared.state();
+            (state.active.segment, state.active.salt, state.active_bytes)
+        };
         Writer {
             shared,
             file,
             segment,
+            salt,
             end,
             preallocation: Preallocation::default(),
             postponed: None,
+            space_wait: SpaceWait::default(),
         }
+    }
+
+    /// Sets the callback for full disks: it receives the error when the writer starts to wait for space, and `None` when the wait
+    /// has ended.
+    pub fn on_disk_full(&mut self, callback: impl FnMut(Option<&str>) + Send + 'static) {
+        self.space_wait.on_disk_full = Some(Box::new(callback));
     }
 
     /// Writes one group: takes the queued submissions (up to `group_bytes`), writes and syncs them once, then runs the
     /// callbacks.
     ///
-    /// Shape: the highest submission that is durable now; `None` if no submission needs a sync, or if the disk is full. The
+    /// Shape: the highest submission that is durable now; `None` if no submission needs a sync, or if there is no space. The
     /// next call then tries the same group again.
     /// Errors: `Poisoned` after a failed write or sync, now or earlier. All queued callbacks have been called then.
     /// Blocking: waits for the disk, but never for a submission.
     pub fn step(&mut self) -> Result<Option<Seq>, Error> {
         self.write_next_group(false)
+    }
+
+    /// As `step`, but also writes a group that needs no sync. [`Writer::run`] does this when the log is idle: see
+    /// [`Options::idle_wait`].
+    pub fn flush(&mut self) -> Result<Option<Seq>, Error> {
+        self.write_next_group(true)
+    }
+
+    /// Options of the log.
+    pub fn options(&self) -> &Options {
+        &self.shared.options
     }
 
     /// As `step`. With `force` it also writes a group that needs no sync.
@@ -89,10 +116,13 @@ impl Writer {
         let Some(last) = group.last() else { return Ok(None) };
         let seq = last.seq;
         match self.write_group(&mut group) {
-            Ok(()) => {}
-            Err(WriteError::DiskFull) => {
-                self.postponed = Some(group);
-                return Ok(None);
+            Ok(()) => self.space_wait.end(&self.shared),
+            Err(WriteError::NoSpace(mut poison)) => {
+                if self.space_wait.must_wait(&self.shared, &group, &mut poison) {
+                    self.postponed = Some(group);
+                    return Ok(None);
+                }
+                return Err(self.shared.poison(poison, group));
             }
             Err(WriteError::Fatal(poison)) => return Err(self.shared.poison(poison, group)),
         }
@@ -109,19 +139,19 @@ impl Writer {
     /// Errors: as `step`. Blocking: until the log is closed.
     pub fn run(mut self, mut on_durable: impl FnMut(Seq, Duration)) -> Result<(), Error> {
         loop {
-            let closed = match self.postponed {
+            let wakeup = match self.postponed {
                 None => self.shared.wait_for_group(),
                 // Dropping the writer fails the postponed group with `Closed`.
                 Some(_) if self.shared.state().closed => return Ok(()),
                 Some(_) => {
-                    std::thread::sleep(DISK_FULL_PAUSE);
-                    false
+                    std::thread::sleep(NO_SPACE_PAUSE);
+                    Wakeup::Group
                 }
             };
             let started = Instant::now();
-            match self.write_next_group(closed)? {
+            match self.write_next_group(wakeup != Wakeup::Group)? {
                 Some(seq) => on_durable(seq, started.elapsed()),
-                None if closed => return Ok(()),
+                None if wakeup == Wakeup::Closed => return Ok(()),
                 None => {}
             }
         }
@@ -132,15 +162,14 @@ impl Writer {
         if self.end >= self.shared.options.segment_bytes {
             self.rotate()?;
         }
-        let mut builder = GroupBuilder::new(self.segment, self.end);
+        let mut builder = GroupBuilder::new(self.segment, self.salt, self.end);
         let frames = encode_group(group, &mut builder);
         if builder.is_empty() {
             // Only barriers: everything before them is already durable.
             return Ok(());
         }
-        let end = builder.end;
+        let (slices, end) = builder.finish();
         let uncached = end - self.end >= self.shared.options.uncached_group_bytes;
-        let slices = builder.finish();
         let planned_end = self.shared.options.segment_bytes;
         self.preallocation.extend_to(self.file.as_ref(), end, planned_end);
         let result = if uncached {
@@ -195,7 +224,7 @@ impl Writer {
             let state = self.shared.state();
             (state.active.footer(self.end), state.active.hard_state.clone())
         };
-        let bytes = footer.encode();
+        let bytes = footer.encode(self.salt);
         self.file
             .write_all_at(&bytes, self.end)
             .map_err(|e| self.write_error("write footer of", &e))?;
@@ -209,6 +238,7 @@ impl Writer {
             segment: next,
             previous: Some(self.segment),
             hard_state,
+            salt: self.shared.files.fs.random(),
         };
         let files = &self.shared.files;
         let file = create_segment(files.fs.as_ref(), &files.dir, &header)
@@ -217,12 +247,14 @@ impl Writer {
             first: footer.summary.first,
             offsets: footer.offsets,
             end: self.end,
+            salt: self.salt,
         };
         files.cache_offset_table(self.segment, Arc::new(table));
         let mut state = self.shared.state();
         let sealed = state.active.info(self.end + bytes.len() as u64, true);
         state.sealed.insert(self.segment, sealed);
-        state.active = SegmentContent::new(next, header.hard_state);
+        self.salt = header.salt;
+        state.active = SegmentContent::new(header);
         state.active_bytes = SEGMENT_HEADER_LEN;
         drop(state);
         self.file = file;
@@ -237,16 +269,18 @@ impl Writer {
     }
 
     fn write_error_in(&self, segment: SegmentId, action: &str, error: &io::Error) -> WriteError {
-        let disk_full = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
-        // A failed sync is always fatal: the page cache may have dropped the unwritten pages.
-        if disk_full.contains(&error.kind()) && !action.starts_with("sync") {
-            return WriteError::DiskFull;
-        }
         let path = segment_path(&self.shared.files.dir, segment);
-        WriteError::Fatal(Poison {
+        let poison = Poison {
             kind: error.kind(),
             reason: format!("cannot {action} {}: {error}", path.display()),
-        })
+        };
+        let no_space = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
+        // A failed sync is always fatal: the page cache may have dropped the unwritten pages.
+        if no_space.contains(&error.kind()) && !action.starts_with("sync") {
+            WriteError::NoSpace(poison)
+        } else {
+            WriteError::Fatal(poison)
+        }
     }
 }
 

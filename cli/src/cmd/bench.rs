@@ -10,6 +10,9 @@ Examples:
 
 /// Runs the load generator.
 pub async fn run(context: &Context, args: nezha_ycsb::BenchArgs) -> Result<(), CliError> {
+    context
+        .progress
+        .set("the benchmark has not finished, and its results are lost");
     nezha_ycsb::run(args, context.endpoints.clone(), &context.dialer)
         .await
         .map_err(CliError::Bench)

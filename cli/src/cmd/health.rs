@@ -2,7 +2,7 @@ use futures::future::join_all;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use nezha_api::client::{Client, strip_scheme};
+use nezha_api::client::strip_scheme;
 use serde::Serialize;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
@@ -24,7 +24,7 @@ Examples:
 Reads a key through each endpoint, which needs a leader with a majority, and checks whether the
 leader accepts writes.
 Exits with 0 if all endpoints are healthy, 6 if not, 3 if --cluster cannot get the list of members.
-JSON keys: endpoint, healthy, took_ms, error. jsonl prints one endpoint per line.";
+JSON keys: endpoint, healthy, took_ms, error, warning (why writes wait). jsonl prints one endpoint per line.";
 
 /// Key of the read; it need not exist.
 const KEY: &str = "health";
@@ -47,6 +47,9 @@ struct EndpointHealth {
     healthy: bool,
     took_ms: f64,
     error: Option<String>,
+    /// Why writes wait, although the endpoint is healthy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
     /// What took this time, as text.
     #[serde(skip)]
     check: &'static str,
@@ -80,27 +83,36 @@ async fn members(context: &Context) -> Result<Vec<String>, CliError> {
 async fn check(context: &Context, endpoint: String, service: bool) -> EndpointHealth {
     let (client, start) = (&context.client, Instant::now());
     if service {
-        let asked = tokio::time::timeout(context.timeout, service_error(context, &endpoint)).await;
+        let asked = tokio::time::timeout(
+            context.time_left(context.timeout),
+            service_error(context, &endpoint),
+        )
+        .await;
         let error = asked.unwrap_or_else(|_| Some("no response from the health service".to_owned()));
         return EndpointHealth {
             endpoint,
             healthy: error.is_none(),
             took_ms: millis(start.elapsed()),
             error,
+            warning: None,
             check: "the health service",
         };
     }
     let read = client.check_linearizable_read(&endpoint, KEY).await;
     let took_ms = millis(start.elapsed());
-    let error = match read {
-        Ok(_) => write_error(client, &endpoint).await,
-        Err(error) => Some(cause(&error)),
+    let (error, warning) = match read {
+        Ok(_) => match client.service_status(&endpoint).await {
+            Ok((_, status)) => (some(status.write_error), some(status.slow_commit)),
+            Err(error) => (Some(cause(&error)), None),
+        },
+        Err(error) => (Some(cause(&error)), None),
     };
     EndpointHealth {
         endpoint,
         healthy: error.is_none(),
         took_ms,
         error,
+        warning,
         check: "a linearizable read",
     }
 }
@@ -122,12 +134,8 @@ async fn service_error(context: &Context, endpoint: &str) -> Option<String> {
     }
 }
 
-/// Returns why writes through the member at `endpoint` would fail, if they would.
-async fn write_error(client: &Client, endpoint: &str) -> Option<String> {
-    match client.service_status(endpoint).await {
-        Ok((_, status)) => Some(status.write_error).filter(|error| !error.is_empty()),
-        Err(error) => Some(cause(&error)),
-    }
+fn some(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
 }
 
 fn millis(duration: Duration) -> f64 {
@@ -136,10 +144,19 @@ fn millis(duration: Duration) -> f64 {
 
 fn text(results: &[EndpointHealth]) -> String {
     let line = |result: &EndpointHealth| match &result.error {
-        None => format!(
-            "{} is healthy: {} took {} ms\n",
-            result.endpoint, result.check, result.took_ms
-        ),
+        None => {
+            let warning = result
+                .warning
+                .iter()
+                .map(|warning| format!("; writes wait: {warning}"));
+            format!(
+                "{} is healthy: {} took {} ms{}\n",
+                result.endpoint,
+                result.check,
+                result.took_ms,
+                warning.collect::<String>()
+            )
+        }
         Some(error) => format!("{} is unhealthy: {error}\n", result.endpoint),
     };
     results.iter().map(line).collect()

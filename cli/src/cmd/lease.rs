@@ -65,7 +65,7 @@ Examples:
   kvctl lease keep-alive 694d77aa9e38260f --once
 
 Renews the lease three times per TTL, and prints a line each time. Exits with 4 when the lease has
-expired or was revoked. An interrupt does not revoke the lease. --timeout limits each renewal.
+expired or was revoked, and with 5 after --timeout. Neither this nor an interrupt revokes the lease.
 JSON keys: id, ttl (seconds). jsonl prints one line per renewal.";
 
 const TIME_TO_LIVE_EXAMPLES: &str = "\
@@ -152,6 +152,10 @@ async fn keep_alive(context: &Context, id: i64, once: bool) -> Result<(), CliErr
         if once {
             return Ok(());
         }
+        context.progress.set(format!(
+            "lease {} is no longer renewed, and ends {ttl} s after its last renewal",
+            lease.id
+        ));
         let ttl = Duration::from_secs(ttl.cast_unsigned());
         renewed = Some((sent_at, ttl));
         tokio::time::sleep(ttl / 3).await;

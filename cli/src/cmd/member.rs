@@ -47,7 +47,8 @@ Examples:
   kvctl member add n4 --peer-addr 10.0.0.4:7380 --client-addr 10.0.0.4:7379
   kvctl member add n4 --peer-addr 10.0.0.4:7380 --client-addr 10.0.0.4:7379 --no-wait
 
-Prints the command that starts the new member. An interrupt ends the wait; the member stays added.
+Prints the command that starts the new member. An interrupt or --timeout ends the wait; the member stays
+added.
 JSON keys: those of `kvctl member list`, and start_command.";
 
 /// Arguments of `kvctl member add`.
@@ -204,6 +205,11 @@ async fn add(context: &Context, args: AddArgs) -> Result<(), CliError> {
         print_line(&format!("  {start_command}"))?;
     }
     if !args.no_wait {
+        context.progress.set(format!(
+            "{name} is added with id {}, but has not caught up; start it, and then promote it with: kvctl member promote {name}",
+            member.id,
+            name = member.name
+        ));
         wait_until_caught_up(context, &member).await?;
         nezha_api::errln!(
             "{} has caught up; promote it with: kvctl member promote {}",
@@ -236,8 +242,8 @@ async fn update(context: &Context, args: UpdateArgs) -> Result<(), CliError> {
     }
 }
 
-/// Waits until the learner has caught up, and shows its progress. No timeout, because the operator has to start the
-/// member.
+/// Waits until the learner has caught up, and shows its progress. The default is no timeout, because the operator has to start
+/// the member.
 async fn wait_until_caught_up(context: &Context, member: &Member) -> Result<(), CliError> {
     let bar = progress_bar(context, &member.name);
     let mut printed = None;

@@ -62,14 +62,28 @@ struct PutJson {
 /// Writes one key.
 pub async fn run(context: &Context, args: PutArgs) -> Result<(), CliError> {
     let key = context.key(&args.key)?;
+    context
+        .progress
+        .set("the value was not read to its end, and nothing was written");
     let value = read_value(&args)?;
+    context.progress.clear();
     let condition = args.condition.condition();
     let client = &context.client;
     let lease = match args.ttl {
-        Some(ttl) => client.lease_grant(ttl, 0).await?.id,
+        Some(ttl) => {
+            let lease = client.lease_grant(ttl, 0).await?.id;
+            context.progress.set(format!(
+                "lease {} is granted, and the write may still take effect",
+                lease_id(lease)
+            ));
+            lease
+        }
         None => args.lease.unwrap_or(0),
     };
     let result = client.put_with_lease(key, value, condition, lease).await?;
+    context
+        .progress
+        .set("the write has completed, but not its output");
     if args.ttl.is_some() && !result.succeeded {
         // Callers that wait for a lock would otherwise leave many unused leases. If this fails, the lease expires.
         let _ = client.lease_revoke(lease).await;

@@ -82,6 +82,10 @@ pub async fn run(context: &Context, args: ScanArgs) -> Result<(), CliError> {
                 // Print received rows before waiting for more.
                 if scan.buffered() == 0 {
                     printer.flush()?;
+                    let text = continuation(context, &args, &row.key);
+                    context
+                        .progress
+                        .set(format!("more rows may exist; to continue: {text}"));
                 }
                 last_key = Some(row.key);
             }

@@ -17,14 +17,18 @@ Examples:
   kvctl status -w json
   kvctl --endpoints 10.0.0.1:7379,10.0.0.2:7379 status
 
-Shows all members, and not only --endpoints. The cluster is healthy if all members are reachable
-without errors, a majority confirms the leader, and the leader accepts writes.
+Shows all members, and not only --endpoints. The cluster is healthy if all members are reachable, also
+from the leader, and have no errors, a majority confirms the leader, the leader accepts writes, and no
+write has waited for its commit for more than 5 s. Otherwise the first line names the reason, and the
+slow or absent member. The column ERRORS also shows warnings, such as a certificate that expires within
+30 days. They do not make the cluster unhealthy.
 Exits with 0 if the cluster is healthy, 6 if not, 9 if replicas are inconsistent, 3 if no member is
 reachable.
-JSON keys: healthy, available, summary, cluster_id, leader_id, term, members; of a member: id, name,
+JSON keys: healthy, available, summary, slow_commit (null, or the oldest log entry that waits for its commit
+and the members that lack it), cluster_id, leader_id, term, members; of a member: id, name,
 endpoint, reachable, role, voter, ready, term, last_log_index, committed_index, applied_index, flushed_index,
 purged_index, snapshot_index, lag, keys, live_bytes, disk_bytes, disk_free_bytes, index_cache_bytes,
-index_cache_used_bytes, index_hit_rate, uptime_ms, version, errors. index_hit_rate is the share of reads
+index_cache_used_bytes, index_hit_rate, uptime_ms, version, errors, warnings. index_hit_rate is the share of reads
 that found their key in the index cache.
 jsonl prints one member per line.";
 
@@ -44,7 +48,8 @@ struct EndpointStatus {
 
 /// Requests the status of all members and prints it.
 pub async fn run(context: &Context, _args: StatusArgs) -> Result<(), CliError> {
-    let client = context.client_with_timeout(context.timeout.min(MEMBER_TIMEOUT))?;
+    // The second half is for members that only the others know.
+    let client = context.client_with_timeout((context.timeout / 2).min(MEMBER_TIMEOUT))?;
     let (members, statuses) = fetch(&client, &context.endpoints).await;
     let report = Report::new(&members, statuses);
     let format = context.table_format();
@@ -101,6 +106,7 @@ struct Report {
     healthy: bool,
     available: bool,
     summary: String,
+    slow_commit: Option<String>,
     cluster_id: Option<String>,
     leader_id: u64,
     term: u64,
@@ -135,11 +141,16 @@ struct MemberReport {
     uptime_ms: u64,
     version: String,
     errors: Vec<String>,
+    /// Problems that need action before they interrupt service.
+    warnings: Vec<String>,
     /// Why a linearizable read, and why a write, would fail through this member.
     #[serde(skip)]
     read_error: String,
     #[serde(skip)]
     write_error: String,
+    /// Oldest entry that has waited too long for its commit.
+    #[serde(skip)]
+    slow_commit: String,
     #[serde(skip)]
     inconsistent: bool,
 }
@@ -188,6 +199,7 @@ impl Report {
             healthy: health.healthy,
             available: health.available,
             summary: health.summary,
+            slow_commit: slow_commit(&reports).map(str::to_owned),
             cluster_id: cluster.map(cluster_id),
             leader_id: leader.as_ref().map_or(0, |leader| leader.0),
             term: reports.iter().map(|report| report.term).max().unwrap_or(0),
@@ -245,12 +257,16 @@ impl MemberReport {
     fn new(status: EndpointStatus, members: &[Member], cluster: Option<u64>) -> MemberReport {
         let endpoint = status.endpoint;
         match status.result {
-            Ok((header, status)) => {
+            Ok((header, mut status)) => {
                 let member = members.iter().find(|member| member.id == header.node_id);
                 let mut errors: Vec<String> = status.corrupt_files.iter().map(corruption).collect();
                 let inconsistent = !status.inconsistency.is_empty();
                 if inconsistent {
                     errors.push(status.inconsistency.clone());
+                }
+                errors.extend(std::mem::take(&mut status.unreachable_members));
+                if !status.disk_full.is_empty() {
+                    errors.push(format!("waits for disk space: {}", status.disk_full));
                 }
                 if !status.ready {
                     errors.push("not ready: still replaying the Raft log".into());
@@ -260,6 +276,7 @@ impl MemberReport {
                 } else if member.is_none() && !members.is_empty() {
                     errors.push("not a member: removed, or not yet added".into());
                 }
+                let warnings = std::mem::take(&mut status.warnings);
                 MemberReport {
                     id: header.node_id,
                     role: role_name(status.role()),
@@ -287,8 +304,10 @@ impl MemberReport {
                     uptime_ms: status.uptime_ms,
                     version: status.version,
                     errors,
+                    warnings,
                     read_error: status.read_error,
                     write_error: status.write_error,
+                    slow_commit: status.slow_commit,
                     inconsistent,
                 }
             }
@@ -328,13 +347,20 @@ impl MemberReport {
             self.index_hit_rate
                 .map_or_else(|| "-".into(), |rate| format!("{:.1}%", rate * 100.0)),
             shown(self.version.clone()),
-            if self.errors.is_empty() {
+            if self.errors.is_empty() && self.warnings.is_empty() {
                 "-".into()
             } else {
-                self.errors.join("; ")
+                [&self.errors[..], &self.warnings].concat().join("; ")
             },
         ]
     }
+}
+
+/// Returns the entry that waits too long for its commit, from the leader or from a member that has asked it.
+fn slow_commit(reports: &[MemberReport]) -> Option<&str> {
+    let leader = reports.iter().filter(|report| report.role == "leader");
+    let mut texts = leader.chain(reports).map(|report| report.slow_commit.as_str());
+    texts.find(|text| !text.is_empty())
 }
 
 struct Health {
@@ -405,6 +431,10 @@ impl Health {
                 leader.write_error
             );
             return health(false, false, text);
+        }
+        if let Some(slow_commit) = slow_commit(reports) {
+            let text = format!("The cluster serves reads, but writes wait: {slow_commit}.");
+            return health(false, true, text);
         }
         if let Some(report) = reports.iter().find(|report| !report.read_error.is_empty()) {
             let text = format!(

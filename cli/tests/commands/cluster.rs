@@ -29,6 +29,36 @@ fn status_of_a_healthy_cluster() {
     assert_eq!(status.words(), expected);
 }
 
+/// Regression: the cluster was healthy while no write succeeded.
+#[test]
+fn status_and_health_name_the_entry_and_the_members_that_delay_writes() {
+    let nodes = Fake::cluster(3);
+    let text = "log entry 7 has waited 42 s for its commit: n2 is slow (lacks 1 log entries)";
+    nodes[0].state.lock().status.slow_commit = text.into();
+    let status = nodes[1].run(&["status"]);
+    assert_eq!(status.code, Some(6), "{status:?}");
+    assert_eq!(
+        status.words()[0],
+        format!("The cluster serves reads, but writes wait: {text}.")
+    );
+    let json = nodes[1].run(&["status", "-w", "json"]).json();
+    assert_eq!(json["slow_commit"], text);
+    assert_eq!(
+        (&json["healthy"], &json["available"]),
+        (&false.into(), &true.into())
+    );
+    // A container must not be restarted for this.
+    let health = nodes[0].run(&["health"]);
+    assert_eq!(health.code, Some(0), "{health:?}");
+    assert!(
+        health
+            .text()
+            .trim_end()
+            .ends_with(&format!("ms; writes wait: {text}")),
+        "{health:?}"
+    );
+}
+
 #[test]
 fn an_unreachable_member_stays_in_the_table() {
     let mut nodes = Fake::cluster(3);

@@ -2,6 +2,7 @@
 //! Method: the real binary against fake servers that return errors.
 
 use std::io::Read;
+use std::time::{Duration, Instant};
 
 use nezha_api::errors;
 
@@ -57,6 +58,60 @@ fn timeouts() {
     let read = server.run(&["--timeout", "2s", "get", "k"]);
     read.is(5, "");
     assert!(read.stderr.contains("no response"), "{read:?}");
+}
+
+/// Runs kvctl with `--timeout 1s`, without an end of its stdin and without a reader of its stdout.
+fn run_blocked(server: &Fake, args: &[&str]) -> String {
+    let args = [&["--endpoints", &server.endpoint, "--timeout", "1s"], args].concat();
+    let (mut child, start) = (command(&args, &[]).spawn().unwrap(), Instant::now());
+    let (_stdin, _stdout) = (child.stdin.take(), child.stdout.take());
+    let mut stderr = String::new();
+    child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
+    assert_eq!(child.wait().unwrap().code(), Some(5), "{args:?}: {stderr}");
+    assert!(start.elapsed() < Duration::from_secs(3), "{args:?}");
+    assert!(stderr.contains("timed out after 1s: "), "{args:?}: {stderr}");
+    stderr
+}
+
+/// Regression: some commands waited for ever, although `--timeout` was set.
+#[test]
+fn a_timeout_ends_commands_that_wait_without_a_limit() {
+    let server = Fake::one();
+    server.state.lock().learners_lag = true;
+    let large = "v".repeat(200_000);
+    server.insert(&[("a", &large), ("b", &large), ("c", "v")]);
+    server.run(&["lease", "grant", "60"]);
+    for (args, text) in [
+        (
+            &[
+                "member",
+                "add",
+                "n2",
+                "--peer-addr",
+                "a:1",
+                "--client-addr",
+                "a:2",
+            ][..],
+            "n2 is added with id 2, but has not caught up; start it",
+        ),
+        (
+            &["put", "k", "-"],
+            "the value was not read to its end, and nothing was written",
+        ),
+        (
+            &["txn"],
+            "the transaction was not read to its end, and did not run",
+        ),
+        (
+            &["lease", "keep-alive", "a1"],
+            "lease 00000000000000a1 is no longer renewed, and ends 60 s after",
+        ),
+        (&["get", "a"], "the output is incomplete"),
+        (&["scan"], "the output is incomplete"),
+    ] {
+        let stderr = run_blocked(&server, args);
+        assert!(stderr.contains(text), "{args:?}: {stderr}");
+    }
 }
 
 #[test]

@@ -77,12 +77,18 @@ impl Runner<'_> {
             }
             Fault::PowerCutAll { downtime } => {
                 self.count_fault(name);
-                for position in 0..self.hosts.len() {
-                    if self.alive[position] {
-                        self.crash(position, CrashKind::PowerCut);
-                        let more = Duration::from_millis(self.rng.random_range(0..500));
-                        self.after(*downtime + more, Scheduled::Start(position));
-                    }
+                self.cut_power_of_all(*downtime);
+            }
+            Fault::CorruptLastWrite {
+                target,
+                downtime,
+                duration,
+            } => {
+                let position = self.resolve(*target);
+                self.cut_power_of_all(*downtime);
+                if let Some(detail) = self.hosts[position].corrupt_last_write() {
+                    self.must_not_start[position] = true;
+                    self.corrupted(position, name, detail, *duration);
                 }
             }
             Fault::Restart { target } => {
@@ -178,17 +184,7 @@ impl Runner<'_> {
             Fault::BitRot { target, duration } => {
                 let position = self.resolve(*target);
                 if let Some(detail) = self.hosts[position].rot() {
-                    self.count_fault(name);
-                    self.say(detail.clone());
-                    self.is_corrupt[position] = true;
-                    self.recorder.fault(nezha_checker::history::Fault {
-                        kind: name.to_owned(),
-                        members: vec![self.hosts[position].name.clone()],
-                        detail,
-                        began: 0,
-                        ended: None,
-                    });
-                    self.after(*duration, Scheduled::Replace(position));
+                    self.corrupted(position, name, detail, *duration);
                 }
             }
             Fault::Admin { target, call } => {
@@ -198,6 +194,31 @@ impl Runner<'_> {
                 self.operator.push(Request::Admin(*call, endpoint));
             }
         }
+    }
+
+    fn cut_power_of_all(&mut self, downtime: Duration) {
+        for position in 0..self.hosts.len() {
+            if self.alive[position] {
+                self.crash(position, CrashKind::PowerCut);
+                let more = Duration::from_millis(self.rng.random_range(0..500));
+                self.after(downtime + more, Scheduled::Start(position));
+            }
+        }
+    }
+
+    /// Records that a file of a member is corrupt, and plans the replacement of the member after `duration`.
+    fn corrupted(&mut self, position: usize, fault: &str, detail: String, duration: Duration) {
+        self.count_fault(fault);
+        self.say(detail.clone());
+        self.is_corrupt[position] = true;
+        self.recorder.fault(nezha_checker::history::Fault {
+            kind: fault.to_owned(),
+            members: vec![self.hosts[position].name.clone()],
+            detail,
+            began: 0,
+            ended: None,
+        });
+        self.after(duration, Scheduled::Replace(position));
     }
 
     /// Requests that a new member is added.

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use nezha::internals::{Env, GcMode, MapEngine, Node, RaftHandle, Store};
 use nezha::{Config, Options, Parts};
+use nezha_vlog::format::segment_path;
 use nezha_vlog::fs::{CrashFs, FsOperation};
+use nezha_vlog::inspect::{self, Item};
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -275,6 +277,31 @@ impl Host {
             "{} of {}: bit {bit} of byte {offset}",
             path.display(),
             self.name
+        ))
+    }
+
+    /// Flips one bit of the last group in the log, and returns a description. Returns `None` if the log has no group, or ends
+    /// with an unfinished write. Call it while no process runs.
+    pub fn corrupt_last_write(&self) -> Option<String> {
+        let state = &mut *self.state();
+        let dir = Path::new("/data/log");
+        let (mut last, mut is_torn) = (None, false);
+        let mut visit = |item| match item {
+            Item::Segment { .. } => last = None,
+            Item::Group(group) => last = Some(group),
+            Item::Torn { .. } => is_torn = true,
+            _ => {}
+        };
+        inspect::walk(&state.fs, dir, &mut visit).ok()?;
+        let group = last.filter(|_| !is_torn)?;
+        let (offset, bit) = (
+            state.rng.random_range(group.offset..group.end()),
+            state.rng.random_range(0..8),
+        );
+        state.fs.flip_bit(&segment_path(dir, group.segment), offset, bit);
+        Some(format!(
+            "last write in {} of {}: bit {bit} of byte {offset}",
+            group.segment, self.name
         ))
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use nezha_sim::many::{self, SeedResult};
+use nezha_sim::many::{self, Load, SeedResult};
 use nezha_sim::run::{RunOptions, run};
 use nezha_sim::seal;
 
@@ -42,6 +42,9 @@ struct Args {
     /// Simulated duration of load and faults, in seconds
     #[arg(long, default_value_t = SECONDS)]
     seconds: u64,
+    /// Injects only power cuts of all members, the last one with a flipped bit in the last write of one member
+    #[arg(long)]
+    only_power_cuts: bool,
     /// Numbers of planned faults to leave out
     #[arg(long, value_delimiter = ',')]
     without: Vec<usize>,
@@ -61,10 +64,14 @@ struct Args {
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    let load = Load {
+        seconds: args.seconds,
+        only_power_cuts: args.only_power_cuts,
+    };
     let done = match (&args.seeds, args.shrink) {
         (Some(seeds), _) => range(seeds).and_then(|seeds| {
             nezha_api::outln!("seeds {}..{}", seeds.start, seeds.end);
-            let sum = many::all(seeds.clone(), args.jobs, args.seconds, args.until_found)?;
+            let sum = many::all(seeds.clone(), args.jobs, load, args.until_found)?;
             let first = sum.failed.iter().map(|line| line.seed).min();
             if args.until_found {
                 let bug = std::env::var("NEZHA_PLANTED_BUG").unwrap_or_default();
@@ -75,20 +82,20 @@ fn main() -> ExitCode {
                 return Ok(first.is_some());
             }
             for line in &sum.failed {
-                nezha_api::outln!("replay: {}", replay(line.seed, args.seconds, &BTreeSet::new()));
+                nezha_api::outln!("replay: {}", replay(line.seed, load, &BTreeSet::new()));
             }
             if let Some(seed) = first {
                 nezha_api::outln!("repeating seed {seed}:");
-                many::show(seed, args.seconds)?;
+                many::show(seed, load)?;
             }
             Ok(first.is_none())
         }),
         (None, true) => args.seed.context("--shrink needs --seed").and_then(|seed| {
-            let without = many::shrink(seed, args.seconds)?;
-            nezha_api::outln!("replay: {}", replay(seed, args.seconds, &without));
+            let without = many::shrink(seed, load)?;
+            nezha_api::outln!("replay: {}", replay(seed, load, &without));
             Ok(false)
         }),
-        (None, false) => Ok(play(&args)),
+        (None, false) => Ok(play(&args, load)),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,
@@ -114,22 +121,27 @@ fn range(text: &str) -> Result<std::ops::Range<u64>> {
     }
 }
 
-fn replay(seed: u64, seconds: u64, without: &BTreeSet<usize>) -> String {
+fn replay(seed: u64, load: Load, without: &BTreeSet<usize>) -> String {
     let numbers: Vec<String> = without.iter().map(usize::to_string).collect();
     let without = if numbers.is_empty() {
         String::new()
     } else {
         format!(" --without {}", numbers.join(","))
     };
-    let seconds = match seconds {
+    let seconds = match load.seconds {
         SECONDS => String::new(),
         other => format!(" --seconds {other}"),
     };
-    format!("nezha-sim --seed {seed}{seconds}{without}")
+    let only = if load.only_power_cuts {
+        " --only-power-cuts"
+    } else {
+        ""
+    };
+    format!("nezha-sim --seed {seed}{seconds}{only}{without}")
 }
 
 /// Runs one seed in this process. Returns whether it passed.
-fn play(args: &Args) -> bool {
+fn play(args: &Args, load: Load) -> bool {
     let seed = args.seed.unwrap_or_else(|| rand::random::<u32>().into());
     // Before the random sources are sealed, and not on the thread of the simulation: logging must not change what is drawn.
     if let Some(filter) = &args.log {
@@ -141,7 +153,8 @@ fn play(args: &Args) -> bool {
     let without = BTreeSet::from_iter(args.without.iter().copied());
     let options = RunOptions {
         seed,
-        duration: Duration::from_secs(args.seconds),
+        duration: Duration::from_secs(load.seconds),
+        only_power_cuts: load.only_power_cuts,
         without: without.clone(),
     };
     let simulation = std::thread::spawn(move || {
@@ -175,7 +188,7 @@ fn play(args: &Args) -> bool {
         nezha_api::outln!("VIOLATION {violation}");
     }
     if !passed {
-        nezha_api::outln!("replay: {}", replay(seed, args.seconds, &without));
+        nezha_api::outln!("replay: {}", replay(seed, load, &without));
     }
     passed
 }

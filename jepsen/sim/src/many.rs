@@ -52,29 +52,39 @@ impl SeedResult {
     }
 }
 
-fn command(seed: u64, seconds: u64) -> Result<Command> {
+/// What all seeds have in common.
+#[derive(Clone, Copy, Debug)]
+pub struct Load {
+    /// Simulated duration of load and faults, in seconds.
+    pub seconds: u64,
+    /// Whether only power cuts of all members are injected.
+    pub only_power_cuts: bool,
+}
+
+fn command(seed: u64, load: Load) -> Result<Command> {
     let program = std::env::current_exe().context("cannot find the path of this program")?;
     let mut command = Command::new(program);
     command
         .args(["--seed", &seed.to_string()])
-        .args(["--seconds", &seconds.to_string()]);
+        .args(["--seconds", &load.seconds.to_string()])
+        .args(load.only_power_cuts.then_some("--only-power-cuts"));
     Ok(command)
 }
 
 /// Runs one seed in its own process, which prints its events.
 ///
 /// Errors: the process cannot be started.
-pub fn show(seed: u64, seconds: u64) -> Result<()> {
-    command(seed, seconds)?.status().context("cannot start a run")?;
+pub fn show(seed: u64, load: Load) -> Result<()> {
+    command(seed, load)?.status().context("cannot start a run")?;
     Ok(())
 }
 
 /// Runs one seed in its own process, without some of its faults.
 ///
 /// Errors: the process cannot be started, or prints no result.
-pub fn one(seed: u64, seconds: u64, without: &BTreeSet<usize>) -> Result<SeedResult> {
+pub fn one(seed: u64, load: Load, without: &BTreeSet<usize>) -> Result<SeedResult> {
     let numbers: Vec<String> = without.iter().map(usize::to_string).collect();
-    let mut command = command(seed, seconds)?;
+    let mut command = command(seed, load)?;
     command.arg("--json");
     if !numbers.is_empty() {
         command.args(["--without", &numbers.join(",")]);
@@ -136,7 +146,7 @@ impl fmt::Display for Totals {
 /// progress and the totals.
 ///
 /// Errors: as [`one`].
-pub fn all(seeds: Range<u64>, jobs: usize, seconds: u64, until_found: bool) -> Result<Totals> {
+pub fn all(seeds: Range<u64>, jobs: usize, load: Load, until_found: bool) -> Result<Totals> {
     let next = AtomicU64::new(seeds.start);
     let sum = Mutex::new(Ok(Totals::default()));
     std::thread::scope(|scope| {
@@ -147,7 +157,7 @@ pub fn all(seeds: Range<u64>, jobs: usize, seconds: u64, until_found: bool) -> R
                     if seed >= seeds.end {
                         return;
                     }
-                    let line = one(seed, seconds, &BTreeSet::new());
+                    let line = one(seed, load, &BTreeSet::new());
                     let mut sum = sum.lock();
                     match (&mut *sum, line) {
                         (Ok(sum), Ok(line)) => {
@@ -193,8 +203,8 @@ fn cpu_seconds() -> Result<f64> {
 /// Minimizes the planned faults of a failing seed. Returns the numbers of the faults that are not needed for the failure.
 ///
 /// Errors: as [`one`]; the seed does not fail.
-pub fn shrink(seed: u64, seconds: u64) -> Result<BTreeSet<usize>> {
-    let whole = one(seed, seconds, &BTreeSet::new())?;
+pub fn shrink(seed: u64, load: Load) -> Result<BTreeSet<usize>> {
+    let whole = one(seed, load, &BTreeSet::new())?;
     if whole.violations.is_empty() {
         bail!("seed {seed} does not fail, so there is nothing to shrink");
     }
@@ -207,7 +217,7 @@ pub fn shrink(seed: u64, seconds: u64) -> Result<BTreeSet<usize>> {
         for part in kept.chunks(step) {
             let mut tried = without.clone();
             tried.extend(part);
-            if !one(seed, seconds, &tried)?.violations.is_empty() {
+            if !one(seed, load, &tried)?.violations.is_empty() {
                 without = tried;
                 nezha_api::outln!(
                     "still fails with {} of {} faults",

@@ -160,6 +160,7 @@ impl Model {
                 }
             }
             request::Request::LeaseCheckpoint(_) => {}
+            request::Request::Alarm(_) => unreachable!("simulated clients do not change alarms"),
         }
     }
 

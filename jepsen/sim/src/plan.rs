@@ -67,6 +67,16 @@ pub enum Fault {
         /// Time until the next start.
         downtime: Duration,
     },
+    /// All machines lose power at once, and one bit of the last write in the log of a member is flipped. Later, a new member
+    /// replaces this one.
+    CorruptLastWrite {
+        /// Affected member.
+        target: Target,
+        /// Time until the next start.
+        downtime: Duration,
+        /// Time until the replacement.
+        duration: Duration,
+    },
     /// The process stops gracefully and starts again.
     Restart {
         /// Affected member.
@@ -158,6 +168,7 @@ impl Fault {
         let kind = match self {
             Fault::PowerCutAtCall { .. } => return "power-cut-at-call",
             Fault::ClockJump { .. } => return "clock-jump",
+            Fault::CorruptLastWrite { .. } => return "corrupt-last-write",
             Fault::Crash { kind, .. } => match kind {
                 CrashKind::Kill => FaultKind::Kill,
                 CrashKind::PowerCut => FaultKind::PowerCut,
@@ -207,6 +218,33 @@ pub fn draw(seed: u64, members: usize, duration: Duration) -> Vec<PlannedFault> 
     plan
 }
 
+/// Draws power cuts of all members, the last one with a flipped bit.
+pub fn only_power_cuts(seed: u64, members: usize, duration: Duration) -> Vec<PlannedFault> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut plan = Vec::new();
+    let mut at = millis(&mut rng, 200..1_500);
+    while at < duration {
+        let fault = Fault::PowerCutAll {
+            downtime: millis(&mut rng, 50..300),
+        };
+        plan.push(PlannedFault { at, fault });
+        at += millis(&mut rng, 1_500..4_000);
+    }
+    if let Some(last) = plan.last_mut() {
+        let target = Target::Member(rng.random_range(0..members));
+        last.fault = corrupt_last_write(&mut rng, target);
+    }
+    plan
+}
+
+fn corrupt_last_write(rng: &mut StdRng, target: Target) -> Fault {
+    Fault::CorruptLastWrite {
+        target,
+        downtime: millis(rng, 50..2_000),
+        duration: millis(rng, 500..4_000),
+    }
+}
+
 /// Draws a disk operation at which the power is cut: any operation, a sync, a rename, or one on a part of the data directory.
 pub fn power_cut_point(rng: &mut StdRng) -> PowerCutPoint {
     match rng.random_range(0..5) {
@@ -232,7 +270,7 @@ fn affects_leader(fault: &Fault) -> bool {
         Fault::Crash { target, .. } | Fault::PowerCutAtCall { target, .. } => {
             matches!(target, Target::Leader)
         }
-        Fault::PowerCutAll { .. } | Fault::Partition { .. } => true,
+        Fault::PowerCutAll { .. } | Fault::CorruptLastWrite { .. } | Fault::Partition { .. } => true,
         _ => false,
     }
 }
@@ -286,6 +324,7 @@ fn member_changes(rng: &mut StdRng, members: usize, duration: Duration) -> Vec<F
             target,
             duration: duration.mul_f64(rng.random_range(0.05..0.3)),
         }),
+        2 => changes.push(corrupt_last_write(rng, target)),
         _ => {}
     }
     changes

@@ -52,7 +52,11 @@ pub fn run(options: &RunOptions) -> RunResult {
         .max_message_latency(Duration::from_millis(rng.random_range(1..20)))
         .simulation_duration(Duration::from_secs(100_000));
     let seeds: Vec<u64> = names.iter().map(|_| rng.random()).collect();
-    let plan = plan::draw(rng.random(), members, options.duration);
+    let plan = if options.only_power_cuts {
+        plan::only_power_cuts(rng.random(), members, options.duration)
+    } else {
+        plan::draw(rng.random(), members, options.duration)
+    };
     let recorder = Arc::new(Recorder::default());
     let signals = Arc::new(Signals::default());
     let unread = Arc::new(Mutex::new(Vec::new()));
@@ -72,6 +76,7 @@ pub fn run(options: &RunOptions) -> RunResult {
         alive: Vec::new(),
         may_exit: Vec::new(),
         is_corrupt: Vec::new(),
+        must_not_start: Vec::new(),
         is_member: Vec::new(),
         runs_on: Vec::new(),
         named: members,

@@ -34,6 +34,8 @@ pub struct RunOptions {
     pub seed: u64,
     /// Simulated duration of load and faults.
     pub duration: Duration,
+    /// Whether only power cuts of all members are injected.
+    pub only_power_cuts: bool,
     /// Numbers of planned faults to leave out.
     pub without: BTreeSet<usize>,
 }
@@ -96,6 +98,8 @@ pub(crate) struct Runner<'a> {
     pub(crate) may_exit: Vec<bool>,
     /// Whether a file is corrupt: the process may end at any time.
     pub(crate) is_corrupt: Vec<bool>,
+    /// Whether the last write in the log is corrupt: the member must not start.
+    pub(crate) must_not_start: Vec<bool>,
     /// False once the operator has removed the member.
     pub(crate) is_member: Vec<bool>,
     /// How long a removed member continues to run.
@@ -124,6 +128,7 @@ impl<'a> Runner<'a> {
         self.alive.push(true);
         self.may_exit.push(false);
         self.is_corrupt.push(false);
+        self.must_not_start.push(false);
         self.is_member.push(true);
         self.runs_on.push(Duration::ZERO);
         self.sim.host(name, move || {
@@ -181,6 +186,9 @@ impl<'a> Runner<'a> {
             let Some(running) = host.running().filter(|_| self.alive[position]) else {
                 continue;
             };
+            if self.must_not_start[position] {
+                self.violated(format!("R19: {} started with a corrupt last write", host.name));
+            }
             let subject = Subject {
                 name: &host.name,
                 running: &running,

@@ -165,8 +165,7 @@ impl Cluster {
 
     /// Undoes [`Cluster::disk_errors`]: kills the member and moves it to a working disk with all durable data of the failing
     /// one, as if the blocks were copied to a new device. All data before the last successful fsync is included, and nothing
-    /// that existed only in the page cache. The member must then be started again. If it ends with exit code 12, the disk has
-    /// lost durable data, and the member must be replaced.
+    /// that existed only in the page cache. The member must then be started again.
     ///
     /// Returns whether the disk was a failing one.
     pub fn disk_sound(&mut self, i: usize) -> Result<bool> {

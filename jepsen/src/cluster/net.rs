@@ -259,6 +259,12 @@ impl Network {
         })
     }
 
+    /// Limits the data from member `from` to member `to`, on all connections together, in bytes per second. `None` removes the
+    /// limit.
+    pub fn limit_bandwidth(&self, from: usize, to: usize, bytes_per_second: Option<u64>) -> Result<()> {
+        self.set_link_faults(from, to, |faults| faults.bandwidth = bytes_per_second)
+    }
+
     /// Discards data from member `from` to member `to`. Connections stay open.
     pub fn half_open(&self, from: usize, to: usize) -> Result<()> {
         self.set_link_faults(from, to, |faults| faults.half_open = true)

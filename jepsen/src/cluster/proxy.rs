@@ -1,10 +1,10 @@
-//! A TCP proxy for each directed link between members: implements delay, jitter, half-open and frozen links, because the kernel
-//! may lack the queueing disciplines for them. All proxies share one thread in the hub.
+//! A TCP proxy for each directed link between members: implements delay, jitter, bandwidth, half-open and frozen links, because
+//! the kernel may lack the queueing disciplines for them. All proxies share one thread in the hub.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
@@ -27,6 +27,9 @@ const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 /// Size of a read.
 const CHUNK_BYTES: usize = 64 << 10;
 
+/// Size of a read on a link with a bandwidth: small, so that connections share the link.
+const LIMITED_CHUNK_BYTES: usize = 4 << 10;
+
 /// Timeout of a connection to a member.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
 
@@ -37,6 +40,8 @@ pub struct LinkFaults {
     pub delay: Duration,
     /// Largest additional random delay.
     pub jitter: Duration,
+    /// Limit for the data of all connections together, in bytes per second.
+    pub bandwidth: Option<u64>,
     /// Whether data is discarded.
     pub half_open: bool,
     /// Whether data is held back.
@@ -45,7 +50,35 @@ pub struct LinkFaults {
     pub generation: u64,
 }
 
-type Links = HashMap<(usize, usize), watch::Sender<LinkFaults>>;
+type Links = HashMap<(usize, usize), LinkSender>;
+
+/// A directed link.
+#[derive(Default)]
+struct LinkSender {
+    faults: watch::Sender<LinkFaults>,
+    busy_until: Arc<Mutex<Option<Instant>>>,
+}
+
+/// A directed link, as a proxy uses it.
+#[derive(Clone)]
+struct Link {
+    faults: watch::Receiver<LinkFaults>,
+    /// When a link with a bandwidth has transmitted all data so far.
+    busy_until: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Link {
+    /// Transmits `bytes` with this bandwidth, and returns when they have arrived.
+    fn transmit(&self, bytes: usize, bandwidth: Option<u64>) -> Instant {
+        let now = Instant::now();
+        let Some(bandwidth) = bandwidth else { return now };
+        let mut busy_until = self.busy_until.lock();
+        let start = busy_until.map_or(now, |at| at.max(now));
+        let end = start + Duration::from_secs_f64(bytes as f64 / bandwidth as f64);
+        *busy_until = Some(end);
+        end
+    }
+}
 
 /// The proxies of a network. They stop when this is dropped.
 pub struct Proxies {
@@ -99,7 +132,13 @@ impl Proxies {
     pub fn add(&self, from: usize, to: usize) -> Result<()> {
         let (up, down) = {
             let mut shapes = self.shapes();
-            let mut of = |link| shapes.entry(link).or_default().subscribe();
+            let mut of = |link| {
+                let link = shapes.entry(link).or_default();
+                Link {
+                    faults: link.faults.subscribe(),
+                    busy_until: link.busy_until.clone(),
+                }
+            };
             (of((from, to)), of((to, from)))
         };
         let source: Ipv4Addr = rules::link(from, to)
@@ -134,14 +173,15 @@ impl Proxies {
         self.shapes()
             .get(&(from, to))
             .ok_or_else(|| anyhow!("no link from member {from} to member {to}"))?
+            .faults
             .send_modify(change);
         Ok(())
     }
 
     /// Ends the faults of all links.
     pub fn reset(&self) {
-        for faults in self.shapes().values() {
-            faults.send_modify(|faults| {
+        for link in self.shapes().values() {
+            link.faults.send_modify(|faults| {
                 *faults = LinkFaults {
                     generation: faults.generation,
                     ..LinkFaults::default()
@@ -151,13 +191,7 @@ impl Proxies {
     }
 }
 
-async fn accept(
-    listener: TcpListener,
-    source: Ipv4Addr,
-    target: SocketAddr,
-    up: watch::Receiver<LinkFaults>,
-    down: watch::Receiver<LinkFaults>,
-) {
+async fn accept(listener: TcpListener, source: Ipv4Addr, target: SocketAddr, up: Link, down: Link) {
     loop {
         match listener.accept().await {
             Ok((caller, _)) => {
@@ -170,13 +204,7 @@ async fn accept(
 }
 
 /// Forwards both directions of one connection until it ends or is closed.
-async fn forward(
-    caller: TcpStream,
-    source: Ipv4Addr,
-    target: SocketAddr,
-    up: watch::Receiver<LinkFaults>,
-    down: watch::Receiver<LinkFaults>,
-) {
+async fn forward(caller: TcpStream, source: Ipv4Addr, target: SocketAddr, up: Link, down: Link) {
     let Ok(Ok(called)) = timeout(CONNECT_PATIENCE, connect(source, target)).await else {
         // The member is unreachable. Dropping the connection closes it for the caller.
         return;
@@ -184,7 +212,7 @@ async fn forward(
     if caller.set_nodelay(true).is_err() || called.set_nodelay(true).is_err() {
         return;
     }
-    let mut closed = up.clone();
+    let mut closed = up.faults.clone();
     let generation = closed.borrow().generation;
     let ((caller_read, caller_write), (called_read, called_write)) =
         (caller.into_split(), called.into_split());
@@ -205,16 +233,12 @@ async fn connect(source: Ipv4Addr, target: SocketAddr) -> io::Result<TcpStream> 
 /// Forwards the data of one direction in order, with the faults of the link.
 ///
 /// Errors: the connection broke, or has lost data on a half-open link.
-async fn pump(
-    mut from: OwnedReadHalf,
-    mut to: OwnedWriteHalf,
-    mut faults: watch::Receiver<LinkFaults>,
-) -> io::Result<()> {
+async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link) -> io::Result<()> {
     let mut queue: VecDeque<(Instant, Bytes)> = VecDeque::new();
     let (mut queued, mut ended, mut lost) = (0, false, false);
     let mut buffer = BytesMut::new();
     loop {
-        let now = *faults.borrow_and_update();
+        let now = *link.faults.borrow_and_update();
         if lost && !now.half_open {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
@@ -223,10 +247,14 @@ async fn pump(
         }
         let due = queue.front().map(|(due, _)| *due);
         buffer.reserve(CHUNK_BYTES);
+        let (chunk_bytes, queued_max) = match now.bandwidth {
+            Some(_) => (LIMITED_CHUNK_BYTES, 1),
+            None => (CHUNK_BYTES, IN_FLIGHT_BYTES_MAX),
+        };
         tokio::select! {
             // Changes of the faults apply before new data, and data that is due is sent before new data is read.
             biased;
-            changed = faults.changed() => {
+            changed = link.faults.changed() => {
                 if changed.is_err() {
                     return Ok(());
                 }
@@ -237,17 +265,18 @@ async fn pump(
                     if now.half_open { lost = true } else { to.write_all(&bytes).await? }
                 }
             }
-            read = from.read_buf(&mut buffer), if !ended && !now.frozen && queued < IN_FLIGHT_BYTES_MAX => {
+            read = read_some(&mut from, &mut buffer, chunk_bytes), if !ended && !now.frozen && queued < queued_max => {
                 let bytes = buffer.split().freeze();
                 if read? == 0 {
                     ended = true;
                 } else if now.half_open {
                     lost = true;
-                } else if queue.is_empty() && now.delay.is_zero() && now.jitter.is_zero() {
+                } else if queue.is_empty() && now.delay.is_zero() && now.jitter.is_zero() && now.bandwidth.is_none() {
                     to.write_all(&bytes).await?;
                 } else {
                     let last = queue.back().map(|(due, _)| *due);
-                    let due = Instant::now() + now.delay + now.jitter.mul_f64(rand::rng().random());
+                    let arrived = link.transmit(bytes.len(), now.bandwidth);
+                    let due = arrived + now.delay + now.jitter.mul_f64(rand::rng().random());
                     queued += bytes.len();
                     // Jitter must not reorder data.
                     queue.push_back((last.map_or(due, |last| last.max(due)), bytes));
@@ -255,4 +284,9 @@ async fn pump(
             }
         }
     }
+}
+
+/// Reads at most `bytes` bytes. Cancel-safe.
+async fn read_some(from: &mut OwnedReadHalf, buffer: &mut BytesMut, bytes: usize) -> io::Result<usize> {
+    from.take(bytes as u64).read_buf(buffer).await
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::FaultKind;
 use super::executor::Executor;
 use super::target_cluster::{Api, Exit, TargetCluster};
-use super::undo::{ActiveFault, CORRUPT, Undo, explains_exit};
+use super::undo::explains_exit;
 use nezha_checker::history::Fault;
 
 /// How long after its end a fault may still cause an exit, such as while a member replays its log.
@@ -29,8 +29,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             .map(|fault| (fault.kind, Some(fault.number)));
         let past = || {
             let (kind, at) = self.past.get(&member)?;
-            let lost = *kind == FaultKind::FsyncErrors && exit.code == Some(CORRUPT);
-            let may = lost || explains_exit(*kind, exit.code, exit.signal);
+            let may = explains_exit(*kind, exit.code, exit.signal);
             // The exit may have followed directly after the last check: a membership change takes many seconds.
             let soon = self.last_restart_check.saturating_duration_since(*at) < AFTERMATH;
             (soon && may).then_some((*kind, None))
@@ -55,7 +54,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         };
         self.log(&format!("{name} exited: {detail}"));
         let now = self.recorder.now();
-        let number = self.recorder.fault(Fault {
+        self.recorder.fault(Fault {
             kind: "exit".to_owned(),
             members: vec![name],
             detail,
@@ -70,19 +69,6 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             }
         }
         if self.active.iter().any(|fault| fault.holds.contains(&member)) {
-            return;
-        }
-        // A failed disk may have lost durable data. Then a new member replaces this one.
-        if let Some((FaultKind::FsyncErrors, None)) = cause
-            && exit.code == Some(CORRUPT)
-        {
-            self.active.push(ActiveFault {
-                kind: FaultKind::FsyncErrors,
-                number,
-                until: Duration::ZERO,
-                undo: Undo::Replace(member),
-                holds: vec![member],
-            });
             return;
         }
         if self.is_abandoned(member) {
@@ -110,11 +96,5 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         self.report.findings.push(format!(
             "{name} did not stop cleanly on SIGTERM: {how}; end of its log:\n{log}"
         ));
-    }
-
-    /// Whether a fault of this kind has ended but may still cause exits.
-    pub(super) fn is_aftermath_of(&self, kind: FaultKind) -> bool {
-        let mut past = self.past.values();
-        past.any(|(past, at)| *past == kind && at.elapsed() < AFTERMATH)
     }
 }

@@ -72,10 +72,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
     /// Injects a planned fault.
     pub(super) fn inject(&mut self, planned: &PlannedFault, started: Instant) -> Result<(), InjectError> {
         let kind = planned.kind;
-        if is_exclusive(kind)
-            && (self.active.iter().any(|fault| is_exclusive(fault.kind))
-                || self.is_aftermath_of(FaultKind::FsyncErrors))
-        {
+        if is_exclusive(kind) && self.active.iter().any(|fault| is_exclusive(fault.kind)) {
             return postponed("another member is being replaced or repaired");
         }
         if needs_healthy_cluster(kind) && (!self.active.is_empty() || self.leader().is_none()) {

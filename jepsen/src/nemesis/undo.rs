@@ -70,7 +70,7 @@ pub struct ActiveFault {
 const OTHER: i32 = 1;
 const NO_SPACE: i32 = 10;
 const LOG_FAILED: i32 = 11;
-pub const CORRUPT: i32 = 12;
+const CORRUPT: i32 = 12;
 pub const REFUSED: i32 = 13;
 /// Number of SIGKILL.
 const KILLED: i32 = 9;
@@ -80,8 +80,9 @@ pub fn explains_exit(kind: FaultKind, code: Option<i32>, signal: Option<i32>) ->
     match (code, signal) {
         (Some(code), _) => match kind {
             FaultKind::DiskFull => matches!(code, NO_SPACE | LOG_FAILED),
-            // A failed write during the start has no exit code of its own.
-            FaultKind::FsyncErrors | FaultKind::Eio => matches!(code, LOG_FAILED | OTHER),
+            // A failed write during the start has no exit code of its own. Some kernels return ENOSPC for a failing disk.
+            FaultKind::FsyncErrors => matches!(code, NO_SPACE | LOG_FAILED | OTHER),
+            FaultKind::Eio => matches!(code, LOG_FAILED | OTHER),
             FaultKind::BitRot => matches!(code, CORRUPT | REFUSED),
             // A removal may succeed after the timeout of its request.
             FaultKind::Grow | FaultKind::Shrink | FaultKind::Replace | FaultKind::OlderCopy => {

@@ -9,6 +9,7 @@ use super::connection::Connection;
 use super::endpoint::{Endpoint, cause_of};
 use super::{Client, ClientError, EndpointFailure, FailureKind};
 use crate::errors::{ApiError, Reason, is_connect_error, is_timeout};
+use crate::transfer_time;
 use crate::v1::ResponseHeader;
 
 /// Minimum remaining time for a new attempt; a tenth of the call's timeout if that is less. A shorter attempt would
@@ -45,12 +46,14 @@ enum AttemptError {
 }
 
 impl Client {
-    /// Sends a request to one endpoint after another until a response, a final error or the deadline.
+    /// Sends a request of about `request_bytes` bytes to one endpoint after another until a response, a final error or the deadline.
+    /// Large requests have more time, see [`transfer_time`].
     ///
     /// `send` receives the connection and the timeout of the attempt.
     pub(crate) async fn call<T, F, S>(
         &self,
         kind: CallKind,
+        request_bytes: usize,
         send: S,
     ) -> Result<(ResponseHeader, T), ClientError>
     where
@@ -58,7 +61,7 @@ impl Client {
         F: Future<Output = Result<Response<T>, Status>>,
         S: Fn(Arc<Connection>, Duration) -> F,
     {
-        let (endpoint, mut response) = self.call_raw(kind, &send).await?;
+        let (endpoint, mut response) = self.call_raw(kind, request_bytes, &send).await?;
         let header = self.take_header(&endpoint, &mut response)?;
         Ok((header, response))
     }
@@ -67,6 +70,7 @@ impl Client {
     pub(crate) async fn call_raw<T, F, S>(
         &self,
         kind: CallKind,
+        request_bytes: usize,
         send: S,
     ) -> Result<(Arc<Endpoint>, T), ClientError>
     where
@@ -75,7 +79,7 @@ impl Client {
     {
         let options = &self.inner.options;
         let pool = &self.inner.pool;
-        let deadline = Instant::now() + options.timeout;
+        let deadline = options.end_of(options.timeout + transfer_time(request_bytes));
         let attempt_time_min = (options.timeout / 10).clamp(Duration::from_millis(1), ATTEMPT_TIME_MIN);
         let mut failures: Vec<EndpointFailure> = Vec::new();
         let mut tried: Vec<Arc<Endpoint>> = Vec::new();
@@ -115,12 +119,13 @@ impl Client {
                         }
                     };
                     attempts += 1;
-                    match tokio::time::timeout(timeout, send(connection, timeout)).await {
-                        Ok(Ok(response)) => {
+                    let response = send(connection.clone(), timeout);
+                    match connection.wait(timeout, options.deadline, response).await {
+                        Some(Ok(response)) => {
                             endpoint.clear_penalty();
                             return Ok((endpoint, response.into_inner()));
                         }
-                        Ok(Err(status)) => {
+                        Some(Err(status)) => {
                             let error = classify(kind, &endpoint, &status, timeout);
                             if is_transport_error(&status) {
                                 pool.failed(&endpoint);
@@ -131,7 +136,7 @@ impl Client {
                             }
                             error
                         }
-                        Err(_) => {
+                        None => {
                             pool.failed(&endpoint);
                             endpoint.disconnect(generation).await;
                             timeout_error(kind, &endpoint, timeout)
@@ -174,11 +179,9 @@ impl Client {
     {
         let options = &self.inner.options;
         let endpoint = self.inner.pool.get(address, options)?;
-        let deadline = Instant::now() + options.timeout;
-        let error = match endpoint
-            .connect(options.connect_timeout.min(options.timeout))
-            .await
-        {
+        let deadline = options.end_of(options.timeout);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let error = match endpoint.connect(options.connect_timeout.min(remaining)).await {
             Err(cause) => AttemptError::retryable(FailureKind::Unreachable, cause),
             Ok((connection, generation)) => {
                 let timeout = deadline.saturating_duration_since(Instant::now());
@@ -251,7 +254,7 @@ impl AttemptError {
 fn classify(kind: CallKind, endpoint: &Endpoint, status: &Status, timeout: Duration) -> AttemptError {
     let error = ApiError::from_status(status);
     if is_connect_error(status) {
-        return AttemptError::retryable(FailureKind::Unreachable, describe(status));
+        return AttemptError::retryable(FailureKind::Unreachable, describe_status(status));
     }
     let address = || endpoint.address().to_owned();
     if let Some(reason) = error.reason {
@@ -306,7 +309,7 @@ fn classify(kind: CallKind, endpoint: &Endpoint, status: &Status, timeout: Durat
             error: Box::new(error),
         });
     }
-    let cause = describe(status);
+    let cause = describe_status(status);
     match kind {
         // The reason is newer than this client.
         CallKind::Write if error.proposed == Some(false) => {
@@ -344,7 +347,7 @@ fn is_stopping(status: &Status) -> bool {
 }
 
 /// Formats a status without details: its message, or the innermost cause.
-pub(crate) fn describe(status: &Status) -> String {
+pub fn describe_status(status: &Status) -> String {
     if is_transport_error(status) {
         let cause = cause_of(status);
         if is_connect_error(status) {

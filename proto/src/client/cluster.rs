@@ -24,7 +24,7 @@ impl Client {
     /// Lists the members, and adds their client addresses to the known endpoints.
     pub async fn member_list(&self) -> Result<(ResponseHeader, Vec<v1::Member>), ClientError> {
         let (header, response) = self
-            .call(CallKind::Read, |connection, timeout| async move {
+            .call(CallKind::Read, 0, |connection, timeout| async move {
                 rpc::cluster(connection.channel.clone())
                     .member_list(rpc::with_timeout(v1::MemberListRequest { local: false }, timeout))
                     .await
@@ -69,7 +69,7 @@ impl Client {
             client_endpoint: client_endpoint.to_owned(),
         };
         let (_, response) = self
-            .call(CallKind::Write, |connection, timeout| {
+            .call(CallKind::Write, 0, |connection, timeout| {
                 let request = rpc::with_timeout(request.clone(), timeout);
                 async move { rpc::cluster(connection.channel.clone()).member_add(request).await }
             })
@@ -83,7 +83,7 @@ impl Client {
     pub async fn member_promote(&self, member: &MemberRef) -> Result<(), ClientError> {
         let (id, name) = member.split();
         let request = v1::MemberPromoteRequest { id, name };
-        self.call(CallKind::Write, |connection, timeout| {
+        self.call(CallKind::Write, 0, |connection, timeout| {
             let request = rpc::with_timeout(request.clone(), timeout);
             async move {
                 rpc::cluster(connection.channel.clone())
@@ -112,7 +112,7 @@ impl Client {
             client_endpoint: client_endpoint.to_owned(),
         };
         let (_, response) = self
-            .call(CallKind::Write, |connection, timeout| {
+            .call(CallKind::Write, 0, |connection, timeout| {
                 let request = rpc::with_timeout(request.clone(), timeout);
                 async move {
                     rpc::cluster(connection.channel.clone())
@@ -130,7 +130,7 @@ impl Client {
     pub async fn member_remove(&self, member: &MemberRef) -> Result<(), ClientError> {
         let (id, name) = member.split();
         let request = v1::MemberRemoveRequest { id, name };
-        self.call(CallKind::Write, |connection, timeout| {
+        self.call(CallKind::Write, 0, |connection, timeout| {
             let request = rpc::with_timeout(request.clone(), timeout);
             async move {
                 rpc::cluster(connection.channel.clone())
@@ -149,7 +149,7 @@ impl Client {
         let (id, name) = target.map(MemberRef::split).unwrap_or_default();
         let request = v1::LeaderTransferRequest { id, name };
         let (_, response) = self
-            .call(CallKind::Write, |connection, timeout| {
+            .call(CallKind::Write, 0, |connection, timeout| {
                 let request = rpc::with_timeout(request.clone(), timeout);
                 async move {
                     rpc::cluster(connection.channel.clone())

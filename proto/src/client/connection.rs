@@ -1,3 +1,6 @@
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -7,15 +10,22 @@ use tonic::{Code, Response, Status};
 
 use super::pipeline::{Pipeline, PipelineError, VALUE_BYTES_MAX};
 use super::rpc;
+use crate::MESSAGE_BYTES_MAX;
 use crate::v1::pipeline_request::Operation;
 use crate::v1::{
     DeleteRequest, DeleteResponse, GetRequest, GetResponse, PutRequest, PutResponse, ResponseHeader,
     pipeline_response,
 };
 
+/// Minimum number of bytes that a connection must transfer within a timeout to extend it. Pings are smaller.
+const PROGRESS_BYTES_MIN: u64 = 1 << 10;
+
 /// A connection to one server, with the pipeline for puts, deletes and gets.
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
+    transferred: Arc<AtomicU64>,
+    /// Each waiting call has a clone.
+    waiting: Arc<()>,
     pipelined: bool,
     pipeline: Mutex<Option<(Pipeline, Instant)>>,
 }
@@ -37,11 +47,45 @@ pub(crate) trait PointRequest: Clone {
 }
 
 impl Connection {
-    pub(crate) fn new(channel: Channel, pipelined: bool) -> Connection {
+    /// `transferred` counts the bytes of the connection.
+    pub(crate) fn new(channel: Channel, transferred: Arc<AtomicU64>, pipelined: bool) -> Connection {
         Connection {
             channel,
+            transferred,
+            waiting: Arc::default(),
             pipelined,
             pipeline: Mutex::default(),
+        }
+    }
+
+    /// Waits for a call on this connection. Returns `None` after `timeout` without progress, or at `deadline`.
+    ///
+    /// All traffic of the connection counts as progress, because other calls may delay this one. The timeout is extended until
+    /// the largest message of each call could have been transferred.
+    pub(crate) async fn wait<T>(
+        &self,
+        timeout: Duration,
+        deadline: Option<Instant>,
+        call: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut call = pin!(call);
+        let _waiting = self.waiting.clone();
+        let first = self.transferred.load(Ordering::Relaxed);
+        let mut last = first;
+        loop {
+            let stalled = Instant::now() + timeout;
+            let until = deadline.map_or(stalled, |deadline| deadline.min(stalled));
+            if let Ok(result) = tokio::time::timeout_at(until, &mut call).await {
+                return Some(result);
+            }
+            let transferred = self.transferred.load(Ordering::Relaxed);
+            let calls = Arc::strong_count(&self.waiting) - 1;
+            let has_progress = transferred - last >= PROGRESS_BYTES_MIN
+                && transferred - first < (calls * MESSAGE_BYTES_MAX) as u64;
+            if !has_progress || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return None;
+            }
+            last = transferred;
         }
     }
 

@@ -2,16 +2,29 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
+use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
-use nezha_tls::{ConnectorOptions, Http2Stream, TlsConnector, TlsError};
+use nezha_tls::{
+    ConnectorOptions, Http2Stream, PONG_TIMEOUT, ProgressTimeout, TlsConnector, TlsError, set_socket_options,
+};
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::codegen::http::uri::Scheme;
 use tonic::transport::{Channel, Endpoint, Error};
+
+/// Interval of HTTP/2 pings, also on idle connections.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum time until the server accepts a TCP connection. After a network outage, a new attempt succeeds earlier than the next
+/// retransmission by the kernel.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of pings on connections without TCP. Their data is never slow, and no kernel closes lost connections.
+const SIMULATED_PONG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Opens connections without TCP, such as in a simulation.
 pub trait Dial: Send + Sync {
@@ -22,8 +35,16 @@ pub trait Dial: Send + Sync {
 }
 
 /// Opens connections: over TCP by default. Cheap to clone.
+///
+/// A connection over TCP ends only if the server does not respond, or if there is no progress for a minute
+/// ([`ProgressTimeout`]).
 #[derive(Clone)]
-pub struct Dialer(Kind);
+pub struct Dialer {
+    kind: Kind,
+    ping_interval: Duration,
+    pong_timeout: Duration,
+    transferred: Arc<AtomicU64>,
+}
 
 #[derive(Clone)]
 enum Kind {
@@ -33,19 +54,54 @@ enum Kind {
 
 impl Default for Dialer {
     fn default() -> Self {
-        Dialer(Kind::Tcp(None))
+        Dialer::new(Kind::Tcp(None))
     }
 }
 
 impl Dialer {
+    fn new(kind: Kind) -> Dialer {
+        let pong_timeout = match kind {
+            Kind::Tcp(_) => PONG_TIMEOUT,
+            Kind::Other(_) => SIMULATED_PONG_TIMEOUT,
+        };
+        Dialer {
+            kind,
+            ping_interval: PING_INTERVAL,
+            pong_timeout,
+            transferred: Arc::default(),
+        }
+    }
+
+    /// Sets the interval of pings. A server that does not respond to a ping is noticed three seconds later. Default: 10 s.
+    pub fn with_ping_interval(self, ping_interval: Duration) -> Dialer {
+        Dialer {
+            ping_interval,
+            ..self
+        }
+    }
+
+    /// Closes a connection if a ping gets no response within `pong_timeout`. Only for connections with small messages: the response
+    /// to a ping waits behind other data.
+    pub fn with_pong_timeout(self, pong_timeout: Duration) -> Dialer {
+        Dialer {
+            pong_timeout: pong_timeout.min(self.pong_timeout),
+            ..self
+        }
+    }
+
+    /// Adds the bytes that the connections send and receive to `transferred`.
+    pub(crate) fn with_counter(self, transferred: Arc<AtomicU64>) -> Dialer {
+        Dialer { transferred, ..self }
+    }
+
     /// Returns a dialer that uses `dial`.
     pub fn by(dial: Arc<dyn Dial>) -> Dialer {
-        Dialer(Kind::Other(dial))
+        Dialer::new(Kind::Other(dial))
     }
 
     /// Returns a dialer that uses TLS over TCP.
     pub fn tls(connector: TlsConnector) -> Dialer {
-        Dialer(Kind::Tcp(Some(connector)))
+        Dialer::new(Kind::Tcp(Some(connector)))
     }
 
     /// Returns a dialer with these options, without TLS if none is set. Errors: a file is missing or invalid.
@@ -78,7 +134,7 @@ impl Dialer {
     /// with the CAs of the operating system.
     pub fn for_endpoints(&self, endpoints: &[String]) -> Result<Dialer, TlsError> {
         let is_secure = endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
-        match self.0 {
+        match self.kind {
             Kind::Tcp(None) if is_secure => TlsConnector::new(ConnectorOptions::default()).map(Dialer::tls),
             _ => Ok(self.clone()),
         }
@@ -86,9 +142,10 @@ impl Dialer {
 
     /// Returns a channel that connects on first use, and reconnects after a failure. Never blocks.
     pub fn lazy(&self, endpoint: Endpoint) -> Channel {
-        match &self.0 {
+        let endpoint = self.with_pings(endpoint);
+        match &self.kind {
             Kind::Tcp(tls) => {
-                let (endpoint, connector) = tcp(endpoint, tls);
+                let (endpoint, connector) = self.tcp(endpoint, tls);
                 endpoint.connect_with_connector_lazy(connector)
             }
             Kind::Other(dial) => dial.lazy(endpoint),
@@ -97,40 +154,50 @@ impl Dialer {
 
     /// Returns a connected channel.
     pub async fn connect(&self, endpoint: Endpoint) -> Result<Channel, Error> {
-        match &self.0 {
+        let endpoint = self.with_pings(endpoint);
+        match &self.kind {
             Kind::Tcp(tls) => {
-                let (endpoint, connector) = tcp(endpoint, tls);
+                let (endpoint, connector) = self.tcp(endpoint, tls);
                 endpoint.connect_with_connector(connector).await
             }
             Kind::Other(dial) => dial.connect(endpoint).await,
+        }
+    }
+
+    fn with_pings(&self, endpoint: Endpoint) -> Endpoint {
+        endpoint
+            .http2_keep_alive_interval(self.ping_interval)
+            .keep_alive_while_idle(true)
+            .keep_alive_timeout(self.pong_timeout)
+    }
+
+    fn tcp(&self, endpoint: Endpoint, tls: &Option<TlsConnector>) -> (Endpoint, TcpConnector) {
+        let mut http = HttpConnector::new();
+        let timeout = endpoint.get_connect_timeout().unwrap_or(ACCEPT_TIMEOUT);
+        http.set_connect_timeout(Some(timeout.min(ACCEPT_TIMEOUT)));
+        let connector = TcpConnector {
+            http,
+            tls: tls.clone(),
+            ping_interval: self.ping_interval,
+            transferred: self.transferred.clone(),
+        };
+        let mut origin = endpoint.uri().clone().into_parts();
+        origin.scheme = Some(Scheme::HTTPS);
+        match Uri::from_parts(origin) {
+            // The connector gets the address with `http`, because tonic rejects `https` without its own TLS.
+            Ok(origin) if tls.is_some() => (endpoint.origin(origin), connector),
+            _ => (endpoint, connector),
         }
     }
 }
 
 impl fmt::Debug for Dialer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match &self.0 {
+        f.write_str(match &self.kind {
             Kind::Tcp(None) => "Tcp",
             Kind::Tcp(Some(_)) => "Tls",
             Kind::Other(_) => "Other",
         })
-    }
-}
-
-fn tcp(endpoint: Endpoint, tls: &Option<TlsConnector>) -> (Endpoint, TcpConnector) {
-    let mut http = HttpConnector::new();
-    http.set_nodelay(true);
-    http.set_connect_timeout(endpoint.get_connect_timeout());
-    let connector = TcpConnector {
-        http,
-        tls: tls.clone(),
-    };
-    let mut origin = endpoint.uri().clone().into_parts();
-    origin.scheme = Some(Scheme::HTTPS);
-    match Uri::from_parts(origin) {
-        // The connector gets the address with `http`, because tonic rejects `https` without its own TLS.
-        Ok(origin) if tls.is_some() => (endpoint.origin(origin), connector),
-        _ => (endpoint, connector),
     }
 }
 
@@ -139,10 +206,24 @@ fn tcp(endpoint: Endpoint, tls: &Option<TlsConnector>) -> (Endpoint, TcpConnecto
 struct TcpConnector {
     http: HttpConnector,
     tls: Option<TlsConnector>,
+    ping_interval: Duration,
+    transferred: Arc<AtomicU64>,
+}
+
+impl TcpConnector {
+    async fn connect(mut self, uri: Uri) -> Result<Http2Stream, Box<dyn StdError + Send + Sync>> {
+        let host = uri.host().unwrap_or_default().to_owned();
+        let stream = self.http.call(uri).await?.into_inner();
+        set_socket_options(&stream)?;
+        Ok(match self.tls {
+            Some(tls) => tls.connect(stream, &host).await?,
+            None => Http2Stream::open(stream).await?,
+        })
+    }
 }
 
 impl Service<Uri> for TcpConnector {
-    type Response = TokioIo<Http2Stream>;
+    type Response = TokioIo<ProgressTimeout<Http2Stream, Arc<AtomicU64>>>;
     type Error = Box<dyn StdError + Send + Sync>;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
@@ -151,15 +232,13 @@ impl Service<Uri> for TcpConnector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let tls = self.tls.clone();
-        let host = uri.host().unwrap_or_default().to_owned();
-        let connecting = self.http.call(uri);
+        let connector = self.clone();
         Box::pin(async move {
-            let stream = connecting.await?.into_inner();
-            let stream = match tls {
-                Some(tls) => tls.connect(stream, &host).await?,
-                None => Http2Stream::open(stream).await?,
-            };
+            let stream = connector.clone().connect(uri.clone()).await?;
+            let (ping_interval, transferred) = (connector.ping_interval, connector.transferred.clone());
+            let connect_again = move || connector.clone().connect(uri.clone()).map_ok(drop);
+            let stream =
+                ProgressTimeout::with_server_check(stream, transferred, ping_interval, connect_again);
             Ok(TokioIo::new(stream))
         })
     }

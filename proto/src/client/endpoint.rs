@@ -1,19 +1,16 @@
 use std::error::Error as StdError;
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+use tokio::time::error::Elapsed;
 
 use super::connection::Connection;
 use super::dial::Dialer;
 use super::{ClientError, ClientOptions};
-
-/// Interval of HTTP/2 keep-alive pings, also on idle connections.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Timeout of a keep-alive ping.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Flow-control window of one stream, in bytes: a few scan chunks, or thirty values of 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
@@ -37,6 +34,8 @@ pub(crate) struct Endpoint {
     address: String,
     transport: tonic::transport::Endpoint,
     dialer: Dialer,
+    /// Bytes that the connections have sent and received.
+    transferred: Arc<AtomicU64>,
     pipelined: bool,
     /// Connecting is separate from sending, so that a caller knows whether its request was sent.
     state: Mutex<ConnectionState>,
@@ -77,17 +76,15 @@ impl Endpoint {
         let transport = tonic::transport::Endpoint::from_shared(format!("http://{plain}"))
             .map_err(|error| invalid(&cause_of(&error)))?
             .connect_timeout(options.connect_timeout)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_frame_size(FRAME_BYTES_MAX)
-            .tcp_nodelay(true);
+            .max_frame_size(FRAME_BYTES_MAX);
+        let transferred = Arc::<AtomicU64>::default();
         Ok(Endpoint {
             address: plain.to_owned(),
             transport,
-            dialer: options.dialer.clone(),
+            dialer: options.dialer.clone().with_counter(transferred.clone()),
+            transferred,
             pipelined: options.pipelined,
             state: Mutex::default(),
             penalty: parking_lot::Mutex::default(),
@@ -121,7 +118,8 @@ impl Endpoint {
             }
             match self.dialer.connect(self.transport.clone()).await {
                 Ok(channel) => {
-                    let connection = Arc::new(Connection::new(channel, self.pipelined));
+                    let connection =
+                        Arc::new(Connection::new(channel, self.transferred.clone(), self.pipelined));
                     state.generation += 1;
                     state.connection = Some(connection.clone());
                     state.last_failure = None;
@@ -136,7 +134,8 @@ impl Endpoint {
         };
         match tokio::time::timeout(timeout, waiting).await {
             Ok(result) => result,
-            Err(_) => Err(format!("no connection within {} ms", timeout.as_millis())),
+            // The transport has the same timeout, and either of them may expire first.
+            Err(elapsed) => Err(cause_of(&elapsed)),
         }
     }
 
@@ -177,11 +176,13 @@ pub fn strip_scheme(address: &str) -> &str {
 
 /// Returns the innermost cause of an error, such as "Connection refused".
 pub(crate) fn cause_of(error: &(dyn StdError + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        text = error.to_string();
-        source = error.source();
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
-    text
+    let inner = cause.downcast_ref().and_then(io::Error::get_ref);
+    if cause.is::<Elapsed>() || inner.is_some_and(|inner| inner.is::<Elapsed>()) {
+        return "the server does not respond".to_owned();
+    }
+    cause.to_string()
 }

@@ -102,7 +102,7 @@ impl Client {
             lease,
         };
         let (header, response) = self
-            .call(CallKind::Write, |connection, timeout| {
+            .call(CallKind::Write, request.value.len(), |connection, timeout| {
                 let request = request.clone();
                 async move { connection.send(request, timeout).await }
             })
@@ -127,7 +127,7 @@ impl Client {
             precondition: condition.to_proto(),
         };
         let (header, response) = self
-            .call(CallKind::Write, |connection, timeout| {
+            .call(CallKind::Write, 0, |connection, timeout| {
                 let request = request.clone();
                 async move { connection.send(request, timeout).await }
             })
@@ -191,7 +191,7 @@ impl Client {
             keys_only,
         };
         let (header, response) = self
-            .call(read_kind(consistency), |connection, timeout| {
+            .call(read_kind(consistency), 0, |connection, timeout| {
                 let request = request.clone();
                 async move { connection.send(request, timeout).await }
             })

@@ -1,6 +1,6 @@
 //! The Rust client: sends requests to the leader and retries them where that is safe.
 //!
-//! - Every call has a timeout ([`ClientOptions::timeout`]) for all its attempts.
+//! - Every call has a timeout ([`ClientOptions::timeout`]) for all its attempts. Large values may take longer.
 //! - Writes are retried only if nothing was proposed: connecting failed, or the server returned `proposed=false`. Other
 //!   failures of a write are [`ClientError::OutcomeUnknown`].
 //! - Reads are always retried, at another endpoint if there is one.
@@ -25,6 +25,7 @@ mod txn;
 
 use std::sync::Arc;
 
+pub use call::describe_status;
 pub use cluster::MemberRef;
 pub use dial::{Dial, Dialer};
 pub use endpoint::strip_scheme;

@@ -1,12 +1,19 @@
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::dial::Dialer;
 
 /// Options of a [`Client`](super::Client).
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
     /// Timeout of a call with all its attempts. For a scan: of each chunk. Default 10 s.
+    ///
+    /// Calls may take longer: large requests have more time, see [`transfer_time`](crate::transfer_time), and no call ends while its
+    /// connection transfers data. See [`ClientOptions::deadline`] for a strict limit.
     pub timeout: Duration,
+    /// Time at which all calls end. Default: none.
+    pub deadline: Option<Instant>,
     /// Timeout of the first attempt of a read; doubles with each further attempt. Default 2500 ms.
     ///
     /// Writes use `timeout` instead: a write that was sent is not retried, so a shorter timeout would only cause
@@ -29,10 +36,19 @@ pub struct ClientOptions {
     pub dialer: Dialer,
 }
 
+impl ClientOptions {
+    /// Returns when a call that starts now ends.
+    pub(crate) fn end_of(&self, timeout: Duration) -> Instant {
+        let end = Instant::now() + timeout;
+        self.deadline.map_or(end, |deadline| deadline.min(end))
+    }
+}
+
 impl Default for ClientOptions {
     fn default() -> Self {
         ClientOptions {
             timeout: Duration::from_secs(10),
+            deadline: None,
             attempt_timeout: Duration::from_millis(2500),
             connect_timeout: Duration::from_secs(2),
             backoff_base: Duration::from_millis(20),

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::errors::is_safe_to_retry;
+use crate::errors::{ApiError, Reason, is_safe_to_retry};
 use crate::v1::pipeline_request::Operation;
 use crate::v1::pipeline_service_client::PipelineServiceClient;
 use crate::v1::{PipelineRequest, PipelineResponse, ResponseHeader, pipeline_response};
@@ -54,7 +54,7 @@ struct PendingRequests {
 enum CloseReason {
     /// The server does not support pipelines.
     Unsupported,
-    /// The server rejected the stream before it read a request.
+    /// The server rejected the stream. Operations without a response were not received, and can be repeated.
     Rejected,
     /// The stream failed; the outcome of pending requests is unknown.
     Failed(Status),
@@ -148,6 +148,10 @@ async fn receive(
         let response = match responses.message().await {
             Ok(Some(response)) => response,
             Ok(None) => return local_error("the server closed the stream"),
+            // The server ends a slow stream only after it has responded to all operations that have arrived.
+            Err(status) if ApiError::from_status(&status).reason == Some(Reason::Overloaded) => {
+                return CloseReason::Rejected;
+            }
             Err(status) => return StreamError::Remote(status).into(),
         };
         if let Some(changed) = response.header {

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use prost::Message;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::MESSAGE_BYTES_MAX;
 use crate::v1::cluster_service_client::ClusterServiceClient;
 use crate::v1::kv_service_client::KvServiceClient;
 use crate::v1::lease_service_client::LeaseServiceClient;
 use crate::v1::maintenance_service_client::MaintenanceServiceClient;
 use crate::v1::txn_service_client::TxnServiceClient;
+use crate::{LARGE_REQUEST_BYTES, MESSAGE_BYTES_MAX};
 
 pub(crate) fn kv(channel: Channel) -> KvServiceClient<Channel> {
     KvServiceClient::new(channel)
@@ -38,9 +39,12 @@ pub(crate) fn maintenance(channel: Channel) -> MaintenanceServiceClient<Channel>
     MaintenanceServiceClient::new(channel)
 }
 
-/// Sends the timeout to the server, too (`grpc-timeout`).
-pub(crate) fn with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
+/// Sends the timeout to the server, too (`grpc-timeout`), except with large messages: they may need longer to arrive.
+pub(crate) fn with_timeout<T: Message>(message: T, timeout: Duration) -> Request<T> {
+    let is_large = message.encoded_len() > LARGE_REQUEST_BYTES;
     let mut request = Request::new(message);
-    request.set_timeout(timeout);
+    if !is_large {
+        request.set_timeout(timeout);
+    }
     request
 }

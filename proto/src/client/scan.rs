@@ -2,9 +2,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures::Stream;
+use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use super::call::{describe, full_jitter, is_transport_error};
+use super::call::{describe_status, full_jitter, is_transport_error};
+use super::connection::Connection;
 use super::endpoint::Endpoint;
 use super::kv::read_kind;
 use super::{Client, ClientError, EndpointFailure, FailureKind, ScanPosition, rpc};
@@ -34,6 +36,7 @@ pub struct Scan {
 
 struct ScanStream {
     endpoint: Arc<Endpoint>,
+    connection: Arc<Connection>,
     responses: Streaming<ScanResponse>,
 }
 
@@ -124,13 +127,21 @@ impl Scan {
         let Some(stream) = &mut self.stream else {
             return Ok(());
         };
-        let timeout = self.client.inner.options.timeout;
+        let (timeout, deadline) = {
+            let options = &self.client.inner.options;
+            (options.timeout, options.deadline)
+        };
         let endpoint = stream.endpoint.clone();
-        let cause = match tokio::time::timeout(timeout, stream.responses.message()).await {
-            Ok(Ok(Some(chunk))) => return self.accept(&endpoint, chunk),
-            Ok(Ok(None)) => "the stream ended before the last chunk".to_owned(),
-            Ok(Err(status)) => self.stream_error(&endpoint, &status)?,
-            Err(_) => {
+        let next = stream.responses.message();
+        let cause = match stream.connection.wait(timeout, deadline, next).await {
+            Some(Ok(Some(chunk))) => return self.accept(&endpoint, chunk),
+            Some(Ok(None)) => "the stream ended before the last chunk".to_owned(),
+            Some(Err(status)) => self.stream_error(&endpoint, &status)?,
+            None if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
+                let cause = "the timeout has expired".to_owned();
+                return Err(self.interrupted(&endpoint, FailureKind::TimedOut, cause));
+            }
+            None => {
                 self.client.inner.pool.failed(&endpoint);
                 format!("no rows within {} ms", timeout.as_millis())
             }
@@ -138,7 +149,7 @@ impl Scan {
         self.stream = None;
         self.failures += 1;
         if self.failures >= FAILURES_MAX {
-            return Err(self.interrupted(&endpoint, cause));
+            return Err(self.interrupted(&endpoint, FailureKind::Broken, cause));
         }
         let options = &self.client.inner.options;
         tokio::time::sleep(full_jitter(
@@ -170,14 +181,21 @@ impl Scan {
         }
         let consistency = Consistency::try_from(request.consistency).unwrap_or_default();
         // No grpc-timeout: the timeout is for each chunk.
-        let (endpoint, responses) = self
+        let (endpoint, (connection, responses)) = self
             .client
-            .call_raw(read_kind(consistency), |connection, _| {
+            .call_raw(read_kind(consistency), 0, |connection, _| {
                 let request = request.clone();
-                async move { rpc::kv(connection.channel.clone()).scan(request).await }
+                async move {
+                    let response = rpc::kv(connection.channel.clone()).scan(request).await?;
+                    Ok(response.map(|responses| (connection, responses)))
+                }
             })
             .await?;
-        Ok(ScanStream { endpoint, responses })
+        Ok(ScanStream {
+            endpoint,
+            connection,
+            responses,
+        })
     }
 
     fn accept(&mut self, endpoint: &Endpoint, mut chunk: ScanResponse) -> Result<(), ClientError> {
@@ -190,7 +208,7 @@ impl Scan {
                     "connection lost, and the data has changed since (revision {}, now {})",
                     first.revision, header.revision
                 );
-                return Err(self.interrupted(endpoint, cause));
+                return Err(self.interrupted(endpoint, FailureKind::Broken, cause));
             }
             self.header = None;
         }
@@ -210,10 +228,10 @@ impl Scan {
         let error = ApiError::from_status(status);
         if is_transport_error(status) {
             self.client.inner.pool.failed(endpoint);
-            return Ok(describe(status));
+            return Ok(describe_status(status));
         }
         match error.reason {
-            Some(Reason::ScanExpired) => Err(self.interrupted(endpoint, error.message)),
+            Some(Reason::ScanExpired) => Err(self.interrupted(endpoint, FailureKind::Broken, error.message)),
             Some(reason) if reason.is_transient() => {
                 if let Some(leader) = &error.leader {
                     self.client
@@ -233,12 +251,12 @@ impl Scan {
         }
     }
 
-    fn interrupted(&self, endpoint: &Endpoint, cause: String) -> ClientError {
+    fn interrupted(&self, endpoint: &Endpoint, kind: FailureKind, cause: String) -> ClientError {
         if self.position.rows == 0 {
             let endpoint = endpoint.address().to_owned();
             let failure = EndpointFailure {
                 endpoint,
-                kind: FailureKind::Broken,
+                kind,
                 cause,
             };
             return ClientError::Unavailable {

@@ -1,4 +1,5 @@
 use bytes::Bytes;
+use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
@@ -55,7 +56,7 @@ impl Client {
     }
 
     /// As [`Client::call`], for the messages of etcd, whose headers do not name the leader.
-    pub(super) async fn call_etcd<Q: Clone, T, F>(
+    pub(super) async fn call_etcd<Q: Message + Clone, T, F>(
         &self,
         kind: CallKind,
         message: Q,
@@ -65,7 +66,7 @@ impl Client {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let (_, response) = self
-            .call_raw(kind, |connection, timeout| {
+            .call_raw(kind, message.encoded_len(), |connection, timeout| {
                 send(
                     connection.channel.clone(),
                     rpc::with_timeout(message.clone(), timeout),

@@ -121,6 +121,7 @@ mod tests {
 
     fn every_error() -> Vec<(Status, Reason)> {
         let refusals = [
+            Reason::CorruptCluster,
             Reason::KeyNotFound,
             Reason::LeaseNotFound,
             Reason::LeaseExists,

@@ -40,8 +40,10 @@ pub enum Reason {
     InvalidState,
     /// Stored data failed its checksum; it was not served.
     DataCorrupt,
-    /// The disk of a member is almost full. Not proposed.
+    /// The disk of a member is almost full, or the alarm NOSPACE is active. Nothing was changed.
     NoSpace,
+    /// The alarm CORRUPT is active: all writes are rejected. Nothing was changed.
+    CorruptCluster,
     /// The scan has exceeded its maximum lifetime.
     ScanExpired,
     /// A put shall keep the value or the lease of a key that does not exist.
@@ -61,7 +63,7 @@ pub enum Reason {
 }
 
 /// Reason, its name on the wire, its gRPC code, and whether a retry may succeed.
-const TABLE: [(Reason, &str, Code, bool); 26] = [
+const TABLE: [(Reason, &str, Code, bool); 27] = [
     (Reason::NotLeader, "NOT_LEADER", Code::Unavailable, true),
     (Reason::NoLeader, "NO_LEADER", Code::Unavailable, true),
     (
@@ -110,6 +112,7 @@ const TABLE: [(Reason, &str, Code, bool); 26] = [
     ),
     (Reason::DataCorrupt, "DATA_CORRUPT", Code::DataLoss, false),
     (Reason::NoSpace, "NO_SPACE", Code::ResourceExhausted, false),
+    (Reason::CorruptCluster, "CORRUPT_CLUSTER", Code::DataLoss, false),
     (Reason::ScanExpired, "SCAN_EXPIRED", Code::Aborted, false),
     (Reason::KeyNotFound, "KEY_NOT_FOUND", Code::NotFound, false),
     (Reason::LeaseNotFound, "LEASE_NOT_FOUND", Code::NotFound, false),
@@ -203,6 +206,7 @@ mod tests {
                 | Reason::InvalidState
                 | Reason::DataCorrupt
                 | Reason::NoSpace
+                | Reason::CorruptCluster
                 | Reason::ScanExpired
                 | Reason::KeyNotFound
                 | Reason::LeaseNotFound

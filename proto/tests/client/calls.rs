@@ -11,6 +11,7 @@ use nezha_api::errors::{self, LeaderHint, Reason};
 use nezha_api::v1::{Consistency, GetResponse};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::support::{Script, Server, closed_endpoint, hang, header, listen_apart, respond, written};
@@ -182,6 +183,35 @@ async fn write_timeout_is_outcome_unknown() {
     let error = client.put("k", "v", Condition::None).await.unwrap_err();
     assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error:?}");
     assert_eq!(server.puts(), 1);
+}
+
+/// A large value has more time than the timeout, but never more than the deadline.
+#[tokio::test]
+async fn a_large_value_extends_the_timeout_and_not_the_deadline() {
+    let server = Server::start(Script {
+        put: hang(),
+        ..Script::default()
+    })
+    .await;
+    let start = Instant::now();
+    let options = ClientOptions {
+        timeout: Duration::from_millis(100),
+        deadline: Some(start + Duration::from_millis(700)),
+        ..options()
+    };
+    let client = Client::connect([&server.endpoint], options).unwrap();
+    let value = vec![7; 2 << 20];
+    client.put("k", value, Condition::None).await.unwrap_err();
+    let took = start.elapsed();
+    assert!(
+        took >= Duration::from_millis(600) && took < Duration::from_secs(5),
+        "{took:?}"
+    );
+    let late = client.put("k", "v", Condition::None).await.unwrap_err();
+    assert!(
+        matches!(&late, ClientError::Unavailable { failures } if failures.is_empty()),
+        "{late:?}"
+    );
 }
 
 #[tokio::test]
@@ -395,6 +425,24 @@ async fn error_has_the_cause_for_each_endpoint() {
         assert!(failure.cause.contains("refused"), "{failure:?}");
         assert!(error.to_string().contains(endpoint), "{error}");
     }
+}
+
+#[tokio::test]
+async fn a_server_that_accepts_connections_but_hangs_is_named() {
+    // The kernel accepts the connections.
+    let hanging = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = hanging.local_addr().unwrap().to_string();
+    let options = ClientOptions {
+        timeout: Duration::from_secs(1),
+        connect_timeout: Duration::from_millis(300),
+        ..options()
+    };
+    let client = Client::connect([&endpoint], options).unwrap();
+    let error = client.log_level(&endpoint, "").await.unwrap_err().to_string();
+    assert!(
+        error.contains(&format!("{endpoint}: the server does not respond")),
+        "{error}"
+    );
 }
 
 #[tokio::test]

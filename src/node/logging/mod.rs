@@ -3,7 +3,8 @@
 
 mod repeats;
 
-use std::io::{IsTerminal, Write, stderr};
+use std::io::{self, IsTerminal, Write, stderr};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -19,11 +20,57 @@ use repeats::{Repeats, WINDOW};
 /// Capacity of the queue in lines; a line has some hundred bytes.
 const LINES_MAX: usize = 10_000;
 
-/// Maximum time to write the queued lines when the process ends.
-const FLUSH_WAIT: Duration = Duration::from_secs(1);
+/// Maximum time to write the queued lines when the process ends. A busy disk may need seconds for the file of stderr.
+const FLUSH_WAIT: Duration = Duration::from_secs(5);
 
-/// The writer and its guard. Dropping the guard writes the queued lines.
-static WRITER: Mutex<Option<(NonBlocking, WorkerGuard)>> = Mutex::new(None);
+/// The writer of log lines.
+static WRITER: Mutex<Option<Writer>> = Mutex::new(None);
+
+struct Writer {
+    lines: NonBlocking,
+    /// Dropping the guard ends the thread that writes the lines, after the last line.
+    guard: WorkerGuard,
+    /// Closed when this thread has ended.
+    ended: Receiver<()>,
+}
+
+/// Output of the thread that writes the lines.
+struct Output<W> {
+    to: W,
+    /// Dropped when the thread ends, which closes [`Writer::ended`].
+    _running: Sender<()>,
+}
+
+impl<W: Write> Write for Output<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.to.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.to.flush()
+    }
+}
+
+impl Writer {
+    fn start(to: impl Write + Send + 'static, lines_max: usize) -> Writer {
+        let (_running, ended) = channel();
+        let (lines, guard) = NonBlockingBuilder::default()
+            .lossy(true)
+            .buffered_lines_limit(lines_max)
+            .thread_name("log")
+            .finish(Output { to, _running });
+        Writer { lines, guard, ended }
+    }
+
+    /// Waits until the queued lines are written, for at most `limit`. Later lines are lost.
+    fn finish(self, limit: Duration) {
+        // In a thread, because dropping the guard may block forever if the reader of stderr hangs.
+        let flushing = std::thread::Builder::new().spawn(move || drop(self.guard));
+        if flushing.is_ok() {
+            let _ = self.ended.recv_timeout(limit);
+        }
+    }
+}
 
 /// The filter of log lines, and its configured value.
 static FILTER: Mutex<Option<(reload::Handle<EnvFilter, Registry>, String)>> = Mutex::new(None);
@@ -38,14 +85,10 @@ fn parse(level: &str) -> Result<EnvFilter, ParseError> {
 /// Errors: the log level of `config` is invalid.
 pub fn start(config: &Config) -> Result<(), ParseError> {
     let filter = parse(&config.log_level)?;
-    let (writer, guard) = NonBlockingBuilder::default()
-        .lossy(true)
-        .buffered_lines_limit(LINES_MAX)
-        .thread_name("log")
-        .finish(stderr());
-    *WRITER.lock() = Some((writer.clone(), guard));
+    let writer = Writer::start(stderr(), LINES_MAX);
     let repeats = Repeats::default();
-    let lines = fmt::layer().with_writer(writer);
+    let lines = fmt::layer().with_writer(writer.lines.clone());
+    *WRITER.lock() = Some(writer);
     let lines = match config.log_format {
         LogFormat::Text => lines.with_ansi(stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
@@ -91,7 +134,7 @@ pub fn level() -> String {
     current.unwrap_or_default()
 }
 
-/// Ends the process immediately, without running destructors, after writing the queued log lines (at most one second).
+/// Ends the process without running destructors, after writing the queued log lines (at most [`FLUSH_WAIT`]).
 pub fn flush_and_exit(code: i32) -> ! {
     flush();
     std::process::exit(code)
@@ -100,31 +143,25 @@ pub fn flush_and_exit(code: i32) -> ! {
 /// Writes a line without time and level.
 pub fn print(text: &str) {
     let mut writer = WRITER.lock();
-    if let Some((writer, _)) = &mut *writer {
+    if let Some(writer) = &mut *writer {
         // This only queues the line, and cannot fail.
-        let _ = writer.write_all(format!("{text}\n").as_bytes());
+        let _ = writer.lines.write_all(format!("{text}\n").as_bytes());
     }
 }
 
-/// Writes the queued lines, for at most one second. Later lines are lost.
+/// Writes the queued lines, for at most [`FLUSH_WAIT`]. Later lines are lost.
 pub fn flush() {
-    let writer = WRITER.lock().take();
-    let (done, written) = std::sync::mpsc::channel();
-    // Dropping the guard blocks forever if the reader of stderr hangs.
-    let flushing = std::thread::Builder::new().spawn(move || {
-        drop(writer);
-        let _ = done.send(());
-    });
-    if flushing.is_ok() {
-        let _ = written.recv_timeout(FLUSH_WAIT);
+    // Other callers wait, too, because they may end the process.
+    let mut writer = WRITER.lock();
+    if let Some(writer) = writer.take() {
+        writer.finish(FLUSH_WAIT);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-    use std::sync::mpsc::{Receiver, channel};
-    use std::time::Duration;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
 
@@ -146,15 +183,37 @@ mod tests {
     #[test]
     fn a_writer_that_blocks_or_fails_does_not_block_logging() {
         let (release, stuck) = channel();
-        let (mut writer, guard) = NonBlockingBuilder::default()
-            .lossy(true)
-            .buffered_lines_limit(10)
-            .finish(Stuck(stuck));
+        let mut writer = Writer::start(Stuck(stuck), 10);
         for _ in 0..1_000 {
-            writer.write_all(b"a line\n").unwrap();
+            writer.lines.write_all(b"a line\n").unwrap();
         }
-        assert!(writer.error_counter().dropped_lines() > 900);
+        assert!(writer.lines.error_counter().dropped_lines() > 900);
+        writer.finish(Duration::from_millis(10));
         drop(release);
-        drop(guard);
+    }
+
+    /// Needs seconds for a line, as a busy disk does.
+    struct Slow(Arc<AtomicUsize>);
+
+    impl Write for Slow {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            std::thread::sleep(Duration::from_secs(2));
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    /// Regression: a process ended without the log line that says why.
+    #[test]
+    fn the_last_line_is_written_although_the_disk_is_slow() {
+        let written = Arc::<AtomicUsize>::default();
+        let mut writer = Writer::start(Slow(written.clone()), 10);
+        writer.lines.write_all(b"the reason\n").unwrap();
+        writer.finish(Duration::from_secs(60));
+        assert_eq!(written.load(Ordering::Relaxed), 1);
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::{FutureExt, Stream, StreamExt, stream};
-use nezha_api::client::Dialer;
+use nezha_api::client::{Dialer, describe_status};
 use nezha_api::peer;
 use nezha_api::peer::peer_service_client::PeerServiceClient;
 use openraft::OptionalSend;
@@ -25,6 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 
+use super::failures::PeerFailures;
 use super::identity::PeerIdentity;
 use super::inflights::Inflights;
 use crate::metrics::{PEER_ROUND_TRIP_SECONDS, PEER_SEND_FAILURES};
@@ -40,8 +41,14 @@ use crate::raft::types::{Node, NodeId, TypeConfig, Vote};
 /// Maximum bytes in flight to one follower. One request is always allowed.
 const WINDOW_BYTES: u64 = 8 << 20;
 
-/// A peer is unreachable if it does not respond to a request for this time.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time to open a connection, including the TLS handshake. It is longer for log entries and snapshots, so that they also
+/// work over very slow networks.
+const CONTROL_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const BULK_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum time until a member responds to a ping on the connection for heartbeats and votes, which has no large messages. A network
+/// device can drop this connection although it accepts new ones.
+const CONTROL_PONG_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// First and longest pause after an append stream failed to open. It doubles after each failure. openraft pauses only
 /// when the stream requests the next message, which never happens if the stream does not open.
@@ -74,6 +81,7 @@ pub struct NetworkFactory {
     transfer_limits: TransferLimits,
     dialer: Dialer,
     purge_limit: PurgeLimit,
+    failures: PeerFailures,
     channels: Arc<Mutex<HashMap<(String, ConnectionClass), Channel>>>,
 }
 
@@ -92,6 +100,7 @@ impl NetworkFactory {
             transfer_limits,
             dialer,
             purge_limit,
+            failures: PeerFailures::default(),
             channels: Arc::default(),
         }
     }
@@ -102,17 +111,26 @@ impl NetworkFactory {
         if let Some(channel) = channels.get(&(addr.to_owned(), class)) {
             return Ok(channel.clone());
         }
+        let connect_timeout = match class {
+            ConnectionClass::Control => CONTROL_CONNECT_TIMEOUT,
+            ConnectionClass::Bulk | ConnectionClass::Snapshot => BULK_CONNECT_TIMEOUT,
+        };
         let to = Endpoint::from_shared(format!("http://{addr}"))?
-            .tcp_nodelay(true)
-            .connect_timeout(Duration::from_secs(1))
-            .http2_keep_alive_interval(Duration::from_secs(5))
-            .keep_alive_timeout(Duration::from_secs(3))
-            .keep_alive_while_idle(true)
+            .connect_timeout(connect_timeout)
             .initial_stream_window_size(8 << 20)
             .initial_connection_window_size(16 << 20);
-        let channel = self.dialer.lazy(to);
+        let dialer = match class {
+            ConnectionClass::Control => self.dialer.clone().with_pong_timeout(CONTROL_PONG_TIMEOUT),
+            ConnectionClass::Bulk | ConnectionClass::Snapshot => self.dialer.clone(),
+        };
+        let channel = dialer.lazy(to);
         channels.insert((addr.to_owned(), class), channel.clone());
         Ok(channel)
+    }
+
+    /// Members that do not respond.
+    pub(in crate::raft) fn failures(&self) -> &PeerFailures {
+        &self.failures
     }
 
     /// Identity of this member.
@@ -213,12 +231,15 @@ impl PeerClient {
         let response = tokio::time::timeout(ttl, call)
             .await
             .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {ttl:?}"))))
-            .map_err(|status| self.to_rpc_error(status))?;
-        self.network
-            .identity
-            .verify(response.metadata(), self.target)
-            .map_err(|s| self.to_rpc_error(s))?;
-        Ok(response.into_inner())
+            .and_then(|response| {
+                self.network.identity.verify(response.metadata(), self.target)?;
+                Ok(response.into_inner())
+            });
+        match &response {
+            Ok(_) => self.network.failures.clear(self.target),
+            Err(status) => self.network.failures.record(self.target, describe_status(status)),
+        }
+        response.map_err(|status| self.to_rpc_error(status))
     }
 
     /// Converts a status to an error that makes openraft pause (`Unreachable`) or retry immediately (`Network`).
@@ -289,37 +310,23 @@ impl PeerClient {
         let this = &*self;
         let responses = stream::unfold(Some((inbound, inflights)), move |state| async move {
             let (mut inbound, inflights) = state?;
-            loop {
-                let message = match tokio::time::timeout(RESPONSE_TIMEOUT / 4, inbound.message()).await {
-                    Ok(message) => message,
-                    Err(_)
-                        if inflights
-                            .oldest_sent_at()
-                            .is_none_or(|at| at.elapsed() < RESPONSE_TIMEOUT) =>
-                    {
-                        continue;
-                    }
-                    Err(_) => Err(Status::deadline_exceeded(format!(
-                        "no response for {RESPONSE_TIMEOUT:?}"
-                    ))),
-                };
-                return match message {
-                    Ok(None) => None,
-                    Ok(Some(response)) if inflights.free_oldest() => match append_result(response) {
-                        Ok(result) => {
-                            if result.is_ok() {
-                                this.streams_without_progress.store(0, Ordering::Relaxed);
-                            }
-                            Some((Ok(result), Some((inbound, inflights))))
+            // No timeout, because a large entry may take any time. The connection ends if the peer is lost.
+            match inbound.message().await {
+                Ok(None) => None,
+                Ok(Some(response)) if inflights.free_oldest() => match append_result(response) {
+                    Ok(result) => {
+                        if result.is_ok() {
+                            this.streams_without_progress.store(0, Ordering::Relaxed);
                         }
-                        Err(error) => Some((Err(this.network_error(error)), None)),
-                    },
-                    Ok(Some(_)) => Some((
-                        Err(this.network_error(invalid_data("response without a request"))),
-                        None,
-                    )),
-                    Err(status) => Some((Err(this.to_rpc_error(status)), None)),
-                };
+                        Some((Ok(result), Some((inbound, inflights))))
+                    }
+                    Err(error) => Some((Err(this.network_error(error)), None)),
+                },
+                Ok(Some(_)) => Some((
+                    Err(this.network_error(invalid_data("response without a request"))),
+                    None,
+                )),
+                Err(status) => Some((Err(this.to_rpc_error(status)), None)),
             }
         });
         Ok(Box::pin(responses))
@@ -330,9 +337,9 @@ impl PeerClient {
         outbound: impl Stream<Item = peer::AppendRequest> + Send + 'static,
     ) -> Result<Streaming<peer::AppendResponse>, RPCError<TypeConfig>> {
         let mut rpc = self.rpc(ConnectionClass::Bulk)?;
-        let opened = tokio::time::timeout(RESPONSE_TIMEOUT, rpc.append_stream(self.request(outbound)))
+        let opened = rpc
+            .append_stream(self.request(outbound))
             .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("opening the append stream timed out")))
             .map_err(|status| self.to_rpc_error(status))?;
         self.network
             .identity

@@ -8,6 +8,7 @@ use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::failures::PeerFailures;
 use super::server::Raft;
 use crate::raft::codec::{log_id_to_vlog, vote_to_vlog};
 use crate::raft::types::TypeConfig;
@@ -20,15 +21,17 @@ use crate::raft::types::TypeConfig;
 pub(super) struct LeaderConfirmation {
     raft: Raft,
     log: Log,
+    failures: PeerFailures,
     /// When openraft last received a heartbeat that this member had already confirmed.
     last_heartbeat: Arc<Mutex<Option<Instant>>>,
 }
 
 impl LeaderConfirmation {
-    pub(super) fn new(raft: Raft, log: Log) -> Self {
+    pub(super) fn new(raft: Raft, log: Log, failures: PeerFailures) -> Self {
         Self {
             raft,
             log,
+            failures,
             last_heartbeat: Arc::default(),
         }
     }
@@ -44,6 +47,7 @@ impl LeaderConfirmation {
             && self.log.vote() == Some(vote_to_vlog(&request.vote))
             && prev_log_id.is_none_or(has_entry);
         if is_confirmed && self.is_due() {
+            self.failures.clear_all();
             let (raft, heartbeat) = (self.raft.clone(), request.clone());
             tokio::spawn(async move { raft.append_entries(heartbeat).await });
         }

@@ -1,7 +1,6 @@
 //! Flow control of replication: limits the bytes that are in flight to one peer.
 
 use std::collections::VecDeque;
-use std::time::Instant;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -15,7 +14,7 @@ pub(crate) struct Inflights {
 
 #[derive(Default)]
 struct Requests {
-    queue: VecDeque<(u64, Instant)>,
+    queue: VecDeque<u64>,
     bytes: u64,
 }
 
@@ -44,24 +43,19 @@ impl Inflights {
     pub(crate) fn add(&self, bytes: u64) {
         let mut requests = self.requests.lock();
         requests.bytes += bytes;
-        requests.queue.push_back((bytes, Instant::now()));
+        requests.queue.push_back(bytes);
     }
 
     /// Removes the oldest request, which got its response. Returns false if there is none.
     pub(crate) fn free_oldest(&self) -> bool {
         let mut requests = self.requests.lock();
-        let Some((bytes, _)) = requests.queue.pop_front() else {
+        let Some(bytes) = requests.queue.pop_front() else {
             return false;
         };
         requests.bytes -= bytes;
         drop(requests);
         self.freed.notify_one();
         true
-    }
-
-    /// When the oldest request was sent.
-    pub(crate) fn oldest_sent_at(&self) -> Option<Instant> {
-        self.requests.lock().queue.front().map(|(_, at)| *at)
     }
 }
 
@@ -80,6 +74,5 @@ mod tests {
         assert!(inflights.free_oldest());
         waiting.await;
         assert!(!inflights.free_oldest());
-        assert!(inflights.oldest_sent_at().is_none());
     }
 }

@@ -2,12 +2,14 @@
 //! member.
 
 mod client;
+mod failures;
 mod heartbeat;
 mod identity;
 mod inflights;
 mod server;
 
 pub(in crate::raft) use client::{NetworkFactory, PeerClient, to_streaming_error};
+pub use failures::PeerFailure;
 pub use identity::{EXIT_REFUSED, PeerIdentity};
 pub use server::PeerServer;
 pub(super) use server::Raft;

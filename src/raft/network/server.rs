@@ -16,6 +16,7 @@ use openraft::raft::{
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::failures::PeerFailures;
 use super::heartbeat::LeaderConfirmation;
 use super::identity::PeerIdentity;
 use crate::config::addr_problem;
@@ -75,10 +76,11 @@ impl PeerServer {
         raft: Raft,
         store: Arc<Store>,
         purge_limit: PurgeLimit,
+        failures: PeerFailures,
     ) -> Result<(), &'static str> {
         let snapshot_receiver =
             SnapshotReceiver::new(store.clone(), Arc::new(raft.clone()), TransferTimeouts::DEFAULT);
-        let leader_confirmation = LeaderConfirmation::new(raft.clone(), store.log().clone());
+        let leader_confirmation = LeaderConfirmation::new(raft.clone(), store.log().clone(), failures);
         let running = Running {
             raft,
             store,

@@ -37,7 +37,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         }
         let flushing = index.clone();
         let flush = move || Ok(flushing.flush()?);
-        retry_until_space(self.store.executor(), "flush index", flush).await?;
+        retry_until_space(&self.store, "flush index", flush).await?;
         let (applied, flushed) = (state.applied, index.flushed());
         assert!(
             applied.map(|id| id.index) <= flushed.map(|id| id.index),

@@ -127,6 +127,7 @@ impl ChunkStager {
             membership: self.header.membership.clone(),
             max_node_id: self.header.max_node_id,
             revision: self.header.revision,
+            alarms: self.header.alarms.clone(),
             ..AppliedState::default()
         })
         .map_err(failed)?;

@@ -3,8 +3,8 @@
 //! The sender ([`SnapshotSender`]) streams the state in key order as numbered chunks with checksums. It keeps the chunks
 //! that the receiver has not acknowledged: a [`send_window::SendWindow`] controls the flow and bounds the memory of both sides. The
 //! receiver ([`SnapshotReceiver`]) verifies each chunk, writes it into a staged store next to the live one, and acknowledges
-//! the number of staged chunks. If the connection breaks or the receiver does not respond, the sender reconnects within the
-//! same call and continues after the staged chunks.
+//! the number of staged chunks. If the connection breaks, the sender reconnects within the same call and continues after
+//! the staged chunks. The transfer itself has no timeout: the connection ends if the other member is lost.
 //!
 //! Raft installs the staged store when it is complete.
 
@@ -39,22 +39,20 @@ pub(super) use stream::{Snapshot, SnapshotData, SnapshotStream};
 /// Timeouts of a snapshot transfer.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TransferTimeouts {
-    /// The sender reconnects after this time without a response, plus the time that a chunk may take to arrive.
-    pub(super) response: Duration,
     /// Keep-alive interval of an idle connection, on both sides.
     pub(super) keep_alive: Duration,
-    /// The sender aborts the transfer after this time without progress, plus the time that a chunk may take to arrive.
+    /// The sender aborts the transfer if all its connections fail for this time without progress. The receiver aborts it if
+    /// writing a chunk takes longer.
     pub(super) progress: Duration,
-    /// The receiver removes the staged chunks after this time without a message.
+    /// The receiver removes the staged chunks after this time without a connection.
     pub(super) idle: Duration,
 }
 
 impl TransferTimeouts {
     pub(super) const DEFAULT: TransferTimeouts = TransferTimeouts {
-        response: Duration::from_secs(10),
         keep_alive: Duration::from_secs(2),
         progress: Duration::from_secs(60),
-        // Longer than the sender retries, a chunk of 64 MiB included, so that a sender that reconnects finds its chunks.
+        // Longer than the sender retries, so that a sender that reconnects finds its chunks.
         idle: Duration::from_secs(150),
     };
 }

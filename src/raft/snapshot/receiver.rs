@@ -123,10 +123,8 @@ impl SnapshotReceiver {
         from: NodeId,
         mut parts: SnapshotParts,
     ) -> Result<SnapshotResponses, Status> {
-        let first = timeout(self.shared.timeouts.response, parts.next())
-            .await
-            .map_err(|_| Status::deadline_exceeded("timed out waiting for the snapshot header"))?;
-        let Some(Some(Part::Header(header))) = first.transpose()?.map(|part| part.part) else {
+        let first = parts.next().await.transpose()?;
+        let Some(Some(Part::Header(header))) = first.map(|part| part.part) else {
             return Err(Status::invalid_argument(
                 "the first message of a snapshot must be its header",
             ));
@@ -191,7 +189,7 @@ impl SnapshotReceiver {
             new_connections,
             connection: Some(connection),
             progress: Progress::Staged(0),
-            last_active: Instant::now(),
+            disconnected_at: Instant::now(),
             reconnects: 0,
         };
         *active = Some(ActiveTransfer {
@@ -242,8 +240,8 @@ struct Transfer {
     connection: Option<Connection>,
     /// Last response; the first one on a new connection.
     progress: Progress,
-    /// When the last message arrived, or was processed.
-    last_active: Instant,
+    /// When the last connection was lost.
+    disconnected_at: Instant,
     reconnects: u64,
 }
 
@@ -293,7 +291,12 @@ impl Transfer {
                         let result = owned.stage(chunk);
                         (DropOnBlocking::new(&drop_executor, owned), result)
                     });
-                    let (returned, result) = self.with_keep_alive(staging).await.map_err(failed)?;
+                    // The sender keeps obsolete files until the transfer ends, so it must not wait for a disk that hangs.
+                    let progress = self.shared.timeouts.progress;
+                    let staged = timeout(progress, self.with_keep_alive(staging)).await;
+                    let staged = staged
+                        .map_err(|_| failed(format!("the disk has not written a chunk for {progress:?}")))?;
+                    let (returned, result) = staged.map_err(failed)?;
                     stager = returned;
                     match result {
                         Ok(()) => self.respond(Progress::Staged(stager.chunks())),
@@ -357,7 +360,7 @@ impl Transfer {
     async fn next_part(&mut self) -> Result<Option<Part>, Status> {
         loop {
             let idle = self.shared.timeouts.idle;
-            let idle_deadline = self.last_active + idle;
+            let idle_deadline = self.disconnected_at + idle;
             tokio::select! {
                 biased;
                 connection = self.new_connections.recv() => match connection {
@@ -365,18 +368,15 @@ impl Transfer {
                     None => return Err(Status::cancelled("replaced by another snapshot transfer")),
                 },
                 part = next_part(&mut self.connection) => match part {
-                    Some(Ok(part)) => {
-                        self.last_active = Instant::now();
-                        return Ok(part.part);
-                    }
+                    Some(Ok(part)) => return Ok(part.part),
                     Some(Err(status)) => {
                         tracing::info!(from = self.from, %status, "snapshot connection lost, waiting for the sender");
-                        self.connection = None;
+                        self.connection_lost();
                     }
-                    None => self.connection = None,
+                    None => self.connection_lost(),
                 },
-                () = sleep_until(idle_deadline) => {
-                    return Err(Status::deadline_exceeded(format!("no message from the sender for {idle:?}")));
+                () = sleep_until(idle_deadline), if self.connection.is_none() => {
+                    return Err(Status::deadline_exceeded(format!("no connection from the sender for {idle:?}")));
                 }
             }
         }
@@ -390,10 +390,7 @@ impl Transfer {
         loop {
             tokio::select! {
                 biased;
-                result = &mut work => {
-                    self.last_active = Instant::now();
-                    return result;
-                }
+                result = &mut work => return result,
                 Some(connection) = self.new_connections.recv() => self.reconnect(connection),
                 _ = keep_alive.tick() => self.respond(self.progress),
             }
@@ -402,7 +399,6 @@ impl Transfer {
 
     fn reconnect(&mut self, connection: Connection) {
         self.connection = Some(connection);
-        self.last_active = Instant::now();
         self.reconnects += 1;
         tracing::info!(
             from = self.from,
@@ -425,5 +421,11 @@ impl Transfer {
         if let Some(connection) = self.connection.take() {
             let _ = connection.responses.send_replace(Err(status));
         }
+        self.connection_lost();
+    }
+
+    fn connection_lost(&mut self) {
+        self.connection = None;
+        self.disconnected_at = Instant::now();
     }
 }

@@ -1,7 +1,6 @@
 //! Flow control of a snapshot transfer: the chunks that the receiver has not acknowledged.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use nezha_api::peer::SnapshotChunk;
 
@@ -56,12 +55,6 @@ impl SendWindow {
     pub(super) fn chunk(&self, number: u64) -> Option<&SnapshotChunk> {
         let at = number.checked_sub(self.acknowledged)?;
         self.chunks.get(usize::try_from(at).ok()?)
-    }
-
-    /// Time that the oldest chunk may take on a slow link: one second for each MiB.
-    pub(super) fn transfer_time(&self) -> Duration {
-        let oldest = self.chunks.front().map_or(0, bytes);
-        Duration::from_secs(oldest.div_ceil(1 << 20))
     }
 
     /// Drops the chunks below `staged`, and returns whether there were any. Errors: `staged` is impossible.
@@ -125,10 +118,8 @@ mod tests {
     #[test]
     fn a_chunk_may_be_larger_than_the_window() {
         let mut window = SendWindow::default();
-        assert_eq!(window.transfer_time(), Duration::ZERO);
         window.push(chunk(0, 2 * WINDOW_BYTES as usize - 64));
         assert!(window.is_full());
-        assert_eq!(window.transfer_time(), Duration::from_secs(16));
         window.acknowledge(1).unwrap();
         assert!(!window.is_full());
     }

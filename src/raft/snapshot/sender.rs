@@ -8,7 +8,7 @@ use nezha_api::peer::snapshot_part::Part;
 use nezha_api::peer::snapshot_response::Progress;
 use openraft::errors::{NetworkError, StreamingError, Unreachable};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status, Streaming};
 
 use super::send_window::SendWindow;
@@ -36,8 +36,8 @@ pub(in crate::raft) struct SnapshotSender<'a> {
     checksum: crc32fast::Hasher,
     /// The receiver has responded at least once. Only then are failed connections replaced.
     has_responded: bool,
-    /// When a chunk was last read, staged or installed.
-    last_progress: Instant,
+    /// When the first connection failed after the last progress. A chunk that was read, staged or installed is progress.
+    failing_since: Option<Instant>,
     /// When the rate limit allows the next chunk.
     next_read_at: Instant,
     started: Instant,
@@ -60,7 +60,6 @@ struct Connection {
     /// Number of the next chunk to send; None before the first response.
     next_chunk: Option<u64>,
     end_sent: bool,
-    last_received: Instant,
     last_sent: Instant,
 }
 
@@ -84,7 +83,7 @@ impl<'a> SnapshotSender<'a> {
             bytes: 0,
             checksum: crc32fast::Hasher::new(),
             has_responded: false,
-            last_progress: now,
+            failing_since: None,
             next_read_at: now,
             started: now,
             reconnects: 0,
@@ -97,7 +96,6 @@ impl<'a> SnapshotSender<'a> {
     /// snapshot that waits for a stopped member would keep obsolete files.
     pub(in crate::raft) async fn run(mut self) -> Result<Vote, StreamingError<TypeConfig>> {
         let mut pause = RECONNECT_PAUSE;
-        let mut logged = None;
         loop {
             let status = match self.run_connection().await {
                 Ok(vote) => {
@@ -111,8 +109,7 @@ impl<'a> SnapshotSender<'a> {
                 }
             };
             // Logged once until there is progress again, so that an outage does not flood the log.
-            if logged != Some(self.last_progress) {
-                logged = Some(self.last_progress);
+            if self.failing_since.is_none() {
                 pause = RECONNECT_PAUSE;
                 tracing::warn!(
                     peer = self.client.target(),
@@ -122,7 +119,9 @@ impl<'a> SnapshotSender<'a> {
                     "snapshot transfer interrupted, reconnecting"
                 );
             }
-            if Instant::now() + pause >= self.progress_deadline() {
+            let now = Instant::now();
+            let failing_since = *self.failing_since.get_or_insert(now);
+            if now + pause >= failing_since + self.limits.timeouts.progress {
                 return Err(self.no_progress());
             }
             sleep(pause).await;
@@ -140,43 +139,28 @@ impl<'a> SnapshotSender<'a> {
         parts
             .try_send(part(Part::Header(header)))
             .expect("the channel is new and has a capacity of one");
-        let responses = timeout(timeouts.response, self.client.open_snapshot_stream(outbound))
+        let responses = self
+            .client
+            .open_snapshot_stream(outbound)
             .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded("opening the snapshot stream timed out")))
             .map_err(|status| self.classify(status))?;
-        let now = Instant::now();
         let mut connection = Connection {
             parts,
             is_send_closed: false,
             responses,
             next_chunk: None,
             end_sent: false,
-            last_received: now,
-            last_sent: now,
+            last_sent: Instant::now(),
         };
         loop {
             let now = Instant::now();
-            if now >= self.progress_deadline() {
-                return Err(ConnectionError::Abort(self.no_progress()));
-            }
-            let response_deadline =
-                connection.last_received + timeouts.response + self.window.transfer_time();
-            if now >= response_deadline {
-                let status = Status::deadline_exceeded(format!("no response for {:?}", timeouts.response));
-                return Err(ConnectionError::Retry(status));
-            }
             let keep_alive_at = connection.last_sent + timeouts.keep_alive;
             let can_send = !connection.is_send_closed && (self.has_part(&connection) || now >= keep_alive_at);
             let can_read = connection.next_chunk.is_some()
                 && self.end.is_none()
                 && !self.window.is_full()
                 && now >= self.next_read_at;
-            let timers = [
-                self.progress_deadline(),
-                response_deadline,
-                keep_alive_at,
-                self.next_read_at,
-            ];
+            let timers = [keep_alive_at, self.next_read_at];
             let next_timer = timers.into_iter().filter(|at| *at > now).min();
             tokio::select! {
                 biased;
@@ -185,7 +169,6 @@ impl<'a> SnapshotSender<'a> {
                     let Some(progress) = response.and_then(|response| response.progress) else {
                         return Err(ConnectionError::Retry(Status::unavailable("the receiver closed the stream")));
                     };
-                    connection.last_received = Instant::now();
                     if let Some(vote) = self.on_progress(progress, &mut connection)? {
                         return Ok(vote);
                     }
@@ -204,7 +187,7 @@ impl<'a> SnapshotSender<'a> {
                     Err(_) => connection.is_send_closed = true,
                 },
                 read = self.stream.next_chunk(), if can_read => self.on_read(read)?,
-                () = sleep_until(next_timer.unwrap_or(response_deadline)) => {}
+                () = sleep_until(next_timer.unwrap_or(now)), if next_timer.is_some() => {}
             }
         }
     }
@@ -233,7 +216,7 @@ impl<'a> SnapshotSender<'a> {
             tracing::error!(%error, "reading the snapshot failed, aborting the transfer");
             ConnectionError::Abort(StreamingError::Unreachable(Unreachable::new(&error)))
         };
-        self.last_progress = Instant::now();
+        self.failing_since = None;
         let Some(items) = read.map_err(read_failed)? else {
             self.end = Some(peer::SnapshotEnd {
                 chunks: self.window.next_number(),
@@ -283,14 +266,14 @@ impl<'a> SnapshotSender<'a> {
                     )));
                 }
                 if self.window.acknowledge(staged).map_err(malformed)? {
-                    self.last_progress = Instant::now();
+                    self.failing_since = None;
                 }
                 connection.next_chunk.get_or_insert(staged);
             }
             Progress::Installing(_) => {
                 let chunks = self.window.next_number();
                 self.window.acknowledge(chunks).map_err(malformed)?;
-                self.last_progress = Instant::now();
+                self.failing_since = None;
                 connection.next_chunk = Some(chunks);
                 connection.end_sent = true;
             }
@@ -340,13 +323,6 @@ impl<'a> SnapshotSender<'a> {
         }
     }
 
-    /// Time that the rate limit takes does not count.
-    fn progress_deadline(&self) -> Instant {
-        self.last_progress.max(self.next_read_at)
-            + self.limits.timeouts.progress
-            + self.window.transfer_time()
-    }
-
     fn no_progress(&self) -> StreamingError<TypeConfig> {
         let error = io::Error::other(format!(
             "snapshot transfer {:016x} to member {} made no progress for {:?}: {} of {} chunks acknowledged",
@@ -393,6 +369,7 @@ fn header(vote: &Vote, stream: &SnapshotStream) -> peer::SnapshotHeader {
         transfer_id: rand::random(),
         max_node_id: state.max_node_id,
         revision: state.revision,
+        alarms: state.alarms.clone(),
         acknowledged: 0,
     }
 }

@@ -163,6 +163,7 @@ pub(crate) fn store_meta(state: AppliedState) -> io::Result<storage::SnapshotMet
         membership: state.membership,
         max_node_id: state.max_node_id,
         revision: state.revision,
+        alarms: state.alarms,
     })
 }
 

@@ -38,7 +38,6 @@ const CHUNKS: u64 = VALUES / 10;
 
 /// Long enough for a busy machine. They expire only if a test fails.
 const TIMEOUTS: TransferTimeouts = TransferTimeouts {
-    response: Duration::from_secs(20),
     keep_alive: Duration::from_millis(100),
     progress: Duration::from_secs(60),
     idle: Duration::from_secs(150),
@@ -119,19 +118,6 @@ fn a_transfer_continues_after_each_disconnect() {
         let all: Vec<u64> = arrived.concat();
         assert_eq!(all, (0..CHUNKS).collect::<Vec<_>>());
         assert_eq!(member.stores(), vec![2], "staged once: store 2 replaced store 1");
-    });
-}
-
-#[test]
-fn a_hanging_connection_is_replaced() {
-    run(async {
-        let timeouts = TransferTimeouts {
-            response: Duration::from_millis(500),
-            ..TIMEOUTS
-        };
-        let member = transfers(timeouts, &[Fault::Hang(3), Fault::Hang(1)]).await;
-        assert!(member.arrived().len() >= 3);
-        assert_eq!(member.stores(), vec![2], "staged once");
     });
 }
 

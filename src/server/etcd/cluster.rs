@@ -57,8 +57,6 @@ impl Cluster for ClusterServer {
     ) -> Result<Response<MemberListResponse>, Status> {
         let waits = waits_for_leader(&request);
         let (call, message) = self.node.admit(request)?;
-        // The member that has forwarded the call waits. It may know the new leader first.
-        let waits = waits && !call.forwarded;
         if message.linearizable {
             let forwarded = with_leader(waits, (message, call), |(message, call)| {
                 self.forward_or_confirm(message, call)

@@ -26,6 +26,7 @@ pub(super) fn convert(status: Status) -> Status {
         Reason::Stopping => (Code::Unavailable, "server stopped"),
         Reason::Overloaded => (Code::ResourceExhausted, "too many requests"),
         Reason::WriteStalled | Reason::NoSpace => (Code::ResourceExhausted, "mvcc: database space exceeded"),
+        Reason::CorruptCluster => (Code::DataLoss, "corrupt cluster"),
         Reason::KeyEmpty => (Code::InvalidArgument, "key is not provided"),
         Reason::KeyNotFound => (Code::InvalidArgument, "key not found"),
         Reason::LeaseNotFound => (Code::NotFound, "requested lease not found"),
@@ -48,7 +49,9 @@ pub(super) fn invalid(error: InvalidRequest) -> Status {
         InvalidRequest::ValueProvided => "value is provided",
         InvalidRequest::LeaseProvided => "lease is provided",
         // etcd has no limit of levels.
-        InvalidRequest::TooManyOperations | InvalidRequest::TooDeep => "too many operations in txn request",
+        InvalidRequest::TooManyOperations { .. } | InvalidRequest::TooDeep => {
+            "too many operations in txn request"
+        }
         InvalidRequest::DuplicateKey => "duplicate key given in txn request",
         InvalidRequest::UnknownSort => "invalid sort option",
         InvalidRequest::NoOperation => "key not found",

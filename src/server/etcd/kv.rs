@@ -124,7 +124,7 @@ impl Kv for KvServer {
         let waits = waits_for_leader(&request);
         let call = CallContext::of(&request);
         let request = request.into_inner();
-        txn::check(&request).map_err(invalid)?;
+        self.kv.check_txn(&request).map_err(invalid)?;
         let done = with_leader(waits, (request, call), |(request, call)| {
             self.kv.txn(request, call)
         });

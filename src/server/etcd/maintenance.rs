@@ -3,40 +3,88 @@
 use std::sync::Arc;
 
 use nezha_api::etcd::alarm_request::AlarmAction;
+use nezha_api::etcd::maintenance_client::MaintenanceClient;
 use nezha_api::etcd::maintenance_server::Maintenance;
 use nezha_api::etcd::{
-    AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, HashKvRequest, HashKvResponse,
-    HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+    HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
+    ResponseHeader, StatusRequest, StatusResponse,
 };
+use nezha_api::log::request::Request as LogRequest;
 use nezha_api::v1;
 use nezha_api::v1::maintenance_service_server::MaintenanceService;
 use tonic::{Code, Request, Response, Status};
 
-use super::VERSION;
 use super::errors::error;
+use super::{VERSION, waits_for_leader, with_leader};
 use crate::raft::{AdminError, ServerState};
 use crate::server::call_context::CallContext;
+use crate::server::forward::CallKind;
+use crate::server::kv::KvStore;
 use crate::server::kv::txn::refused;
 use crate::server::maintenance::{self, Hasher};
 use crate::server::node_state::NodeState;
-use crate::txn::check_revision;
+use crate::txn::{check_revision, request_draft};
 
 /// Implements `Maintenance`.
 #[derive(Clone)]
 pub struct MaintenanceServer {
-    node: Arc<NodeState>,
+    kv: Arc<KvStore>,
     maintenance: maintenance::MaintenanceServer,
     hasher: Hasher,
 }
 
 impl MaintenanceServer {
-    /// Translates the calls of `maintenance`.
-    pub fn new(node: Arc<NodeState>, maintenance: maintenance::MaintenanceServer, hasher: Hasher) -> Self {
+    /// Translates the calls of `maintenance`. Alarms are written by `kv`.
+    pub fn new(kv: Arc<KvStore>, maintenance: maintenance::MaintenanceServer, hasher: Hasher) -> Self {
         Self {
-            node,
+            kv,
             maintenance,
             hasher,
         }
+    }
+
+    fn node(&self) -> &NodeState {
+        &self.kv.node
+    }
+
+    /// Runs a request on the leader. Returns the active alarms, or the alarm that the request has changed.
+    async fn run_alarm(&self, request: AlarmRequest, call: CallContext) -> Result<Vec<AlarmMember>, Status> {
+        let (node, action) = (self.node(), request.action());
+        let kind = match action {
+            AlarmAction::Get => CallKind::Read,
+            AlarmAction::Activate | AlarmAction::Deactivate => CallKind::Write,
+        };
+        let send = async |channel, request| MaintenanceClient::new(channel).alarm(request).await;
+        if let Some(response) = node.try_forward(&call, kind, &request, send).await? {
+            return Ok(response.into_inner().alarms);
+        }
+        node.read_point(false, call.deadline).await?;
+        let active = node.store.index().state().alarms;
+        let alarm = AlarmMember {
+            member_id: request.member_id,
+            alarm: request.alarm,
+        };
+        match action {
+            AlarmAction::Get => Ok(active),
+            AlarmAction::Activate if alarm.alarm() == AlarmType::None => Ok(Vec::new()),
+            AlarmAction::Deactivate if !active.contains(&alarm) => Ok(Vec::new()),
+            AlarmAction::Activate | AlarmAction::Deactivate => {
+                let draft = request_draft(LogRequest::Alarm(request), &[]);
+                self.kv.write_request(draft, &call).await?.map_err(refused)?;
+                tracing::warn!(
+                    action = action.as_str_name(),
+                    alarm = alarm.alarm().as_str_name(),
+                    member = alarm.member_id,
+                    "alarm changed by a client"
+                );
+                Ok(vec![alarm])
+            }
+        }
+    }
+
+    fn header(&self) -> ResponseHeader {
+        self.node().etcd_header(self.node().store.index().revision())
     }
 
     /// Hashes all keys and values of this member. Returns the hash and its revision.
@@ -54,14 +102,19 @@ impl MaintenanceServer {
 #[tonic::async_trait]
 impl Maintenance for MaintenanceServer {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
-        if request.get_ref().action() == AlarmAction::Activate {
-            return Err(Status::unimplemented(
-                "alarms cannot be activated; `kvctl status` shows problems of the members",
-            ));
+        let waits = waits_for_leader(&request);
+        let (call, message) = self.node().admit(request)?;
+        if AlarmAction::try_from(message.action).is_err() || AlarmType::try_from(message.alarm).is_err() {
+            return Err(error(Code::InvalidArgument, "unknown alarm or action"));
+        }
+        let mut alarms = with_leader(waits, call, |call| self.run_alarm(message, call)).await?;
+        if message.action() == AlarmAction::Get {
+            self.maintenance.add_local_alarms(&mut alarms);
+            alarms.retain(|alarm| [AlarmType::None, alarm.alarm()].contains(&message.alarm()));
         }
         Ok(Response::new(AlarmResponse {
-            header: Some(self.node.etcd_header(self.node.store.index().revision())),
-            alarms: Vec::new(),
+            header: Some(self.header()),
+            alarms,
         }))
     }
 
@@ -70,16 +123,35 @@ impl Maintenance for MaintenanceServer {
             .maintenance
             .status(Request::new(v1::StatusRequest::default()));
         let status = status.await?.into_inner();
-        let metrics = self.node.raft.metrics();
+        let node = self.node();
+        let metrics = node.raft.metrics();
+        let leader = metrics.leader.filter(|_| !node.raft.has_lost_quorum());
+        let leader = leader.map_or(0, |(id, _)| id);
+        let mut alarms = node.store.index().state().alarms;
+        self.maintenance.add_local_alarms(&mut alarms);
+        // In the text format of protobuf, as in etcd.
+        let mut errors: Vec<String> = alarms
+            .iter()
+            .map(|alarm| {
+                format!(
+                    "memberID:{} alarm:{} ",
+                    alarm.member_id,
+                    alarm.alarm().as_str_name()
+                )
+            })
+            .collect();
+        if leader == 0 {
+            errors.insert(0, "etcdserver: no leader".to_owned());
+        }
         Ok(Response::new(StatusResponse {
-            header: Some(self.node.etcd_header(self.node.store.index().revision())),
+            header: Some(self.header()),
             version: VERSION.to_owned(),
             db_size: status.disk_bytes.cast_signed(),
-            leader: metrics.leader.map_or(0, |(id, _)| id),
+            leader,
             raft_index: status.committed_index,
-            raft_term: metrics.term,
+            raft_term: node.raft.durable_term(),
             raft_applied_index: status.applied_index,
-            errors: Vec::new(),
+            errors,
             db_size_in_use: status.live_bytes.cast_signed(),
             is_learner: metrics.role == ServerState::Learner,
             storage_version: String::new(),
@@ -98,7 +170,7 @@ impl Maintenance for MaintenanceServer {
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         let (hash, revision) = self.hash_all(&CallContext::of(&request)).await?;
         Ok(Response::new(HashResponse {
-            header: Some(self.node.etcd_header(revision)),
+            header: Some(self.node().etcd_header(revision)),
             hash,
         }))
     }
@@ -109,7 +181,7 @@ impl Maintenance for MaintenanceServer {
         let requested = request.get_ref().revision;
         check_revision(requested, revision).map_err(refused)?;
         Ok(Response::new(HashKvResponse {
-            header: Some(self.node.etcd_header(revision)),
+            header: Some(self.node().etcd_header(revision)),
             hash,
             compact_revision: revision.cast_signed(),
             hash_revision: revision.cast_signed(),
@@ -121,7 +193,7 @@ impl Maintenance for MaintenanceServer {
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
         let target = request.get_ref().target_id;
-        match self.node.raft.transfer_leader(Some(target)).await {
+        match self.node().raft.transfer_leader(Some(target)).await {
             Ok(_) => Ok(Response::new(MoveLeaderResponse::default())),
             Err(AdminError::NotLeader { .. }) => Err(error(Code::FailedPrecondition, "not leader")),
             Err(AdminError::Refused { reason, .. }) => {

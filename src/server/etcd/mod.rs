@@ -23,6 +23,7 @@ use nezha_api::etcd::ResponseHeader;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
+use super::call_context::FORWARDED;
 use super::node_state::NodeState;
 
 /// Version of etcd that Nezha reports. Clients decide by it which calls they make: from 3.5.13 on, the Kubernetes API server sends
@@ -30,23 +31,25 @@ use super::node_state::NodeState;
 pub const VERSION: &str = "3.5.12";
 
 /// Maximum time for which a call waits until its member has started, and again until there is a leader. etcd waits too, so its clients
-/// do not repeat writes.
-pub const START_WAIT: Duration = Duration::from_secs(5);
+/// do not repeat writes. Longer than a normal election, and shorter than Patroni's timeout of 1.7 s.
+pub const LEADER_WAIT: Duration = Duration::from_millis(1500);
 
 /// Interval at which a call looks for a new leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Whether a call waits for a leader. The metadata `hasleader` asks for an immediate error.
+/// Whether a call waits for a leader. The metadata `hasleader` asks for an immediate error. A forwarded call waits at the member
+/// that has forwarded it, which may know the new leader first.
 fn waits_for_leader<Q>(request: &Request<Q>) -> bool {
-    !request.metadata().contains_key("hasleader")
+    let metadata = request.metadata();
+    !metadata.contains_key("hasleader") && !metadata.contains_key(FORWARDED)
 }
 
-/// Runs `call` with `request`. While there is no leader and nothing was changed, repeats it for up to [`START_WAIT`] if `waits`.
+/// Runs `call` with `request`. While there is no leader and nothing was changed, repeats it for up to [`LEADER_WAIT`] if `waits`.
 async fn with_leader<Q: Clone, A, F>(waits: bool, request: Q, call: impl Fn(Q) -> F) -> Result<A, Status>
 where
     F: Future<Output = Result<A, Status>>,
 {
-    let until = Instant::now() + START_WAIT;
+    let until = Instant::now() + LEADER_WAIT;
     loop {
         match call(request.clone()).await {
             Err(status) if waits && lacks_leader(&status) && Instant::now() < until => {

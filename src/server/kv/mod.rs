@@ -1,6 +1,7 @@
 //! Reads and writes keys. [`KvStore`] implements this for `KvService` (`service`) and for pipelines.
 
 mod index_lookups;
+mod range_budget;
 mod read;
 mod scan;
 mod service;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_api::errors;
+use nezha_api::etcd::AlarmType;
 use nezha_vlog::Draft;
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -21,16 +23,17 @@ use super::call_context::CallContext;
 use super::node_state::NodeState;
 use crate::config::Config;
 use crate::gc::{WriteController, WriteKind, WriteStallCause};
+use crate::storage::check_alarms;
+use crate::txn::Refusal;
 
 use index_lookups::IndexLookups;
+use range_budget::RangeBudget;
 pub(super) use read::{AdmittedResponse, TryRead};
 pub(super) use service::{KvServer, with_permit};
 pub(super) use write::{CheckedWrite, WriteRequest, write_result};
 
 /// Maximum number of threads that read value files and scan the index; further reads wait in order.
 const READERS_MAX: usize = 64;
-/// Maximum number of transactions of each kind that return ranges at the same time. Each may hold 64 MiB of keys and metadata.
-const RANGES_MAX: usize = 64;
 /// Retry delay for clients during a write stall.
 const SPACE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -38,7 +41,7 @@ const SPACE_RETRY_AFTER: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 struct Limits {
     value_bytes_max: u64,
-    /// Maximum size of a response.
+    /// Maximum size of the values in a response.
     read_bytes_max: u64,
     scan_lifetime: Duration,
     /// Approximate size of a message of a scan.
@@ -46,6 +49,8 @@ struct Limits {
     /// Maximum wait for a scan slot or for disk space.
     admission_timeout: Duration,
     scans_max: usize,
+    /// Maximum number of operations in a list of a transaction.
+    max_txn_ops: usize,
 }
 
 /// Reads and writes the keys of this node, or forwards the call to the leader.
@@ -59,10 +64,7 @@ pub struct KvStore {
     scans: Arc<Semaphore>,
     /// Slots of threads that read value files and scan the index.
     readers: Arc<Semaphore>,
-    /// Slots of read-only transactions that return ranges, from the read to the response.
-    range_reads: Semaphore,
-    /// Slots of other transactions that return ranges, from the proposal to the response. They may wait long for a majority.
-    range_writes: Semaphore,
+    range_budget: RangeBudget,
     index_lookups: IndexLookups,
 }
 
@@ -80,8 +82,7 @@ impl KvStore {
         Self {
             index_lookups: IndexLookups::spawn(node.store.clone()),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
-            range_reads: Semaphore::new(RANGES_MAX),
-            range_writes: Semaphore::new(RANGES_MAX),
+            range_budget: RangeBudget::new(&config.name, config.admission_timeout),
             node,
             write_controller,
             limits: Limits {
@@ -91,6 +92,7 @@ impl KvStore {
                 scan_chunk_bytes: config.scan_chunk_bytes,
                 admission_timeout: config.admission_timeout,
                 scans_max: config.scans_max,
+                max_txn_ops: config.max_txn_ops,
             },
             responses: Budget::new(
                 "responses",
@@ -107,16 +109,33 @@ impl KvStore {
         self.limits.value_bytes_max
     }
 
-    /// Returns the error with which a put would fail now because of a write stall.
-    pub fn space_error(&self) -> Option<Status> {
-        let cause = self.write_controller.write_stall_cause()?;
-        Some(self.no_space(cause))
+    /// Returns why a put would fail now: a write stall or an alarm. A lack of space comes first, because health checks report
+    /// corruption separately.
+    pub fn write_error(&self) -> Option<Status> {
+        if let Some(cause) = self.write_controller.write_stall_cause() {
+            return Some(self.no_space(cause));
+        }
+        let state = self.node.store.index().state();
+        let alarm = [AlarmType::Nospace, AlarmType::Corrupt]
+            .into_iter()
+            .find(|alarm| state.has_alarm(*alarm))?;
+        Some(txn::refused(Refusal::Alarm(alarm)))
+    }
+
+    /// Whether writes are rejected now because this member lacks space.
+    pub fn lacks_space(&self) -> bool {
+        self.write_controller.write_stall_cause().is_some()
     }
 
     /// Waits until a write is not delayed or stopped for space.
     ///
-    /// Errors: WRITE_STALLED or NO_SPACE (proposed=false) if this takes longer than the maximum wait for admission.
+    /// Errors: WRITE_STALLED or NO_SPACE (proposed=false) if this takes longer than the maximum wait for admission; the error of
+    /// an active alarm.
     async fn space_for(&self, draft: &Draft, call: &CallContext) -> Result<(), Status> {
+        if !draft.is_delete() {
+            // Apply would refuse the write, but its values would still fill the log.
+            check_alarms(&self.node.store.index().state(), true).map_err(txn::refused)?;
+        }
         let until = call
             .deadline
             .min(tokio::time::Instant::now() + self.limits.admission_timeout);

@@ -199,9 +199,13 @@ impl KvStore {
             },
             message_bytes_max: u64::from(u32::MAX),
             too_large: response_too_large,
-            has_sender_timeout: false,
+            is_upload: false,
             uncounted_bytes_max: UNCOUNTED_BYTES_MAX,
-            budget: self.responses.clone(),
+            // Only a list of many keys can exceed the budget of responses.
+            budget: self
+                .responses
+                .clone()
+                .with_overflow(self.range_budget.large.clone()),
         };
         MapResponse::new(channel, move |response: http::Response<Body>| {
             response.map(|body| Body::new(AdmittedBody::new(body, limit, slot, until)))
@@ -222,10 +226,14 @@ impl KvStore {
             client.get(request).await
         };
         let (sent, endpoint) = (Instant::now(), leader.endpoint.clone());
-        let response = self
-            .node
-            .forward(leader, call, CallKind::Read, message, send)
-            .await?;
+        let forwarding = self.node.forward(leader, call, CallKind::Read, message, send);
+        let response = forwarding.await.map_err(|error| {
+            // The deadline expired while the value was arriving from the leader. The client may have a faster connection to the leader.
+            if Instant::now() >= call.deadline && slot.take().is_some() {
+                return self.node.not_leader();
+            }
+            error
+        })?;
         self.node.log_slow_forward(call.arrived, sent, &endpoint);
         let response = response.into_inner();
         Ok(AdmittedResponse {
@@ -247,6 +255,20 @@ impl KvStore {
             Ok(Err(_)) => Err(errors::stopping(&self.node.name)),
             Err(_) => Err(errors::timed_out(&self.node.name, "a lookup in the index")),
         }
+    }
+
+    /// Like [`KvStore::on_reader`], but ends at the deadline. `read` receives a function that returns true when the caller no longer
+    /// waits.
+    pub async fn on_cancelable_reader<T: Send + 'static>(
+        &self,
+        call: &CallContext,
+        read: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let caller = Arc::new(());
+        let waiting = Arc::downgrade(&caller);
+        let read = self.on_reader(call, move || read(&|| waiting.strong_count() == 0));
+        let read = tokio::time::timeout_at(call.deadline, read).await;
+        read.map_err(|_| errors::timed_out(&self.node.name, "the keys to be read"))?
     }
 
     /// Runs `read` on a blocking thread, when a reader slot is free.

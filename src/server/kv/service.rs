@@ -121,10 +121,16 @@ impl TxnService for KvServer {
     }
 }
 
+/// Maximum size of a response that is compressed. Compressing a larger one would block a thread that Raft also needs.
+const COMPRESSED_BYTES_MAX: usize = 256 << 10;
+
 /// Returns a response that holds `permit` until it was sent.
 pub fn with_permit<T>(message: T, permit: Option<Permit>) -> Response<T> {
     let mut response = Response::new(message);
     if let Some(permit) = permit {
+        if permit.bytes() > COMPRESSED_BYTES_MAX {
+            response.disable_compression();
+        }
         response.extensions_mut().insert(ResponsePermit::new(permit));
     }
     response

@@ -3,7 +3,6 @@
 mod response;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::MESSAGE_BYTES_MAX;
@@ -11,34 +10,34 @@ use nezha_api::errors::{self, Reason};
 use nezha_api::etcd::request_op::Request as Operation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
-    ResponseHeader, TxnRequest, TxnResponse,
+    AlarmType, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
 use nezha_api::log::request::Request as LogRequest;
 use nezha_api::v1::txn_service_client::TxnServiceClient;
 use nezha_vlog::Draft;
 use nezha_vlog::format::BODY_LEN_MAX;
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::Instant;
 use tonic::Status;
 
+use super::KvStore;
 use super::read::UNCOUNTED_BYTES_MAX;
 use super::validate;
-use super::{KvStore, RANGES_MAX};
 use crate::server::admission::{Permit, PermitSlot};
 use crate::server::call_context::CallContext;
 use crate::server::forward::{CallKind, Route};
 use crate::storage::ApplyResult;
 use crate::txn::{
-    self, InvalidRequest, PrepareError, PreparedTxn, RangeError, Refusal, RequestResult, request_draft,
+    self, InvalidRequest, PrepareError, PreparedTxn, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal,
+    RequestResult, request_draft,
 };
 
 use response::key_value;
 
 /// Maximum number of attempts of a transaction whose compared values change while it is proposed.
 const ATTEMPTS_MAX: usize = 64;
-/// Retry delay for clients if too many transactions return ranges.
-const RANGE_RETRY_AFTER: Duration = Duration::from_millis(250);
+/// Error message of writes while the alarm CORRUPT is active.
+pub const CORRUPT_ALARM: &str = "the alarm CORRUPT is active, so all writes are rejected; compare the members with `kvctl check \
+                                 replicas`, then run `etcdctl alarm disarm`";
 
 /// Response to a transaction, with the permit for the bytes of its values.
 #[derive(Debug, Default)]
@@ -59,14 +58,12 @@ impl AdmittedTxn {
     }
 }
 
-/// Returns a transaction with one unconditional operation.
-pub fn single_operation_txn(operation: Operation) -> TxnRequest {
+/// Returns a transaction without comparisons.
+fn unconditional_txn(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
+    let operations = operations.into_iter().map(Some);
     TxnRequest {
-        compare: Vec::new(),
-        success: vec![RequestOp {
-            request: Some(operation),
-        }],
-        failure: Vec::new(),
+        success: operations.map(|request| RequestOp { request }).collect(),
+        ..TxnRequest::default()
     }
 }
 
@@ -116,6 +113,15 @@ pub fn refused(refusal: Refusal) -> Status {
         ),
         Refusal::Compacted => (Reason::RevisionCompacted, "the store no longer has this revision"),
         Refusal::FutureRevision => (Reason::RevisionInFuture, "this revision does not exist yet"),
+        Refusal::Alarm(AlarmType::Corrupt) => (Reason::CorruptCluster, CORRUPT_ALARM),
+        Refusal::Alarm(_) => (
+            Reason::NoSpace,
+            "the alarm NOSPACE is active, so only deletes are accepted; free disk space, then run `etcdctl alarm disarm`",
+        ),
+        Refusal::TooManyAlarms => (
+            Reason::LimitExceeded,
+            "too many active alarms: limit 100; run `etcdctl alarm disarm`",
+        ),
     };
     errors::refused(reason, text)
 }
@@ -134,7 +140,7 @@ impl KvStore {
             return Ok(read);
         }
         let read = self
-            .txn(single_operation_txn(Operation::RequestRange(request)), call)
+            .txn(unconditional_txn([Operation::RequestRange(request)]), call)
             .await?;
         match read.into_single_response() {
             (header, Some(OperationResponse::ResponseRange(response)), permit) => {
@@ -194,7 +200,7 @@ impl KvStore {
         call: CallContext,
     ) -> Result<(PutResponse, Option<Permit>), Status> {
         let written = self
-            .txn(single_operation_txn(Operation::RequestPut(request)), call)
+            .txn(unconditional_txn([Operation::RequestPut(request)]), call)
             .await?;
         match written.into_single_response() {
             (header, Some(OperationResponse::ResponsePut(response)), permit) => {
@@ -211,7 +217,7 @@ impl KvStore {
         call: CallContext,
     ) -> Result<(DeleteRangeResponse, Option<Permit>), Status> {
         let deleted = self
-            .txn(single_operation_txn(Operation::RequestDeleteRange(request)), call)
+            .txn(unconditional_txn([Operation::RequestDeleteRange(request)]), call)
             .await?;
         match deleted.into_single_response() {
             (header, Some(OperationResponse::ResponseDeleteRange(response)), permit) => {
@@ -237,14 +243,23 @@ enum Failure {
     Range(RangeError),
 }
 
+fn is_too_large(read: &Result<RequestResult, Failure>) -> bool {
+    matches!(read, Err(Failure::Range(RangeError::TooLarge(_))))
+}
+
 impl KvStore {
+    /// Validates a transaction.
+    pub fn check_txn(&self, request: &TxnRequest) -> Result<(), txn::InvalidRequest> {
+        txn::check(request, self.limits.max_txn_ops)
+    }
+
     /// Runs a transaction on this node or on the leader.
     pub async fn txn(
         self: &Arc<Self>,
         request: TxnRequest,
         call: CallContext,
     ) -> Result<AdmittedTxn, Status> {
-        txn::check(&request).map_err(invalid)?;
+        self.check_txn(&request).map_err(invalid)?;
         self.check_sizes(&request)?;
         self.node.check_admission()?;
         let only_reads = txn::is_read_only(&request);
@@ -270,42 +285,37 @@ impl KvStore {
                 permit: slot.take(),
             });
         }
-        let returns_ranges = txn::returns_ranges(&request);
-        let mut _slot = None;
-        let result = if only_reads {
+        if only_reads {
             self.node.read_point(is_stale, call.deadline).await?;
-            if returns_ranges {
-                _slot = Some(self.range_slot(&self.range_reads, &call).await?);
-            }
-            self.read_txn(request, &call).await?
-        } else {
-            if returns_ranges {
-                _slot = Some(self.range_slot(&self.range_writes, &call).await?);
-            }
-            self.write_txn(request, &call).await?
-        };
-        let response = self.txn_response(result, &call).await;
-        response.map_err(|status| {
-            if only_reads {
-                status
-            } else {
-                errors::response_failed(&self.node.name, &status)
-            }
-        })
+            let (result, permit) = self.read_txn(request, &call).await?;
+            return self.txn_response(result, permit, &call).await;
+        }
+        let permit = self.admit_ranges(&request, &call).await?;
+        let result = self.write_txn(request, &call).await?;
+        let response = self.txn_response(result, permit, &call).await;
+        response.map_err(|status| errors::response_failed(&self.node.name, &status))
     }
 
-    async fn range_slot<'s>(
-        &self,
-        slots: &'s Semaphore,
-        call: &CallContext,
-    ) -> Result<SemaphorePermit<'s>, Status> {
-        let until = call.deadline.min(Instant::now() + self.limits.admission_timeout);
-        let slot = tokio::time::timeout_at(until, slots.acquire()).await;
-        let slot = slot.ok().and_then(Result::ok);
-        slot.ok_or_else(|| {
-            let what = format!("{RANGES_MAX} transactions that return ranges are in flight");
-            errors::overloaded(&self.node.name, &what, RANGE_RETRY_AFTER)
-        })
+    /// Reserves memory for the ranges that a transaction returns after it has written. A write cannot be repeated with a larger
+    /// reservation, so this reads the ranges in advance, unless their limits bound their size.
+    async fn admit_ranges(&self, request: &TxnRequest, call: &CallContext) -> Result<Option<Permit>, Status> {
+        let ranges = txn::returned_ranges(request);
+        if ranges.is_empty() {
+            return Ok(None);
+        }
+        let bound = ranges
+            .iter()
+            .map(txn::range_bytes_max)
+            .sum::<u64>()
+            .min(RANGES_BYTES_MAX);
+        let reads = unconditional_txn(ranges.into_iter().map(Operation::RequestRange));
+        for (share, bytes) in self.range_budget.reservations(CallKind::Write) {
+            let permit = share.acquire(bytes, call.deadline).await?;
+            if bound <= bytes || !is_too_large(&self.read_within(reads.clone(), bytes, call).await?) {
+                return Ok(Some(permit));
+            }
+        }
+        unreachable!("the last reservation has the maximum size")
     }
 
     /// Checks the keys and values of all puts.
@@ -323,22 +333,52 @@ impl KvStore {
         Ok(())
     }
 
-    async fn read_txn(&self, request: TxnRequest, call: &CallContext) -> Result<RequestResult, Status> {
+    /// Runs a transaction that only reads. Also returns the reservation for its ranges.
+    async fn read_txn(
+        &self,
+        request: TxnRequest,
+        call: &CallContext,
+    ) -> Result<(RequestResult, Option<Permit>), Status> {
+        let has_ranges = !txn::returned_ranges(&request).is_empty();
+        for (step, (share, bytes)) in self
+            .range_budget
+            .reservations(CallKind::Read)
+            .into_iter()
+            .enumerate()
+        {
+            let mut permit = None;
+            // Reads of a few single keys do not wait behind ranges.
+            if has_ranges || step > 0 {
+                permit = Some(share.acquire(bytes, call.deadline).await?);
+            }
+            let read = self.read_within(request.clone(), bytes, call).await?;
+            if !is_too_large(&read) {
+                return Ok((read.map_err(|failure| self.failed(failure))?, permit));
+            }
+        }
+        Err(self.failed(Failure::Range(RangeError::TooLarge(RANGES_BYTES_MAX))))
+    }
+
+    /// Runs a transaction that only reads, with at most `bytes_max` of memory for its keys.
+    async fn read_within(
+        &self,
+        request: TxnRequest,
+        bytes_max: u64,
+        call: &CallContext,
+    ) -> Result<Result<RequestResult, Failure>, Status> {
         let super_version = self.node.store.super_version();
-        let read = move || {
+        let read = self.on_cancelable_reader(call, move |is_canceled| {
             for _ in 0..ATTEMPTS_MAX {
-                let prepared = txn::prepare(request.clone(), &super_version).map_err(Failure::Prepare)?;
-                match txn::read(&prepared.txn, &super_version).map_err(Failure::Range)? {
-                    Ok(result) => return Ok(result),
+                let prepared = txn::prepare(request.clone(), &super_version, is_canceled);
+                let (prepared, memory) = (prepared.map_err(Failure::Prepare)?, RangeMemory::new(bytes_max));
+                match txn::read(&prepared.txn, &super_version, memory, is_canceled).map_err(Failure::Range)? {
                     Err(Refusal::Conflict) => {}
-                    Err(refusal) => return Err(Failure::Refused(refusal)),
+                    result => return result.map_err(Failure::Refused),
                 }
             }
             Err(Failure::Refused(Refusal::Conflict))
-        };
-        self.on_reader(call, read)
-            .await?
-            .map_err(|failure| self.failed(failure))
+        });
+        read.await
     }
 
     async fn write_txn(
@@ -348,7 +388,7 @@ impl KvStore {
     ) -> Result<RequestResult, Status> {
         let super_version = self.node.store.super_version();
         if !txn::reads_values(&request) {
-            let prepared = txn::prepare(request, &super_version);
+            let prepared = txn::prepare(request, &super_version, &|| false);
             let prepared = prepared.map_err(|error| self.failed(Failure::Prepare(error)))?;
             return self.propose_txn(prepared, call).await?.map_err(refused);
         }
@@ -357,7 +397,9 @@ impl KvStore {
             let call = self.admit_copies(&request, call).await?;
             let (request, super_version) = (request.clone(), self.node.store.super_version());
             let prepared = self
-                .on_reader(&call, move || txn::prepare(request, &super_version))
+                .on_cancelable_reader(&call, move |is_canceled| {
+                    txn::prepare(request, &super_version, is_canceled)
+                })
                 .await?;
             let prepared = prepared.map_err(|error| self.failed(Failure::Prepare(error)))?;
             match self.propose_txn(prepared, &call).await? {

@@ -26,7 +26,7 @@ use crate::storage::{ApplyResult, WriteResult};
 use crate::txn::{OperationResult, RangeRead, request_draft};
 
 /// A request that writes one key.
-pub trait WriteRequest: Sized + Send + 'static {
+pub trait WriteRequest: prost::Message + Sized + Send + 'static {
     /// Type of the response.
     type Response: Send + 'static;
 
@@ -246,7 +246,7 @@ impl KvStore {
             }
             done(match result {
                 Ok(written) => Ok(written.result),
-                Err(error) => Err(self.write_error(error)),
+                Err(error) => Err(self.proposal_error(error)),
             });
         };
         raft.propose(draft, respond).await;
@@ -281,7 +281,7 @@ impl KvStore {
     }
 
     /// Converts an error of Raft to the error for the client.
-    fn write_error(&self, error: WriteError) -> Status {
+    fn proposal_error(&self, error: WriteError) -> Status {
         match error {
             WriteError::NotLeader { leader } => self.node.redirect(leader),
             WriteError::Unknown { reason } => errors::outcome_unknown(&self.node.name, &reason),

@@ -144,6 +144,12 @@ impl MaintenanceServer {
             "member",
             &lags,
         );
+        let pending = self.node.raft.pending_commit();
+        to.gauge(
+            "nezha_raft_pending_commit_seconds",
+            "Age of the oldest log entry that is not committed. 0 on followers.",
+            pending.map_or(0, |pending| pending.age.as_secs()),
+        );
         to.gauge(
             "nezha_ready",
             "Whether this member has replayed its log.",
@@ -156,6 +162,11 @@ impl MaintenanceServer {
         let index = store.index();
         let (state, cache) = (index.state(), index.cache_stats());
         let (disk_bytes, disk) = (store.disk_bytes()?, store.disk_space()?);
+        to.gauge(
+            "nezha_alarms",
+            "Number of alarms that clients have activated.",
+            state.alarms.len() as u64,
+        );
         to.gauge("nezha_keys", "Number of keys.", state.keys);
         to.gauge(
             "etcd_mvcc_db_total_size_in_bytes",

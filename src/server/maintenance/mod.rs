@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 
 use nezha_api::errors;
+use nezha_api::etcd::{AlarmMember, AlarmType};
 use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
 use nezha_api::v1::maintenance_service_server::MaintenanceService;
 use nezha_api::v1::{
@@ -26,6 +27,7 @@ use crate::server::call_context::CallContext;
 use crate::server::cluster::ReplicaCheck;
 use crate::server::forward::{CallKind, Route};
 use crate::server::kv::KvStore;
+use crate::server::kv::txn::CORRUPT_ALARM;
 use crate::server::node_state::NodeState;
 use crate::storage;
 
@@ -35,6 +37,8 @@ pub use hash::Hasher;
 const SERVICE_WAIT: Duration = Duration::from_secs(2);
 /// Maximum time for a majority to confirm the leader.
 const CONFIRM_WAIT: Duration = Duration::from_secs(1);
+/// Age from which an uncommitted log entry is reported.
+const SLOW_COMMIT: Duration = Duration::from_secs(5);
 
 /// Implements `MaintenanceService`.
 #[derive(Clone)]
@@ -69,10 +73,21 @@ impl MaintenanceServer {
         }
     }
 
-    /// Returns the checks whether this member serves requests, each with its problem; empty if there is none. Takes at
-    /// most two seconds.
-    pub async fn checks(&self) -> Vec<(&'static str, String)> {
-        let (read_error, write_error) = self.service_problems(&CallContext::of(&Request::new(()))).await;
+    /// Checks whether this member serves requests. Takes at most two seconds.
+    pub async fn checks(&self) -> Vec<Check> {
+        let service = self.check_service(&CallContext::of(&Request::new(()))).await;
+        let mut checks = self.local_checks();
+        checks.retain(|check| check.affects != Affects::Writes);
+        checks.extend([
+            Check::new("linearizable_read", Affects::Reads, service.read_error),
+            Check::new("write", Affects::Writes, service.write_error),
+            Check::new("commit", Affects::Latency, service.slow_commit),
+        ]);
+        checks
+    }
+
+    /// Checks this member without the others. Does not wait.
+    pub fn local_checks(&self) -> Vec<Check> {
         let replay = if self.node.is_ready() {
             ""
         } else {
@@ -83,36 +98,65 @@ impl MaintenanceServer {
             "a file has corrupt records, see `kvctl status`"
         } else if !self.replicas.inconsistency().is_empty() {
             "keys differ from those of the leader, see `kvctl status`"
+        } else if self.node.store.index().state().has_alarm(AlarmType::Corrupt) {
+            CORRUPT_ALARM
         } else {
             ""
         };
+        let write_error = self.kv.write_error();
+        let write_error = write_error.map_or_else(String::new, |status| status.message().to_owned());
         vec![
-            ("startup", replay.to_owned()),
-            ("data_corruption", corruption.to_owned()),
-            ("linearizable_read", read_error),
-            ("write", write_error),
+            Check::new("serializable_read", Affects::Reads, replay.to_owned()),
+            Check::new("data_corruption", Affects::Reads, corruption.to_owned()),
+            Check::new("write", Affects::Writes, write_error),
         ]
     }
 
-    /// Returns the errors with which a linearizable read and a write through this member would fail now; empty if they
-    /// would succeed. Takes at most two seconds.
-    async fn service_problems(&self, call: &CallContext) -> (String, String) {
+    /// Adds an alarm for each problem that this member has now. These alarms are not replicated.
+    pub fn add_local_alarms(&self, alarms: &mut Vec<AlarmMember>) {
+        let is_corrupt = self.node.store.has_corruption() || !self.replicas.inconsistency().is_empty();
+        for (alarm, is_active) in [
+            (AlarmType::Nospace, self.kv.lacks_space()),
+            (AlarmType::Corrupt, is_corrupt),
+        ] {
+            let alarm = AlarmMember {
+                member_id: self.node.node_id,
+                alarm: alarm.into(),
+            };
+            if is_active && !alarms.contains(&alarm) {
+                alarms.push(alarm);
+            }
+        }
+    }
+
+    /// Whether this member is a learner.
+    pub fn is_learner(&self) -> bool {
+        self.node.raft.metrics().role == ServerState::Learner
+    }
+
+    /// Checks whether a linearizable read and a write through this member would succeed now. Takes at most two seconds.
+    async fn check_service(&self, call: &CallContext) -> ServiceProblems {
         let node = &self.node;
         let deadline = call.deadline.min(Instant::now() + SERVICE_WAIT);
         let problem = |status: Status| status.message().to_owned();
+        let no_reads = |read_error| ServiceProblems {
+            read_error,
+            ..ServiceProblems::default()
+        };
         let leader = match node.route(call) {
             Ok(Route::Local) => {
                 let confirmed = node.read_point(false, Instant::now() + CONFIRM_WAIT).await;
-                let write_error = self.kv.space_error();
-                return (
-                    confirmed.err().map_or_else(String::new, |_| {
+                let write_error = self.kv.write_error();
+                return ServiceProblems {
+                    read_error: confirmed.err().map_or_else(String::new, |_| {
                         "no majority confirms that this member is the leader".to_owned()
                     }),
-                    write_error.map_or_else(String::new, problem),
-                );
+                    write_error: write_error.map_or_else(String::new, problem),
+                    slow_commit: self.slow_commit(),
+                };
             }
             Ok(Route::Forward(leader)) => leader,
-            Err(status) => return (problem(status), String::new()),
+            Err(status) => return no_reads(problem(status)),
         };
         let send = async |channel, request| MaintenanceServiceClient::new(channel).status(request).await;
         let question = StatusRequest { check_service: true };
@@ -120,12 +164,63 @@ impl MaintenanceServer {
         match tokio::time::timeout_at(deadline, asked).await {
             Ok(Ok(response)) => {
                 let response = response.into_inner();
-                (response.read_error, response.write_error)
+                ServiceProblems {
+                    read_error: response.read_error,
+                    write_error: response.write_error,
+                    slow_commit: response.slow_commit,
+                }
             }
-            Ok(Err(status)) => (problem(status), String::new()),
-            Err(_) => ("no response from the leader".to_owned(), String::new()),
+            Ok(Err(status)) => no_reads(problem(status)),
+            Err(_) => no_reads("no response from the leader".to_owned()),
         }
     }
+
+    /// Returns the oldest entry that waits too long for its commit, as text; empty if there is none.
+    fn slow_commit(&self) -> String {
+        let pending = self.node.raft.pending_commit();
+        let slow = pending.filter(|pending| pending.age > SLOW_COMMIT);
+        slow.map_or_else(String::new, |pending| pending.to_string())
+    }
+}
+
+/// A check of this member.
+pub struct Check {
+    /// Name in `/readyz?verbose`.
+    pub name: &'static str,
+    /// What the problem affects.
+    pub affects: Affects,
+    /// Empty if there is none.
+    pub problem: String,
+}
+
+impl Check {
+    /// Creates a check; `problem` is empty if there is none.
+    pub fn new(name: &'static str, affects: Affects, problem: String) -> Self {
+        Self {
+            name,
+            affects,
+            problem,
+        }
+    }
+}
+
+/// What a problem affects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Affects {
+    /// Linearizable reads, and so all requests through this member.
+    Reads,
+    /// Only writes, of all members.
+    Writes,
+    /// Only the duration of writes. A restart of a member would not help.
+    Latency,
+}
+
+/// Why reads or writes would fail now, or why writes wait. A text is empty if there is no problem.
+#[derive(Default)]
+struct ServiceProblems {
+    read_error: String,
+    write_error: String,
+    slow_commit: String,
 }
 
 fn role(state: ServerState) -> Role {
@@ -213,10 +308,13 @@ fn gc_response(node: &NodeState, status: gc::Status) -> GcStatusResponse {
 impl MaintenanceService for MaintenanceServer {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let node = &self.node;
-        let (read_error, write_error) = if request.get_ref().check_service {
-            self.service_problems(&CallContext::of(&request)).await
+        let service = if request.get_ref().check_service {
+            self.check_service(&CallContext::of(&request)).await
         } else {
-            Default::default()
+            ServiceProblems {
+                slow_commit: self.slow_commit(),
+                ..ServiceProblems::default()
+            }
         };
         let metrics = node.raft.metrics();
         let index = node.store.index();
@@ -236,6 +334,14 @@ impl MaintenanceService for MaintenanceServer {
         let (used, free) = sizes.await.map_err(|e| unmeasured(&e))?;
         let disk_bytes = used.map_err(|e| unmeasured(&e))?;
         let disk_free_bytes = free.map_err(|e| unmeasured(&e))?.free;
+        let unreachable = node.raft.unreachable_members().into_iter();
+        let unreachable = unreachable.map(|(member, failure)| {
+            let (name, addr, seconds) = (member.name, member.peer_addr, failure.since.elapsed().as_secs());
+            format!(
+                "{name} ({addr}) has been unreachable for {seconds} s: {}",
+                failure.cause
+            )
+        });
         Ok(Response::new(StatusResponse {
             header: Some(node.local_header()),
             name: node.name.clone(),
@@ -256,13 +362,17 @@ impl MaintenanceService for MaintenanceServer {
             value_bytes_max: self.kv.value_bytes_max(),
             key_bytes_max: KEY_BYTES_MAX,
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
-            read_error,
-            write_error,
+            read_error: service.read_error,
+            write_error: service.write_error,
+            slow_commit: service.slow_commit,
             inconsistency: self.replicas.inconsistency(),
             index_cache_bytes: cache.capacity_bytes,
             index_cache_used_bytes: cache.used_bytes,
             index_reads: cache.reads,
             index_misses: cache.misses,
+            disk_full: node.store.log().disk_full().unwrap_or_default(),
+            unreachable_members: unreachable.collect(),
+            warnings: node.certificates.warnings().await,
         }))
     }
 

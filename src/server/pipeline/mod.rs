@@ -11,6 +11,7 @@
 mod gets;
 mod responses;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::pipeline_response;
 use nezha_api::v1::pipeline_service_server::PipelineService;
 use nezha_api::v1::{DeleteResponse, GetRequest, PipelineRequest, PutResponse};
+use nezha_tls::PROGRESS_TIMEOUT;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status, Streaming};
@@ -43,7 +45,7 @@ const PIPELINES_MAX: usize = 1024;
 /// Retry delay for clients above this limit.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// If a client reads no responses for this time, up to twice as long, the stream is aborted.
-const UNREAD_WAIT: Duration = Duration::from_secs(30);
+const UNREAD_WAIT: Duration = PROGRESS_TIMEOUT;
 
 /// Implements `PipelineService`.
 #[derive(Clone)]
@@ -91,8 +93,10 @@ impl PipelineService for PipelineServer {
             gets,
             _open: open,
         };
+        let mut response = Response::new(stream);
+        response.extensions_mut().insert(reader.responses.sent_chunks());
         tokio::spawn(reader.run(request.into_inner()));
-        Ok(Response::new(stream))
+        Ok(response)
     }
 }
 
@@ -117,8 +121,27 @@ struct Reader {
 }
 
 impl Reader {
-    /// Runs until the client ends the stream, violates the protocol, or does not read its responses.
-    async fn run(self, mut requests: Streaming<PipelineRequest>) {
+    /// Runs until the client ends the stream, violates the protocol, sends too slowly, or does not read its responses.
+    async fn run(self, requests: Streaming<PipelineRequest>) {
+        let Err(status) = self.receive(requests).await else {
+            return;
+        };
+        // Releases the memory of the message that has not arrived completely.
+        while self.permits.take().is_some() {}
+        // The client repeats the operations without a response, so all that have arrived need theirs first.
+        let mut completed = pin!(self.slots.acquire_many(OPERATIONS_MAX as u32));
+        while tokio::time::timeout(UNREAD_WAIT, &mut completed).await.is_err() {
+            if !self.responses.is_client_reading() {
+                let what = "the operations before an error on their stream";
+                let status = errors::outcome_unknown(&self.kv.node.name, what);
+                return self.responses.abort(status);
+            }
+        }
+        self.responses.end(status);
+    }
+
+    /// Receives operations. Errors: the stream has failed, and its other operations may still run.
+    async fn receive(&self, mut requests: Streaming<PipelineRequest>) -> Result<(), Status> {
         let mut watch = tokio::time::interval(UNREAD_WAIT);
         watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -132,13 +155,14 @@ impl Reader {
                 biased;
                 next = next => match next {
                     Ok(Some((request, slot))) => self.take(request, slot).await,
-                    Ok(None) => return,
-                    Err(status) => return self.responses.end(status),
+                    Ok(None) => return Ok(()),
+                    Err(status) => return Err(status),
                 },
                 _ = watch.tick() => if !self.responses.is_client_reading() {
                     tracing::debug!("client does not read the responses of its pipeline, aborting the stream");
                     let what = "the client to read its responses";
-                    return self.responses.abort(errors::timed_out(&self.kv.node.name, what));
+                    self.responses.abort(errors::timed_out(&self.kv.node.name, what));
+                    return Ok(());
                 },
             }
         }

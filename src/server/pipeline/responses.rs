@@ -12,7 +12,7 @@ use tokio_stream::Stream;
 use tonic::{Code, Status};
 
 use super::Slot;
-use crate::server::admission::Permit;
+use crate::server::admission::{Permit, SentChunks};
 use crate::server::kv::KvStore;
 
 /// Response to one operation.
@@ -79,7 +79,9 @@ struct ResponseQueue {
     /// Number of responses that were queued, and that the stream has taken.
     sent: AtomicU64,
     taken: AtomicU64,
-    /// Value of `taken` at the last check; [`QUEUE_EMPTY`] if the queue was empty.
+    /// Parts of responses that the connection has taken.
+    sent_chunks: SentChunks,
+    /// Progress at the last check; [`QUEUE_EMPTY`] if the queue was empty.
     seen: AtomicU64,
     aborted: Mutex<Option<Status>>,
 }
@@ -97,25 +99,36 @@ impl ResponseSender {
         let _ = self.queue.send(Err(status));
     }
 
-    /// Whether the client reads its responses: it has taken one since the last call, or the queue was empty then.
+    /// Returns the counter for the body of the stream.
+    pub fn sent_chunks(&self) -> SentChunks {
+        self.shared.sent_chunks.clone()
+    }
+
+    /// Whether the client reads its responses: it has taken a part of one since the last call, or the queue was empty then.
     pub fn is_client_reading(&self) -> bool {
         let taken = self.shared.taken.load(Ordering::Relaxed);
         let wait = self.shared.sent.load(Ordering::Relaxed) > taken;
-        let seen = if wait { taken } else { QUEUE_EMPTY };
-        self.shared.seen.swap(seen, Ordering::Relaxed) != taken
+        let progress = taken + self.shared.sent_chunks.get();
+        let seen = if wait { progress } else { QUEUE_EMPTY };
+        self.shared.seen.swap(seen, Ordering::Relaxed) != progress
     }
 
     /// Drops all queued and future responses, and ends the stream with an error. The transport does not poll the stream
     /// while its client does not read, so it would keep them.
     pub fn abort(&self, status: Status) {
         *lock(&self.shared.aborted) = Some(status);
-        let mut queue = lock(&self.shared.queue);
-        queue.close();
-        while queue.try_recv().is_ok() {}
+        self.shared.close();
     }
 }
 
 impl ResponseQueue {
+    /// Drops all queued and future responses, with their slots and memory.
+    fn close(&self) {
+        let mut queue = lock(&self.queue);
+        queue.close();
+        while queue.try_recv().is_ok() {}
+    }
+
     fn poll(&self, cx: &mut std::task::Context<'_>) -> Poll<Option<Queued>> {
         let next = ready!(lock(&self.queue).poll_recv(cx));
         if matches!(next, Some(Ok(_))) {
@@ -135,6 +148,7 @@ fn queue() -> (ResponseSender, Arc<ResponseQueue>) {
         queue: Mutex::new(responses),
         sent: AtomicU64::new(0),
         taken: AtomicU64::new(0),
+        sent_chunks: SentChunks::default(),
         seen: AtomicU64::new(QUEUE_EMPTY),
         aborted: Mutex::default(),
     });
@@ -167,6 +181,13 @@ pub struct ResponseStream {
     /// Permit and slot of the last response; held until the connection polls for the next one.
     sending: Option<(Option<Permit>, OwnedSemaphorePermit)>,
     ended: bool,
+}
+
+/// The connection drops the stream when it is lost.
+impl Drop for ResponseStream {
+    fn drop(&mut self) {
+        self.shared.close();
+    }
 }
 
 impl ResponseStream {

@@ -1,20 +1,22 @@
-//! Applies requests: transactions and leases.
+//! Applies requests: transactions, leases and alarms.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
+use nezha_api::etcd::alarm_request::AlarmAction;
+use nezha_api::etcd::{AlarmMember, AlarmRequest, DeleteRangeRequest, RangeRequest};
 use nezha_api::log::request::Request as Kind;
 use nezha_api::log::{LeaseCheckpoint, LeaseGrant, LeaseRevoke, Put, Request, Txn, operation};
 use nezha_vlog::OpMeta;
 use tokio::sync::oneshot;
 
 use super::batch::Batch;
+use super::check_alarms;
 use crate::storage::index::{IndexEntryMeta, IndexError, Lease, ScanItem, ScanRange};
 use crate::storage::planted_bugs::{Bug, choose_after_write, planted};
 use crate::txn::{
-    Branch, OperationResult, Overlay, RangeError, RangeRead, RangeResult, Refusal, RequestResult, Step,
-    TxnResult, TxnState, Visitor, check_revision, key_range, select,
+    Branch, OperationResult, Overlay, RangeError, RangeMemory, RangeRead, RangeResult, Refusal,
+    RequestResult, Step, TxnResult, TxnState, Visitor, check_revision, key_range, select,
 };
 
 /// Limits of one delete: the keys of a lease or of a range are deleted at one revision, in one write of the index. They belong to
@@ -25,6 +27,9 @@ const DELETED_KEY_BYTES_MAX: u64 = 128 << 20;
 const PREVIOUS_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of keys that all range reads of a transaction must look up in its own writes: each read has a copy of them.
 const OVERLAY_KEYS_MAX: u64 = 1_000_000;
+
+/// Maximum number of active alarms: each commit of the index writes all of them.
+const ALARMS_MAX: usize = 100;
 
 /// A range to read at the state before the batch, as changed by `overlay`.
 pub struct PendingRange {
@@ -54,7 +59,7 @@ pub(super) fn needs_own_batch(request: &Request, responds: bool) -> bool {
     match &request.request {
         Some(Kind::Txn(txn)) => has_range(txn, responds),
         Some(Kind::LeaseRevoke(_)) => true,
-        Some(Kind::LeaseGrant(_) | Kind::LeaseCheckpoint(_)) | None => false,
+        Some(Kind::LeaseGrant(_) | Kind::LeaseCheckpoint(_) | Kind::Alarm(_)) | None => false,
     }
 }
 
@@ -104,11 +109,21 @@ type Applied = Result<Result<RequestResult, Refusal>, IndexError>;
 
 impl RequestApplier<'_, '_> {
     pub(super) fn apply(&mut self, request: &Request) -> Applied {
+        let allowed = match &request.request {
+            Some(Kind::Txn(_)) => check_alarms(&self.batch.state, !self.values.is_empty()),
+            Some(Kind::LeaseGrant(_)) => check_alarms(&self.batch.state, true),
+            Some(Kind::LeaseRevoke(_)) => check_alarms(&self.batch.state, false),
+            Some(Kind::LeaseCheckpoint(_) | Kind::Alarm(_)) | None => Ok(()),
+        };
+        if let Err(refusal) = allowed {
+            return Ok(Err(refusal));
+        }
         match &request.request {
             Some(Kind::Txn(txn)) => self.txn(txn),
             Some(Kind::LeaseGrant(grant)) => self.grant(grant),
             Some(Kind::LeaseRevoke(revoke)) => self.revoke(revoke),
             Some(Kind::LeaseCheckpoint(checkpoint)) => self.checkpoint(checkpoint),
+            Some(Kind::Alarm(alarm)) => self.alarm(alarm),
             None => Err(IndexError::UnknownRequest {
                 log_index: self.log_index,
             }),
@@ -170,6 +185,22 @@ impl RequestApplier<'_, '_> {
                 };
                 self.batch.set_lease(changed.id, Some(lease));
             }
+        }
+        self.done(TxnResult::default())
+    }
+
+    fn alarm(&mut self, request: &AlarmRequest) -> Applied {
+        let alarm = AlarmMember {
+            member_id: request.member_id,
+            alarm: request.alarm,
+        };
+        let alarms = &mut self.batch.state.alarms;
+        alarms.retain(|active| *active != alarm);
+        if request.action() == AlarmAction::Activate {
+            if alarms.len() == ALARMS_MAX {
+                return Ok(Err(Refusal::TooManyAlarms));
+            }
+            alarms.push(alarm);
         }
         self.done(TxnResult::default())
     }
@@ -375,7 +406,8 @@ impl RequestApplier<'_, '_> {
                 Ok(())
             };
             // One key needs no sorting, and its size is bounded.
-            let selected = select(range, &mut 0, visit, &|_| Ok(Bytes::new()));
+            let mut memory = RangeMemory::new(u64::MAX);
+            let selected = select(range, &mut memory, visit, &|_| Ok(Bytes::new()), &|| false);
             RangeRead::Done(selected.unwrap_or_default())
         } else {
             let bounds = key_range(&range.key, &range.range_end);

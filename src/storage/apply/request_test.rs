@@ -6,9 +6,12 @@ mod limits;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use nezha_api::etcd::request_op::Request as Op;
-use nezha_api::etcd::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use nezha_api::etcd::{
+    AlarmRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use nezha_api::log::request::Request as Kind;
 use nezha_api::log::{LeaseCheckpoint, LeaseGrant, LeaseRevoke, Request, lease_checkpoint};
 use nezha_vlog::{Draft, Payload, Precondition};
@@ -122,7 +125,7 @@ impl Machine {
     }
 
     fn append_txn(&mut self, txn: TxnRequest) {
-        let prepared = prepare(txn, &self.node.store.super_version()).unwrap();
+        let prepared = prepare(txn, &self.node.store.super_version(), &|| false).unwrap();
         self.append(request(Kind::Txn(prepared.txn), &prepared.values));
     }
 
@@ -344,7 +347,7 @@ fn a_transaction_with_outdated_values_is_refused() {
             vec![],
         );
         for request in [swap.clone(), keep.clone()] {
-            let prepared = prepare(request, &machine.node.store.super_version()).unwrap();
+            let prepared = prepare(request, &machine.node.store.super_version(), &|| false).unwrap();
             machine.append(Draft::put(b"a", b"a long value, not inline", Precondition::None));
             machine.append(self::request(Kind::Txn(prepared.txn), &prepared.values));
             assert_eq!(machine.last_result().err(), Some(Refusal::Conflict));
@@ -422,6 +425,39 @@ fn a_lease_deletes_its_keys_at_one_revision() {
             4,
             "without keys"
         );
+    });
+}
+
+#[test]
+fn alarms_also_refuse_writes_of_one_key_and_have_a_limit() {
+    Machine::each(|mut machine| {
+        let change = |action: AlarmAction, member_id, alarm: AlarmType| {
+            Kind::Alarm(AlarmRequest {
+                action: action.into(),
+                member_id,
+                alarm: alarm.into(),
+            })
+        };
+        let (activate, deactivate) = (AlarmAction::Activate, AlarmAction::Deactivate);
+        machine.append(Draft::put(b"a", b"1", Precondition::None));
+        for (alarm, delete_succeeds) in [(AlarmType::Corrupt, false), (AlarmType::Nospace, true)] {
+            machine.request(change(activate, 1, alarm)).unwrap();
+            machine.append(Draft::put(b"b", b"2", Precondition::None));
+            assert_eq!(machine.last_result().err(), Some(Refusal::Alarm(alarm)));
+            machine.append(Draft::delete(b"a", Precondition::None));
+            let deleted = machine.apply().pop().and_then(|result| result.write());
+            assert_eq!(deleted.is_some(), delete_succeeds, "{alarm:?}");
+            assert_eq!(machine.keys().is_empty(), delete_succeeds, "{alarm:?}");
+            machine.request(change(deactivate, 1, alarm)).unwrap();
+        }
+        for member in 0..100 {
+            machine
+                .request(change(activate, member, AlarmType::Nospace))
+                .unwrap();
+        }
+        let another = change(activate, 100, AlarmType::Nospace);
+        assert_eq!(machine.request(another).err(), Some(Refusal::TooManyAlarms));
+        assert_eq!(machine.node.store.index().state().alarms.len(), 100);
     });
 }
 

@@ -4,15 +4,16 @@
 //! ```text
 //! key                     value
 //! 00 'F'                  format     "NZHAIDX\0", version u32
-//! 00 'S'                  state      version u8 = 2, applied opt, installed_at opt, revision u64, max_node_id u64, keys u64,
-//!                                    live_bytes u64, next_value_segment u64
-//! 00 'M'                  membership version u8 = 2, log id opt, encoded membership to the end
+//! 00 'S'                  state      version u8 = 3, applied opt, installed_at opt, revision u64, max_node_id u64, keys u64,
+//!                                    live_bytes u64, next_value_segment u64, number of alarms u16, alarms
+//! 00 'M'                  membership version u8 = 3, log id opt, encoded membership to the end
 //! 00 'L' segment u64      live bytes of the segment u64; absent when 0
 //! 01 key...               entry
-//! 03 lease u64            lease      version u8 = 2, ttl, grant_index, remaining_ttl, keys, key_bytes: varints
+//! 03 lease u64            lease      version u8 = 3, ttl, grant_index, remaining_ttl, keys, key_bytes: varints
 //! 04 lease u64 key...     empty: the key belongs to the lease
 //!
 //! opt: present u8 (0 or 1), term u64, node u64, index u64 (zeros when absent)
+//! alarm: member u64, type u32 as in etcd
 //!
 //! entry  format u8: version 2 in the high half. Bit 0: inline; bit 1: the value is in a value segment; bit 2: the key has a lease
 //!        varints: create_revision, mod_revision, version of the key, log_index, lease (if it has one)
@@ -23,12 +24,13 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes};
+use nezha_api::etcd::AlarmMember;
 use nezha_vlog::{LogId, SegmentId, ValueRef};
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::{AppliedState, IndexEntry, Lease, ValueLocation};
 
-pub(super) const VERSION: u32 = 2;
+pub(super) const VERSION: u32 = 3;
 
 pub(super) const KEY_FORMAT: &[u8] = b"\x00F";
 pub(super) const KEY_STATE: &[u8] = b"\x00S";
@@ -42,7 +44,7 @@ pub(super) const PREFIX_LEASES: &[u8] = b"\x03";
 const PREFIX_LEASE_KEYS: u8 = 0x04;
 
 const MAGIC: &[u8; 8] = b"NZHAIDX\0";
-const STATE_VERSION: u8 = 2;
+const STATE_VERSION: u8 = 3;
 const ENTRY_VERSION: u8 = 2 << 4;
 const INLINE: u8 = 1;
 const IN_VALUE_SEGMENT: u8 = 2;
@@ -238,6 +240,12 @@ pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
     out.put_u64_le(state.keys);
     out.put_u64_le(state.live_bytes);
     out.put_u64_le(state.next_value_segment);
+    // Apply limits their number.
+    out.put_u16_le(state.alarms.len() as u16);
+    for alarm in &state.alarms {
+        out.put_u64_le(alarm.member_id);
+        out.put_i32_le(alarm.alarm);
+    }
     out
 }
 
@@ -256,7 +264,13 @@ pub(super) fn decode_state(
 ) -> Result<AppliedState, DecodeError> {
     let mut out = AppliedState::default();
     if let Some(mut bytes) = state {
-        expect_len("state", bytes.len(), STATE_BYTES)?;
+        if bytes.len() < STATE_BYTES {
+            return Err(DecodeError::Length {
+                what: "state",
+                got: bytes.len(),
+                expected: STATE_BYTES,
+            });
+        }
         expect_tag("state version", bytes.get_u8(), STATE_VERSION)?;
         out.applied = get_log_id(&mut bytes)?;
         out.installed_at = get_log_id(&mut bytes)?;
@@ -265,6 +279,14 @@ pub(super) fn decode_state(
         out.keys = bytes.get_u64_le();
         out.live_bytes = bytes.get_u64_le();
         out.next_value_segment = bytes.get_u64_le();
+        let alarms = usize::from(bytes.get_u16_le());
+        expect_len("alarms", bytes.len(), alarms * ALARM_BYTES)?;
+        out.alarms = (0..alarms)
+            .map(|_| AlarmMember {
+                member_id: bytes.get_u64_le(),
+                alarm: bytes.get_i32_le(),
+            })
+            .collect();
     }
     if let Some(mut bytes) = membership {
         if bytes.len() < 1 + LOG_ID_BYTES {
@@ -282,7 +304,8 @@ pub(super) fn decode_state(
 }
 
 const LOG_ID_BYTES: usize = 25;
-const STATE_BYTES: usize = 1 + 2 * LOG_ID_BYTES + 5 * 8;
+const STATE_BYTES: usize = 1 + 2 * LOG_ID_BYTES + 5 * 8 + 2;
+const ALARM_BYTES: usize = 12;
 
 fn put_log_id(out: &mut Vec<u8>, log_id: Option<LogId>) {
     out.put_u8(u8::from(log_id.is_some()));
@@ -400,6 +423,10 @@ mod tests {
             keys: 4,
             live_bytes: 500,
             next_value_segment: super::super::FIRST_VALUE_SEGMENT,
+            alarms: vec![AlarmMember {
+                member_id: 7,
+                alarm: 2,
+            }],
         }
     }
 
@@ -417,28 +444,30 @@ mod tests {
     fn golden_bytes() {
         assert_eq!(hex(&encode_entry(&at())), "2405070209110382028b14");
         assert_eq!(hex(&encode_entry(&inline())), "2101010102616263");
-        assert_eq!(hex(&encode_lease(&lease())), "023c09058002ac02");
+        assert_eq!(hex(&encode_lease(&lease())), "033c09058002ac02");
         assert_eq!(hex(&lease_id_key(17)), "031100000000000000");
         assert_eq!(hex(&lease_key(17, b"k")), "0411000000000000006b");
         assert_eq!(
             hex(&encode_state(&state())),
             concat!(
-                "02",
+                "03",
                 "01020000000000000001000000000000000900000000000000",
                 "00000000000000000000000000000000000000000000000000",
                 "0800000000000000",
                 "0300000000000000",
                 "0400000000000000",
                 "f401000000000000",
-                "0100000000000080"
+                "0100000000000080",
+                "0100",
+                "070000000000000002000000"
             )
         );
         assert_eq!(
             hex(&encode_membership(&state())),
-            concat!("02", "01010000000000000001000000000000000000000000000000", "6d6d")
+            concat!("03", "01010000000000000001000000000000000000000000000000", "6d6d")
         );
         assert_eq!(hex(&live_key(SegmentId::new(3))), "004c0300000000000000");
-        assert_eq!(hex(&encode_format()), "4e5a48414944580002000000");
+        assert_eq!(hex(&encode_format()), "4e5a48414944580003000000");
     }
 
     #[test]

@@ -562,7 +562,7 @@ fn the_format_is_checked() {
             error,
             IndexError::UnknownFormat {
                 found: 7,
-                supported: 2,
+                supported: 3,
                 ..
             }
         ),

@@ -20,6 +20,7 @@ use std::ops::{Bound, ControlFlow, RangeBounds};
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use nezha_api::etcd::{AlarmMember, AlarmType};
 use nezha_vlog::{LogId, SegmentId, ValueRef, record_len};
 
 pub use engine::{Engine, MapEngine, RocksEngine};
@@ -149,6 +150,8 @@ pub struct AppliedState {
     pub live_bytes: u64,
     /// Id of the next value segment. Ids are never reused.
     pub next_value_segment: u64,
+    /// Active alarms of the etcd API, which limit what all members accept.
+    pub alarms: Vec<AlarmMember>,
 }
 
 impl Default for AppliedState {
@@ -163,7 +166,15 @@ impl Default for AppliedState {
             keys: 0,
             live_bytes: 0,
             next_value_segment: FIRST_VALUE_SEGMENT,
+            alarms: Vec::new(),
         }
+    }
+}
+
+impl AppliedState {
+    /// Whether an alarm of this type is active for any member.
+    pub fn has_alarm(&self, alarm: AlarmType) -> bool {
+        self.alarms.iter().any(|active| active.alarm() == alarm)
     }
 }
 
@@ -264,7 +275,17 @@ pub enum IndexError {
         /// Error text of the engine.
         detail: String,
     },
-    /// The disk is full. A flush may be retried when there is space.
+    /// The disk has less free space than a flush needs. The flush may be retried when there is space.
+    #[error("index flush failed in {}: {NO_SPACE_LEFT}: {free} bytes free, {needed} needed", dir.display())]
+    DiskFull {
+        /// Directory of the index.
+        dir: PathBuf,
+        /// Free bytes of the file system.
+        free: u64,
+        /// Bytes that the flush may write.
+        needed: u64,
+    },
+    /// The disk refused a write of the engine for lack of space.
     #[error("index {op} failed in {}: {NO_SPACE_LEFT}: {detail}", dir.display())]
     NoSpace {
         /// The failed operation.
@@ -388,7 +409,7 @@ pub trait Index: Send + Sync {
 
     /// Checks that the disk has space for the files that the next commits may force the engine to write.
     ///
-    /// Errors: `NoSpace`.
+    /// Errors: `DiskFull`; `Engine` if this cannot be determined.
     fn check_space(&self) -> Result<(), IndexError> {
         Ok(())
     }

@@ -64,7 +64,7 @@ struct Inner {
     flushed: Flushed,
 }
 
-/// State as of a flush.
+/// State as of a flush. RocksDB also flushes automatically, and the crate rocksdb has no listener for that: more may be durable.
 #[derive(Clone)]
 struct Flushed {
     /// Number of commits that it contains; orders concurrent flushes.
@@ -203,11 +203,8 @@ impl RocksIndex {
         let needed = self.memtable_bytes()? + FLUSH_MARGIN_BYTES;
         let free = stat.f_bavail.saturating_mul(stat.f_frsize);
         if free < needed {
-            Err(IndexError::NoSpace {
-                op: "flush",
-                dir: self.dir.clone(),
-                detail: format!("{free} bytes free, {needed} needed"),
-            })
+            let dir = self.dir.clone();
+            Err(IndexError::DiskFull { dir, free, needed })
         } else {
             Ok(())
         }

@@ -553,5 +553,6 @@ fn receive(store: &Store, source: &Store) -> Result<(), StoreError> {
         membership: state.membership,
         max_node_id: state.max_node_id,
         revision: state.revision,
+        alarms: state.alarms,
     })?)
 }

@@ -112,7 +112,13 @@ const TRANSFER_STEPS: &[Expected] = &[
     (Phase::RewriteWhileSending, RELOCATE),
     (Phase::RewriteWhileSending, FLUSH),
     (Phase::DeleteAfterSending, UNLINK_LOG),
-    (Phase::Stage, &[(Action::MakeDir, Target::ValuesDir)]),
+    (
+        Phase::Stage,
+        &[
+            (Action::MakeDir, Target::ValuesDir),
+            (Action::MakeDir, Target::Index),
+        ],
+    ),
     (Phase::Stage, CREATE),
     (Phase::Stage, COMPLETE),
     (Phase::Stage, &[(Action::Commit, Target::StagingBatch)]),

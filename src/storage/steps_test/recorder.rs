@@ -107,6 +107,7 @@ impl Target {
             ["log", _] => Target::LogSegment,
             [_] => Target::StoreDir,
             [_, "values"] => Target::ValuesDir,
+            [_, "index"] => Target::Index,
             [_, "values", name] if name.ends_with(".tmp") => Target::ValueTemporary,
             [_, "values", _] => Target::ValueSegment,
             _ => panic!("unexpected file {}", path.display()),

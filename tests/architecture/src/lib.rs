@@ -11,6 +11,8 @@ mod edges;
 #[cfg(test)]
 mod graph;
 #[cfg(test)]
+mod rust_version;
+#[cfg(test)]
 mod supply;
 #[cfg(test)]
 mod words;

@@ -105,6 +105,14 @@ pub(super) fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState) {
     put_log_id(out, hard_state.last);
 }
 
+/// Checksum of the segment's salt and `bytes`.
+pub(super) fn salted_crc(salt: u32, bytes: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&salt.to_le_bytes());
+    hasher.update(bytes);
+    hasher.finalize()
+}
+
 /// Compares a stored checksum with the computed one.
 pub(super) fn check_crc(what: &'static str, stored: u32, computed: u32) -> Result<(), DecodeError> {
     if stored == computed {

@@ -2,7 +2,7 @@
 
 use bytes::BufMut;
 
-use super::fields::{Fields, check_crc, expect_equal, forbid, put_hard_state, put_log_id};
+use super::fields::{Fields, check_crc, expect_equal, forbid, put_hard_state, put_log_id, salted_crc};
 use super::{END_MAGIC, FOOTER_HEADER_LEN, FOOTER_MAGIC, KEY_LOG_ID_LEN, SUMMARY_LEN};
 use crate::error::DecodeError;
 use crate::hard_state::HardState;
@@ -80,19 +80,19 @@ impl Footer {
         }
     }
 
-    /// Encodes the footer.
-    pub fn encode(&self) -> Vec<u8> {
+    /// Encodes the footer. `salt` is that of the segment.
+    pub fn encode(&self, salt: u32) -> Vec<u8> {
         let s = &self.summary;
         let mut out = encode_table(s.segment, s.offset, &self.offsets);
         out.extend(encode_key_log_ids(&self.key_log_ids));
-        out.extend(s.encode());
+        out.extend(s.encode(salt));
         assert_eq!(out.len() as u64, s.footer_len(), "footer length");
         out
     }
 }
 
 impl FooterSummary {
-    fn encode(&self) -> Vec<u8> {
+    fn encode(&self, salt: u32) -> Vec<u8> {
         let mut out = Vec::with_capacity(SUMMARY_LEN as usize);
         out.put_u64_le(self.segment.get());
         out.put_u64_le(self.offset);
@@ -105,14 +105,19 @@ impl FooterSummary {
         out.put_u32_le(self.table_crc);
         out.put_u32_le(self.key_log_ids_crc);
         out.put_u32_le(self.record_count);
-        out.put_u32_le(crc32fast::hash(&out));
+        out.put_u32_le(salted_crc(salt, &out));
         out.put_slice(&END_MAGIC);
         assert_eq!(out.len() as u64, SUMMARY_LEN, "summary length");
         out
     }
 
-    /// Decodes and verifies the last `SUMMARY_LEN` bytes of a sealed segment of `file_len` bytes.
-    pub fn decode(bytes: &[u8], segment: SegmentId, file_len: u64) -> Result<FooterSummary, DecodeError> {
+    /// Decodes and verifies the last `SUMMARY_LEN` bytes of a sealed segment of `file_len` bytes. `salt` is that of the segment.
+    pub fn decode(
+        bytes: &[u8],
+        segment: SegmentId,
+        salt: u32,
+        file_len: u64,
+    ) -> Result<FooterSummary, DecodeError> {
         let short = DecodeError::TooShort {
             needed: SUMMARY_LEN,
             got: bytes.len() as u64,
@@ -122,7 +127,7 @@ impl FooterSummary {
         let mut tail = Fields::new(tail);
         let stored = tail.u32()?;
         tail.magic(END_MAGIC, "sealed segment's end")?;
-        check_crc("footer summary", stored, crc32fast::hash(covered))?;
+        check_crc("footer summary", stored, salted_crc(salt, covered))?;
         let mut fields = Fields::new(covered);
         expect_equal("segment id of the footer", segment.get(), fields.u64()?)?;
         let summary = FooterSummary {

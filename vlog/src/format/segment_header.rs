@@ -17,6 +17,8 @@ pub struct SegmentHeader {
     pub previous: Option<SegmentId>,
     /// Hard state of the log after all earlier segments.
     pub hard_state: HardState,
+    /// Random number that the checksums of the segment's group headers and footer cover.
+    pub salt: u32,
 }
 
 impl SegmentHeader {
@@ -29,7 +31,7 @@ impl SegmentHeader {
         out.put_u64_le(self.segment.get());
         out.put_u64_le(self.previous.map_or(0, SegmentId::get));
         put_hard_state(&mut out, &self.hard_state);
-        out.put_u32_le(0);
+        out.put_u32_le(self.salt);
         out.put_u32_le(crc32fast::hash(&out));
         assert_eq!(out.len() as u64, SEGMENT_HEADER_LEN, "segment header length");
         out
@@ -65,9 +67,8 @@ impl SegmentHeader {
         let own = fields.u64()?;
         let previous = fields.u64()?;
         let hard_state = fields.hard_state();
-        let reserved = fields.u32()?;
+        let salt = fields.u32()?;
         check_crc("segment header", fields.u32()?, crc32fast::hash(covered))?;
-        forbid("reserved", reserved, reserved != 0)?;
         expect_equal("segment id", segment.get(), own)?;
         forbid("previous segment", previous, previous >= own)?;
         let previous = Some(SegmentId::new(previous)).filter(|_| previous != 0);
@@ -75,6 +76,7 @@ impl SegmentHeader {
             segment,
             previous,
             hard_state: hard_state?,
+            salt,
         })
     }
 }

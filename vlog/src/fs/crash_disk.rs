@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::DiskSpace;
 
-/// Size of the blocks that a crash keeps or loses, in bytes.
+/// Size of the blocks that the simulation tracks: the smallest sector of a disk, in bytes.
 pub(super) const BLOCK_LEN: u64 = 512;
 
 /// Kind of a file system operation, to choose the one that fails.
@@ -219,17 +219,16 @@ impl Inode {
     pub(super) fn sync(&mut self) {
         self.durable.resize(self.bytes.len(), 0);
         for block in std::mem::take(&mut self.dirty) {
-            self.write_back(block, self.bytes.len());
+            self.write_back(block);
         }
         self.len_dirty = false;
     }
 
-    /// Copies one block to disk, up to `end`.
-    pub(super) fn write_back(&mut self, block: u64, end: usize) {
+    /// Copies one block to disk.
+    pub(super) fn write_back(&mut self, block: u64) {
         let start = (block * BLOCK_LEN) as usize;
         let end = (start + BLOCK_LEN as usize)
             .min(self.bytes.len())
-            .min(end)
             .min(self.durable.len());
         if let (Some(to), Some(from)) = (self.durable.get_mut(start..end), self.bytes.get(start..end)) {
             to.copy_from_slice(from);

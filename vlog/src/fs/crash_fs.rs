@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::crash_disk::{Disk, FsOperation, InjectedError, Inode, NameChange, PendingFault};
-use super::crash_image::crash_image;
+use super::crash_image::{Rng, crash_image};
 use super::{DiskSpace, File, Fs};
 
 /// An in-memory file system for tests, which simulates crashes and injects faults.
 ///
-/// Written bytes are in a page cache until `sync_data`. A crash keeps any subset of the unsynced 512-byte blocks, may tear
-/// the last one, and keeps any length between the synced and the current one. It keeps or loses each created, renamed or
-/// removed name independently, unless `sync_dir` made it durable. A failed sync marks the pages as clean, so that a later
+/// Written bytes are in a page cache until `sync_data`. A crash keeps or loses each unsynced sector as a whole; sectors have 512
+/// bytes or 4 KiB. The file keeps a length between the synced and the current one. A crash keeps or loses each created, renamed
+/// or removed name independently, unless `sync_dir` made it durable. A failed sync marks the pages as clean, so that a later
 /// sync succeeds without writing them. Directories are durable immediately; a removed directory exists again after a crash
 /// if a file in it does.
 ///
@@ -343,6 +343,10 @@ impl Fs for CrashFs {
         let mut disk = self.disk();
         disk.operation(FsOperation::Read)?;
         Ok(disk.space())
+    }
+
+    fn random(&self) -> u32 {
+        Rng::new(self.disk().next_inode).next() as u32
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

@@ -10,7 +10,7 @@ impl Rng {
         Rng(seed)
     }
 
-    fn next(&mut self) -> u64 {
+    pub(super) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -50,6 +50,7 @@ pub(super) fn crash_image(disk: &Disk, seed: u64) -> Disk {
         capacity: disk.capacity,
         ..Disk::default()
     };
+    let sector_len = if rng.percent(50) { BLOCK_LEN } else { 8 * BLOCK_LEN };
     let percent = survival_percent(&mut rng);
     let mut names = disk.durable_names.clone();
     for change in &disk.name_changes {
@@ -60,7 +61,7 @@ pub(super) fn crash_image(disk: &Disk, seed: u64) -> Disk {
     for inode in names.values() {
         if let Some(from) = disk.inodes.get(inode) {
             let mut survivor = from.clone();
-            drop_unsynced(&mut survivor, &mut rng);
+            drop_unsynced(&mut survivor, sector_len, &mut rng);
             image.inodes.insert(*inode, survivor);
         }
     }
@@ -72,37 +73,32 @@ pub(super) fn crash_image(disk: &Disk, seed: u64) -> Disk {
     image
 }
 
-/// Keeps some of the unsynced blocks, and a length between the synced and the current one.
-fn drop_unsynced(inode: &mut Inode, rng: &mut Rng) {
+/// Keeps some of the unsynced sectors, and a length between the synced and the current one.
+fn drop_unsynced(inode: &mut Inode, sector_len: u64, rng: &mut Rng) {
     let percent = survival_percent(rng);
     let (old, new) = (inode.durable.len() as u64, inode.bytes.len() as u64);
     let len = if !inode.len_dirty {
         // Also after a failed sync, which marks the length as clean although it is not on disk.
         old
     } else {
-        match rng.up_to(3) {
+        match rng.up_to(2) {
             0 => old,
             1 => new,
-            // Anywhere between, inside a block.
-            2 => old.min(new) + rng.up_to(old.abs_diff(new)),
-            // At the end of a block.
-            _ => (old.min(new) + rng.up_to(old.abs_diff(new))) / BLOCK_LEN * BLOCK_LEN,
+            _ => (old.min(new) + rng.up_to(old.abs_diff(new))) / sector_len * sector_len,
         }
         .clamp(old.min(new), old.max(new))
     };
     inode.durable.resize(len as usize, 0);
-    let dirty: Vec<u64> = std::mem::take(&mut inode.dirty).into_iter().collect();
-    let last = dirty.last().copied();
-    for block in dirty {
-        if rng.percent(percent) {
-            // The last block may be torn.
-            let torn = Some(block) == last && rng.percent(25);
-            let end = if torn {
-                block * BLOCK_LEN + rng.up_to(BLOCK_LEN)
-            } else {
-                u64::MAX
-            };
-            inode.write_back(block, usize::try_from(end).unwrap_or(usize::MAX));
+    let mut sector = None;
+    for block in std::mem::take(&mut inode.dirty) {
+        let number = block * BLOCK_LEN / sector_len;
+        let is_kept = match sector {
+            Some((last, is_kept)) if last == number => is_kept,
+            _ => rng.percent(percent),
+        };
+        sector = Some((number, is_kept));
+        if is_kept {
+            inode.write_back(block);
         }
     }
     inode.bytes = inode.durable.clone();

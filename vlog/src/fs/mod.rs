@@ -13,6 +13,7 @@ mod os_fs;
 mod preallocation;
 
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,6 +30,17 @@ pub struct DiskSpace {
     pub total: u64,
     /// Space that this process may use.
     pub free: u64,
+}
+
+impl DiskSpace {
+    /// Maximum free space that a full file system reports, because it keeps some blocks for itself.
+    const UNUSABLE_BYTES_MAX: u64 = 16 << 20;
+
+    /// Whether the file system is too full for `bytes`. If a write fails for lack of space although this returns false, the cause
+    /// is a full device below the file system (such as a thin volume), a quota, or a limit on the number of files.
+    pub fn is_full_for(&self, bytes: u64) -> bool {
+        self.free < bytes.saturating_add(Self::UNUSABLE_BYTES_MAX)
+    }
 }
 
 /// A file system.
@@ -60,6 +72,32 @@ pub trait Fs: fmt::Debug + Send + Sync {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// Returns the space of the disk that contains a directory.
     fn space(&self, dir: &Path) -> io::Result<DiskSpace>;
+    /// Returns a random number that clients cannot guess. Repeatable in tests.
+    fn random(&self) -> u32 {
+        RandomState::new().hash_one(0) as u32
+    }
+}
+
+/// Creates a directory and its missing parents. All of them are durable when this returns.
+pub fn create_dir_durable(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
+    let mut missing = Vec::new();
+    for dir in dir.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
+        if fs.exists(dir)? {
+            break;
+        }
+        missing.push(dir);
+    }
+    fs.create_dir_all(dir)?;
+    missing.into_iter().try_for_each(|dir| sync_parent(fs, dir))
+}
+
+/// Syncs the directory that contains `path`, so that a new file or directory with this name is durable.
+pub fn sync_parent(fs: &dyn Fs, path: &Path) -> io::Result<()> {
+    match path.parent() {
+        Some(parent) if parent.as_os_str().is_empty() => fs.sync_dir(Path::new(".")),
+        Some(parent) => fs.sync_dir(parent),
+        None => Ok(()),
+    }
 }
 
 /// An open file. Every read and write states its offset.

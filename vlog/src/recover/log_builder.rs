@@ -98,7 +98,7 @@ impl LogBuilder {
         let at = len.saturating_sub(SUMMARY_LEN);
         let bytes = self.read(file.as_ref(), id, at, len - at)?;
         let corrupt = |offset| recovery_failed(RecoveryCase::FooterCorrupt, id, offset);
-        let summary = FooterSummary::decode(&bytes, id, len).map_err(corrupt(at))?;
+        let summary = FooterSummary::decode(&bytes, id, header.salt, len).map_err(corrupt(at))?;
         let at = summary.offset + summary.table_len();
         let bytes = self.read(file.as_ref(), id, at, summary.key_log_ids_len())?;
         let key_log_ids = summary.decode_key_log_ids(&bytes).map_err(corrupt(at))?;

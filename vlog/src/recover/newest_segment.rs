@@ -4,23 +4,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::log_builder::{LogBuilder, recovery_failed};
-use crate::error::{DecodeError, Error};
-use crate::format::{
-    FOOTER_MAGIC, FooterSummary, GROUP_HEADER_LEN, GROUP_MAGIC, GroupHeader, SEGMENT_HEADER_LEN, SUMMARY_LEN,
-    SegmentHeader, segment_path,
-};
+use crate::error::Error;
+use crate::format::{GROUP_HEADER_LEN, GroupHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
 use crate::frame_reader::{Frame, FrameReader, ReadError};
 use crate::fs::{File, Fs};
-use crate::hard_state::HardState;
 use crate::ids::SegmentId;
 use crate::recovery_case::RecoveryCase;
 use crate::segment_content::SegmentContent;
 use crate::segment_files::create_segment;
 
 /// Bytes per read where a long part of the file is read or rewritten.
-const CHUNK_LEN: u64 = 1 << 20;
+pub(super) const CHUNK_LEN: u64 = 1 << 20;
 
-/// The end of the log that recovery truncated, because it was torn or corrupt.
+/// The unfinished write at the end of the log that recovery removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TruncatedTail {
     /// The segment.
@@ -41,13 +37,14 @@ pub(super) struct NewestSegment {
     pub(super) truncated: Option<TruncatedTail>,
 }
 
-/// Scans the newest segment without changing it.
-struct Scan<'a> {
-    log: &'a LogBuilder,
-    file: Arc<dyn File>,
-    id: SegmentId,
-    len: u64,
-    content: SegmentContent,
+/// Scans the newest segment without changing it. The methods in `unfinished_write.rs` classify an invalid end.
+pub(super) struct Scan<'a> {
+    pub(super) log: &'a LogBuilder,
+    pub(super) file: Arc<dyn File>,
+    pub(super) id: SegmentId,
+    /// Length of the file in bytes.
+    pub(super) len: u64,
+    pub(super) content: SegmentContent,
 }
 
 /// End of the valid part of the segment.
@@ -55,6 +52,8 @@ struct ValidEnd {
     offset: u64,
     /// Start of the last group, or 0 without groups. Bytes from here on may not be durable.
     last_write: u64,
+    /// Start of the last group with entries.
+    last_entries: Option<u64>,
     case: RecoveryCase,
 }
 
@@ -86,9 +85,10 @@ fn scan(log: &mut LogBuilder, file: Arc<dyn File>, id: SegmentId, len: u64) -> R
         file,
         id,
         len,
-        content: SegmentContent::new(id, header.hard_state),
+        content: SegmentContent::new(header),
     };
     let end = scan.groups()?;
+    scan.verify_values(&end)?;
     Ok(Scanned::Valid(Box::new(scan), end))
 }
 
@@ -98,7 +98,7 @@ pub(super) fn recover(fs: &dyn Fs, log: &mut LogBuilder, id: SegmentId) -> Resul
     let file = fs.open_write(&path).map_err(Error::io("open", &path))?;
     let len = file.len().map_err(Error::io("read", &path))?;
     let (scan, end) = match scan(log, file.clone(), id, len)? {
-        Scanned::NoHeader => return rewrite_header(log, file, id, len),
+        Scanned::NoHeader => return rewrite_header(fs, log, file, id, len),
         Scanned::Valid(scan, end) => (scan, end),
     };
     scan.truncate_and_sync(&end)?;
@@ -122,11 +122,8 @@ pub(super) fn dry_run(fs: &dyn Fs, log: &mut LogBuilder, id: SegmentId) -> Resul
     let len = file.len().map_err(Error::io("read", &path))?;
     Ok(match scan(log, file.clone(), id, len)? {
         Scanned::NoHeader => NewestSegment {
-            file,
-            content: SegmentContent::new(id, log.hard_state.clone()),
             end: len,
-            case: no_header_case(len),
-            truncated: None,
+            ..empty_segment(file, next_header(fs, log, id), no_header_case(len))
         },
         Scanned::Valid(scan, end) => NewestSegment {
             file,
@@ -155,19 +152,26 @@ fn no_header_case(len: u64) -> RecoveryCase {
     }
 }
 
+/// The header of a segment `id` that continues `log`.
+fn next_header(fs: &dyn Fs, log: &LogBuilder, id: SegmentId) -> SegmentHeader {
+    SegmentHeader {
+        segment: id,
+        previous: log.previous,
+        hard_state: log.hard_state.clone(),
+        salt: fs.random(),
+    }
+}
+
 /// Completes a segment that a crash left without a valid header.
 fn rewrite_header(
+    fs: &dyn Fs,
     log: &LogBuilder,
     file: Arc<dyn File>,
     id: SegmentId,
     len: u64,
 ) -> Result<NewestSegment, Error> {
     let path = segment_path(&log.dir, id);
-    let header = SegmentHeader {
-        segment: id,
-        previous: log.previous,
-        hard_state: log.hard_state.clone(),
-    };
+    let header = next_header(fs, log, id);
     file.write_all_at(&header.encode(), 0)
         .map_err(Error::io("write header of", &path))?;
     file.sync_data().map_err(Error::io("sync header of", &path))?;
@@ -181,22 +185,14 @@ fn create_successor(
     len: u64,
 ) -> Result<NewestSegment, Error> {
     log.add_sealed(&sealed, len);
-    let header = SegmentHeader {
-        segment: SegmentId::new(sealed.segment.get() + 1),
-        previous: Some(sealed.segment),
-        hard_state: sealed.hard_state,
-    };
+    let header = next_header(fs, log, SegmentId::new(sealed.segment.get() + 1));
     create(fs, &log.dir, header, RecoveryCase::SealedWithoutSuccessor)
 }
 
-/// Creates the first segment of a new log.
-pub(super) fn create_first(fs: &dyn Fs, dir: &Path) -> Result<NewestSegment, Error> {
-    let header = SegmentHeader {
-        segment: SegmentId::new(1),
-        previous: None,
-        hard_state: HardState::default(),
-    };
-    create(fs, dir, header, RecoveryCase::NewLog)
+/// Creates the first segment of the new log.
+pub(super) fn create_first(fs: &dyn Fs, log: &LogBuilder) -> Result<NewestSegment, Error> {
+    let header = next_header(fs, log, SegmentId::new(1));
+    create(fs, &log.dir, header, RecoveryCase::NewLog)
 }
 
 fn create(
@@ -213,7 +209,7 @@ fn create(
 fn empty_segment(file: Arc<dyn File>, header: SegmentHeader, case: RecoveryCase) -> NewestSegment {
     NewestSegment {
         file,
-        content: SegmentContent::new(header.segment, header.hard_state),
+        content: SegmentContent::new(header),
         end: SEGMENT_HEADER_LEN,
         case,
         truncated: None,
@@ -221,25 +217,26 @@ fn empty_segment(file: Arc<dyn File>, header: SegmentHeader, case: RecoveryCase)
 }
 
 impl Scan<'_> {
-    fn fail<T>(&self, case: RecoveryCase, offset: u64, error: ReadError) -> Result<T, Error> {
+    pub(super) fn fail<T>(&self, case: RecoveryCase, offset: u64, error: ReadError) -> Result<T, Error> {
         match error {
             ReadError::Corrupt(reason) => Err(recovery_failed(case, self.id, offset)(reason)),
             io => Err(io.at(&self.log.dir, self.id, offset)),
         }
     }
 
-    fn read(&self, at: u64, len: u64) -> Result<Vec<u8>, Error> {
+    pub(super) fn read(&self, at: u64, len: u64) -> Result<Vec<u8>, Error> {
         self.log.read(self.file.as_ref(), self.id, at, len)
     }
 
     /// Reads group after group and applies the frames, up to the end of the valid part.
     fn groups(&mut self) -> Result<ValidEnd, Error> {
         let mut reader = FrameReader::new(self.file.clone(), self.id, self.len);
-        let (mut offset, mut last_write) = (SEGMENT_HEADER_LEN, 0);
+        let (mut offset, mut last_write, mut last_entries) = (SEGMENT_HEADER_LEN, 0, None);
         while offset < self.len {
             let end_with = |case| ValidEnd {
                 offset,
                 last_write,
+                last_entries,
                 case,
             };
             let header_len = GROUP_HEADER_LEN.min(self.len - offset);
@@ -247,22 +244,26 @@ impl Scan<'_> {
                 Ok(bytes) => bytes,
                 Err(e) => return self.fail(RecoveryCase::DurableDataCorrupt, offset, e),
             };
-            let group = match GroupHeader::decode(&bytes, self.id, offset) {
+            let group = match GroupHeader::decode(&bytes, self.id, self.content.salt, offset) {
                 Ok(group) => group,
-                Err(reason) => return Ok(end_with(self.classify_tail(offset, reason)?)),
+                Err(reason) => return Ok(end_with(self.classify_invalid_header(offset, reason)?)),
             };
             if group.end() > self.len {
                 return Ok(end_with(RecoveryCase::GroupTruncated));
             }
             let is_last = group.end() == self.len;
-            match reader.group(&group, is_last) {
-                Ok(frames) => self.apply(&frames)?,
-                // Nothing follows, so this is the write that the crash interrupted.
-                Err((_, ReadError::Corrupt(_))) if is_last => {
+            let frames = match reader.group(&group, is_last) {
+                Ok(frames) => frames,
+                Err((_, ReadError::Corrupt(_))) if is_last && self.has_lost_sector(&group)? => {
                     return Ok(end_with(RecoveryCase::GroupTorn));
                 }
+                Err((at, e)) if is_last => return self.fail(RecoveryCase::LastGroupCorrupt, at, e),
                 // Something follows, so this group was durable.
                 Err((at, e)) => return self.fail(RecoveryCase::DurableDataCorrupt, at, e),
+            };
+            self.apply(&frames)?;
+            if frames.iter().any(|frame| frame.header.kind.is_entry()) {
+                last_entries = Some(offset);
             }
             last_write = offset;
             offset = group.end();
@@ -270,8 +271,32 @@ impl Scan<'_> {
         Ok(ValidEnd {
             offset,
             last_write,
+            last_entries,
             case: RecoveryCase::CleanEnd,
         })
+    }
+
+    /// Verifies the values that `groups` has skipped. After a clean end, these are the values of the last group with entries,
+    /// which may contain the last acknowledged write of a client. After an unfinished write, these are all values of the segment,
+    /// because the disk may have failed before the crash.
+    fn verify_values(&self, end: &ValidEnd) -> Result<(), Error> {
+        let (from, upto) = match end.case {
+            // `groups` has verified the last group.
+            RecoveryCase::CleanEnd => (end.last_entries, end.last_write),
+            RecoveryCase::SealedWithoutSuccessor => (end.last_entries, end.offset),
+            _ => (Some(SEGMENT_HEADER_LEN), end.offset),
+        };
+        let mut reader = FrameReader::new(self.file.clone(), self.id, self.len);
+        let mut at = from.unwrap_or(upto);
+        while at < upto {
+            let group = reader.group_header(self.content.salt, at).map_err(|e| (at, e));
+            let verified = group.and_then(|group| reader.group(&group, true).map(|_| group.end()));
+            at = match verified {
+                Ok(end) => end,
+                Err((at, e)) => return self.fail(RecoveryCase::DurableDataCorrupt, at, e),
+            };
+        }
+        Ok(())
     }
 
     fn apply(&mut self, frames: &[Frame]) -> Result<(), Error> {
@@ -282,58 +307,6 @@ impl Scan<'_> {
             applied.map_err(recovery_failed(RecoveryCase::Inconsistent, self.id, frame.offset))?;
         }
         Ok(())
-    }
-
-    /// Classifies the bytes from `at` on, which are not a valid group header because of `reason`.
-    fn classify_tail(&self, at: u64, reason: DecodeError) -> Result<RecoveryCase, Error> {
-        let durable_data_corrupt = || recovery_failed(RecoveryCase::DurableDataCorrupt, self.id, at);
-        let summary_at = self.len.saturating_sub(SUMMARY_LEN);
-        let summary = self.read(summary_at, self.len - summary_at)?;
-        if let Ok(summary) = FooterSummary::decode(&summary, self.id, self.len) {
-            if summary.offset != at {
-                // Everything before a footer was synced before the footer was written.
-                return Err(durable_data_corrupt()(reason));
-            }
-            let footer = self.content.footer(at).encode();
-            if self.read(at, self.len - at)? == footer {
-                return Ok(RecoveryCase::SealedWithoutSuccessor);
-            }
-            return Ok(RecoveryCase::FooterTorn);
-        }
-        let magic = self.read(at, (self.len - at).min(FOOTER_MAGIC.len() as u64))?;
-        // The magic numbers of groups and footers start with the same byte, so one byte is not enough.
-        if magic.len() > 1 && FOOTER_MAGIC.starts_with(&magic) {
-            return Ok(RecoveryCase::FooterTorn);
-        }
-        match self.search_group(at)? {
-            Tail::Group => Err(durable_data_corrupt()(reason)),
-            Tail::Zeros => Ok(RecoveryCase::ZeroTail),
-            Tail::Other => Ok(RecoveryCase::GroupHeaderTorn),
-        }
-    }
-
-    /// Searches the bytes from `at` on for a group that was written after they were durable.
-    fn search_group(&self, at: u64) -> Result<Tail, Error> {
-        let mut zeros = true;
-        let mut from = at;
-        while from < self.len {
-            // Chunks overlap by one header, so that a header across two chunks is found.
-            let bytes = self.read(from, (CHUNK_LEN + GROUP_HEADER_LEN).min(self.len - from))?;
-            zeros &= bytes.iter().all(|&byte| byte == 0);
-            for (skip, _) in bytes
-                .windows(GROUP_MAGIC.len())
-                .enumerate()
-                .filter(|(_, w)| *w == GROUP_MAGIC)
-            {
-                let header = bytes.get(skip..).unwrap_or_default();
-                let found = GroupHeader::decode(header, self.id, from + skip as u64);
-                if found.is_ok_and(|group| group.durable_before > at) {
-                    return Ok(Tail::Group);
-                }
-            }
-            from += CHUNK_LEN;
-        }
-        Ok(if zeros { Tail::Zeros } else { Tail::Other })
     }
 
     /// Truncates the invalid end of the segment, and makes the rest durable.
@@ -359,11 +332,4 @@ impl Scan<'_> {
         // Crash here: the truncation or the rewrite is partly lost; recovery repeats both.
         self.file.sync_data().map_err(Error::io("sync", &path))
     }
-}
-
-/// What follows an invalid group header.
-enum Tail {
-    Group,
-    Zeros,
-    Other,
 }

@@ -8,13 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nezha_vlog::fs::{CrashFs, Fs, OsFs};
 use nezha_vlog::*;
 
+use crate::put_entry;
+
 fn entry(term: u64, index: u64, value: &[u8]) -> Entry {
     let key = format!("key-{index}");
-    let command = Draft::put(key.as_bytes(), value, Precondition::None).seal(index);
-    Entry {
-        log_id: LogId::new(term, 1, index),
-        payload: Payload::Command(command),
-    }
+    put_entry(term, index, key.as_bytes(), value)
 }
 
 fn no_callback() -> SyncCallback {
@@ -142,7 +140,7 @@ fn write_read_reopen_on_real_files() {
 }
 
 #[test]
-fn entry_metas_limits_the_bytes_of_inline_values() {
+fn entry_metas_limits_the_memory_of_its_result() {
     // From the cache, and from the disk.
     for cache_bytes in [64 << 20, 0] {
         let value = |index: u64| vec![index as u8; 3 << 19];
@@ -164,11 +162,29 @@ fn entry_metas_limits_the_bytes_of_inline_values() {
                     panic!("a command")
                 };
                 assert_eq!(ops[0].inline.as_ref().map(|v| v.to_vec()), Some(value(index)));
-                assert_eq!(meta.inline_bytes(), 3 << 19);
             }
             counts.push(metas.len());
             next += metas.len() as u64;
         }
         assert_eq!(counts, [3, 3, 2]);
     }
+}
+
+#[test]
+fn entry_metas_counts_the_memory_of_requests() {
+    let (log, mut writer, _) = Log::open(
+        Arc::new(CrashFs::new()),
+        Path::new("/data/log"),
+        Options::default(),
+    )
+    .unwrap();
+    for index in 1..9 {
+        let command = Draft::request(&vec![1; 3 << 19], &[]).seal(index);
+        let payload = Payload::Command(command);
+        let log_id = LogId::new(1, 1, index);
+        log.append(vec![Entry { log_id, payload }], no_callback())
+            .unwrap();
+    }
+    drain(&mut writer);
+    assert_eq!(log.entry_metas(1..9, 8).unwrap().len(), 3);
 }

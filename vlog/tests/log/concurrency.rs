@@ -7,15 +7,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use nezha_vlog::fs::OsFs;
 use nezha_vlog::*;
 
+use crate::put_entry;
+
 const ENTRIES: u64 = 6000;
 
 fn entry(term: u64, index: u64) -> Entry {
     let value = vec![term as u8; (index * 7 % 900) as usize];
-    let command = Draft::put(&index.to_le_bytes(), &value, Precondition::None).seal(index);
-    Entry {
-        log_id: LogId::new(term, 1, index),
-        payload: Payload::Command(command),
-    }
+    put_entry(term, index, &index.to_le_bytes(), &value)
 }
 
 /// Reads as replication and apply do, and checks each entry against its log id.

@@ -311,21 +311,7 @@ fn every_flipped_bit_is_detected() {
                     (_, Part::Header) => assert_eq!(case, SegmentHeaderCorrupt, "{what}"),
                     (SEALED, Part::FooterEnd) => assert_eq!(case, FooterCorrupt, "{what}"),
                     (ACTIVE, Part::Group { value: false }) => assert_eq!(case, DurableDataCorrupt, "{what}"),
-                    (ACTIVE, Part::LastGroup { .. }) => {
-                        assert!(
-                            matches!(case, GroupTorn | GroupHeaderTorn | GroupTruncated),
-                            "{what}: {case}"
-                        );
-                        let (log, _, recovered) = opened.unwrap();
-                        let tail = recovered.truncated.unwrap();
-                        assert_eq!(
-                            observe(&log),
-                            *subject.expected_at(segment, tail.offset),
-                            "{what}"
-                        );
-                        assert!(subject.read_everything(&log, segment), "{what}");
-                        continue;
-                    }
+                    (ACTIVE, Part::LastGroup { .. }) => assert_eq!(case, LastGroupCorrupt, "{what}"),
                     // Recovery reads no values, and only header and footer end of a sealed segment.
                     _ => assert_eq!(case, CleanEnd, "{what}"),
                 }
@@ -428,12 +414,8 @@ fn a_sealed_segment_without_successor_is_recovered_or_rejected() {
         use RecoveryCase::*;
         match part {
             Part::Header => assert_eq!(case, SegmentHeaderCorrupt),
-            Part::Group { value: false } | Part::LastGroup { value: false } => {
-                assert_eq!(case, DurableDataCorrupt)
-            }
-            Part::Group { value: true } | Part::LastGroup { value: true } => {
-                assert_eq!(case, SealedWithoutSuccessor)
-            }
+            Part::Group { value: true } => assert_eq!(case, SealedWithoutSuccessor),
+            Part::Group { value: false } | Part::LastGroup { .. } => assert_eq!(case, DurableDataCorrupt),
             // All data of the footer is in the groups too, so recovery truncates it and the writer writes it again.
             Part::OffsetTable | Part::FooterEnd => {
                 assert!(matches!(case, FooterTorn | GroupHeaderTorn), "{offset}: {case}")

@@ -101,4 +101,9 @@ mod planted {
     fn skip_crc_is_caught() {
         is_caught("skip-crc");
     }
+
+    #[test]
+    fn corrupt_as_torn_is_caught() {
+        is_caught("corrupt-as-torn");
+    }
 }

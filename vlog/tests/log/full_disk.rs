@@ -5,17 +5,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use nezha_vlog::fs::{CrashFs, Fs};
+use nezha_vlog::fs::{CrashFs, Fs, FsOperation, InjectedError};
 use nezha_vlog::*;
+
+use crate::put_entry;
 
 const ENTRIES: u64 = 12;
 
 fn entry(index: u64) -> Entry {
-    let command = Draft::put(b"key", &[index as u8; 900], Precondition::None).seal(index);
-    Entry {
-        log_id: LogId::new(1, 1, index),
-        payload: Payload::Command(command),
-    }
+    put_entry(1, index, b"key", &[index as u8; 900])
 }
 
 fn open(fs: &CrashFs) -> (Log, Writer) {
@@ -70,6 +68,59 @@ fn a_full_disk_delays_and_loses_nothing() {
         );
     }
     assert!(delayed > 100, "{delayed}");
+}
+
+/// Only a full file system has space again without help. Any other refusal must stop the log, so that another member leads.
+#[test]
+fn a_refused_write_fails_if_the_file_system_has_space() {
+    let fs = CrashFs::new();
+    let (log, mut writer) = open(&fs);
+    let refuse = || fs.inject(FsOperation::Write, 0, InjectedError::Enospc);
+    log.append(vec![entry(1)], Box::new(|result| result.unwrap()))
+        .unwrap();
+    // The space may have been freed right after the write failed.
+    refuse();
+    assert_eq!(writer.step().unwrap(), None);
+    assert!(writer.step().unwrap().is_some());
+    log.append(vec![entry(2)], Box::new(|result| assert!(result.is_err())))
+        .unwrap();
+    refuse();
+    assert_eq!(writer.step().unwrap(), None);
+    assert_eq!(log.disk_full(), None);
+    refuse();
+    let error = writer.step().unwrap_err().to_string();
+    assert!(
+        error.contains("/log/") && error.contains("has free space"),
+        "{error}"
+    );
+}
+
+#[test]
+fn each_wait_for_a_full_disk_is_reported_once() {
+    let fs = CrashFs::new();
+    let (log, mut writer) = open(&fs);
+    let (sender, reports) = std::sync::mpsc::channel();
+    writer.on_disk_full(move |error| sender.send(error.map(str::to_owned)).unwrap());
+    for index in 1..=2 {
+        fs.fill(0);
+        log.append(vec![entry(index)], Box::new(|result| result.unwrap()))
+            .unwrap();
+        for _ in 0..3 {
+            assert_eq!(writer.step().unwrap(), None);
+        }
+        let error = log.disk_full();
+        assert!(
+            error.as_ref().is_some_and(|error| error.contains("/log/")),
+            "{error:?}"
+        );
+        assert_eq!(reports.try_iter().collect::<Vec<_>>(), [error]);
+        fs.set_capacity(None);
+        assert!(writer.step().unwrap().is_some());
+        assert_eq!(
+            (log.disk_full(), reports.try_iter().collect::<Vec<_>>()),
+            (None, vec![None])
+        );
+    }
 }
 
 /// A process that stops must not wait for free space.

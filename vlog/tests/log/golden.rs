@@ -38,7 +38,7 @@ const SEGMENT_HEADER: Fields = &[
     ("segment id", 8),
     ("previous segment", 8),
 ];
-const SEGMENT_HEADER_END: Fields = &[("reserved", 4), ("crc32 0..156", 4)];
+const SEGMENT_HEADER_END: Fields = &[("salt", 4), ("crc32 0..156", 4)];
 const GROUP_HEADER: Fields = &[
     ("magic", 4),
     ("frames", 4),
@@ -46,8 +46,8 @@ const GROUP_HEADER: Fields = &[
     ("offset", 8),
     ("durable before", 8),
     ("length", 8),
-    ("reserved", 4),
-    ("crc32 0..44", 4),
+    ("zero sectors", 4),
+    ("crc32 salt, 0..44", 4),
 ];
 const FRAME: Fields = &[
     ("crc32", 4),

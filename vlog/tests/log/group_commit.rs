@@ -1,5 +1,5 @@
 //! Goal: a group waits for more entries only while it has less than half of those in flight, and never longer than
-//! `group_wait`.
+//! `group_wait`. An idle log writes what is queued.
 //! Method: a thread runs the writer on real files. `group_wait` is one day, so that a missed wake-up fails the test. The
 //! groups that were written show whether the writer waited.
 
@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use nezha_vlog::fs::OsFs;
 use nezha_vlog::*;
+
+use crate::put_entry;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -42,13 +44,8 @@ impl Running {
 
     /// Appends the next `count` entries in one call, with values of `bytes` bytes.
     fn append_of(&mut self, count: u64, bytes: usize) -> Seq {
-        let entries = (self.last + 1..=self.last + count).map(|index| {
-            let command = Draft::put(b"key", &vec![7; bytes], Precondition::None).seal(index);
-            Entry {
-                log_id: LogId::new(1, 1, index),
-                payload: Payload::Command(command),
-            }
-        });
+        let value = vec![7; bytes];
+        let entries = (self.last + 1..=self.last + count).map(|index| put_entry(1, index, b"key", &value));
         self.last += count;
         self.log.append(entries.collect(), Box::new(drop)).unwrap()
     }
@@ -78,7 +75,7 @@ impl Running {
 }
 
 fn wait_one_day() -> Options {
-    Options::default().with_group_wait(DAY)
+    Options::default().with_group_wait(DAY).with_idle_wait(DAY)
 }
 
 #[test]
@@ -159,7 +156,20 @@ fn closing_the_log_ends_the_wait() {
 #[test]
 fn a_group_waits_for_group_wait_at_most() {
     for wait in [Duration::ZERO, Duration::from_millis(1)] {
-        let running = Running::with_one_queued(Options::default().with_group_wait(wait));
+        let running = Running::with_one_queued(wait_one_day().with_group_wait(wait));
         running.expect_group(2);
+    }
+}
+
+/// Whether the committed id arrives before or after the writer has stopped to wait for it.
+#[test]
+fn an_idle_log_writes_the_committed_id() {
+    for pause in [0, 50] {
+        let mut running = Running::start(Options::default().with_idle_wait(Duration::from_millis(10)));
+        let seq = running.append(1);
+        running.expect_group(seq);
+        std::thread::sleep(Duration::from_millis(pause));
+        running.commit(1);
+        running.expect_group(seq + 1);
     }
 }

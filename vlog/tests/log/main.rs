@@ -13,4 +13,15 @@ mod full_disk;
 mod golden;
 mod group_commit;
 mod harness;
+mod lost_sectors;
 mod random_bytes;
+
+use nezha_vlog::{Draft, Entry, LogId, Payload, Precondition};
+
+/// An entry that puts a value.
+fn put_entry(term: u64, index: u64, key: &[u8], value: &[u8]) -> Entry {
+    Entry {
+        log_id: LogId::new(term, 1, index),
+        payload: Payload::Command(Draft::put(key, value, Precondition::None).seal(index)),
+    }
+}

@@ -11,15 +11,17 @@ use nezha_vlog::*;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
+use crate::put_entry;
+
 const SEGMENT: SegmentId = SegmentId::new(1);
 
 fn decode_all(bytes: &[u8]) {
     let _ = Command::from_bytes(Bytes::copy_from_slice(bytes)).map(|command| command.ops().count());
     let _ = decode_record(Bytes::copy_from_slice(bytes));
     let _ = SegmentHeader::decode(bytes, SEGMENT);
-    let _ = GroupHeader::decode(bytes, SEGMENT, 160);
+    let _ = GroupHeader::decode(bytes, SEGMENT, 0, 160);
     let _ = FrameHeader::decode(bytes, SEGMENT, 208).map(|(_, crc)| crc.verify());
-    if let Ok(summary) = FooterSummary::decode(bytes, SEGMENT, bytes.len() as u64) {
+    if let Ok(summary) = FooterSummary::decode(bytes, SEGMENT, 0, bytes.len() as u64) {
         let _ = summary.decode_table(bytes);
         let _ = summary.decode_key_log_ids(bytes);
     }
@@ -31,11 +33,7 @@ fn valid() -> Vec<u8> {
     let (log, mut writer, _) =
         Log::open(Arc::new(fs.clone()), Path::new("/log"), Options::default()).unwrap();
     for index in 1..20 {
-        let command = Draft::put(b"key", &[1; 50], Precondition::None).seal(index);
-        let entry = Entry {
-            log_id: LogId::new(1, 1, index),
-            payload: Payload::Command(command),
-        };
+        let entry = put_entry(1, index, b"key", &[1; 50]);
         log.append(vec![entry], Box::new(|result| result.unwrap()))
             .unwrap();
         writer.step().unwrap();

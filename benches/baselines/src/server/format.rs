@@ -4,7 +4,8 @@
 //! ```text
 //! key           value
 //! 00 'F'        format      "NZHACLS\0", version u64
-//! 00 's'        state       applied id, installed_at id, revision, max_node_id, keys, live_bytes, next_value_segment
+//! 00 's'        state       applied id, installed_at id, revision, max_node_id, keys, live_bytes, next_value_segment, number of
+//!                           alarms, member and type of each alarm
 //! 00 'm'        membership  log id, encoded membership to the end
 //! 01 key...     meta     create_revision, mod_revision, version, value length
 //! 02 key...     row         create_revision, mod_revision, version, value to the end
@@ -18,11 +19,11 @@
 //! that value, and a read needs only the row.
 
 use bytes::{Buf, BufMut, Bytes};
-use nezha::internals::{AppliedState, IndexEntry, IndexEntryMeta, ValueLocation};
+use nezha::internals::{AlarmMember, AppliedState, IndexEntry, IndexEntryMeta, ValueLocation};
 use nezha_vlog::LogId;
 
 /// Other versions are rejected.
-pub(super) const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 2;
 pub(super) const KEY_FORMAT: &[u8] = b"\x00F";
 pub(super) const KEY_STATE: &[u8] = b"\x00s";
 pub(super) const KEY_MEMBERSHIP: &[u8] = b"\x00m";
@@ -138,6 +139,11 @@ pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
     out.put_u64_le(state.keys);
     out.put_u64_le(state.live_bytes);
     out.put_u64_le(state.next_value_segment);
+    out.put_u64_le(state.alarms.len() as u64);
+    for alarm in &state.alarms {
+        out.put_u64_le(alarm.member_id);
+        out.put_u64_le(alarm.alarm as u64);
+    }
     out
 }
 
@@ -163,6 +169,12 @@ pub(super) fn decode_state(
         out.keys = fields.number()?;
         out.live_bytes = fields.number()?;
         out.next_value_segment = fields.number()?;
+        for _ in 0..fields.number()? {
+            out.alarms.push(AlarmMember {
+                member_id: fields.number()?,
+                alarm: fields.number()? as i32,
+            });
+        }
         fields.end()?;
     }
     if let Some(bytes) = membership {
@@ -240,6 +252,10 @@ mod tests {
             keys: 5,
             live_bytes: 6,
             next_value_segment: 7,
+            alarms: vec![AlarmMember {
+                member_id: 8,
+                alarm: 1,
+            }],
         }
     }
 

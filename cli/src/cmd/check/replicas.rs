@@ -57,17 +57,13 @@ pub async fn run(context: &Context, args: ReplicasArgs) -> Result<(), CliError> 
         keys_only: args.keys_only,
         ..HashRequest::default()
     };
-    let timeout = if context.timeout_given {
-        context.timeout
-    } else {
-        HASH_TIMEOUT
-    };
+    let timeout = context.time_left(HASH_TIMEOUT);
     let compared = tokio::time::timeout(timeout, compare(context, &range, timeout)).await;
     let report = compared.map_err(|_| CliError::Member {
         exit: Exit::Timeout,
         text: format!(
-            "replicas not compared within {}; retry with a longer --timeout",
-            humantime::format_duration(timeout)
+            "replicas not compared within {}",
+            humantime::format_duration(Duration::from_secs(timeout.as_secs_f64().round() as u64))
         ),
     })??;
     let format = context.table_format();

@@ -65,7 +65,7 @@ struct OutcomeJson<'a> {
 
 /// Starts gc on all endpoints, waits for the end with --wait, and prints the results.
 pub async fn run(context: &Context, args: RunArgs) -> Result<(), CliError> {
-    let until = context.timeout_given.then(|| Instant::now() + context.timeout);
+    let until = context.deadline;
     let client = if args.wait {
         context.client_with_timeout(context.timeout.min(TIMEOUT))?
     } else {

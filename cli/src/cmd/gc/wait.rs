@@ -66,8 +66,11 @@ impl<'a> Waiter<'a> {
             Some(deadline) => match tokio::time::timeout_at(deadline, self.poll()).await {
                 Ok(outcome) => outcome,
                 Err(_) => match self.outage.take() {
-                    Some((_, error)) => GcRunOutcome::Unavailable(error),
-                    None => GcRunOutcome::TimedOut,
+                    // The last request also ends at the deadline.
+                    Some((since, error)) if since.elapsed() >= POLL_INTERVAL => {
+                        GcRunOutcome::Unavailable(error)
+                    }
+                    _ => GcRunOutcome::TimedOut,
                 },
             },
         };

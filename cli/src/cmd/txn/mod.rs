@@ -80,6 +80,9 @@ enum ResponseJson {
 
 /// Runs a transaction.
 pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
+    context
+        .progress
+        .set("the transaction was not read to its end, and did not run");
     let (name, input) = match &args.file {
         Some(path) => (path.display().to_string(), std::fs::read_to_string(path)),
         None => ("stdin".to_owned(), std::io::read_to_string(std::io::stdin())),
@@ -87,6 +90,7 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
     let input = input.map_err(CliError::io(format!("read {name}")))?;
     let parse: fn(&str) -> Result<TxnRequest, String> =
         if args.json_input { json::parse } else { text::parse };
+    context.progress.clear();
     let request = parse(&input).map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
     let response = context.client.txn(request).await?;
     let succeeded = response.succeeded;

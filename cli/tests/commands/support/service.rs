@@ -27,6 +27,8 @@ pub struct State {
     pub failure: Option<Status>,
     /// Never responds to calls of the KV service.
     pub hang: bool,
+    /// New members never catch up. Otherwise they have caught up immediately.
+    pub learners_lag: bool,
     pub status: StatusResponse,
     /// Responses of GcStatus, in order; the last one is repeated.
     pub gc: VecDeque<GcStatusResponse>,
@@ -307,8 +309,11 @@ impl ClusterService for Service {
             name: request.name,
             peer_endpoint: request.peer_endpoint,
             client_endpoint: request.client_endpoint,
-            // The new member has caught up immediately.
-            matched_index: state.status.last_log_index,
+            matched_index: if state.learners_lag {
+                0
+            } else {
+                state.status.last_log_index
+            },
             ..Member::default()
         };
         state.members.push(member.clone());

@@ -104,20 +104,21 @@ pub struct Counts {
     pub pipelines: AtomicU32,
     /// Number of requests on all pipelines.
     pub piped: AtomicU32,
-    /// Timeout of each put, as sent by the client.
+    /// Timeout of each put that had one.
     pub put_timeouts: Mutex<Vec<Duration>>,
 }
 
-fn stated_timeout<T>(request: &Request<T>) -> Duration {
-    let text = request.metadata().get("grpc-timeout").unwrap();
+fn stated_timeout<T>(request: &Request<T>) -> Option<Duration> {
+    let text = request.metadata().get("grpc-timeout")?;
     let text = text.to_str().unwrap();
     let (number, unit) = text.split_at(text.len() - 1);
     let number = number.parse().unwrap();
-    match unit {
+    Some(match unit {
         "n" => Duration::from_nanos(number),
         "u" => Duration::from_micros(number),
+        "m" => Duration::from_millis(number),
         _ => panic!("invalid timeout {text}"),
-    }
+    })
 }
 
 struct Service {
@@ -129,8 +130,7 @@ struct Service {
 impl KvService for Service {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let nth = self.counts.puts.fetch_add(1, Ordering::SeqCst) + 1;
-        let timeout = stated_timeout(&request);
-        self.counts.put_timeouts.lock().push(timeout);
+        self.counts.put_timeouts.lock().extend(stated_timeout(&request));
         (self.script.put)(nth, request.into_inner())
             .await
             .map(Response::new)

@@ -34,8 +34,6 @@ use crate::storage::Store;
 pub(super) enum Fault {
     /// Disconnects after this number of chunks.
     Disconnect(u64),
-    /// Stops transmitting in both directions after this number of chunks.
-    Hang(u64),
     /// Disconnects after this number of chunks, and the receiver loses its staged chunks.
     Restart(u64),
     /// Corrupts the chunk with this number.
@@ -155,7 +153,7 @@ impl Member {
         let parts = parts.map(move |part| {
             let mut part = part?;
             let limit = match fault {
-                Fault::Disconnect(chunks) | Fault::Hang(chunks) | Fault::Restart(chunks) => chunks,
+                Fault::Disconnect(chunks) | Fault::Restart(chunks) => chunks,
                 Fault::Corrupt(..) | Fault::None => u64::MAX,
             };
             if let Some(Part::Chunk(chunk)) = &mut part.part {
@@ -176,13 +174,6 @@ impl Member {
             Ok(part)
         });
         let snapshot_receiver = self.snapshot_receiver.lock().clone();
-        if matches!(fault, Fault::Hang(_)) {
-            // Neither the error nor further responses arrive.
-            let parts = parts.take_while(|part| futures::future::ready(part.is_ok()));
-            let parts: SnapshotParts = Box::pin(parts.chain(stream::pending()));
-            let responses = snapshot_receiver.accept(from, parts).await?;
-            return Ok(Box::pin(responses.take_until(end).chain(stream::pending())));
-        }
         let responses = snapshot_receiver.accept(from, Box::pin(parts)).await?;
         let member = self.clone();
         let disconnect = async move {

@@ -11,34 +11,69 @@ use nezha_api::etcd::{
 use tonic::Status;
 
 use super::{AdmittedTxn, Failure};
+use crate::server::admission::Permit;
 use crate::server::call_context::CallContext;
 use crate::server::kv::KvStore;
 use crate::storage::index::IndexEntry;
 use crate::storage::{SuperVersion, ValueReader};
-use crate::txn::{OperationResult, Pair, RangeRead, RequestResult, TxnResult};
+use crate::txn::{OperationResult, Pair, RangeRead, RequestResult, TxnResult, pair_bytes};
+
+/// Memory that a response needs, in bytes.
+#[derive(Default)]
+struct ResponseSize {
+    /// Keys with their index entries.
+    pairs: u64,
+    values: u64,
+}
+
+impl ResponseSize {
+    fn add(&mut self, pairs: &[Pair], keys_only: bool) {
+        self.pairs += pairs.iter().map(pair_bytes).sum::<u64>();
+        if !keys_only {
+            self.values += pairs
+                .iter()
+                .map(|(_, entry)| entry.value_len() as u64)
+                .sum::<u64>();
+        }
+    }
+}
 
 impl KvStore {
     /// Creates the response to a transaction. Reads its values on a blocking thread, when the budget of responses has enough free
-    /// bytes.
+    /// bytes. `key_permit` is the reservation for its keys, if it has ranges.
     pub(super) async fn txn_response(
         self: &Arc<Self>,
         mut result: RequestResult,
+        mut key_permit: Option<Permit>,
         call: &CallContext,
     ) -> Result<AdmittedTxn, Status> {
         let header = self.node.etcd_header(result.revision);
         let (response, permit) = if has_pairs(&result.txn) {
-            let bytes = self.complete(&mut result.txn).await?;
-            let limit = self.limits.read_bytes_max;
+            let size = self.complete(&mut result.txn).await?;
+            let (mut bytes, limit) = (size.values, self.limits.read_bytes_max);
             if bytes > limit {
                 let text = format!(
-                    "response too large: {bytes} bytes, limit {limit} (--read-bytes-max); use `limit` or `keys_only`"
+                    "response too large: {bytes} bytes of values, limit {limit} (--read-bytes-max); use `limit` or `keys_only`"
                 );
                 return Err(errors::refused(Reason::LimitExceeded, &text));
             }
-            let permit = self.responses.acquire(bytes, call.deadline).await?;
+            if let Some(key_permit) = &mut key_permit {
+                key_permit.shrink_to(size.pairs);
+            }
+            // The budget of responses counts the keys that have no reservation.
+            bytes += size
+                .pairs
+                .saturating_sub(key_permit.as_ref().map_or(0, Permit::bytes) as u64);
+            let permit = self
+                .responses
+                .acquire(bytes, call.deadline)
+                .await?
+                .with(key_permit);
             let kv = self.clone();
-            let convert = move || kv.convert(result.txn, result.super_version.as_ref());
-            (self.on_reader(call, convert).await??, Some(permit))
+            // The thread holds the permit, because it continues if the client disconnects.
+            let convert = move || (kv.convert(result.txn, result.super_version.as_ref()), permit);
+            let (response, permit) = self.on_reader(call, convert).await?;
+            (response?, Some(permit))
         } else {
             (self.convert(result.txn, None)?, None)
         };
@@ -51,21 +86,14 @@ impl KvStore {
         })
     }
 
-    /// Waits for the ranges that another thread reads. Returns the size of the response in bytes.
-    async fn complete(&self, txn: &mut TxnResult) -> Result<u64, Status> {
-        let bytes = |pairs: &[Pair], keys_only: bool| -> u64 {
-            let sizes = pairs.iter().map(|(key, entry)| {
-                let value = if keys_only { 0 } else { entry.value_len() };
-                (key.len() + value) as u64
-            });
-            sizes.sum()
-        };
-        let (mut total, mut txns) = (0, vec![txn]);
+    /// Waits for the ranges that another thread reads. Returns the size of the response.
+    async fn complete(&self, txn: &mut TxnResult) -> Result<ResponseSize, Status> {
+        let (mut size, mut txns) = (ResponseSize::default(), vec![txn]);
         while let Some(txn) = txns.pop() {
             for operation in &mut txn.operations {
                 match operation {
-                    OperationResult::Put(_, previous) => total += bytes(previous.as_slice(), false),
-                    OperationResult::DeleteRange(_, _, previous) => total += bytes(previous, false),
+                    OperationResult::Put(_, previous) => size.add(previous.as_slice(), false),
+                    OperationResult::DeleteRange(_, _, previous) => size.add(previous, false),
                     OperationResult::Range(_, request, read) => {
                         let selected = match std::mem::take(read) {
                             RangeRead::Done(selected) => selected,
@@ -76,14 +104,14 @@ impl KvStore {
                                 selected.map_err(|error| self.failed(Failure::Range(error)))?
                             }
                         };
-                        total += bytes(&selected.pairs, request.keys_only);
+                        size.add(&selected.pairs, request.keys_only);
                         *read = RangeRead::Done(selected);
                     }
                     OperationResult::Txn(nested) => txns.push(nested),
                 }
             }
         }
-        Ok(total)
+        Ok(size)
     }
 
     /// Converts the result of a transaction. Blocking if it has pairs: reads their values.

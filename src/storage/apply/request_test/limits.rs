@@ -19,15 +19,16 @@ fn accepted_transactions_can_be_applied() {
         let mut accepted = 0;
         for levels in 1.. {
             let deep = nested(levels, 1);
-            if check(&deep).is_err() {
+            if check(&deep, 128).is_err() {
                 break;
             }
             machine.txn(deep).unwrap();
             accepted = levels;
         }
         assert_eq!(accepted, 32);
-        assert_eq!(check(&nested(3, 60)), Ok(()));
-        assert_eq!(check(&nested(4, 40)), Err(InvalidRequest::TooManyOperations));
+        assert_eq!(check(&nested(3, 60), 128), Ok(()));
+        let too_many = InvalidRequest::TooManyOperations { list_max: 48 };
+        assert_eq!(check(&nested(4, 40), 128), Err(too_many));
     });
 }
 
@@ -40,6 +41,7 @@ fn a_comparison_of_a_number_does_not_log_a_value() {
         let prepared = prepare(
             txn(vec![number], vec![], vec![]),
             &machine.node.store.super_version(),
+            &|| false,
         );
         assert!(prepared.unwrap().txn.encoded_len() < 100);
     });

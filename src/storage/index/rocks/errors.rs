@@ -20,8 +20,9 @@ pub(super) fn decode_error(dir: &Path, error: DecodeError) -> IndexError {
 pub(super) fn engine_error(op: &'static str, dir: &Path, error: &rocksdb::Error) -> IndexError {
     let (dir, detail) = (dir.to_path_buf(), error.to_string());
     if error.kind() != ErrorKind::Corruption {
-        // RocksDB returns ENOSPC only as text.
-        return if detail.contains("No space left on device") {
+        // RocksDB returns ENOSPC and EDQUOT only as text.
+        let no_space = ["No space left on device", "Disk quota exceeded"];
+        return if no_space.iter().any(|text| detail.contains(text)) {
             IndexError::NoSpace { op, dir, detail }
         } else {
             IndexError::Engine { op, dir, detail }

@@ -17,7 +17,7 @@ const LONG_SCAN_READAHEAD_BYTES: usize = 256 << 10;
 /// A key without its prefix, and its value.
 type Record = (Bytes, Box<[u8]>);
 
-/// A RocksDB snapshot.
+/// A RocksDB snapshot. It borrows the index, because the crate rocksdb has no owned snapshots: a scan stays on one thread.
 pub(super) struct RocksView<'a> {
     pub(super) index: &'a RocksIndex,
     pub(super) snapshot: rocksdb::Snapshot<'a>,

@@ -23,6 +23,7 @@ pub fn check_corruption(history: &mut History) {
 
     keys_of_sealed_segments(history, sealed, &items);
     durable_data_corrupt(history, newest.id, &items);
+    last_group_corrupt(history, newest.id, &items);
     for header in sealed
         .iter()
         .map(|segment| segment.id)
@@ -114,6 +115,24 @@ fn durable_data_corrupt(history: &mut History, newest: SegmentId, items: &[Item]
     });
 }
 
+/// A flipped bit anywhere in the last group: it may contain an acknowledged write.
+fn last_group_corrupt(history: &mut History, newest: SegmentId, items: &[Item]) {
+    let last = items.iter().rev().find_map(|item| match item {
+        Item::Group(group) if group.segment == newest => Some(group),
+        _ => None,
+    });
+    let Some(last) = last else { return };
+    for _ in 0..5 {
+        let (offset, bit) = (
+            history.rng.random_range(last.offset..last.end()),
+            history.rng.random_range(0..8),
+        );
+        fails_with(history, RecoveryCase::LastGroupCorrupt, |fs, at| {
+            fs.flip_bit(&at(newest), offset, bit)
+        });
+    }
+}
+
 fn unknown_version(history: &mut History, segment: SegmentId) {
     fails_with(history, RecoveryCase::UnknownVersion, |fs, at| {
         let mut bytes = fs.get(&at(segment)).expect("exists");
@@ -171,7 +190,8 @@ fn missing(history: &mut History, sealed: &[SegmentInfo], purged: Option<LogId>)
     }
 }
 
-/// A flipped bit in a value: the log opens, because recovery does not read values, but reads fail.
+/// A flipped bit in a value: the log opens, because recovery reads only the values of the last group with entries. Later reads of
+/// the value fail.
 fn value_corrupt(history: &mut History, items: &[Item]) {
     let records: BTreeMap<u64, _> = items
         .iter()
@@ -203,20 +223,20 @@ fn value_corrupt(history: &mut History, items: &[Item]) {
         history.rng.random_range(0..8)
     ));
     let report = inspect::walk(&fs, &history.dir, &mut |_| ()).expect("readable");
-    let (log, _, recovered) = match Log::open(Arc::new(fs), &history.dir, history.options.clone()) {
-        Ok(opened) => opened,
+    assert!(!report.is_valid(), "the inspection finds the corrupt value");
+    let in_last_group = items.iter().rev().find_map(|item| match item {
+        Item::Group(group) => Some((group.segment, group.offset) <= (value_ref.segment, value_ref.offset)),
+        _ => None,
+    });
+    let log = match Log::open(Arc::new(fs), &history.dir, history.options.clone()) {
+        Ok((log, ..)) => log,
+        Err(e) if in_last_group == Some(true) => {
+            assert_eq!(e.recovery_case(), Some(RecoveryCase::LastGroupCorrupt), "{e}");
+            history.tally.count("corrupt values in the last group");
+            return;
+        }
         Err(e) => panic!("a corrupt value must not prevent opening: {e}"),
     };
-    if recovered.truncated.is_some() {
-        // It was in the last group, where corruption and a torn write look the same.
-        assert_eq!(recovered.case, RecoveryCase::GroupTorn);
-        assert!(log.last_log_id().is_none_or(|last| last.index < index));
-        history
-            .tally
-            .count("corrupt values truncated with the last group");
-        return;
-    }
-    assert!(!report.is_valid(), "the inspection finds the corrupt value");
     let named = |e: &Error| matches!(e, Error::Corruption { segment, offset, .. } if *segment == value_ref.segment && *offset == value_ref.offset);
     let read = log.read_value(value_ref, &record.key, record.log_index);
     assert!(

@@ -119,6 +119,16 @@ impl History {
             74..90 => {
                 self.step().expect("no fault is injected");
             }
+            90..92 => {
+                // As the writer of an idle log.
+                self.log
+                    .as_mut()
+                    .expect("open")
+                    .1
+                    .flush()
+                    .expect("no fault is injected");
+                self.apply_acks();
+            }
             _ => self.read(),
         }
     }

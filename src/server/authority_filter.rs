@@ -1,0 +1,290 @@
+//! Replaces the pseudo-header `:authority` of HTTP/2 requests, because the HTTP library rejects text that is no host name. No service
+//! uses it, and etcd accepts any text. Old Go clients send, for example, `#initially=[http://10.0.0.1:2379]`,
+//! and clients with the C library of gRPC send the list of their endpoints.
+
+/// Length of the header of a frame.
+const FRAME_HEADER_BYTES: usize = 9;
+/// Types and flags of frames with fields (RFC 9113, section 6).
+const HEADERS: u8 = 0x1;
+const CONTINUATION: u8 = 0x9;
+const PADDED: u8 = 0x8;
+const PRIORITY: u8 = 0x20;
+const PRIORITY_BYTES: usize = 5;
+/// Index of `:authority` in the static table of field names (RFC 7541, appendix A).
+const AUTHORITY: u8 = 1;
+/// The name `:authority` as a literal with its length: in plain text, and with Huffman coding.
+const AUTHORITY_LITERALS: [&[u8]; 2] = [b"\x0a:authority", b"\x88\xb8\x3b\x53\x39\xec\x32\x7d\x7f"];
+
+/// Replaces the text of `:authority` in the received bytes of a connection.
+pub struct AuthorityFilter {
+    /// Received bytes of a frame header, and of the length of its padding.
+    header: Vec<u8>,
+    /// Number of bytes to skip.
+    skipped: usize,
+    /// Remaining bytes of header fields in this frame, and the length of the padding after them.
+    fields: usize,
+    padding: usize,
+    decoder: FieldDecoder,
+}
+
+impl AuthorityFilter {
+    /// Creates the filter of a connection that starts with a preface of `preface_bytes`.
+    pub fn new(preface_bytes: usize) -> Self {
+        Self {
+            header: Vec::with_capacity(FRAME_HEADER_BYTES + 1),
+            skipped: preface_bytes,
+            fields: 0,
+            padding: 0,
+            decoder: FieldDecoder::default(),
+        }
+    }
+
+    /// Changes the next received bytes. Their number stays the same.
+    pub fn apply(&mut self, mut data: &mut [u8]) {
+        while !data.is_empty() {
+            let count = if self.skipped > 0 {
+                let count = self.skipped.min(data.len());
+                self.skipped -= count;
+                count
+            } else if self.fields > 0 {
+                let count = self.fields.min(data.len());
+                self.decoder.apply(&mut data[..count]);
+                self.fields -= count;
+                if self.fields == 0 {
+                    self.skipped = self.padding;
+                }
+                count
+            } else {
+                self.header.push(data[0]);
+                if self.header.len() >= FRAME_HEADER_BYTES {
+                    self.start_frame();
+                }
+                1
+            };
+            data = &mut data[count..];
+        }
+    }
+
+    /// Reads the header of a frame. If the frame has padding, its length is the next byte.
+    fn start_frame(&mut self) {
+        let bytes = self.header[..3]
+            .iter()
+            .fold(0, |bytes, byte| bytes << 8 | usize::from(*byte));
+        let (kind, flags) = (self.header[3], self.header[4]);
+        let has = |flag| kind == HEADERS && flags & flag != 0;
+        if has(PADDED) && self.header.len() == FRAME_HEADER_BYTES {
+            return;
+        }
+        self.padding = self
+            .header
+            .get(FRAME_HEADER_BYTES)
+            .copied()
+            .map_or(0, usize::from);
+        self.skipped = if has(PRIORITY) { PRIORITY_BYTES } else { 0 };
+        let other = usize::from(has(PADDED)) + self.skipped + self.padding;
+        if kind == HEADERS || kind == CONTINUATION {
+            self.fields = bytes.saturating_sub(other);
+        }
+        if self.fields == 0 {
+            self.skipped = bytes - usize::from(has(PADDED)).min(bytes);
+        }
+        self.header.clear();
+    }
+}
+
+/// What the next byte contains.
+#[derive(Default, Clone, Copy)]
+enum Next {
+    #[default]
+    Field,
+    /// More bytes of the index in a field.
+    Index,
+    Length,
+    /// More bytes of a length, at this bit.
+    MoreLength(u32),
+    Text,
+}
+
+/// Parses header fields (HPACK, RFC 7541, section 6). It needs no dynamic table: clients refer to the name `:authority` in the static
+/// table, or send it as a literal.
+#[derive(Default)]
+struct FieldDecoder {
+    next: Next,
+    /// Number of following strings in this field: name and value, or only the value.
+    strings: u8,
+    is_authority: bool,
+    /// First bytes of the literal name of this field, with its length.
+    name: Vec<u8>,
+    /// Remaining bytes of the current string.
+    text: usize,
+}
+
+impl FieldDecoder {
+    fn apply(&mut self, mut data: &mut [u8]) {
+        while !data.is_empty() {
+            let mut count = 1;
+            if let Next::Text = self.next {
+                count = self.text.min(data.len());
+                if self.is_authority {
+                    data[..count].fill(b'a');
+                }
+                self.add_to_name(&data[..count]);
+                self.text -= count;
+                self.end_text();
+            } else {
+                self.apply_byte(&mut data[0]);
+            }
+            data = &mut data[count..];
+        }
+    }
+
+    fn apply_byte(&mut self, byte: &mut u8) {
+        let (is_last, low) = (*byte < 0x80, *byte & 0x7f);
+        match self.next {
+            Next::Field => {
+                let (has_value, index_max) = match *byte {
+                    0x80.. => (false, 0x7f),
+                    0x40.. => (true, 0x3f),
+                    0x20.. => (false, 0x1f),
+                    _ => (true, 0x0f),
+                };
+                let index = *byte & index_max;
+                self.strings = u8::from(has_value) + u8::from(has_value && index == 0);
+                self.is_authority = has_value && index == AUTHORITY;
+                self.next = if index == index_max {
+                    Next::Index
+                } else {
+                    self.next_string()
+                };
+            }
+            Next::Index if is_last => self.next = self.next_string(),
+            Next::Index => {}
+            Next::Length => {
+                self.text = usize::from(low);
+                self.add_to_name(&[*byte]);
+                if self.is_authority {
+                    // Clears the Huffman flag, because the replacement is plain text. It is not longer than the decoded original, so
+                    // the library's dynamic table never evicts an entry that the client still uses.
+                    *byte = low;
+                }
+                self.next = Next::MoreLength(0);
+                if low < 0x7f {
+                    self.end_text();
+                }
+            }
+            Next::MoreLength(shift) => {
+                // The library rejects longer texts.
+                self.text += usize::from(low) << shift.min(21);
+                self.next = Next::MoreLength(shift + 7);
+                if is_last {
+                    self.end_text();
+                }
+            }
+            Next::Text => {}
+        }
+    }
+
+    /// Records the first bytes of a literal name, to compare them with `:authority`.
+    fn add_to_name(&mut self, bytes: &[u8]) {
+        if self.strings == 2 {
+            self.name
+                .extend(bytes.iter().take(AUTHORITY_LITERALS[0].len() - self.name.len()));
+        }
+    }
+
+    /// Continues with the next string if the current one is complete.
+    fn end_text(&mut self) {
+        self.next = Next::Text;
+        if self.text == 0 {
+            self.is_authority = AUTHORITY_LITERALS.contains(&self.name.as_slice());
+            self.name.clear();
+            self.strings -= 1;
+            self.next = self.next_string();
+        }
+    }
+
+    fn next_string(&self) -> Next {
+        if self.strings > 0 {
+            Next::Length
+        } else {
+            Next::Field
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+    fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+        let [high, low] = [payload.len() / 256, payload.len() % 256].map(|byte| u8::try_from(byte).unwrap());
+        [&[0, high, low, kind, flags, 0, 0, 0, 1], payload].concat()
+    }
+
+    /// The fields of a request whose `:authority` has this coded text.
+    fn fields(length: &[u8], authority: &[u8]) -> Vec<u8> {
+        let before = b"\x83\x86\x44\x02/a\x3f\xe1\x1f".as_slice();
+        // A literal name, an index of two bytes, and a text with a long length.
+        let after = [
+            b"\x40\x01x\x01y\x0f\x20\x01z\x5f\x7f\x49".as_slice(),
+            &[b'#'; 200],
+        ]
+        .concat();
+        let [plain, huffman] = AUTHORITY_LITERALS.map(|name| [b"\x40", name, length, authority].concat());
+        let similar = b"\x40\x0b:authority2\x01#";
+        [
+            before, b"\x41", length, authority, &plain, similar, &huffman, &after, b"\xbe",
+        ]
+        .concat()
+    }
+
+    /// A connection with `fields`, in frames with all flags.
+    fn connection(fields: &[u8]) -> Vec<u8> {
+        let (first, rest) = fields.split_at(15);
+        let padded = [b"\x03\0\0\0\0\x09".as_slice(), first, b"\x41\x01#"].concat();
+        [
+            PREFACE,
+            &frame(0x4, 0, b"\0\x03\0\0\0\x64"),
+            &frame(HEADERS, PADDED | PRIORITY, &padded),
+            &frame(CONTINUATION, 0x4, rest),
+            &frame(0, PADDED, b"\x01\x41\x01#\0"),
+            &frame(HEADERS, PADDED, b"\x01\0"),
+            &frame(HEADERS, 0x4, fields),
+        ]
+        .concat()
+    }
+
+    #[test]
+    fn any_authority_becomes_valid_and_nothing_else_changes() {
+        let long = [b'#'; 300];
+        for (length, authority, new_length) in [
+            (b"\x02".as_slice(), b"#[".as_slice(), b"\x02".as_slice()),
+            (b"\x85", b"\xff\xfa\x12\x34\x56", b"\x05"),
+            (b"\xff\xad\x01", &long, b"\x7f\xad\x01"),
+        ] {
+            let received = connection(&fields(length, authority));
+            let expected = connection(&fields(new_length, &vec![b'a'; authority.len()]));
+            assert_eq!(received.len(), expected.len());
+            for part in 1..received.len() {
+                let mut changed = received.clone();
+                let mut filter = AuthorityFilter::new(PREFACE.len());
+                changed.chunks_mut(part).for_each(|data| filter.apply(data));
+                assert_eq!(changed, expected, "in parts of {part} bytes");
+            }
+        }
+    }
+
+    #[test]
+    fn malformed_frames_do_not_panic() {
+        use rand::{Rng, SeedableRng};
+        let mut rng = rand::rngs::StdRng::seed_from_u64(1);
+        for _ in 0..10_000 {
+            let mut bytes = vec![0; 300];
+            rng.fill_bytes(&mut bytes);
+            bytes[..4].copy_from_slice(&[0, 0, 250, HEADERS]);
+            AuthorityFilter::new(0).apply(&mut bytes);
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! The JSON gateway: serves calls of the etcd API as JSON over HTTP/1.1, as etcd's gateway does.
+//!
+//! It converts each request to a gRPC request for the router of the port (`request`), and the response back to JSON while it is
+//! sent (`response`).
+
+mod json;
+mod request;
+mod response;
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use http_body_util::Full;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
+use serde::Serialize;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use tonic::codegen::{BoxFuture, Service};
+use tonic::{Code, Status};
+
+use crate::server::admission::Budget;
+use crate::server::uploads::Upload;
+
+use request::{SMALL_BODY_BYTES, collect};
+
+/// Prefixes of the paths. `/v3beta/` and `/v3alpha/` are those of older clients.
+const PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
+/// Path after the prefix, service and method.
+const METHODS: [(&str, &str, &str); 19] = [
+    ("kv/range", "KV", "Range"),
+    ("kv/put", "KV", "Put"),
+    ("kv/deleterange", "KV", "DeleteRange"),
+    ("kv/txn", "KV", "Txn"),
+    ("lease/grant", "Lease", "LeaseGrant"),
+    ("lease/revoke", "Lease", "LeaseRevoke"),
+    ("lease/keepalive", "Lease", "LeaseKeepAlive"),
+    ("lease/timetolive", "Lease", "LeaseTimeToLive"),
+    ("lease/leases", "Lease", "LeaseLeases"),
+    ("kv/lease/revoke", "Lease", "LeaseRevoke"),
+    ("kv/lease/timetolive", "Lease", "LeaseTimeToLive"),
+    ("kv/lease/leases", "Lease", "LeaseLeases"),
+    ("cluster/member/list", "Cluster", "MemberList"),
+    ("maintenance/alarm", "Maintenance", "Alarm"),
+    ("maintenance/status", "Maintenance", "Status"),
+    ("maintenance/defragment", "Maintenance", "Defragment"),
+    ("maintenance/hash", "Maintenance", "Hash"),
+    ("maintenance/hashkv", "Maintenance", "HashKV"),
+    ("maintenance/transfer-leadership", "Maintenance", "MoveLeader"),
+];
+/// Maximum time to read the body of a request that is rejected.
+const UNUSED_BODY_WAIT: Duration = Duration::from_secs(5);
+/// Length of the prefix of a gRPC message: compression flag and length.
+const PREFIX_BYTES: usize = 5;
+
+static ROUTES: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::new(|| {
+    let pool = DescriptorPool::decode(nezha_api::FILE_DESCRIPTOR_SET).unwrap_or_default();
+    let find = |(path, service, method): (&'static str, &str, &str)| {
+        let service = pool.get_service_by_name(&format!("etcdserverpb.{service}"))?;
+        let method = service.methods().find(|found| found.name() == method)?;
+        Some((path, method))
+    };
+    METHODS.into_iter().filter_map(find).collect()
+});
+
+/// Serves JSON calls by the gRPC service `S`.
+#[derive(Clone)]
+pub struct Gateway<S> {
+    grpc: S,
+    requests: Budget,
+}
+
+impl<S> Gateway<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Send + 'static,
+    S::Future: Send,
+{
+    /// Creates a gateway. `requests` counts the bytes of the requests.
+    pub fn new(grpc: S, requests: Budget) -> Self {
+        Self { grpc, requests }
+    }
+
+    /// Responds to a request.
+    pub fn call(self, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
+        Box::pin(async move {
+            // A browser sets this header for each POST of a web page, which could otherwise write to a local member.
+            if request.headers().contains_key(header::ORIGIN) {
+                let text = "requests of web pages are refused";
+                return Ok(error_response(&Status::permission_denied(text)));
+            }
+            let path = request.uri().path().to_owned();
+            let name = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
+            let method = name.and_then(|name| ROUTES.get(name));
+            let Some(method) = method.filter(|_| request.method() == Method::POST) else {
+                let response = if method.is_some() {
+                    let text = Body::new(Full::from("Method Not Allowed\n"));
+                    self::response(StatusCode::METHOD_NOT_ALLOWED, "text/plain", text)
+                } else {
+                    let text = format!("this version of Nezha does not support {path}");
+                    error_response(&Status::unimplemented(text))
+                };
+                // Reads the rest of a small body, because hyper closes a connection with unread data.
+                let mut upload =
+                    Upload::new(self.requests.uploads.clone(), Instant::now() + UNUSED_BODY_WAIT);
+                let _ = collect(request.into_body(), SMALL_BODY_BYTES, &mut upload).await;
+                return Ok(response);
+            };
+            Ok(match self.respond(method, request).await {
+                Ok(response) => response,
+                Err(status) if method.is_server_streaming() => {
+                    json_response(http_status(status.code()), stream_error_body(&status))
+                }
+                Err(status) => error_response(&status),
+            })
+        })
+    }
+
+    async fn respond(
+        mut self,
+        method: &MethodDescriptor,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Status> {
+        let call = request::to_grpc(method, request, &self.requests).await?;
+        let response = match self.grpc.call(call).await {
+            Ok(response) => response,
+            Err(never) => match never {},
+        };
+        let body = response::json_body(method, response).await?;
+        Ok(self::response(StatusCode::OK, "application/json", body))
+    }
+}
+
+/// Body of the response to a failed call. Clients may compare it, so the order of the fields is that of etcd, here and below.
+#[derive(Serialize)]
+struct ErrorBody<'a> {
+    error: &'a str,
+    code: i32,
+    message: &'a str,
+}
+
+/// Error at the end of a stream.
+#[derive(Serialize)]
+struct StreamError<'a> {
+    grpc_code: i32,
+    http_code: u16,
+    message: &'a str,
+    http_status: Option<&'static str>,
+}
+
+/// Returns the response to a call that failed with `status`.
+pub fn error_response(status: &Status) -> Response<Body> {
+    let (message, code) = (status.message(), i32::from(status.code()));
+    let body = ErrorBody {
+        error: message,
+        code,
+        message,
+    };
+    json_response(http_status(status.code()), to_vec(&body))
+}
+
+/// Returns the last line of a stream that failed with `status`.
+fn stream_error_body(status: &Status) -> Vec<u8> {
+    let http = http_status(status.code());
+    let error = StreamError {
+        grpc_code: i32::from(status.code()),
+        http_code: http.as_u16(),
+        message: status.message(),
+        http_status: http.canonical_reason(),
+    };
+    to_vec(&HashMap::from([("error", error)]))
+}
+
+/// Never fails for the types in this file.
+fn to_vec(body: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(body).unwrap_or_default()
+}
+
+fn json_response(status: StatusCode, body: Vec<u8>) -> Response<Body> {
+    response(status, "application/json", Body::new(Full::from(body)))
+}
+
+fn response(status: StatusCode, content_type: &'static str, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    let content_type = HeaderValue::from_static(content_type);
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
+}
+
+/// Returns the HTTP status that belongs to a gRPC code in etcd's gateway.
+fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+#[cfg(test)]
+#[path = "gateway_test.rs"]
+mod tests;

@@ -1,0 +1,50 @@
+//! Limits the memory for the keys that all range reads and transactions of a node return. (I12)
+//!
+//! The size of a range is unknown until it is read. Each call therefore first reads with a small reservation. If the keys do not
+//! fit, the call reads again with the next larger one. At the end, it releases the bytes that it has not used. Each size has its own
+//! share of the budget, so that a small range does not wait behind large ones.
+
+use std::time::Duration;
+
+use crate::server::admission::Budget;
+use crate::server::forward::CallKind;
+use crate::txn::RANGES_BYTES_MAX;
+
+/// Sizes of the reservations below [`RANGES_BYTES_MAX`], in bytes.
+const SMALL_BYTES: u64 = 2 << 20;
+const MEDIUM_BYTES: u64 = 16 << 20;
+
+/// The memory for the keys of ranges on one node.
+pub struct RangeBudget {
+    small_reads: Budget,
+    /// Separate from the reads, because writes may wait long for a majority.
+    small_writes: Budget,
+    medium: Budget,
+    /// Fits one read of [`RANGES_BYTES_MAX`], and some responses that slow clients still receive.
+    pub large: Budget,
+}
+
+impl RangeBudget {
+    /// Creates the budget of the node called `node`. Calls wait at most `wait` for a reservation.
+    pub fn new(node: &str, wait: Duration) -> Self {
+        Self {
+            small_reads: Budget::new("small ranges", node, 64 * SMALL_BYTES, wait),
+            small_writes: Budget::new("small ranges of writes", node, 64 * SMALL_BYTES, wait),
+            medium: Budget::new("medium ranges", node, 4 * MEDIUM_BYTES, wait),
+            large: Budget::new("large ranges", node, RANGES_BYTES_MAX + (64 << 20), wait),
+        }
+    }
+
+    /// Returns the reservations that a call tries in this order: the share, and the number of bytes.
+    pub fn reservations(&self, kind: CallKind) -> [(&Budget, u64); 3] {
+        let small = match kind {
+            CallKind::Read => &self.small_reads,
+            CallKind::Write => &self.small_writes,
+        };
+        [
+            (small, SMALL_BYTES),
+            (&self.medium, MEDIUM_BYTES),
+            (&self.large, RANGES_BYTES_MAX),
+        ]
+    }
+}
