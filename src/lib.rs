@@ -20,7 +20,6 @@ mod server;
 mod storage;
 #[cfg(test)]
 mod test_seeds;
-mod txn;
 
 pub use config::{Config, Options};
 pub use local::{LocalOptions, run_local};
@@ -44,7 +43,7 @@ pub mod internals {
     pub use crate::gc::rewrite;
     pub use crate::membership::DataDir;
     pub use crate::storage::{
-        ApplyContext, HashOptions, Store, StoreError, StoreOptions, SuperVersion, ValueReader,
+        ApplyContext, HashOptions, Store, StoreError, StoreOptions, SuperVersion, ValueReader, command,
     };
 
     // The index: its interface, its engines and its entries.

@@ -326,8 +326,10 @@ fn invalid_records_are_rejected() {
     let mut bad = encode_record(1, b"l", b"v").to_vec();
     *bad.last_mut().unwrap() ^= 1;
     assert!(matches!(writer.append(&bad.into()), Err(Error::Malformed(_))));
-    let delete = nezha_vlog::Draft::delete(b"m", nezha_vlog::Precondition::None).seal(3);
-    let delete = delete.ops().next().unwrap().record;
+    let delete = nezha_vlog::Command::delete(b"m").seal(3);
+    let delete = delete
+        .as_bytes()
+        .slice(nezha_vlog::format::COMMAND_HEADER_LEN as usize..);
     assert!(matches!(writer.append(&delete), Err(Error::Malformed(_))));
     writer.append(&encode_record(4, b"n", b"")).unwrap();
     writer.finish().unwrap();

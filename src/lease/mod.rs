@@ -23,8 +23,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::raft::{RaftHandle, ReadError, ServerState};
 use crate::storage::index::Lease;
-use crate::storage::{ApplyResult, Store};
-use crate::txn::{Refusal, request_draft};
+use crate::storage::txn::Refusal;
+use crate::storage::{Store, command};
 use timers::Timers;
 
 /// Shortest TTL in seconds: shorter ones would end during an election.
@@ -197,11 +197,8 @@ impl Lessor {
             let revoke = LogRequest::LeaseRevoke(LeaseRevoke { id, grant_index });
             let lessor = self.clone();
             tokio::spawn(async move {
-                let written = lessor.raft.write(request_draft(revoke, &[])).await;
-                let is_over = match written.map(|written| written.result) {
-                    Ok(ApplyResult::Request(result)) => !matches!(result, Err(Refusal::Alarm(_))),
-                    _ => false,
-                };
+                let written = lessor.raft.write(command::request(revoke)).await;
+                let is_over = written.is_ok_and(|result| !matches!(result, Err(Refusal::Alarm(_))));
                 lessor.state.lock().timers.revoked(id, grant_index, is_over);
                 lessor.changed.notify_waiters();
                 tracing::debug!(lease = format!("{id:x}"), is_over, "revoked an expired lease");
@@ -229,7 +226,7 @@ impl Lessor {
             let lessor = self.clone();
             // If it fails, the next checkpoint follows.
             tokio::spawn(async move {
-                drop(lessor.raft.write(request_draft(checkpoint, &[])).await);
+                drop(lessor.raft.write(command::request(checkpoint)).await);
                 lessor.state.lock().timers.end_checkpoint(&ids);
                 lessor.changed.notify_waiters();
             });
@@ -320,7 +317,7 @@ impl Lessor {
         let checkpoint = LogRequest::LeaseCheckpoint(LeaseCheckpoint {
             leases: vec![cleared],
         });
-        let written = self.raft.write(request_draft(checkpoint, &[])).await;
+        let written = self.raft.write(command::request(checkpoint)).await;
         written.map(drop).map_err(|error| ReadError::Unavailable {
             reason: error.to_string(),
         })

@@ -155,7 +155,7 @@ impl Port {
 /// A running node.
 pub struct Node {
     state: Arc<NodeState>,
-    services: Services,
+    services: Arc<Services>,
     gc: Arc<GcWorker>,
     raft_ended: JoinHandle<String>,
     announcer: JoinHandle<BootstrapError>,
@@ -279,7 +279,7 @@ impl Node {
         let write_controller = Arc::new(WriteController::new(disk_reserve_bytes));
         let settings = gc_settings(&config);
         let gc = GcWorker::spawn(store.clone(), raft.clone(), write_controller, settings);
-        let state = NodeState::new(&config, &identity, raft, store, net.dialer.clone(), certificates);
+        let state = NodeState::new(&config, &identity, raft, store, certificates);
         let state = Arc::new(state);
         tokio::spawn({
             let state = state.clone();
@@ -288,7 +288,15 @@ impl Node {
         let lessor = Lessor::new(state.raft.clone(), state.store.clone(), config.election_timeout);
         let lessor = Arc::new(lessor);
         tokio::spawn(lessor.clone().run());
-        let services = Services::new(&config, &parts.version, &state, gc.clone(), lessor);
+        let services = Services::new(
+            &config,
+            &parts.version,
+            &state,
+            gc.clone(),
+            lessor,
+            net.dialer.clone(),
+        );
+        let services = Arc::new(services);
         router.open(&services);
         let raft_ended = tokio::spawn({
             let state = state.clone();
@@ -300,7 +308,7 @@ impl Node {
         tokio::spawn(leadership.watch());
         // A simulation has its own comparison of the replicas.
         if !parts.env.executor.is_simulated() {
-            tokio::spawn(services.replicas.clone().run());
+            tokio::spawn(services.maintenance.replicas.clone().run());
         }
         Ok(Self {
             state,

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use nezha_vlog::format::{FrameHeader, FrameKind, segment_path};
 use nezha_vlog::inspect::{self, Item};
-use nezha_vlog::{OpKind, Precondition, Record, ValueRef};
+use nezha_vlog::{Record, ValueRef};
 use serde::Serialize;
 
 use super::{OfflineError, StoppedNode};
@@ -55,7 +55,7 @@ pub fn dump(dir: &Path, format: DumpFormat, out: &mut dyn Write) -> Result<(), O
             file: segment.path().display().to_string(),
             bytes: summary.file_bytes,
         });
-        let walked = segment.walk(&mut |at, record| printer.line(&record_line(at, &record, "put", None)));
+        let walked = segment.walk(&mut |at, record| printer.line(&record_line(at, &record)));
         if let Err(error) = walked {
             printer.line(&Line::Corruption {
                 location: segment.path().display().to_string(),
@@ -107,8 +107,7 @@ enum Line {
     Record {
         offset: u64,
         op: &'static str,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        precondition: Option<String>,
+
         key: String,
         log_index: u64,
         value_bytes: usize,
@@ -186,19 +185,14 @@ impl fmt::Display for Line {
             Line::Record {
                 offset,
                 op,
-                precondition,
                 key,
                 log_index,
                 value_bytes,
                 value_crc32,
             } => {
-                let only_if = precondition
-                    .as_ref()
-                    .map(|p| format!(" if {p}"))
-                    .unwrap_or_default();
                 write!(
                     f,
-                    "{offset:>12}     {op} \"{key}\" at {log_index}{only_if}: {value_bytes} bytes, crc32 {value_crc32}"
+                    "{offset:>12}     {op} \"{key}\" at {log_index}: {value_bytes} bytes, crc32 {value_crc32}"
                 )
             }
             Line::Footer {
@@ -280,18 +274,8 @@ fn log_line(log_dir: &Path, item: Item) -> Line {
         },
         Item::Frame { offset, header, .. } => frame_line(offset, &header),
         Item::Record {
-            value_ref,
-            kind,
-            precondition,
-            record,
-            ..
-        } => {
-            let op = match kind {
-                OpKind::Put => "put",
-                OpKind::Delete => "delete",
-            };
-            record_line(value_ref, &record, op, Some(precondition))
-        }
+            value_ref, record, ..
+        } => record_line(value_ref, &record),
         Item::Footer {
             offset,
             bytes,
@@ -339,16 +323,10 @@ fn frame_line(offset: u64, header: &FrameHeader) -> Line {
     }
 }
 
-fn record_line(at: ValueRef, record: &Record, op: &'static str, precondition: Option<Precondition>) -> Line {
-    let precondition = match precondition {
-        None | Some(Precondition::None) => None,
-        Some(Precondition::Absent) => Some("absent".to_owned()),
-        Some(Precondition::ModRevision(revision)) => Some(format!("mod_revision is {revision}")),
-    };
+fn record_line(at: ValueRef, record: &Record) -> Line {
     Line::Record {
         offset: at.offset,
-        op,
-        precondition,
+        op: if record.is_delete { "delete" } else { "put" },
         key: record.key.escape_ascii().to_string(),
         log_index: record.log_index,
         value_bytes: record.value.len(),

@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use bytes::Bytes;
-use nezha_vlog::{
-    Draft, Entry, EntryMeta, EntryMetaPayload, LogId, OpKind, OpMeta, Payload, Precondition, SegmentId,
-    ValueRef, Vote, encode_record,
-};
+use nezha_vlog::{Command, Entry, LogId, Payload, RecordRef, SegmentId, ValueRef, Vote, encode_record};
 
 use super::*;
 use crate::storage::apply_entries;
@@ -83,24 +80,20 @@ impl Planted {
         log.purge(id(100), Box::new(|done| done.unwrap())).unwrap();
         for index in 101..140u64 {
             let key = format!("b-{:02}", index % 15);
-            let draft = match index % 7 {
-                0 => Draft::delete(key.as_bytes(), Precondition::None),
-                _ => Draft::put(
-                    key.as_bytes(),
-                    &vec![index as u8; 9 * (index as usize % 40)],
-                    Precondition::None,
-                ),
+            let command = match index % 7 {
+                0 => Command::delete(key.as_bytes()),
+                _ => Command::put(key.as_bytes(), &vec![index as u8; 9 * (index as usize % 40)]),
             };
             let entry = Entry {
                 log_id: id(index),
-                payload: Payload::Command(draft.seal(index)),
+                payload: Payload::Command(command.seal(index)),
             };
             log.append(vec![entry], Box::new(|done| done.unwrap())).unwrap();
             while writer.step().unwrap().is_some() {}
         }
         apply_entries(
             store.index().as_ref(),
-            log.entry_metas(101..140, 16).unwrap(),
+            log.entries_without_values(101..140, 16).unwrap(),
             &|_| 0,
         )
         .unwrap();
@@ -427,18 +420,17 @@ fn a_torn_tail_is_not_corruption_but_a_value_ref_into_it_is() {
             offset: offset as u64,
             value_len: 60,
         };
-        let head = EntryMeta {
+        let head = Entry {
             log_id: id(140),
-            payload: EntryMetaPayload::Command {
+            payload: Payload::Command(Command::WithoutValues {
                 request: Bytes::new(),
-                ops: vec![OpMeta {
-                    kind: OpKind::Put,
-                    precondition: Precondition::None,
+                records: vec![RecordRef {
+                    is_delete: false,
                     key: Bytes::from_static(b"b-04"),
                     value_ref: at,
                     inline: None,
                 }],
-            },
+            }),
         };
         apply_entries(index, vec![head], &|_| 0).unwrap();
         unchanged(index)

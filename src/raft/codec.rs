@@ -11,7 +11,7 @@ use openraft::impls::leader_id_adv::LeaderId;
 use openraft::raft::{StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse};
 use prost::Message;
 
-use super::types::{Entry, LogId, Membership, Node, Proposal, StoredMembership, TypeConfig, Vote};
+use super::types::{Entry, LogId, Membership, Node, StoredMembership, TypeConfig, Vote};
 
 /// Error for invalid bytes from disk or network.
 pub(crate) fn invalid_data(what: impl std::fmt::Display) -> io::Error {
@@ -167,44 +167,23 @@ pub(crate) fn stored_membership(at: Option<vlog::LogId>, bytes: &Bytes) -> io::R
     ))
 }
 
-fn check_log_index(command: &vlog::Command, log_id: &LogId) -> io::Result<()> {
-    match command.log_index() {
-        Some(index) if index != log_id.index => Err(invalid_data(format!(
-            "entry {log_id} contains values with log index {index}"
-        ))),
-        _ => Ok(()),
-    }
-}
-
-/// Converts an entry for the log. Sets log index and checksums of a draft.
-///
-/// Errors: `InvalidInput` for entries without values, which exist only between the log reader and apply.
-pub(crate) fn entry_to_vlog(entry: Entry) -> io::Result<vlog::Entry> {
+/// Converts an entry for the log or for apply. Seals a new command.
+pub(crate) fn entry_to_vlog(entry: Entry) -> vlog::Entry {
     let log_id = log_id_to_vlog(&entry.log_id);
     let payload = match entry.payload {
         EntryPayload::Blank => vlog::Payload::Blank,
         EntryPayload::Membership(m) => vlog::Payload::Membership(encode_membership(&m)),
-        EntryPayload::Normal(Proposal::Draft(draft)) => vlog::Payload::Command(draft.seal(log_id.index)),
-        EntryPayload::Normal(Proposal::Sealed(command)) => {
-            check_log_index(&command, &entry.log_id)?;
-            vlog::Payload::Command(command)
-        }
-        EntryPayload::Normal(Proposal::Metadata(..)) => {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                "cannot append operation metadata without the values",
-            ));
-        }
+        EntryPayload::Normal(command) => vlog::Payload::Command(command.seal(log_id.index)),
     };
-    Ok(vlog::Entry { log_id, payload })
+    vlog::Entry { log_id, payload }
 }
 
-/// Converts a complete entry from the log.
+/// Converts an entry from the log.
 pub(crate) fn entry_from_vlog(entry: vlog::Entry) -> io::Result<Entry> {
     let payload = match entry.payload {
         vlog::Payload::Blank => EntryPayload::Blank,
         vlog::Payload::Membership(bytes) => EntryPayload::Membership(decode_membership(&bytes)?),
-        vlog::Payload::Command(command) => EntryPayload::Normal(Proposal::Sealed(command)),
+        vlog::Payload::Command(command) => EntryPayload::Normal(command),
     };
     Ok(Entry {
         log_id: log_id_from_vlog(entry.log_id),
@@ -212,59 +191,15 @@ pub(crate) fn entry_from_vlog(entry: vlog::Entry) -> io::Result<Entry> {
     })
 }
 
-/// Converts an entry without values from the log, for apply.
-pub(crate) fn entry_from_meta(meta: vlog::EntryMeta) -> io::Result<Entry> {
-    let payload = match meta.payload {
-        vlog::EntryMetaPayload::Blank => EntryPayload::Blank,
-        vlog::EntryMetaPayload::Membership(bytes) => EntryPayload::Membership(decode_membership(&bytes)?),
-        vlog::EntryMetaPayload::Command { request, ops } => {
-            EntryPayload::Normal(Proposal::Metadata(request, ops))
-        }
-    };
-    Ok(Entry {
-        log_id: log_id_from_vlog(meta.log_id),
-        payload,
-    })
-}
-
-/// Inverse of [`entry_from_meta`]. Errors: `InvalidInput` for a command that was not read from the log.
-pub(crate) fn entry_to_meta(entry: Entry) -> io::Result<vlog::EntryMeta> {
-    let payload = match entry.payload {
-        EntryPayload::Blank => vlog::EntryMetaPayload::Blank,
-        EntryPayload::Membership(m) => vlog::EntryMetaPayload::Membership(encode_membership(&m)),
-        EntryPayload::Normal(Proposal::Metadata(request, ops)) => {
-            vlog::EntryMetaPayload::Command { request, ops }
-        }
-        EntryPayload::Normal(other) => {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                format!("apply expects operation metadata, got a {other}"),
-            ));
-        }
-    };
-    Ok(vlog::EntryMeta {
-        log_id: log_id_to_vlog(&entry.log_id),
-        payload,
-    })
-}
-
-/// Converts an entry for another member. Errors: `InvalidInput` for an entry without values.
-pub(crate) fn entry_to_peer(entry: Entry) -> io::Result<peer::Entry> {
+/// Converts an entry with its values for another member.
+pub(crate) fn entry_to_peer(entry: Entry) -> peer::Entry {
     let log_id = Some(log_id_to_peer(&entry.log_id));
     let payload = match entry.payload {
         EntryPayload::Blank => None,
         EntryPayload::Membership(m) => Some(peer::entry::Payload::Membership(encode_membership(&m))),
-        EntryPayload::Normal(Proposal::Sealed(command)) => {
-            Some(peer::entry::Payload::Command(command.as_bytes().clone()))
-        }
-        EntryPayload::Normal(other) => {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                format!("replication expects complete entries, got {other}"),
-            ));
-        }
+        EntryPayload::Normal(command) => Some(peer::entry::Payload::Command(command.as_bytes().clone())),
     };
-    Ok(peer::Entry { log_id, payload })
+    peer::Entry { log_id, payload }
 }
 
 /// Converts an entry from another member, and verifies the checksum of each record.
@@ -277,8 +212,12 @@ pub(crate) fn entry_from_peer(entry: peer::Entry) -> io::Result<Entry> {
         Some(peer::entry::Payload::Membership(bytes)) => EntryPayload::Membership(decode_membership(&bytes)?),
         Some(peer::entry::Payload::Command(bytes)) => {
             let command = vlog::Command::from_bytes(bytes).map_err(invalid_data)?;
-            check_log_index(&command, &log_id)?;
-            EntryPayload::Normal(Proposal::Sealed(command))
+            if let Some(index) = command.log_index().filter(|index| *index != log_id.index) {
+                return Err(invalid_data(format!(
+                    "entry {log_id} contains values with log index {index}"
+                )));
+            }
+            EntryPayload::Normal(command)
         }
     };
     Ok(Entry { log_id, payload })
@@ -313,7 +252,7 @@ fn display(id: Option<&LogId>) -> String {
 /// Approximate size of an entry in a message, in bytes.
 pub(crate) fn entry_bytes(entry: &Entry) -> u64 {
     match &entry.payload {
-        EntryPayload::Normal(Proposal::Sealed(command)) => command.as_bytes().len() as u64 + 64,
+        EntryPayload::Normal(command) => command.size() + 64,
         _ => 256,
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use nezha_api::client::Dialer;
-use nezha_vlog::{Draft, Writer};
+use nezha_vlog::{Command, Writer};
 use openraft::errors::ClientWriteError;
 use openraft::metrics::WaitError;
 use openraft::raft::ClientWriteResult;
@@ -31,7 +31,7 @@ use super::responder::CallbackResponder;
 use super::settings::Settings;
 use super::snapshot::{TransferLimits, TransferTimeouts};
 use super::state_machine::StateMachine;
-use super::types::{Node, NodeId, Proposal, TypeConfig};
+use super::types::{Node, NodeId, TypeConfig};
 use super::write_stages::{StageTimes, WriteStages};
 use crate::storage::ApplyResult;
 use crate::storage::Store;
@@ -44,17 +44,6 @@ const TRANSFER_DEADLINE: Duration = Duration::from_secs(5);
 const PURGE_WAIT: Duration = Duration::from_secs(60);
 /// Interval after which snapshot and purge are requested from openraft again.
 const PURGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Result of a committed write, also if its precondition was not met.
-#[derive(Debug)]
-pub struct Written {
-    /// Raft log index of the write.
-    pub log_index: u64,
-    /// Term of the leader that proposed it.
-    pub term: u64,
-    /// What the write has changed.
-    pub result: ApplyResult,
-}
 
 /// Limit up to which this member may purge its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -195,8 +184,8 @@ impl RaftHandle {
     /// the bytes in flight.
     pub async fn propose(
         &self,
-        draft: Draft,
-        done: impl FnOnce(Result<Written, WriteError>) + Send + 'static,
+        command: Command,
+        done: impl FnOnce(Result<ApplyResult, WriteError>) + Send + 'static,
     ) {
         #[cfg(debug_assertions)]
         let store = self.store.clone();
@@ -208,16 +197,13 @@ impl RaftHandle {
             done(write_result(result));
         });
         // If Raft has stopped, it drops the responder, which then calls `done`.
-        let _ = self
-            .raft
-            .client_write_ff(Proposal::Draft(draft), Some(responder))
-            .await;
+        let _ = self.raft.client_write_ff(command, Some(responder)).await;
     }
 
     /// Proposes a write and waits until it is applied on this member; see [`RaftHandle::propose`].
-    pub async fn write(&self, draft: Draft) -> Result<Written, WriteError> {
+    pub async fn write(&self, command: Command) -> Result<ApplyResult, WriteError> {
         let (tx, rx) = oneshot::channel();
-        self.propose(draft, move |result| {
+        self.propose(command, move |result| {
             let _ = tx.send(result);
         })
         .await;
@@ -462,13 +448,9 @@ fn raft_stopped() -> WriteError {
 }
 
 /// Converts openraft's result of a proposal.
-fn write_result(result: Option<ClientWriteResult<TypeConfig>>) -> Result<Written, WriteError> {
+fn write_result(result: Option<ClientWriteResult<TypeConfig>>) -> Result<ApplyResult, WriteError> {
     match result {
-        Some(Ok(done)) => Ok(Written {
-            log_index: done.log_id.index,
-            term: done.log_id.leader_id.term,
-            result: done.data,
-        }),
+        Some(Ok(done)) => Ok(done.data),
         Some(Err(ClientWriteError::ForwardToLeader(to))) => Err(WriteError::NotLeader {
             leader: leader_of(&to),
         }),

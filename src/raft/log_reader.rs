@@ -13,7 +13,7 @@ use openraft::storage::RaftLogReader;
 use tokio::sync::watch;
 
 use super::catch_up_limiter::CatchUpLimiter;
-use super::codec::{entry_from_meta, entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vlog};
+use super::codec::{entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vlog};
 use super::log_writer::to_io;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use crate::env::Executor;
@@ -89,10 +89,10 @@ impl LogReader {
     /// submission sequences, because a log index can be truncated and written again.
     ///
     /// Errors: the log writer stopped, or the first entry is missing, because apply must never skip one.
-    async fn durable_metas(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+    async fn durable_entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
         #[cfg(debug_assertions)]
         if super::planted_bugs::is_enabled(super::planted_bugs::Bug::FlushWithoutLog) {
-            return super::planted_bugs::undurable_metas(&self.log, range);
+            return super::planted_bugs::undurable_entries(&self.log, range);
         }
         let first = range.start;
         let seq = self.log.seq_of(range.clone()).map_err(to_io)?;
@@ -101,19 +101,20 @@ impl LogReader {
             io::Error::other("the log writer stopped before the entries to apply were durable")
         })?;
         let (log, inline_max) = (self.log.clone(), self.inline_max);
-        let metas = if log.is_cached(range.start) {
-            log.entry_metas(range, inline_max)
+        let entries = if log.is_cached(range.start) {
+            log.entries_without_values(range, inline_max)
         } else {
-            self.blocking(move || log.entry_metas(range, inline_max)).await?
+            self.blocking(move || log.entries_without_values(range, inline_max))
+                .await?
         };
-        let metas = metas.map_err(|error| self.corruption.record(error))?;
-        if metas.first().is_none_or(|meta| meta.log_id.index != first) {
+        let entries = entries.map_err(|error| self.corruption.record(error))?;
+        if entries.first().is_none_or(|entry| entry.log_id.index != first) {
             return Err(invalid_data(format!(
                 "log entry {first} is missing; {} later entries exist",
-                metas.len()
+                entries.len()
             )));
         }
-        metas.into_iter().map(entry_from_meta).collect()
+        entries.into_iter().map(entry_from_vlog).collect()
     }
 
     /// Runs a disk read on a blocking thread. Errors: the runtime is shutting down.
@@ -146,7 +147,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         let mut range = self.clamp(range);
         let mut entries = Vec::new();
         while !range.is_empty() {
-            let some = self.durable_metas(range.clone()).await?;
+            let some = self.durable_entries(range.clone()).await?;
             range.start += some.len() as u64;
             entries.extend(some);
         }
@@ -177,7 +178,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
                 return None;
             }
             let end = range.end.min(range.start.saturating_add(APPLY_ENTRIES));
-            match reader.durable_metas(range.start..end).await {
+            match reader.durable_entries(range.start..end).await {
                 Ok(entries) => {
                     let next = range.start + entries.len() as u64;
                     Some((entries.into_iter().map(Ok).collect(), (reader, next..range.end)))

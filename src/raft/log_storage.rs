@@ -127,10 +127,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries
-            .into_iter()
-            .map(entry_to_vlog)
-            .collect::<io::Result<Vec<_>>>()?;
+        let entries = entries.into_iter().map(entry_to_vlog).collect::<Vec<_>>();
         let (stages, queued) = (self.stages.clone(), Instant::now());
         let last_index = entries.last().map_or(0, |entry| entry.log_id.index);
         let done: SyncCallback = Box::new(move |result| {

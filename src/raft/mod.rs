@@ -40,7 +40,7 @@ mod raft_test;
 
 pub use conflict::EXIT_CONFLICT;
 pub use errors::{AdminError, ReadError, StartError, WriteError};
-pub use handle::{Purgeable, RaftHandle, Written};
+pub use handle::{Purgeable, RaftHandle};
 pub use log_writer::EXIT_LOG_FAILED;
 pub use metrics::{MemberInfo, Metrics};
 pub use network::{EXIT_REFUSED, PeerIdentity, PeerServer};

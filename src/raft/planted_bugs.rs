@@ -5,20 +5,20 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use nezha_vlog as vlog;
-use nezha_vlog::{EntryMeta, EntryMetaPayload, OpMeta, Payload, SegmentId, ValueRef};
+use nezha_vlog::{Command, Payload, RecordRef, SegmentId, ValueRef};
 use openraft::errors::{ClientWriteError, Fatal};
 use openraft::raft::ClientWriteResult;
 use openraft::raft::linearizable_read::{Linearizer, ReadLogId};
 use parking_lot::Mutex;
 
-use super::codec::{entry_from_meta, invalid_data, max_node_id};
+use super::codec::{entry_from_vlog, invalid_data, max_node_id};
 use super::errors::ReadError;
-use super::handle::Written;
 use super::network::Raft;
 use super::read_index::ReadPoint;
 use super::types::{Entry, TypeConfig};
 use crate::storage::Store;
-use crate::storage::{ApplyResult, WriteResult, apply_entries};
+use crate::storage::txn::{CommandResult, OperationResult, TxnResult};
+use crate::storage::{ApplyResult, apply_entries};
 
 /// A bug that the environment variable `NEZHA_PLANTED_BUG` enables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,69 +57,61 @@ pub(crate) fn is_enabled(bug: Bug) -> bool {
     *chosen == Some(bug)
 }
 
-/// Metadata of an entry that may not be durable yet, with all values inline.
-fn entry_meta(entry: vlog::Entry) -> EntryMeta {
-    let payload = match entry.payload {
-        Payload::Blank => EntryMetaPayload::Blank,
-        Payload::Membership(bytes) => EntryMetaPayload::Membership(bytes),
-        Payload::Command(command) => EntryMetaPayload::Command {
-            request: command.request(),
-            ops: command.ops().map(op_meta).collect(),
+/// Converts an entry that may not be durable yet for apply, with all values inline.
+fn with_inline_values(mut entry: vlog::Entry) -> vlog::Entry {
+    let inline = |record: vlog::Record| RecordRef {
+        key: record.key,
+        is_delete: record.is_delete,
+        value_ref: ValueRef {
+            segment: SegmentId::new(1),
+            offset: 0,
+            value_len: 0,
         },
+        inline: Some(record.value),
     };
-    EntryMeta {
-        log_id: entry.log_id,
-        payload,
+    if let Payload::Command(command) = &mut entry.payload {
+        *command = Command::WithoutValues {
+            request: command.request().to_vec().into(),
+            records: command.records().map(inline).collect(),
+        };
     }
-}
-
-fn op_meta(op: vlog::Op) -> OpMeta {
-    let value_ref = ValueRef {
-        segment: SegmentId::new(1),
-        offset: 0,
-        value_len: 0,
-    };
-    OpMeta {
-        kind: op.kind,
-        precondition: op.precondition,
-        key: op.key,
-        value_ref,
-        inline: Some(op.value),
-    }
+    entry
 }
 
 /// `flush-without-log`: entries for apply, without waiting for the log.
-pub(crate) fn undurable_metas(log: &vlog::Log, range: std::ops::Range<u64>) -> io::Result<Vec<Entry>> {
+pub(crate) fn undurable_entries(log: &vlog::Log, range: std::ops::Range<u64>) -> io::Result<Vec<Entry>> {
     let entries = log.entries(range, u64::MAX).map_err(invalid_data)?;
-    entries.into_iter().map(entry_meta).map(entry_from_meta).collect()
+    entries
+        .into_iter()
+        .map(with_inline_values)
+        .map(entry_from_vlog)
+        .collect()
 }
 
 /// `apply-before-commit`: applies entries that were just appended.
 pub(crate) fn apply_now(store: &Arc<Store>, entries: Vec<vlog::Entry>) -> io::Result<()> {
     let index = store.index();
     let applied = index.state().applied.map_or(0, |id| id.index);
-    let metas = entries
+    let entries = entries
         .into_iter()
         .filter(|entry| entry.log_id.index > applied)
-        .map(entry_meta)
+        .map(with_inline_values)
         .collect();
-    apply_entries(index.as_ref(), metas, &max_node_id)
+    apply_entries(index.as_ref(), entries, &max_node_id)
         .map(drop)
         .map_err(invalid_data)
 }
 
-/// `apply-before-commit`: removes entries that are already applied from `metas`, and returns a result for each of
+/// `apply-before-commit`: removes entries that are already applied from `entries`, and returns a result for each of
 /// them.
-pub(crate) fn already_applied(store: &Arc<Store>, metas: &mut Vec<EntryMeta>) -> Vec<ApplyResult> {
+pub(crate) fn already_applied(store: &Arc<Store>, entries: &mut Vec<vlog::Entry>) -> Vec<ApplyResult> {
     let applied = store.index().state().applied.map_or(0, |id| id.index);
-    let split = metas.partition_point(|meta| meta.log_id.index <= applied);
-    let early = metas.drain(..split);
+    let split = entries.partition_point(|entry| entry.log_id.index <= applied);
+    let early = entries.drain(..split);
     let revision = store.index().revision();
-    let result = |meta: EntryMeta| match meta.payload {
-        EntryMetaPayload::Command { .. } => ApplyResult::Write(created_at(revision)),
-        _ => ApplyResult::None,
-    };
-    early.map(result).collect()
+    early
+        .map(|entry| written_at(revision, entry.log_id.index))
+        .collect()
 }
 
 /// `stale-read-deposed`: read index without confirmation by a quorum. `None` if this node is not the leader, or has not
@@ -190,7 +182,7 @@ impl LastRound {
 pub(super) fn taken_for_applied(
     store: &Store,
     result: Option<&ClientWriteResult<TypeConfig>>,
-) -> Option<Written> {
+) -> Option<ApplyResult> {
     let Some(Err(ClientWriteError::LogEntryDiscarded(_))) = result else {
         return None;
     };
@@ -198,18 +190,18 @@ pub(super) fn taken_for_applied(
         .log()
         .last_log_id()
         .filter(|_| is_enabled(Bug::WriteLostOnTransfer))?;
-    Some(Written {
-        log_index: last.index + 1,
-        term: last.term,
-        result: ApplyResult::Write(created_at(store.index().revision() + 1)),
-    })
+    Some(written_at(store.index().revision() + 1, last.index + 1))
 }
 
-fn created_at(revision: u64) -> WriteResult {
-    WriteResult {
-        succeeded: true,
-        existed: false,
-        mod_revision: revision,
+fn written_at(revision: u64, log_index: u64) -> ApplyResult {
+    let previous = None;
+    Ok(CommandResult {
         revision,
-    }
+        log_index,
+        txn: TxnResult {
+            succeeded: true,
+            operations: vec![OperationResult::Put { revision, previous }],
+        },
+        super_version: None,
+    })
 }

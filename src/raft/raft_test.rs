@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use nezha_vlog::fs::{CrashFs, Fs};
-use nezha_vlog::{Draft, Options, Precondition, Writer};
+use nezha_vlog::{Command, Options, Writer};
 use openraft::EntryPayload;
 use openraft::StorageError;
 use openraft::entry::RaftEntry;
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use super::log_storage::LogStore;
 use super::log_writer::LogWriter;
 use super::state_machine::{FlushPolicy, StateMachine};
-use super::types::{Entry, LogId, Proposal, TypeConfig, Vote};
+use super::types::{Entry, LogId, TypeConfig, Vote};
 use crate::membership::DataDir;
 use crate::storage::index::{Engine, MapEngine, RocksEngine, RocksOptions};
 use crate::storage::{Store, StoreOptions};
@@ -146,8 +146,8 @@ pub(super) fn log_id(term: u64, index: u64) -> LogId {
 }
 
 pub(super) fn put(term: u64, index: u64, key: &[u8], value: &[u8]) -> Entry {
-    let draft = Draft::put(key, value, Precondition::None);
-    Entry::new(log_id(term, index), EntryPayload::Normal(Proposal::Draft(draft)))
+    let command = Command::put(key, value);
+    Entry::new(log_id(term, index), EntryPayload::Normal(command))
 }
 
 pub(super) fn run<F: Future>(test: F) -> F::Output {
@@ -478,10 +478,10 @@ fn concurrent_readers_get_complete_entries() {
                         let entries = reader.limited_get_log_entries(at, index + 1).await.unwrap();
                         assert!(!entries.is_empty());
                         for entry in entries {
-                            let EntryPayload::Normal(Proposal::Sealed(command)) = entry.payload else {
+                            let EntryPayload::Normal(command) = entry.payload else {
                                 panic!()
                             };
-                            let op = command.ops().next().unwrap();
+                            let op = command.records().next().unwrap();
                             assert_eq!(op.value.as_ref(), expected.lock()[at as usize]);
                             at += 1;
                         }

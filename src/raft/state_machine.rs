@@ -8,17 +8,16 @@ use std::time::{Duration, Instant};
 
 use futures::stream::Fuse;
 use futures::{FutureExt, Stream, StreamExt};
-use nezha_vlog::{EntryMeta, command_memory_bytes};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
-use super::codec::{entry_to_meta, log_id_from_vlog, max_node_id, stored_membership};
+use super::codec::{entry_to_vlog, log_id_from_vlog, max_node_id, stored_membership};
 use super::drop_on_blocking::DropOnBlocking;
 use super::full_disk::{SpaceWait, retry_until_space};
 use super::log_writer::to_io;
 use super::snapshot::{Snapshot, SnapshotBuilder, SnapshotData, SnapshotStream};
-use super::types::{LogId, Proposal, SnapshotMeta, StoredMembership, TypeConfig};
+use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use super::write_stages::WriteStages;
 use crate::metrics::APPLY_SECONDS;
 use crate::storage::{ApplyContext, ApplyResult, Store};
@@ -143,7 +142,7 @@ async fn next_batch(entries: &mut Fuse<impl Stream<Item = Item> + Unpin>) -> Opt
 fn memory_bytes(item: &Item) -> u64 {
     match item {
         Ok((entry, _)) => match &entry.payload {
-            EntryPayload::Normal(Proposal::Metadata(request, ops)) => command_memory_bytes(request, ops),
+            EntryPayload::Normal(command) => command.size(),
             _ => 0,
         },
         Err(_) => 0,
@@ -152,34 +151,34 @@ fn memory_bytes(item: &Item) -> u64 {
 
 /// Applies one batch and sends the results to the responders.
 async fn apply_batch(store: &Arc<Store>, batch: Vec<Item>, stages: &WriteStages) -> io::Result<()> {
-    let mut metas = Vec::with_capacity(batch.len());
+    let mut entries = Vec::with_capacity(batch.len());
     let mut responders: Vec<Option<ApplyResponder<TypeConfig>>> = Vec::with_capacity(batch.len());
     for item in batch {
         let (entry, responder) = item?;
-        metas.push(entry_to_meta(entry)?);
+        entries.push(entry_to_vlog(entry));
         responders.push(responder);
     }
     #[cfg(debug_assertions)]
     let early = if super::planted_bugs::is_enabled(super::planted_bugs::Bug::ApplyBeforeCommit) {
-        super::planted_bugs::already_applied(store, &mut metas)
+        super::planted_bugs::already_applied(store, &mut entries)
     } else {
         Vec::new()
     };
     // openraft saves the committed log id before it applies entries. It is absent only in tests without Raft.
-    if let (Some(committed), Some(last)) = (store.log().committed(), metas.last()) {
+    if let (Some(committed), Some(last)) = (store.log().committed(), entries.last()) {
         assert!(
             last.log_id.index <= committed.index,
             "I8: cannot apply {}: only {committed} is committed",
             last.log_id
         );
     }
-    stages.applying(metas.last().map_or(0, |meta| meta.log_id.index));
-    let has_responder = metas.iter().zip(&responders);
+    stages.applying(entries.last().map_or(0, |entry| entry.log_id.index));
+    let has_responder = entries.iter().zip(&responders);
     let responds: HashSet<u64> = has_responder
         .filter(|(_, responder)| responder.is_some())
-        .map(|(meta, _)| meta.log_id.index)
+        .map(|(entry, _)| entry.log_id.index)
         .collect();
-    let results = apply_with_space(store, metas, Arc::new(responds)).await?;
+    let results = apply_with_space(store, entries, Arc::new(responds)).await?;
     #[cfg(debug_assertions)]
     let results = early.into_iter().chain(results);
     for (responder, result) in responders.into_iter().zip(results) {
@@ -193,7 +192,7 @@ async fn apply_batch(store: &Arc<Store>, batch: Vec<Item>, stages: &WriteStages)
 /// Applies a batch. Waits for disk space first if the index might have to write files.
 async fn apply_with_space(
     store: &Arc<Store>,
-    mut metas: Vec<EntryMeta>,
+    mut entries: Vec<nezha_vlog::Entry>,
     responds: Arc<HashSet<u64>>,
 ) -> io::Result<Vec<ApplyResult>> {
     let mut wait = SpaceWait::new(store, "apply");
@@ -207,16 +206,17 @@ async fn apply_with_space(
                     let context = ApplyContext {
                         max_node_id: &max_node_id,
                         responds: &|index| responds.contains(&index),
+                        on_changes: None,
                     };
-                    Ok(applier.apply(metas, &context))
+                    Ok(applier.apply(entries, &context))
                 }
-                Err(error) => Err((metas, error)),
+                Err(error) => Err((entries, error)),
             });
         match applied.await.map_err(io::Error::other)? {
             Ok(outcomes) => return outcomes.map_err(io::Error::other),
             Err((unapplied, error)) => {
                 wait.pause(error.into()).await?;
-                metas = unapplied;
+                entries = unapplied;
             }
         }
     }
@@ -303,15 +303,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 mod tests {
     use bytes::Bytes;
     use futures::stream;
-    use nezha_vlog::{OpKind, OpMeta, Precondition, SegmentId, ValueRef};
+    use nezha_vlog::{RecordRef, SegmentId, ValueRef};
 
     use super::*;
     use crate::raft::types::Entry;
 
     fn item(index: u64, value_len: usize) -> Item {
-        let meta = OpMeta {
-            kind: OpKind::Put,
-            precondition: Precondition::None,
+        let record = RecordRef {
+            is_delete: false,
             key: Bytes::from_static(b"key"),
             value_ref: ValueRef {
                 segment: SegmentId::new(1),
@@ -322,7 +321,10 @@ mod tests {
         };
         let entry = Entry {
             log_id: log_id_from_vlog(nezha_vlog::LogId::new(1, 1, index)),
-            payload: EntryPayload::Normal(Proposal::Metadata(Bytes::new(), vec![meta])),
+            payload: EntryPayload::Normal(nezha_vlog::Command::WithoutValues {
+                request: Bytes::new(),
+                records: vec![record],
+            }),
         };
         Ok((entry, None))
     }

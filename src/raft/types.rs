@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-use bytes::Bytes;
-use nezha_vlog::{Command, Draft, OpMeta};
+use nezha_vlog::Command;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::impls::{BoxedErrorSource, InlineBatch, TokioRuntime};
 use openraft::vote::RaftLeaderId;
@@ -36,34 +35,13 @@ impl fmt::Display for Node {
     }
 }
 
-/// Application data of a log entry, in one of the three forms that it has on the write path.
-#[derive(Debug, Clone)]
-pub enum Proposal {
-    /// From a client, without log index and checksum. `append` converts it to `Sealed`, because it knows the log index.
-    Draft(Draft),
-    /// As in the log and in messages between members.
-    Sealed(Command),
-    /// From the log reader for apply: the request, and keys and value locations without values. Never sent to other members.
-    Metadata(Bytes, Vec<OpMeta>),
-}
-
-impl fmt::Display for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Draft(draft) => write!(f, "draft of {} bytes", draft.encoded_len()),
-            Self::Sealed(command) => write!(f, "command of {} bytes", command.as_bytes().len()),
-            Self::Metadata(_, ops) => write!(f, "metadata of {} operations", ops.len()),
-        }
-    }
-}
-
 /// Type configuration of openraft.
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
 pub struct TypeConfig {}
 
 // Not declared with openraft's macro, which does not support a custom responder.
 impl RaftTypeConfig for TypeConfig {
-    type D = Proposal;
+    type D = Command;
     type R = ApplyResult;
     type NodeId = NodeId;
     type Node = Node;

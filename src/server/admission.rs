@@ -4,40 +4,37 @@
 //! connections that send 16 MiB each would already be in memory. Therefore [`AdmittedBody`] first reads only the five
 //! bytes with the length of the message, and the rest when the budget has enough free bytes. Until then, the rest
 //! remains in the flow-control window of the sender. A message may arrive slowly, unless others wait for its memory: see
-//! `uploads`. The response to a forwarded get is admitted in the same way. Large responses are passed to the connection in
-//! chunks, and release their bytes after the last chunk. (I12)
+//! `uploads`. The response to a forwarded call is admitted in the same way. (I12)
 
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use http_body::{Body as HttpBody, Frame, SizeHint};
+use http_body::{Body as HttpBody, Frame};
 use nezha_api::errors;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
+use tonic::Status;
 use tonic::body::Body;
-use tonic::{Code, Status};
 
-use super::calls::Call;
 use super::uploads::{Upload, Uploads};
 
 /// Maximum number of messages that wait for a budget with their bytes unread; further ones are rejected immediately.
 /// Together with the window of a call, this limits the unread bytes to 256 MiB, and to the same number again for
 /// pipelines.
 pub(super) const UNREAD_MAX: usize = 1024;
+/// Responses up to this size are not counted, because the limit of streams per connection is sufficient.
+pub const UNCOUNTED_BYTES_MAX: u64 = 16 << 10;
 /// Added to the size of each message, for headers, tasks and the index entry.
 const MESSAGE_OVERHEAD_BYTES: u64 = 1 << 10;
 /// A waiting request cuts off slow uploads each time that this fraction (1/n) of the maximum wait has passed.
 const RELEASE_SHARE: u32 = 5;
 /// Minimum time between these cuts.
 const RELEASE_WAIT_MIN: Duration = Duration::from_millis(10);
-/// Size of the chunks of a large response.
-const CHUNK_BYTES: usize = 128 << 10;
 /// Size of the prefix of a gRPC message: compression flag and length.
 const PREFIX_BYTES: usize = 5;
 /// Maximum compression ratio of gzip.
@@ -236,16 +233,19 @@ impl PermitSlot {
     }
 }
 
-/// Passes the permit of a response from the handler to the response body, in the extensions of the response.
-#[derive(Debug, Clone)]
-pub struct ResponsePermit(#[expect(dead_code, reason = "held for its drop")] Permit);
+/// A response with the permit for its bytes, which is held until the response was sent.
+#[derive(Debug)]
+pub struct Admitted<T>(pub T, pub Option<Permit>);
 
-impl ResponsePermit {
-    /// Wraps the permit of a response.
-    pub fn new(permit: Permit) -> Self {
-        Self(permit)
+/// A small response needs no permit.
+impl<T> From<T> for Admitted<T> {
+    fn from(response: T) -> Self {
+        Admitted(response, None)
     }
 }
+
+/// Result of a unary call.
+pub type Reply<T> = Result<Admitted<T>, Status>;
 
 type Acquire = Pin<Box<dyn Future<Output = Result<Option<Permit>, Status>> + Send>>;
 
@@ -462,88 +462,6 @@ impl HttpBody for AdmittedBody {
 
     fn is_end_stream(&self) -> bool {
         self.buffered.is_empty() && self.inner.is_end_stream()
-    }
-}
-
-/// Number of chunks of a response that the connection has taken, in the extensions of the response: a client that reads slowly
-/// makes progress.
-#[derive(Debug, Clone, Default)]
-pub struct SentChunks(Arc<AtomicU64>);
-
-impl SentChunks {
-    /// Returns the number.
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// Body of a large response, split into chunks. Releases its permit after the last chunk.
-///
-/// The connection buffers a complete frame as soon as its window has one free byte. Small chunks limit these buffers to
-/// about the size of the window.
-pub struct ChunkedBody {
-    inner: Body,
-    rest: Bytes,
-    _permit: Option<ResponsePermit>,
-    sent: SentChunks,
-    /// The call that ends with the response.
-    call: Option<Call>,
-}
-
-impl ChunkedBody {
-    /// Wraps `inner`. `call` ends with the trailers.
-    pub fn new(inner: Body, permit: Option<ResponsePermit>, call: Option<Call>) -> Self {
-        Self {
-            inner,
-            rest: Bytes::new(),
-            _permit: permit,
-            sent: SentChunks::default(),
-            call,
-        }
-    }
-
-    /// Counts the chunks in `sent`.
-    pub fn counted(self, sent: Option<SentChunks>) -> Self {
-        Self {
-            sent: sent.unwrap_or_default(),
-            ..self
-        }
-    }
-}
-
-impl HttpBody for ChunkedBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let this = self.get_mut();
-        if this.rest.is_empty() {
-            match ready!(Pin::new(&mut this.inner).poll_frame(cx)) {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => this.rest = data,
-                    Err(other) => {
-                        if let (Some(trailers), Some(call)) = (other.trailers_ref(), this.call.take()) {
-                            call.finish(
-                                Status::from_header_map(trailers).map_or(Code::Ok, |status| status.code()),
-                            );
-                        }
-                        return Poll::Ready(Some(Ok(other)));
-                    }
-                },
-                other => return Poll::Ready(other),
-            }
-        }
-        this.sent.0.fetch_add(1, Ordering::Relaxed);
-        let chunk = this.rest.split_to(this.rest.len().min(CHUNK_BYTES));
-        Poll::Ready(Some(Ok(Frame::data(chunk))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.rest.is_empty() && self.inner.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::default()
     }
 }
 

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use nezha_api::errors::{ApiError, Reason};
 
 use super::*;
+use crate::server::chunked_body::{CHUNK_BYTES, ChunkedBody};
 
 /// A body with the given frames.
 struct Frames(VecDeque<Bytes>);
@@ -341,7 +342,7 @@ async fn a_waiting_message_continues_when_bytes_are_free() {
 #[tokio::test]
 async fn a_large_response_is_sent_in_chunks_and_releases_its_bytes_at_the_end() {
     let budget = budget(1 << 20);
-    let permit = ResponsePermit::new(budget.try_acquire(300 << 10).unwrap());
+    let permit = budget.try_acquire(300 << 10).unwrap();
     let sent = vec![7; 300 << 10];
     let mut chunked = ChunkedBody::new(body(&sent, sent.len()), Some(permit), None);
     let mut got = Vec::new();

@@ -7,7 +7,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::codegen::http::HeaderMap;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::admission::{Permit, PermitSlot};
 
@@ -15,6 +15,8 @@ use super::admission::{Permit, PermitSlot};
 pub const FORWARDED: &str = "nezha-forwarded";
 /// Header of a client that wants the error NOT_LEADER instead of forwarding.
 pub const NO_FORWARD: &str = "nezha-no-forward";
+/// Header of an etcd client that wants an immediate error while there is no leader.
+const HAS_LEADER: &str = "hasleader";
 /// Header of requests that are compressed.
 pub const ENCODING: &str = "grpc-encoding";
 /// Header with the timeout of the caller.
@@ -35,6 +37,12 @@ pub struct Arrival(pub Instant);
 /// Metadata of one call.
 #[derive(Debug, Clone)]
 pub struct CallContext {
+    /// Path of the method that the leader receives if the call is forwarded.
+    pub path: &'static str,
+    /// Whether the client uses the etcd API.
+    pub is_etcd: bool,
+    /// Whether the client has set `hasleader`.
+    requires_leader: bool,
     /// Whether another member has forwarded the call.
     forwarded: bool,
     /// Arrival of the request.
@@ -69,6 +77,9 @@ impl CallContext {
         let stated = metadata.get(TIMEOUT).and_then(|value| value.to_str().ok());
         let stated = stated.and_then(|text| stated_deadline(text, arrived));
         Self {
+            path: "",
+            is_etcd: false,
+            requires_leader: metadata.contains_key(HAS_LEADER),
             forwarded: set(FORWARDED),
             no_forward: set(NO_FORWARD),
             arrived,
@@ -79,17 +90,27 @@ impl CallContext {
         }
     }
 
+    /// Sets the method of the call.
+    pub fn with_path(mut self, path: &'static str) -> Self {
+        (self.path, self.is_etcd) = (path, is_etcd(path));
+        self
+    }
+
     /// Reads the metadata of a stream. Each of its messages has its own permit.
     pub fn of_stream<T>(request: &Request<T>) -> Self {
         Self::from_metadata(request.metadata(), Instant::now())
     }
 
     /// Returns the metadata of an operation that just arrived on the stream of this call. `timeout` is that of the
-    /// caller, or zero.
-    pub fn operation(&self, timeout: Duration, permit: Option<Permit>) -> CallContext {
+    /// caller, or zero. `path`: the unary method with the same messages.
+    pub fn operation(&self, path: &'static str, timeout: Duration, permit: Option<Permit>) -> CallContext {
         let stated = !timeout.is_zero();
         let arrived = Instant::now();
         CallContext {
+            path,
+            is_etcd: self.is_etcd,
+            // As in etcd, an open stream survives an election.
+            requires_leader: false,
             forwarded: self.forwarded,
             no_forward: self.no_forward,
             arrived,
@@ -108,6 +129,32 @@ impl CallContext {
     pub fn may_forward(&self) -> bool {
         !self.forwarded && !self.no_forward
     }
+
+    /// Whether the call waits while there is no leader. A forwarded call waits at the member that has forwarded it, which may know
+    /// the new leader first.
+    pub fn waits_for_leader(&self) -> bool {
+        self.is_etcd && !self.requires_leader && !self.forwarded
+    }
+
+    /// Returns the request that forwards this call, with all metadata that the leader needs.
+    pub fn forwarded<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        let metadata = request.metadata_mut();
+        metadata.insert(FORWARDED, MetadataValue::from_static("1"));
+        if self.requires_leader {
+            metadata.insert(HAS_LEADER, MetadataValue::from_static("true"));
+        }
+        // Otherwise the leader uses its default, which is longer for scans.
+        if self.deadline_stated {
+            request.set_timeout(self.deadline.saturating_duration_since(Instant::now()));
+        }
+        request
+    }
+}
+
+/// Whether the path of a gRPC method belongs to the etcd API.
+pub fn is_etcd(path: &str) -> bool {
+    path.starts_with("/etcdserverpb.")
 }
 
 /// Returns when the message of a request must have arrived. `arrived` is when its `headers` arrived.
@@ -165,6 +212,15 @@ mod tests {
         assert!(!call(&[(FORWARDED, "1")]).may_forward());
         assert!(!call(&[(NO_FORWARD, "1")]).may_forward());
         assert!(call(&[(NO_FORWARD, "0")]).may_forward());
+    }
+
+    #[test]
+    fn the_leader_receives_the_metadata_of_the_client() {
+        let at_leader = |pairs| CallContext::of(&call(pairs).forwarded(()));
+        let with = at_leader(&[(TIMEOUT, "2S"), (HAS_LEADER, "true")]);
+        assert!(with.requires_leader && with.deadline < Instant::now() + Duration::from_secs(2));
+        let without = at_leader(&[]);
+        assert!(!without.requires_leader && !without.deadline_stated && !without.may_forward());
     }
 
     #[test]

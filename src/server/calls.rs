@@ -71,6 +71,12 @@ impl Call {
         Self { method, arrived }
     }
 
+    /// Whether the method returns a stream. The call then ends with the stream.
+    pub fn has_response_stream(&self) -> bool {
+        let kind = self.method.map(|method| method.labels[0].as_str());
+        matches!(kind, Some("server_stream" | "bidi_stream"))
+    }
+
     /// Ends the call.
     pub fn finish(mut self, code: Code) {
         self.end(code);

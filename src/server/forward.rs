@@ -1,139 +1,296 @@
-//! Forwards calls to the leader, at most once per call, over shared connections.
+//! Serves a call on this member, or forwards it to the leader, at most once. `router/methods.rs` states the [`Access`] of each method.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::errors::{self, ApiError, LeaderHint};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use nezha_api::client::Dialer;
+use nezha_api::codec::SizedCodec;
+use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
+use nezha_api::v1::Consistency;
 use prost::Message;
 use tokio::time::Instant;
-use tonic::metadata::MetadataValue;
+use tonic::body::Body;
+use tonic::client::Grpc;
+use tonic::codegen::http::{self, uri::PathAndQuery};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
+use tower::util::MapResponse;
 
-use super::call_context::{CallContext, FORWARDED};
+use super::admission::{
+    Admitted, AdmittedBody, Budget, MessageLimit, Messages, PermitSlot, Reply, UNCOUNTED_BYTES_MAX,
+};
+use super::call_context::CallContext;
+use super::leader_connection::LeaderConnection;
 use super::node_state::NodeState;
 
+/// Maximum time for which a call of the etcd API waits until its member has started, and again until there is a leader. etcd waits
+/// too, so its clients do not repeat writes. Longer than a normal election, and shorter than Patroni's timeout of 1.7 s.
+pub const LEADER_WAIT: Duration = Duration::from_millis(1500);
+/// Interval at which such a call looks for a leader.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which a forwarded read checks whether there is a new leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Which node serves a call.
+/// Which member may serve a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// The member that has received it.
+    Local,
+    /// The leader. The call can be repeated after a broken connection.
+    LeaderRead,
+    /// The leader. After a broken connection, the outcome is unknown.
+    LeaderWrite,
+}
+
+impl Access {
+    /// Returns the access of a read.
+    pub fn read(is_stale: bool) -> Access {
+        if is_stale {
+            Access::Local
+        } else {
+            Access::LeaderRead
+        }
+    }
+}
+
+impl From<Consistency> for Access {
+    fn from(consistency: Consistency) -> Access {
+        Access::read(consistency == Consistency::Stale)
+    }
+}
+
+/// Which member serves a call now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
-    /// This node, because it is the leader.
+    /// This member.
     Local,
-    /// The leader.
+    /// The leader, which is another member.
     Forward(LeaderHint),
 }
 
-/// Kind of a call, which decides the error after a broken connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CallKind {
-    /// The call changes nothing, so it can be retried.
-    Read,
-    /// The call may have taken effect.
-    Write,
+/// Result of a call with a stream of responses.
+pub type StreamReply<A> = Result<BoxStream<'static, Result<A, Status>>, Status>;
+
+/// Routes calls to this member or to the leader.
+pub struct Forwarder {
+    node: Arc<NodeState>,
+    connection: LeaderConnection,
+    /// Counts the responses of the leader, because a slow client keeps them in the memory of this member.
+    responses: Budget,
 }
 
-impl NodeState {
-    /// Returns the metadata and the message of a call. Errors: STOPPING.
-    pub fn admit<Q: Message>(&self, request: Request<Q>) -> Result<(CallContext, Q), Status> {
-        let call = CallContext::of(&request);
-        self.check_admission()?;
-        Ok((call, request.into_inner()))
+impl Forwarder {
+    /// Creates the forwarder of `node`. `dialer` connects to the leader.
+    pub fn new(node: Arc<NodeState>, dialer: Dialer, responses: Budget) -> Self {
+        Self {
+            node,
+            connection: LeaderConnection::new(dialer),
+            responses,
+        }
     }
 
-    /// Returns which node serves a linearizable call.
+    /// Returns which member serves a call.
     ///
-    /// Errors: NO_LEADER; NOT_LEADER if the call may not be forwarded; TIMED_OUT.
-    pub fn route(&self, call: &CallContext) -> Result<Route, Status> {
+    /// Errors: STOPPING; NO_LEADER; NOT_LEADER if the call may not be forwarded; TIMED_OUT.
+    pub fn route(&self, access: Access, call: &CallContext) -> Result<Route, Status> {
+        let node = &self.node;
+        node.check_admission()?;
+        if access == Access::Local {
+            return Ok(Route::Local);
+        }
         // Until here, nothing was proposed. After forwarding, an expired call would have an unknown outcome.
         if call.deadline <= Instant::now() {
             return Err(errors::timed_out(
-                &self.name,
+                &node.name,
                 "the request to be admitted and read",
             ));
         }
-        match &self.leader_info().leader {
-            Some(leader) if leader.id == self.node_id => Ok(Route::Local),
+        match &node.leader_info().leader {
+            Some(leader) if leader.id == node.node_id => Ok(Route::Local),
             Some(leader) if call.may_forward() => Ok(Route::Forward(leader.clone())),
-            _ => Err(self.not_leader()),
+            _ => Err(node.not_leader()),
         }
     }
 
-    /// Forwards a call by `send` and returns the response; `None` if this node is the leader.
+    /// Serves a unary call with `handler`, or forwards it. Repeats a call of the etcd API for up to [`LEADER_WAIT`] while there is no
+    /// leader and nothing was changed.
     ///
-    /// Errors: those of [`NodeState::route`] and [`NodeState::forward`].
-    pub async fn try_forward<Q: Message + Clone, A, F>(
+    /// Errors: those of `handler`, [`Forwarder::route`] and [`Forwarder::forward`].
+    pub async fn serve<Q, A, F>(
         &self,
-        call: &CallContext,
-        kind: CallKind,
-        message: &Q,
-        send: impl FnOnce(Channel, Request<Q>) -> F,
-    ) -> Result<Option<Response<A>>, Status>
+        access: Access,
+        mut message: Q,
+        mut call: CallContext,
+        handler: impl Fn(Q, CallContext) -> F,
+    ) -> Reply<A>
     where
-        F: Future<Output = Result<Response<A>, Status>>,
+        Q: Message + Clone + 'static,
+        A: Message + Default + 'static,
+        F: Future<Output = Reply<A>>,
     {
-        match self.route(call)? {
-            Route::Local => Ok(None),
-            Route::Forward(leader) => self
-                .forward(leader, call, kind, message.clone(), send)
-                .await
-                .map(Some),
+        let started = Instant::now();
+        loop {
+            // Other calls keep no copy, so that the handler can free a large value early.
+            let copy = call.waits_for_leader().then(|| (message.clone(), call.clone()));
+            let result = match self.route(access, &call) {
+                Ok(Route::Local) => handler(message, call).await,
+                Ok(Route::Forward(leader)) => {
+                    let sent = Instant::now();
+                    // Boxed, so that the future of a local call stays small.
+                    let result = Box::pin(self.forward(&leader, access, message, &call)).await;
+                    result.inspect(|_| self.node.log_slow_forward(call.arrived, sent, &leader.endpoint))
+                }
+                Err(status) => Err(status),
+            };
+            (message, call) = match (result, copy) {
+                (Err(status), Some(copy)) if lacks_leader(&status) && started.elapsed() < LEADER_WAIT => copy,
+                (result, _) => return result,
+            };
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Forwards `message` by `send` to the peer port of `leader`.
+    /// Like [`Forwarder::serve`], for a call of `nezha.v1` with a stream of responses. Flow control limits their memory.
+    pub async fn serve_stream<Q, A, F>(
+        self: Arc<Self>,
+        access: Access,
+        message: Q,
+        call: CallContext,
+        handler: impl FnOnce(Q, CallContext) -> F,
+    ) -> StreamReply<A>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+        F: Future<Output = StreamReply<A>>,
+    {
+        let Route::Forward(leader) = self.route(access, &call)? else {
+            return handler(message, call).await;
+        };
+        let (channel, request, path) = self.prepare(&leader, message, &call)?;
+        let sending = async {
+            let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
+            grpc.ready()
+                .await
+                .map_err(|error| Status::from_error(error.into()))?;
+            grpc.server_streaming(request, path, SizedCodec::default()).await
+        };
+        let responses = self.wait_response(&leader, access, &call, sending).await?;
+        Ok(responses
+            .map_err(move |status| self.client_error(&leader, access, status))
+            .boxed())
+    }
+
+    /// Sends a unary call to the peer port of `leader`.
     ///
     /// Errors: those of the leader, unchanged. NOT_LEADER (proposed=false) if the leader is unreachable, or if the
-    /// connection broke or the leader changed during a read. TIMED_OUT if a read timed out. OUTCOME_UNKNOWN if the connection broke or the
-    /// deadline expired after a write may have been sent.
-    pub async fn forward<Q: Message, A, F>(
+    /// connection broke or the leader changed during a read. TIMED_OUT if a read timed out. OUTCOME_UNKNOWN if the connection broke
+    /// or the deadline expired after a write may have been sent.
+    pub async fn forward<Q, A>(
         &self,
-        leader: LeaderHint,
-        call: &CallContext,
-        kind: CallKind,
+        leader: &LeaderHint,
+        access: Access,
         message: Q,
-        send: impl FnOnce(Channel, Request<Q>) -> F,
-    ) -> Result<Response<A>, Status>
+        call: &CallContext,
+    ) -> Reply<A>
     where
-        F: Future<Output = Result<Response<A>, Status>>,
+        Q: Message + 'static,
+        A: Message + Default + 'static,
     {
-        let info = self.leader_info();
-        let addr = info
+        let (channel, request, path) = self.prepare(leader, message, call)?;
+        let slot = PermitSlot::default();
+        let channel = MapResponse::new(channel, self.admit_response(access, slot.clone(), call.deadline));
+        let sending = async {
+            let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
+            grpc.ready()
+                .await
+                .map_err(|error| Status::from_error(error.into()))?;
+            grpc.unary(request, path, SizedCodec::<Q, A>::default()).await
+        };
+        let result = self.wait_response(leader, access, call, sending).await;
+        let permit = slot.take();
+        let is_too_slow = result.is_err() && permit.is_some() && Instant::now() >= call.deadline;
+        if is_too_slow && access == Access::LeaderRead && !call.is_etcd {
+            // The response was arriving from the leader. The client may have a faster connection to it.
+            return Err(self.node.not_leader());
+        }
+        let mut response = result?;
+        if call.is_etcd {
+            // In etcd, the header (always field 1) names the member that the client has called. Merging keeps the revision.
+            let mut header = Vec::new();
+            prost::encoding::message::encode(1, &self.node.etcd_header(0), &mut header);
+            response.merge(&header[..]).expect("each response has a header");
+        }
+        Ok(Admitted(response, permit))
+    }
+
+    /// Returns connection, request and path of a forwarded call.
+    fn prepare<Q: Message>(
+        &self,
+        leader: &LeaderHint,
+        message: Q,
+        call: &CallContext,
+    ) -> Result<(Channel, Request<Q>, PathAndQuery), Status> {
+        let info = self.node.leader_info();
+        let Some(addr) = info
             .leader_peer_addr
             .as_ref()
-            .filter(|_| info.leader.as_ref() == Some(&leader));
-        let channel = self
-            .leader_connection
-            .channel(addr.ok_or_else(|| self.not_leader())?, message.encoded_len())?;
-        let mut request = Request::new(message);
-        request
-            .metadata_mut()
-            .insert(FORWARDED, MetadataValue::from_static("1"));
-        self.raft.sign(request.metadata_mut(), leader.id);
-        // Forward only a deadline that the caller has set. Otherwise the leader uses its default, which is longer for
-        // scans.
-        if call.deadline_stated {
-            request.set_timeout(call.deadline.saturating_duration_since(Instant::now()));
-        }
+            .filter(|_| info.leader.as_ref() == Some(leader))
+        else {
+            return Err(self.node.not_leader());
+        };
+        let channel = self.connection.channel(addr, message.encoded_len())?;
+        let mut request = call.forwarded(message);
+        self.node.raft.sign(request.metadata_mut(), leader.id);
+        Ok((channel, request, PathAndQuery::from_static(call.path)))
+    }
+
+    /// Returns a function that counts a response before it is read. `slot` receives the permit.
+    fn admit_response(
+        &self,
+        access: Access,
+        slot: PermitSlot,
+        until: Instant,
+    ) -> impl FnOnce(http::Response<Body>) -> http::Response<Body> + Clone + use<> {
+        let limit = MessageLimit {
+            messages: match access {
+                Access::LeaderWrite => Messages::WriteResponse,
+                Access::Local | Access::LeaderRead => Messages::One,
+            },
+            message_bytes_max: u64::from(u32::MAX),
+            too_large: |_, _| unreachable!("the length of a message has 32 bits"),
+            is_upload: false,
+            uncounted_bytes_max: UNCOUNTED_BYTES_MAX,
+            budget: self.responses.clone(),
+        };
+        move |response| response.map(|body| Body::new(AdmittedBody::new(body, limit, slot, until)))
+    }
+
+    async fn wait_response<A>(
+        &self,
+        leader: &LeaderHint,
+        access: Access,
+        call: &CallContext,
+        sending: impl Future<Output = Result<Response<A>, Status>>,
+    ) -> Result<A, Status> {
         let response = tokio::select! {
             biased;
-            response = tokio::time::timeout_at(call.deadline, send(channel, request)) => response,
+            response = tokio::time::timeout_at(call.deadline, sending) => response,
             // A leader that hangs or is cut off keeps its connections open.
-            () = self.wait_successor(&leader), if kind == CallKind::Read => return Err(self.not_leader()),
+            () = self.wait_successor(leader), if access == Access::LeaderRead => return Err(self.node.not_leader()),
         };
         match response {
-            Ok(Ok(response)) => {
-                let (_, message, extensions) = response.into_parts();
-                Ok(Response::from_parts(Default::default(), message, extensions))
-            }
-            Ok(Err(status)) => Err(self.forward_error(&leader, kind, status)),
-            Err(_) => Err(no_response(&self.name, &leader, kind)),
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) => Err(self.client_error(leader, access, status)),
+            Err(_) => Err(no_response(&self.node.name, leader, access)),
         }
     }
 
     /// Waits until this node knows another leader than `leader`.
     async fn wait_successor(&self, leader: &LeaderHint) {
         while self
+            .node
             .leader_info()
             .leader
             .as_ref()
@@ -144,21 +301,35 @@ impl NodeState {
     }
 
     /// Converts an error of the leader or of the connection to the error for the client.
-    pub fn forward_error(&self, leader: &LeaderHint, kind: CallKind, status: Status) -> Status {
+    fn client_error(&self, leader: &LeaderHint, access: Access, status: Status) -> Status {
         // Only errors of a Nezha server have a reason; all others come from the connection.
         if ApiError::from_status(&status).reason.is_some() {
             return status;
         }
         tracing::debug!(leader = leader.endpoint, %status, "forwarding failed");
-        connection_error(&self.name, self.leader_info().term, leader, kind, &status)
+        connection_error(
+            &self.node.name,
+            self.node.leader_info().term,
+            leader,
+            access,
+            &status,
+        )
     }
 }
 
+fn lacks_leader(status: &Status) -> bool {
+    let error = ApiError::from_status(status);
+    let reasons = [Reason::NotLeader, Reason::NoLeader, Reason::NotReady];
+    error.proposed == Some(false) && error.reason.is_some_and(|reason| reasons.contains(&reason))
+}
+
 /// Returns the error for a call to which `leader` has not responded in time.
-fn no_response(node: &str, leader: &LeaderHint, kind: CallKind) -> Status {
-    match kind {
-        CallKind::Read => errors::timed_out(node, &format!("the leader at {}", leader.endpoint)),
-        CallKind::Write => errors::outcome_unknown(
+fn no_response(node: &str, leader: &LeaderHint, access: Access) -> Status {
+    match access {
+        Access::Local | Access::LeaderRead => {
+            errors::timed_out(node, &format!("the leader at {}", leader.endpoint))
+        }
+        Access::LeaderWrite => errors::outcome_unknown(
             node,
             &format!("no response from the leader at {} in time", leader.endpoint),
         ),
@@ -166,17 +337,17 @@ fn no_response(node: &str, leader: &LeaderHint, kind: CallKind) -> Status {
 }
 
 /// Returns the error for a call that failed with `status` on the way to `leader`.
-fn connection_error(node: &str, term: u64, leader: &LeaderHint, kind: CallKind, status: &Status) -> Status {
+fn connection_error(node: &str, term: u64, leader: &LeaderHint, access: Access, status: &Status) -> Status {
     if errors::is_connect_error(status) {
         return errors::not_leader(node, term, Some(leader.clone()));
     }
     // The timeouts of the connection may expire before the deadline of the call.
     if errors::is_timeout(status) {
-        return no_response(node, leader, kind);
+        return no_response(node, leader, access);
     }
-    match kind {
-        CallKind::Read => errors::not_leader(node, term, Some(leader.clone())),
-        CallKind::Write => errors::outcome_unknown(
+    match access {
+        Access::Local | Access::LeaderRead => errors::not_leader(node, term, Some(leader.clone())),
+        Access::LeaderWrite => errors::outcome_unknown(
             node,
             &format!(
                 "the connection to the leader at {} broke: {}",
@@ -189,17 +360,16 @@ fn connection_error(node: &str, term: u64, leader: &LeaderHint, kind: CallKind, 
 
 #[cfg(test)]
 mod tests {
-    use nezha_api::errors::Reason;
     use tonic::Code;
 
     use super::*;
 
-    fn client_error(kind: CallKind, status: &Status) -> ApiError {
+    fn client_error(access: Access, status: &Status) -> ApiError {
         let leader = LeaderHint {
             id: 2,
             endpoint: "h2:7379".into(),
         };
-        ApiError::from_status(&connection_error("n1", 7, &leader, kind, status))
+        ApiError::from_status(&connection_error("n1", 7, &leader, access, status))
     }
 
     /// Regression: a read failed with NOT_LEADER if the leader did not respond, and the client retried at the same
@@ -210,11 +380,11 @@ mod tests {
             Status::cancelled("Timeout expired"),
             Status::deadline_exceeded("too late"),
         ] {
-            let read = client_error(CallKind::Read, &status);
+            let read = client_error(Access::LeaderRead, &status);
             assert_eq!(read.reason, Some(Reason::TimedOut), "{status}");
             assert_eq!(read.proposed, Some(false));
             assert!(read.message.contains("the leader at h2:7379"), "{}", read.message);
-            let write = client_error(CallKind::Write, &status);
+            let write = client_error(Access::LeaderWrite, &status);
             assert_eq!(write.reason, Some(Reason::OutcomeUnknown), "{status}");
             assert_eq!(
                 write.cause.unwrap(),
@@ -227,10 +397,10 @@ mod tests {
     fn after_a_broken_connection_a_write_is_unknown_and_a_read_can_be_retried() {
         let status = Status::new(Code::Internal, "h2 protocol error: http2 error");
         assert_eq!(
-            client_error(CallKind::Read, &status).reason,
+            client_error(Access::LeaderRead, &status).reason,
             Some(Reason::NotLeader)
         );
-        let write = client_error(CallKind::Write, &status);
+        let write = client_error(Access::LeaderWrite, &status);
         assert_eq!(write.reason, Some(Reason::OutcomeUnknown));
         assert_eq!(write.proposed, Some(true));
     }

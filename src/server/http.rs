@@ -13,8 +13,8 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
 use super::etcd;
-use super::kv::txn::CORRUPT_ALARM;
 use super::maintenance::{Affects, Check, MaintenanceServer};
+use super::refusal::CORRUPT_ALARM;
 
 /// Why all checks fail until [`HttpEndpoints::open`] is called.
 const STARTING: &str = "opening files and discovering the other members";

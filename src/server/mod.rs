@@ -1,16 +1,15 @@
 //! gRPC servers of the client port and of the peer port, and the services of the client port.
 //!
-//! A call passes `incoming` (limits connections), `listener` (TLS, HTTP), `router` (selects the service, limits the message size) and
-//! `admission` (limits the bytes in flight), and reaches a service: `kv`, `pipeline`, `lease`, `cluster` or `maintenance`. `etcd`
-//! translates the etcd API. `http` and `health` serve metrics and health checks.
-//! `authority_filter` replaces `:authority` in requests, and `certificates` warns before certificates expire.
-//! `forward` forwards calls to the leader.
+//! A call passes `incoming` (limits connections), `listener` (TLS, HTTP), `router` (selects the method), `admission` (limits the
+//! bytes in flight) and `forward` (selects the member). It then reaches a handler: `kv`, `txn`, `pipeline`, `lease`, `cluster`,
+//! `maintenance` or `etcd`. `http` and `health` serve metrics and health checks.
 
 mod admission;
 mod authority_filter;
 mod call_context;
 mod calls;
 mod certificates;
+mod chunked_body;
 mod cluster;
 mod etcd;
 mod forward;
@@ -25,22 +24,30 @@ mod maintenance;
 mod node_state;
 mod peer_port;
 mod pipeline;
+mod refusal;
 mod router;
 mod slow_requests;
+pub(crate) mod txn;
 mod uploads;
 
 use std::sync::Arc;
+
+use nezha_api::client::Dialer;
 
 use crate::config::{Config, PortTls};
 use crate::gc::GcWorker;
 use crate::lease::Lessor;
 use admission::Budget;
+use cluster::ClusterHandler;
+use etcd::{EtcdCluster, EtcdMaintenance};
+use forward::Forwarder;
 use kv::KvStore;
-use lease::LeaseServer;
+use lease::LeaseHandler;
 use maintenance::{Hasher, MaintenanceServer};
+use txn::TxnHandler;
 
 pub use certificates::Certificates;
-pub use cluster::{Leadership, ReplicaCheck};
+pub use cluster::Leadership;
 pub use listener::{METRICS_PORT, PortLimits, port_limits, raise_open_files_limit, serve};
 pub use node_state::NodeState;
 pub use peer_port::PeerPort;
@@ -48,41 +55,45 @@ pub use router::{PeerRouter, Router};
 
 /// The services of the client port.
 pub struct Services {
-    node: Arc<NodeState>,
+    forwarder: Arc<Forwarder>,
     kv: Arc<KvStore>,
-    leases: LeaseServer,
-    maintenance: MaintenanceServer,
-    etcd_cluster: etcd::ClusterServer,
-    etcd_maintenance: etcd::MaintenanceServer,
-    /// Compares this member with the leader while [`ReplicaCheck::run`] runs.
-    pub replicas: Arc<ReplicaCheck>,
+    txn: Arc<TxnHandler>,
+    leases: LeaseHandler,
+    cluster: ClusterHandler,
+    /// Status and maintenance of this member.
+    pub maintenance: MaintenanceServer,
+    etcd_cluster: EtcdCluster,
+    etcd_maintenance: EtcdMaintenance,
     /// Bytes of requests in flight.
     pub requests: Budget,
 }
 
 impl Services {
-    /// Creates the services of `node`. `version` is that of the program.
+    /// Creates the services of `node`. `version` is the version of the program. `dialer` connects to the leader.
     pub fn new(
         config: &Config,
         version: &str,
         node: &Arc<NodeState>,
         gc: Arc<GcWorker>,
         lessor: Arc<Lessor>,
+        dialer: Dialer,
     ) -> Self {
         let kv = Arc::new(KvStore::new(config, node.clone(), gc.write_controller().clone()));
         let hasher = Hasher::new(node.clone(), config.admission_timeout);
-        let replicas = Arc::new(ReplicaCheck::new(node.clone(), hasher.clone()));
-        let maintenance = MaintenanceServer::new(version, kv.clone(), gc, hasher.clone(), replicas.clone());
+        let txn = Arc::new(TxnHandler::new(config, kv.clone()));
+        let forwarder = Arc::new(Forwarder::new(node.clone(), dialer, txn.forwarded_responses()));
+        let maintenance = MaintenanceServer::new(version, kv.clone(), gc, hasher, forwarder.clone());
         let [client_tls, peer_tls] =
             [&config.client_tls, &config.peer_tls].map(|tls| *tls != PortTls::Disabled);
         Self {
-            node: node.clone(),
-            etcd_cluster: etcd::ClusterServer::new(node.clone(), client_tls, peer_tls),
-            etcd_maintenance: etcd::MaintenanceServer::new(kv.clone(), maintenance.clone(), hasher),
+            cluster: ClusterHandler::new(node.clone()),
+            etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls),
+            etcd_maintenance: EtcdMaintenance::new(kv.clone(), maintenance.clone()),
             maintenance,
-            leases: LeaseServer::new(kv.clone(), lessor),
+            leases: LeaseHandler::new(kv.clone(), lessor),
             kv,
-            replicas,
+            txn,
+            forwarder,
             requests: Budget::new(
                 "requests",
                 &config.name,

@@ -5,14 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use nezha_api::client::Dialer;
 use nezha_api::errors::{self, LeaderHint};
 use nezha_api::etcd;
 use nezha_api::v1::ResponseHeader;
 use tonic::Status;
 
 use super::certificates::Certificates;
-use super::leader_connection::LeaderConnection;
 use crate::config::Config;
 use crate::membership::Identity;
 use crate::metrics::LEADER_CHANGES;
@@ -35,7 +33,6 @@ pub struct NodeState {
     /// Log, values and index.
     pub store: Arc<Store>,
     cluster_id: u64,
-    pub(super) leader_connection: LeaderConnection,
     /// Certificates of the ports.
     pub certificates: Certificates,
     leader: ArcSwap<LeaderInfo>,
@@ -80,13 +77,12 @@ fn other_leader(me: NodeId, leader: Option<(NodeId, Node)>) -> Option<LeaderHint
 }
 
 impl NodeState {
-    /// Creates the state of the node with `raft` and `store`. `dialer` connects to the leader.
+    /// Creates the state of the node with `raft` and `store`.
     pub fn new(
         config: &Config,
         identity: &Identity,
         raft: RaftHandle,
         store: Arc<Store>,
-        dialer: Dialer,
         certificates: Certificates,
     ) -> Self {
         Self {
@@ -96,7 +92,6 @@ impl NodeState {
             leader: ArcSwap::from_pointee(LeaderInfo::from(&raft.metrics())),
             raft,
             store,
-            leader_connection: LeaderConnection::new(dialer),
             certificates,
             stopping: AtomicBool::new(false),
             ready: AtomicBool::new(false),
@@ -221,6 +216,11 @@ impl NodeState {
             revision: revision.cast_signed(),
             raft_term: self.raft.durable_term(),
         }
+    }
+
+    /// Returns the header of a response in etcd's form, with the revision of this node.
+    pub fn local_etcd_header(&self) -> etcd::ResponseHeader {
+        self.etcd_header(self.store.index().revision())
     }
 
     /// Returns the header of a response with the revision of this node.

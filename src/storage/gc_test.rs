@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 
 use nezha_gc::plan::{GcJob, GcReason};
 use nezha_vlog::fs::{CrashFs, FsOperation, InjectedError};
-use nezha_vlog::{Draft, Entry, Payload, Precondition, SegmentId};
+use nezha_vlog::{Command, Entry, Payload, SegmentId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -300,16 +300,16 @@ fn concurrent_writes_win_over_relocation() {
             if rng.random_bool(writes) {
                 let key = format!("key-{}", rng.random_range(0..30)).into_bytes();
                 let index = store.log().last_log_id().unwrap().index + 1;
-                let draft = Draft::put(&key, &[7; 100], Precondition::None);
+                let command = Command::put(&key, &[7; 100]);
                 let entry = Entry {
                     log_id: id(index),
-                    payload: Payload::Command(draft.seal(index)),
+                    payload: Payload::Command(command.seal(index)),
                 };
                 store.log().append(vec![entry], Box::new(|_| {})).unwrap();
                 while writer.step().unwrap().is_some() {}
                 store
                     .apply(
-                        store.log().entry_metas(index..index + 1, 16).unwrap(),
+                        store.log().entries_without_values(index..index + 1, 16).unwrap(),
                         &ApplyContext::default(),
                     )
                     .unwrap();

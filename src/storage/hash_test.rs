@@ -135,7 +135,7 @@ fn hash_does_not_depend_on_value_locations() {
 
     // The same log on a replica without inline values.
     let other = open(&CrashFs::new(), &Arc::new(MapEngine::default()));
-    let metas = node.store.log().entry_metas(1..last + 1, 0).unwrap();
+    let metas = node.store.log().entries_without_values(1..last + 1, 0).unwrap();
     other.store.apply(metas, &ApplyContext::default()).unwrap();
     let keys_only = HashOptions {
         keys_only: true,
@@ -215,7 +215,7 @@ fn corruption_fails_the_hash() {
 }
 
 /// Returns the hash at each log index, from a node that applies one entry at a time.
-fn hash_at_each_index(metas: &[nezha_vlog::EntryMeta]) -> Vec<[u8; 32]> {
+fn hash_at_each_index(metas: &[nezha_vlog::Entry]) -> Vec<[u8; 32]> {
     let node = open(&CrashFs::new(), &Arc::new(MapEngine::default()));
     let digests = metas.iter().map(|meta| {
         node.store
@@ -241,7 +241,7 @@ fn hash_covers_exactly_the_requested_index() {
     let metas = node
         .store
         .log()
-        .entry_metas(1..201, options().inline_value_max)
+        .entries_without_values(1..201, options().inline_value_max)
         .unwrap();
     let expected = hash_at_each_index(&metas);
     let requested = [1_u64, 2, 60, 60, 61, 99, 150, 200];

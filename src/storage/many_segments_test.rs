@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use nezha_gc::plan::{GcReason, Limits, plan};
 use nezha_vlog::fs::CrashFs;
-use nezha_vlog::{Draft, Entry, Payload, Precondition};
+use nezha_vlog::{Command, Entry, Payload};
 
 use super::store_test::{id, open_store, options};
 use super::*;
@@ -42,15 +42,15 @@ impl Node {
         let first = log.last_log_id().map_or(1, |last| last.index + 1);
         for (index, key) in (first..).zip(keys) {
             let value = [7; SEGMENT_BYTES as usize];
-            let draft = Draft::put(format!("key-{key:06}").as_bytes(), &value, Precondition::None);
+            let command = Command::put(format!("key-{key:06}").as_bytes(), &value);
             let entry = Entry {
                 log_id: id(index),
-                payload: Payload::Command(draft.seal(index)),
+                payload: Payload::Command(command.seal(index)),
             };
             log.append(vec![entry], Box::new(|done| done.unwrap())).unwrap();
             while self.writer.step().unwrap().is_some() {}
         }
-        let metas = log.entry_metas(first..u64::MAX, 0).unwrap();
+        let metas = log.entries_without_values(first..u64::MAX, 0).unwrap();
         self.store.apply(metas, &ApplyContext::default()).unwrap();
         let applied = self.store.flush().unwrap().unwrap();
         log.purge(applied, Box::new(|done| done.unwrap())).unwrap();

@@ -5,6 +5,7 @@
 
 mod apply;
 mod apply_barrier;
+pub mod command;
 mod consistency;
 mod corruption;
 mod error;
@@ -16,6 +17,7 @@ mod segment_stats;
 mod snapshot_pins;
 mod snapshot_stager;
 mod super_version;
+pub mod txn;
 mod value_reader;
 
 #[cfg(test)]
@@ -55,7 +57,7 @@ use crate::storage::index::{Engine, Index, IndexEntry};
 
 #[cfg(any(test, debug_assertions))]
 pub use apply::apply_entries;
-pub use apply::{ApplyContext, ApplyResult, Relocation, WriteResult, check_alarms};
+pub use apply::{ApplyContext, ApplyResult, Relocation, check_alarms};
 pub use consistency::{Inconsistency, LogFacts, check_order, check_segments};
 pub use corruption::CorruptFile;
 pub use error::{StoreError, caused_by_no_space};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use nezha_api::log::Txn;
 
 use super::index::{IndexEntryMeta, IndexError, ScanRange};
-use crate::txn::{Branch, Refusal, TxnState};
+use crate::storage::txn::{Branch, CommandError, TxnState};
 
 /// A bug that the environment variable `NEZHA_PLANTED_BUG` enables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub(super) fn choose_after_write<'a>(
     state: &mut dyn TxnState,
     key: Bytes,
     revision: u64,
-) -> Result<Result<Branch<'a>, Refusal>, IndexError> {
+) -> Result<Branch<'a>, CommandError> {
     Branch::choose(txn, &mut StateAfterWrite { state, key, revision })
 }
 

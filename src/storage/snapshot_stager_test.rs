@@ -266,8 +266,14 @@ fn invalid_snapshots_are_rejected() {
     assert_rejected(&[(7, 0, record(b"a"))]);
     assert_rejected(&[(7, 1, record(b"b")), (7, 1, record(b"a"))]);
     assert_rejected(&[(7, 1, record(b"b")), (7, 1, record(b"b"))]);
-    let delete = nezha_vlog::Draft::delete(b"a", nezha_vlog::Precondition::None).seal(7);
-    assert_rejected(&[(7, 1, delete.ops().next().unwrap().record)]);
+    let delete = nezha_vlog::Command::delete(b"a").seal(7);
+    assert_rejected(&[(
+        7,
+        1,
+        delete
+            .as_bytes()
+            .slice(nezha_vlog::format::COMMAND_HEADER_LEN as usize..),
+    )]);
 
     let older = SnapshotMeta {
         last_log_id: id(2),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use nezha_vlog::fs::{CrashFs, OsFs};
-use nezha_vlog::{Draft, Entry, Payload, Precondition, RecoveryCase, Vote};
+use nezha_vlog::{Command, Entry, Payload, RecoveryCase, Vote};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -143,10 +143,7 @@ impl Node {
 
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
         let index = self.last() + 1;
-        self.append(
-            index,
-            Payload::Command(Draft::put(key, value, Precondition::None).seal(index)),
-        );
+        self.append(index, Payload::Command(Command::put(key, value).seal(index)));
         let mut rows = self.history.last_key_value().unwrap().1.clone();
         rows.insert(key.to_vec(), (value.to_vec(), index));
         self.history.insert(index, rows);
@@ -154,10 +151,7 @@ impl Node {
 
     pub fn delete(&mut self, key: &[u8]) {
         let index = self.last() + 1;
-        self.append(
-            index,
-            Payload::Command(Draft::delete(key, Precondition::None).seal(index)),
-        );
+        self.append(index, Payload::Command(Command::delete(key).seal(index)));
         let mut rows = self.history.last_key_value().unwrap().1.clone();
         rows.remove(key);
         self.history.insert(index, rows);
@@ -185,7 +179,7 @@ impl Node {
         let metas = self
             .store
             .log()
-            .entry_metas(from..self.last() + 1, options().inline_value_max)
+            .entries_without_values(from..self.last() + 1, options().inline_value_max)
             .unwrap();
         self.store.apply(metas, &ApplyContext::default()).unwrap();
     }

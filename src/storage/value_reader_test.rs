@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nezha_gc::plan::{GcJob, GcReason};
 use nezha_vlog::fs::{CrashFs, DiskSpace, File};
-use nezha_vlog::{Draft, Payload, Precondition};
+use nezha_vlog::{Command, Payload};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -172,8 +172,8 @@ fn scattered(rows: u64, len: usize) -> Setup {
     let mut numbers: Vec<u64> = (0..rows).collect();
     numbers.shuffle(&mut StdRng::seed_from_u64(rows));
     for (index, number) in (1..).zip(numbers) {
-        let draft = Draft::put(&key(number), &vec![number as u8; len], Precondition::None);
-        setup.node.append(index, Payload::Command(draft.seal(index)));
+        let command = Command::put(&key(number), &vec![number as u8; len]);
+        setup.node.append(index, Payload::Command(command.seal(index)));
     }
     setup.node.apply();
     setup

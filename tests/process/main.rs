@@ -22,6 +22,7 @@ mod corrupt_replica;
 mod corruption;
 mod etcd;
 mod flush_order;
+mod forwarding;
 mod gc;
 mod gc_raft;
 mod idle;

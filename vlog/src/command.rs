@@ -1,251 +1,270 @@
 //! Commands: the encoding of a change of the state machine. Layout: see `format`.
 
-use bytes::{BufMut, Bytes};
+use std::fmt;
+use std::ops::Range;
+
+use bytes::{Buf, BufMut, Bytes};
 use crc32fast::Hasher;
 
 use crate::error::{DecodeError, Error};
-use crate::format::{BODY_LEN_MAX, COMMAND_HEADER_LEN, OP_HEADER_LEN, RECORD_HEADER_LEN};
-use crate::record::{self, RecordHeader};
+use crate::format::{BODY_LEN_MAX, COMMAND_HEADER_LEN, FRAME_HEADER_LEN, RECORD_HEADER_LEN};
+use crate::ids::{SegmentId, ValueRef};
+use crate::record::{self, Record, RecordHeader};
 
-/// Kind of an operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OpKind {
-    /// Writes a value.
-    Put,
-    /// Removes a key.
-    Delete,
-}
-
-/// Condition for an operation to take effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Precondition {
-    /// Always.
-    None,
-    /// The key does not exist.
-    Absent,
-    /// The key was last written at this revision.
-    ModRevision(u64),
-}
-
-const KIND_PUT: u8 = 1;
-const KIND_DELETE: u8 = 2;
-
-/// A command that has no log index yet.
+/// A change of the state machine: a put or a delete of one key, or a request with the values that it may write. The log does not
+/// interpret the request.
 ///
-/// Creating it copies the values once and computes their checksums. `seal` does neither, so it is cheap on Raft's thread.
-#[derive(Clone, Debug)]
-pub struct Draft {
-    body: Vec<u8>,
-    records: Vec<UnsealedRecord>,
-    is_delete: bool,
+/// A command passes through its three forms in this order. Methods that need another form panic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// Proposed, but without a log index. Creating it copies the values once and computes their checksums, so that
+    /// [`Command::seal`] is cheap on Raft's thread.
+    #[non_exhaustive]
+    Unsealed(Vec<u8>),
+    /// As in the log and on the wire. Clones share the bytes.
+    #[non_exhaustive]
+    Sealed(Bytes),
+    /// Read from the log for apply.
+    WithoutValues {
+        /// See [`Command::request`].
+        request: Bytes,
+        /// The key of a put or a delete, or the keys that the request may write.
+        records: Vec<RecordRef>,
+    },
 }
 
-/// A value record whose log index and checksum are missing.
-#[derive(Clone, Debug)]
-struct UnsealedRecord {
-    /// Offset in the command.
-    offset: usize,
-    key_value_crc: Hasher,
-}
-
-impl Draft {
+impl Command {
     /// Creates a put of one key. Panics if the key or the value is 4 GiB or longer.
-    pub fn put(key: &[u8], value: &[u8], precondition: Precondition) -> Draft {
-        let mut draft = Draft::new(b"", 1, record::record_len(key.len(), value.len()));
-        draft.push(key, Some(value), precondition);
-        draft
+    pub fn put(key: &[u8], value: &[u8]) -> Command {
+        Command::encode(b"", &[(key, Some(value))])
     }
 
     /// Creates a delete of one key. Panics if the key is 4 GiB or longer.
-    pub fn delete(key: &[u8], precondition: Precondition) -> Draft {
-        let mut draft = Draft::new(b"", 1, record::record_len(key.len(), 0));
-        draft.push(key, None, precondition);
-        draft
+    pub fn delete(key: &[u8]) -> Command {
+        Command::encode(b"", &[(key, None)])
     }
 
     /// Creates a command whose effect `request` describes, with the keys and values that it may write.
     ///
     /// Panics if `request` is empty, if there are more than 65,535 values, or if a key or a value is 4 GiB or longer.
-    pub fn request(request: &[u8], values: &[(Bytes, Bytes)]) -> Draft {
+    pub fn with_request(request: &[u8], values: &[(Bytes, Bytes)]) -> Command {
         assert!(!request.is_empty(), "the request of a command is empty");
-        let records = values
+        let records = values.iter().map(|(key, value)| (&key[..], Some(&value[..])));
+        Command::encode(request, &records.collect::<Vec<_>>())
+    }
+
+    fn encode(request: &[u8], records: &[(&[u8], Option<&[u8]>)]) -> Command {
+        let records_len: u64 = records
             .iter()
-            .map(|(key, value)| record::record_len(key.len(), value.len()))
+            .map(|(key, value)| record::record_len(key.len(), value.map_or(0, <[u8]>::len)))
             .sum();
-        let mut draft = Draft::new(request, values.len(), records);
-        draft.is_delete = values.is_empty();
-        for (key, value) in values {
-            draft.push(key, Some(value), Precondition::None);
-        }
-        draft
-    }
-
-    /// Length of the encoded command in bytes.
-    pub fn encoded_len(&self) -> u64 {
-        self.body.len() as u64
-    }
-
-    /// Whether the command writes no value.
-    pub fn is_delete(&self) -> bool {
-        self.is_delete
-    }
-
-    /// Encodes the fields before the operations. `records_len` is the length of all value records.
-    fn new(request: &[u8], ops: usize, records_len: u64) -> Draft {
-        let len = COMMAND_HEADER_LEN + request.len() as u64 + ops as u64 * OP_HEADER_LEN + records_len;
-        let mut body = Vec::with_capacity(len as usize);
-        body.put_u16_le(u16::try_from(ops).expect("a command has at most 65,535 operations"));
+        let mut body = Vec::with_capacity((COMMAND_HEADER_LEN + records_len) as usize + request.len());
+        body.put_u16_le(u16::try_from(records.len()).expect("a command has at most 65,535 records"));
         body.put_u32_le(u32::try_from(request.len()).expect("a request is below 4 GiB"));
         body.put_slice(request);
-        Draft {
-            body,
-            records: Vec::with_capacity(ops),
-            is_delete: false,
+        for (key, value) in records {
+            record::put_unsealed(&mut body, key, *value);
         }
+        Command::Unsealed(body)
     }
 
-    fn push(&mut self, key: &[u8], value: Option<&[u8]>, precondition: Precondition) {
-        self.is_delete |= value.is_none();
-        self.body
-            .put_u8(if value.is_some() { KIND_PUT } else { KIND_DELETE });
-        let (code, revision) = match precondition {
-            Precondition::None => (0, 0),
-            Precondition::Absent => (1, 0),
-            Precondition::ModRevision(revision) => (2, revision),
+    /// Sets log index and checksum of each value record. Copies nothing. Returns the other forms unchanged.
+    pub fn seal(self, log_index: u64) -> Command {
+        let Command::Unsealed(mut body) = self else {
+            return self;
         };
-        self.body.put_u8(code);
-        self.body.put_u64_le(revision);
-        self.records.push(UnsealedRecord {
-            offset: self.body.len(),
-            key_value_crc: record::key_value_hasher(key, value.unwrap_or_default()),
-        });
-        record::put_unsealed(&mut self.body, key, value);
-    }
-
-    /// Sets log index and checksum of each value record. Copies nothing.
-    pub fn seal(mut self, log_index: u64) -> Command {
-        for record in self.records {
-            let bytes = self.body.get_mut(record.offset..).unwrap_or_default();
-            record::seal(bytes, log_index, record.key_value_crc);
+        let request_len = split(&body).0.len();
+        let (_, mut records) = body.split_at_mut(COMMAND_HEADER_LEN as usize + request_len);
+        while !records.is_empty() {
+            records = record::seal(records, log_index);
         }
-        Command(self.body.into())
+        Command::Sealed(body.into())
     }
-}
 
-/// A change of the state machine: a put or a delete of one key, or a request with the values that it may write. Clones share
-/// the bytes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Command(Bytes);
-
-impl Command {
-    /// Decodes a command received from another node.
+    /// Decodes a sealed command received from another node.
     ///
     /// Errors: `Malformed` if the layout or the checksum of a record is wrong, or if the log indexes of the records differ.
     pub fn from_bytes(body: Bytes) -> Result<Command, Error> {
-        let layout = decode_in_memory(&body, &mut |_| ())?;
-        for op in &layout.ops {
-            op.verify_record(&body)?;
+        for record in &decode_in_memory(&body, &mut |_| ())?.records {
+            record.verify(&body)?;
         }
-        Ok(Command(body))
+        Ok(Command::Sealed(body))
     }
 
-    /// Creates a command from bytes whose checksums the caller has verified.
-    pub(crate) fn from_verified(body: Bytes) -> Command {
-        Command(body)
+    /// Returns what the command does, for the state machine; empty for a put or a delete of one key.
+    pub fn request(&self) -> &[u8] {
+        match self {
+            Command::Unsealed(body) => split(body).0,
+            Command::Sealed(body) => split(body).0,
+            Command::WithoutValues { request, .. } => request,
+        }
     }
 
-    /// The encoded command, identical on the wire and in the log.
-    pub fn as_bytes(&self) -> &Bytes {
-        &self.0
+    /// Whether the command may write a value. Otherwise it needs almost no disk space.
+    pub fn has_puts(&self) -> bool {
+        let records = match self {
+            Command::Unsealed(body) => split(body).1,
+            Command::Sealed(body) => split(body).1,
+            Command::WithoutValues { records, .. } => return records.iter().any(|record| !record.is_delete),
+        };
+        RecordHeader::decode(records).is_ok_and(|first| !first.is_delete)
     }
 
-    /// Log index in the value records; `None` if there is no record.
-    pub fn log_index(&self) -> Option<u64> {
-        Some(self.layout().ops.first()?.record.log_index)
-    }
-
-    /// Number of value records.
-    pub(crate) fn record_count(&self) -> u16 {
-        self.0.first_chunk().map_or(0, |count| u16::from_le_bytes(*count))
-    }
-
-    /// What the command does, for the state machine; empty if the command is a put or a delete of one key.
-    pub fn request(&self) -> Bytes {
-        self.layout().request
-    }
-
-    /// The operations, in order. Keys, values and records share the command's memory.
-    pub fn ops(&self) -> impl Iterator<Item = Op> {
-        self.layout().ops.into_iter().map(|op| {
-            let record = self.0.slice(op.record_offset as usize..op.record_end() as usize);
-            let value = record.slice(record.len() - op.value_len() as usize..);
-            Op {
-                kind: op.kind,
-                precondition: op.precondition,
-                key: op.key,
-                value,
-                record,
+    /// Returns the size in memory, in bytes. With values, this is also the length in the log.
+    pub fn size(&self) -> u64 {
+        let size = match self {
+            Command::Unsealed(body) => body.len(),
+            Command::Sealed(body) => body.len(),
+            Command::WithoutValues { request, records } => {
+                request.len() + records.iter().map(RecordRef::size).sum::<usize>()
             }
+        };
+        size as u64
+    }
+
+    /// Returns the bytes of a sealed command.
+    pub fn as_bytes(&self) -> &Bytes {
+        match self {
+            Command::Sealed(body) => body,
+            _ => panic!("expected a sealed command, got {self}"),
+        }
+    }
+
+    /// Returns the log index in the records of a sealed command; `None` if there is no record.
+    pub fn log_index(&self) -> Option<u64> {
+        Some(RecordHeader::decode(split(self.as_bytes()).1).ok()?.log_index)
+    }
+
+    /// Returns the records of a sealed command, in order. They share its memory.
+    pub fn records(&self) -> impl Iterator<Item = Record> {
+        self.layout().records.into_iter().map(|record| Record {
+            log_index: record.header.log_index,
+            value: self.as_bytes().slice(record.value_range()),
+            key: record.key,
+            is_delete: record.header.is_delete,
         })
     }
 
+    pub(crate) fn record_count(&self) -> u16 {
+        self.as_bytes().as_ref().get_u16_le()
+    }
+
     pub(crate) fn layout(&self) -> CommandLayout {
-        decode_in_memory(&self.0, &mut |_| ()).expect("a command is verified when it is created")
+        decode_in_memory(self.as_bytes(), &mut |_| ()).expect("a command is verified when it is created")
     }
 
     /// Adds the command without its values to a frame's checksum.
     pub(crate) fn hash_without_values(&self, hasher: &mut Hasher) {
-        decode_in_memory(&self.0, &mut |bytes| hasher.update(bytes))
+        decode_in_memory(self.as_bytes(), &mut |bytes| hasher.update(bytes))
             .expect("a command is verified when it is created");
     }
 }
 
-/// One operation of a command.
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let form = match self {
+            Command::Unsealed(_) => "unsealed",
+            Command::Sealed(_) => "sealed",
+            Command::WithoutValues { .. } => "without values",
+        };
+        write!(f, "command ({form}, {} bytes)", self.size())
+    }
+}
+
+/// Splits a valid command into its request and its records.
+fn split(mut body: &[u8]) -> (&[u8], &[u8]) {
+    let (_count, request_len) = (body.get_u16_le(), body.get_u32_le());
+    body.split_at(request_len as usize)
+}
+
+/// A record in the log: its key, and the location of its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Op {
-    /// Put or delete.
-    pub kind: OpKind,
-    /// Condition on the key's current state.
-    pub precondition: Precondition,
+pub struct RecordRef {
     /// The key.
     pub key: Bytes,
-    /// The value; empty for a delete.
-    pub value: Bytes,
-    /// The whole value record.
-    pub record: Bytes,
+    /// Whether the record deletes the key.
+    pub is_delete: bool,
+    /// Pointer to the record.
+    pub value_ref: ValueRef,
+    /// The value of a put, if it is short: see [`crate::Log::entries_without_values`].
+    pub inline: Option<Bytes>,
+}
+
+impl RecordRef {
+    fn size(&self) -> usize {
+        size_of::<RecordRef>() + self.key.len() + self.inline.as_ref().map_or(0, Bytes::len)
+    }
 }
 
 /// Layout of a command, without the values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CommandLayout {
     pub(crate) request: Bytes,
-    pub(crate) ops: Vec<OpLayout>,
+    pub(crate) records: Vec<RecordLayout>,
 }
 
-/// Layout of one operation in a command, without the value.
+impl CommandLayout {
+    /// Returns the command for apply. Its frame is at `offset` in `segment`. `read_value` reads the values of up to `inline_max`
+    /// bytes.
+    pub(crate) fn without_values<E>(
+        &self,
+        (segment, offset): (SegmentId, u64),
+        inline_max: u32,
+        mut read_value: impl FnMut(&RecordLayout) -> Result<Bytes, E>,
+    ) -> Result<Command, E> {
+        let mut records = Vec::with_capacity(self.records.len());
+        for record in &self.records {
+            let (is_delete, value_len) = (record.header.is_delete, record.header.value_len);
+            let is_inline = value_len <= inline_max && !is_delete;
+            records.push(RecordRef {
+                // A copy: the key must not keep the whole command or read buffer in memory.
+                key: Bytes::copy_from_slice(&record.key),
+                is_delete,
+                value_ref: ValueRef {
+                    segment,
+                    offset: offset + FRAME_HEADER_LEN + record.offset,
+                    value_len,
+                },
+                inline: is_inline.then(|| read_value(record)).transpose()?.map(detach),
+            });
+        }
+        let request = Bytes::copy_from_slice(&self.request);
+        Ok(Command::WithoutValues { request, records })
+    }
+}
+
+/// From this length on, copying a value costs more than the memory that a shared slice keeps alive for a short time.
+const SHARED_SLICE_MIN: usize = 4 << 10;
+
+/// Copies a short value, which must not keep a whole batch in memory.
+fn detach(value: Bytes) -> Bytes {
+    if value.len() >= SHARED_SLICE_MIN {
+        return value;
+    }
+    Bytes::copy_from_slice(&value)
+}
+
+/// Layout of one record in a command, without the value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct OpLayout {
-    pub(crate) kind: OpKind,
-    pub(crate) precondition: Precondition,
+pub(crate) struct RecordLayout {
     pub(crate) key: Bytes,
-    /// Offset of the value record in the command.
-    pub(crate) record_offset: u64,
-    pub(crate) record: RecordHeader,
+    /// Offset in the command.
+    pub(crate) offset: u64,
+    pub(crate) header: RecordHeader,
 }
 
-impl OpLayout {
-    pub(crate) fn record_end(&self) -> u64 {
-        self.record_offset + self.record.record_len()
+impl RecordLayout {
+    /// Returns the position of the value in the command.
+    pub(crate) fn value_range(&self) -> Range<usize> {
+        let end = (self.offset + self.header.record_len()) as usize;
+        end - self.header.value_len as usize..end
     }
 
-    pub(crate) fn value_len(&self) -> u32 {
-        self.record.value_len
-    }
-
-    /// Verifies the checksum of the value record in `command`.
-    pub(crate) fn verify_record(&self, command: &[u8]) -> Result<(), DecodeError> {
-        let record = command.get(self.record_offset as usize..self.record_end() as usize);
-        self.record.verify(record.unwrap_or_default())
+    /// Verifies the checksum of this record in `command`.
+    pub(crate) fn verify(&self, command: &[u8]) -> Result<(), DecodeError> {
+        let record = command.get(self.offset as usize..self.value_range().end);
+        self.header
+            .verify(record.expect("the layout is that of the command"))
     }
 }
 
@@ -301,90 +320,46 @@ pub(crate) fn decode_command<S: CommandSource>(
         return Err(invalid("command length", len).into());
     }
     within(COMMAND_HEADER_LEN)?;
-    let header = source.bytes(0, COMMAND_HEADER_LEN)?;
+    let mut header = source.bytes(0, COMMAND_HEADER_LEN)?;
     visit(&header);
-    let (count, request_len) = match *header {
-        [c0, c1, r0, r1, r2, r3] => (u16::from_le_bytes([c0, c1]), u32::from_le_bytes([r0, r1, r2, r3])),
-        _ => (0, 0),
-    };
-    // Without a request, the command is its only operation.
+    let (count, request_len) = (header.get_u16_le(), header.get_u32_le());
     if request_len == 0 && count != 1 {
-        return Err(invalid("number of operations without a request", count.into()).into());
+        return Err(invalid("number of records without a request", count.into()).into());
     }
     let mut at = COMMAND_HEADER_LEN + u64::from(request_len);
     within(at)?;
     let request = source.bytes(COMMAND_HEADER_LEN, request_len.into())?;
     visit(&request);
-    let mut ops: Vec<OpLayout> = Vec::new();
+    let mut records: Vec<RecordLayout> = Vec::new();
     for _ in 0..count {
-        let key_at = at + OP_HEADER_LEN + RECORD_HEADER_LEN;
-        within(key_at)?;
-        let header_bytes = source.bytes(at, OP_HEADER_LEN + RECORD_HEADER_LEN)?;
-        let (kind, precondition, record) = decode_op_header(&header_bytes)?;
-        within(at + OP_HEADER_LEN + record.record_len())?;
-        let key = source.bytes(key_at, record.key_len.into())?;
+        let offset = at;
+        within(offset + RECORD_HEADER_LEN)?;
+        let header_bytes = source.bytes(offset, RECORD_HEADER_LEN)?;
+        let header = RecordHeader::decode(&header_bytes)?;
+        at += header.record_len();
+        within(at)?;
+        let key = source.bytes(offset + RECORD_HEADER_LEN, header.key_len.into())?;
         visit(&header_bytes);
         visit(&key);
-        if request_len > 0 && (kind, precondition) != (OpKind::Put, Precondition::None) {
-            return Err(invalid("kind of a request's operation", kind as u64).into());
+        if request_len > 0 && header.is_delete {
+            return Err(invalid("delete flag of a request's record", 1).into());
         }
-        if let Some(first) = ops
-            .first()
-            .filter(|first| first.record.log_index != record.log_index)
+        if let Some(first) = records.first()
+            && first.header.log_index != header.log_index
         {
             return Err(DecodeError::Mismatch {
                 field: "log index",
-                expected: first.record.log_index,
-                got: record.log_index,
+                expected: first.header.log_index,
+                got: header.log_index,
             }
             .into());
         }
-        let record_offset = at + OP_HEADER_LEN;
-        at = record_offset + record.record_len();
-        ops.push(OpLayout {
-            kind,
-            precondition,
-            key,
-            record_offset,
-            record,
-        });
+        records.push(RecordLayout { key, offset, header });
     }
     if at != len {
         return Err(DecodeError::TrailingBytes(len - at).into());
     }
-    Ok(CommandLayout { request, ops })
-}
-
-fn decode_op_header(bytes: &[u8]) -> Result<(OpKind, Precondition, RecordHeader), DecodeError> {
-    let short = DecodeError::TooShort {
-        needed: OP_HEADER_LEN,
-        got: bytes.len() as u64,
-    };
-    let ([kind, condition], rest) = bytes.split_first_chunk::<2>().ok_or(short)?;
-    let (revision, record) = rest.split_first_chunk::<8>().ok_or(short)?;
-    let record = RecordHeader::decode(record)?;
-    let kind = match (*kind, record.is_delete) {
-        (KIND_PUT, false) => OpKind::Put,
-        (KIND_DELETE, true) => OpKind::Delete,
-        (other, _) => {
-            return Err(DecodeError::InvalidField {
-                field: "operation kind",
-                value: other.into(),
-            });
-        }
-    };
-    let precondition = match (*condition, u64::from_le_bytes(*revision)) {
-        (0, 0) => Precondition::None,
-        (1, 0) => Precondition::Absent,
-        (2, revision) => Precondition::ModRevision(revision),
-        (other, _) => {
-            return Err(DecodeError::InvalidField {
-                field: "precondition",
-                value: other.into(),
-            });
-        }
-    };
-    Ok((kind, precondition, record))
+    Ok(CommandLayout { request, records })
 }
 
 #[cfg(test)]
@@ -393,64 +368,50 @@ mod tests {
     use crate::record::decode_record;
 
     #[test]
-    fn a_sealed_draft_decodes_to_the_same_operation() {
-        for precondition in [
-            Precondition::None,
-            Precondition::Absent,
-            Precondition::ModRevision(9),
-        ] {
-            for value in [&b""[..], b"x", &[3; 5000]] {
-                let draft = Draft::put(b"some key", value, precondition);
-                let len = draft.encoded_len();
-                let command = draft.seal(77);
-                assert_eq!(command.as_bytes().len() as u64, len);
-                assert_eq!(command.log_index(), Some(77));
-                let back = Command::from_bytes(command.as_bytes().clone()).unwrap();
-                let op = back.ops().next().unwrap();
-                assert_eq!((op.kind, op.precondition), (OpKind::Put, precondition));
-                assert_eq!((&op.key[..], &op.value[..]), (&b"some key"[..], value));
-                let record = decode_record(op.record).unwrap();
-                assert_eq!(
-                    (record.log_index, &record.value[..], record.is_delete),
-                    (77, value, false)
-                );
-            }
-            let command = Draft::delete(b"k", precondition).seal(1);
-            let back = Command::from_bytes(command.as_bytes().clone()).unwrap();
-            let op = back.ops().next().unwrap();
-            assert_eq!(
-                (op.kind, op.precondition, op.value.len()),
-                (OpKind::Delete, precondition, 0)
-            );
-            assert!(decode_record(op.record).unwrap().is_delete);
+    fn a_sealed_command_decodes_to_the_same_record() {
+        for value in [None, Some(&b""[..]), Some(b"x"), Some(&[3; 5000])] {
+            let command = value.map_or(Command::delete(b"key"), |value| Command::put(b"key", value));
+            assert_eq!(command.has_puts(), value.is_some());
+            let len = command.size();
+            let bytes = command.seal(77).as_bytes().clone();
+            assert_eq!(bytes.len() as u64, len);
+            let expected = Record {
+                log_index: 77,
+                key: "key".into(),
+                value: Bytes::copy_from_slice(value.unwrap_or_default()),
+                is_delete: value.is_none(),
+            };
+            let record = bytes.slice(COMMAND_HEADER_LEN as usize..);
+            assert_eq!(decode_record(record).unwrap(), expected);
+            assert!(Command::from_bytes(bytes).unwrap().records().eq([expected]));
         }
     }
 
     #[test]
-    fn a_request_has_any_number_of_values_and_a_single_write_has_one_operation() {
+    fn a_request_has_any_number_of_values_and_a_single_write_has_one_record() {
         let values = [("a", "1"), ("b", "")].map(|(key, value)| (Bytes::from(key), Bytes::from(value)));
         for count in 0..3 {
-            let draft = Draft::request(b"request", &values[..count]);
-            assert_eq!(draft.is_delete(), count == 0);
-            let len = draft.encoded_len();
-            let command = draft.seal(5);
+            let command = Command::with_request(b"request", &values[..count]);
+            assert_eq!(command.has_puts(), count > 0);
+            let len = command.size();
+            let command = command.seal(5);
             assert_eq!(command.as_bytes().len() as u64, len);
             let back = Command::from_bytes(command.as_bytes().clone()).unwrap();
             assert_eq!(
-                (&back.request()[..], back.log_index()),
+                (back.request(), back.log_index()),
                 (&b"request"[..], (count > 0).then_some(5))
             );
-            let read: Vec<(Bytes, Bytes)> = back.ops().map(|op| (op.key, op.value)).collect();
+            let read: Vec<(Bytes, Bytes)> = back.records().map(|record| (record.key, record.value)).collect();
             assert_eq!(read, values[..count]);
         }
-        let put = Draft::put(b"a", b"1", Precondition::None).seal(5);
+        let put = Command::put(b"a", b"1").seal(5);
         let mut two = put.as_bytes().to_vec();
         two[0] = 2;
         two.extend_from_slice(&put.as_bytes()[COMMAND_HEADER_LEN as usize..]);
-        assert!(Command::from_bytes(two.into()).is_err(), "two operations");
+        assert!(Command::from_bytes(two.into()).is_err(), "two records");
         let mixed = |log_index| {
-            let mut body = Draft::request(b"r", &values).seal(5).as_bytes().to_vec();
-            let second = Draft::put(b"b", b"", Precondition::None).seal(log_index);
+            let mut body = Command::with_request(b"r", &values).seal(5).as_bytes().to_vec();
+            let second = Command::put(b"b", b"").seal(log_index);
             let at = body.len() - (second.as_bytes().len() - COMMAND_HEADER_LEN as usize);
             body.truncate(at);
             body.extend_from_slice(&second.as_bytes()[COMMAND_HEADER_LEN as usize..]);
@@ -464,17 +425,14 @@ mod tests {
 
     #[test]
     fn truncated_and_corrupt_commands_are_rejected() {
-        let body = Draft::put(b"key", b"value", Precondition::None)
-            .seal(3)
-            .as_bytes()
-            .clone();
+        let body = Command::put(b"key", b"value").seal(3).as_bytes().clone();
         for len in 0..body.len() {
             assert!(
                 Command::from_bytes(body.slice(..len)).is_err(),
                 "truncated to {len}"
             );
         }
-        let record = COMMAND_HEADER_LEN + OP_HEADER_LEN;
+        let record = COMMAND_HEADER_LEN;
         for bit in record as usize * 8..body.len() * 8 {
             let mut bad = body.to_vec();
             bad[bit / 8] ^= 1 << (bit % 8);

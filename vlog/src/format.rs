@@ -7,7 +7,7 @@
 //! **Segment header**, 160 bytes. The first 16 bytes keep their meaning in every version.
 //! ```text
 //!   0   8  magic "NEZHALOG"
-//!   8   4  format version, 3
+//!   8   4  format version, 4
 //!  12   4  crc32 of bytes 0..12
 //!  16   8  segment id
 //!  24   8  id of the segment before it, 0 if it is the first
@@ -54,16 +54,9 @@
 //! ```
 //! **Command**: a put or a delete of one key, or a request to the state machine with the values that it may write.
 //! ```text
-//!   0   2  number of operations: 1 without a request
+//!   0   2  number of value records: 1 without a request
 //!   2   4  length of the request, 0 if there is none
-//!   6      request, then the operations
-//! ```
-//! **Operation**, a header and a value record. Those of a request are puts without precondition.
-//! ```text
-//!   0   1  kind: 1 put, 2 delete
-//!   1   1  precondition: 0 none, 1 absent, 2 mod revision equals
-//!   2   8  revision of the precondition, else 0
-//!  10      value record
+//!   6      request, then the value records. A request has no records of deletes
 //! ```
 //! **Value record**, a header of 24 bytes, the key and the value. Identical in the log, on the wire, in sorted value
 //! segments and in snapshots.
@@ -112,7 +105,7 @@ pub use segment_header::SegmentHeader;
 use crate::ids::SegmentId;
 
 /// Format version that this build reads and writes.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 /// Magic number at the start of a segment.
 pub const SEGMENT_MAGIC: [u8; 8] = *b"NEZHALOG";
 /// Magic number at the start of a group.
@@ -133,8 +126,6 @@ pub const GROUP_TRAILER_LEN: u64 = GROUP_TRAILER.len() as u64;
 pub const FRAME_HEADER_LEN: u64 = 40;
 /// Length of a command before its request, in bytes.
 pub const COMMAND_HEADER_LEN: u64 = 6;
-/// Length of an operation before its value record, in bytes.
-pub const OP_HEADER_LEN: u64 = 10;
 /// Length of a value record before its key, in bytes.
 pub const RECORD_HEADER_LEN: u64 = 24;
 /// Length of a footer before its offset table, in bytes.

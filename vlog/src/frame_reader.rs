@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::command::{Command, CommandLayout, CommandSource, decode_command};
-use crate::entry::{Entry, EntryMeta, EntryMetaPayload, OpMeta, Payload, detach};
+use crate::command::{Command, CommandLayout, CommandSource, RecordLayout, decode_command};
+use crate::entry::{Entry, Payload};
 use crate::error::{DecodeError, Error};
 use crate::format::{
     FRAME_HEADER_LEN, FrameCrc, FrameHeader, FrameKind, GROUP_HEADER_LEN, GROUP_TRAILER, GROUP_TRAILER_LEN,
@@ -81,7 +81,7 @@ impl Frame {
 
     /// Number of value records.
     pub(crate) fn record_count(&self) -> u32 {
-        self.command.ops.len() as u32
+        self.command.records.len() as u32
     }
 }
 
@@ -239,12 +239,19 @@ impl FrameReader {
 
     /// Reads the value records of `frame` and verifies their checksums. The error contains the offset of the record.
     pub(crate) fn verify_records(&mut self, frame: &Frame) -> Result<(), (u64, ReadError)> {
-        for op in &frame.command.ops {
-            let at = frame.body_offset() + op.record_offset;
-            let record = self.bytes(at, op.record.record_len()).map_err(|e| (at, e))?;
-            op.record.verify(&record).map_err(|reason| (at, reason.into()))?;
-        }
-        Ok(())
+        let mut records = frame.command.records.iter();
+        records.try_for_each(|record| self.value(frame, record).map(drop))
+    }
+
+    /// Reads and verifies a record of `frame`, and returns its value.
+    fn value(&mut self, frame: &Frame, record: &RecordLayout) -> Result<Bytes, (u64, ReadError)> {
+        let at = frame.body_offset() + record.offset;
+        let bytes = self.bytes(at, record.header.record_len()).map_err(|e| (at, e))?;
+        record
+            .header
+            .verify(&bytes)
+            .map_err(|reason| (at, reason.into()))?;
+        Ok(bytes.slice(bytes.len() - record.header.value_len as usize..))
     }
 
     /// Reads the entry in the frame at `offset`, and verifies all checksums.
@@ -258,11 +265,11 @@ impl FrameReader {
                 let body = self
                     .bytes(frame.body_offset(), frame.header.body_len.into())
                     .map_err(here)?;
-                for op in &frame.command.ops {
-                    let bad = |reason: DecodeError| (frame.body_offset() + op.record_offset, reason.into());
-                    op.verify_record(&body).map_err(bad)?;
+                for record in &frame.command.records {
+                    let bad = |reason: DecodeError| (frame.body_offset() + record.offset, reason.into());
+                    record.verify(&body).map_err(bad)?;
                 }
-                Payload::Command(Command::from_verified(body))
+                Payload::Command(Command::Sealed(body))
             }
             other => return Err(here(not_an_entry(other))),
         };
@@ -272,35 +279,25 @@ impl FrameReader {
         })
     }
 
-    /// Reads the metadata of the entry in the frame at `offset`, with the values of up to `inline_max` bytes.
-    pub(crate) fn entry_meta(&mut self, offset: u64, inline_max: u32) -> Result<EntryMeta, (u64, ReadError)> {
+    /// Reads the entry in the frame at `offset`, with only the values of up to `inline_max` bytes.
+    pub(crate) fn entry_without_values(
+        &mut self,
+        offset: u64,
+        inline_max: u32,
+    ) -> Result<Entry, (u64, ReadError)> {
         let here = |e| (offset, e);
         let frame = self.frame(offset).map_err(here)?;
         let payload = match frame.header.kind {
-            FrameKind::Blank => EntryMetaPayload::Blank,
-            FrameKind::Membership => EntryMetaPayload::Membership(Bytes::copy_from_slice(&frame.membership)),
+            FrameKind::Blank => Payload::Blank,
+            FrameKind::Membership => Payload::Membership(Bytes::copy_from_slice(&frame.membership)),
             FrameKind::Command => {
-                let body_offset = frame.body_offset();
-                let mut ops = Vec::with_capacity(frame.command.ops.len());
-                for op in frame.command.ops {
-                    let at = body_offset + op.record_offset;
-                    let mut inline = None;
-                    if op.value_len() <= inline_max && !op.record.is_delete {
-                        let record = self.bytes(at, op.record.record_len()).map_err(|e| (at, e))?;
-                        op.record.verify(&record).map_err(|reason| (at, reason.into()))?;
-                        let value = record.len() - op.value_len() as usize..record.len();
-                        inline = Some(detach(&record, value));
-                    }
-                    ops.push(OpMeta::new(op, self.segment, offset, inline));
-                }
-                EntryMetaPayload::Command {
-                    request: Bytes::copy_from_slice(&frame.command.request),
-                    ops,
-                }
+                let at = (self.segment, offset);
+                let value = |record: &RecordLayout| self.value(&frame, record);
+                Payload::Command(frame.command.without_values(at, inline_max, value)?)
             }
             other => return Err(here(not_an_entry(other))),
         };
-        Ok(EntryMeta {
+        Ok(Entry {
             log_id: frame.header.log_id,
             payload,
         })

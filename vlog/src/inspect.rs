@@ -6,7 +6,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::command::{OpKind, Precondition};
 use crate::error::{DecodeError, Error};
 use crate::format::{
     FooterSummary, FrameHeader, GROUP_HEADER_LEN, GroupHeader, SEGMENT_HEADER_LEN, SUMMARY_LEN,
@@ -49,10 +48,6 @@ pub enum Item {
         value_ref: ValueRef,
         /// Id of the entry.
         log_id: LogId,
-        /// Kind of the operation.
-        kind: OpKind,
-        /// Condition of the operation.
-        precondition: Precondition,
         /// The record.
         record: Record,
     },
@@ -382,9 +377,9 @@ impl Inspector<'_> {
     }
 
     fn records(&mut self, reader: &mut FrameReader, id: SegmentId, frame: &Frame) -> Result<(), Error> {
-        for op in &frame.command.ops {
-            let offset = frame.body_offset() + op.record_offset;
-            let bytes = match reader.bytes(offset, op.record.record_len()) {
+        for layout in &frame.command.records {
+            let offset = frame.body_offset() + layout.offset;
+            let bytes = match reader.bytes(offset, layout.header.record_len()) {
                 Ok(bytes) => bytes,
                 Err(e) => {
                     self.read_failed(id, offset, e)?;
@@ -398,11 +393,9 @@ impl Inspector<'_> {
                         value_ref: ValueRef {
                             segment: id,
                             offset,
-                            value_len: op.value_len(),
+                            value_len: layout.header.value_len,
                         },
                         log_id: frame.header.log_id,
-                        kind: op.kind,
-                        precondition: op.precondition,
                         record,
                     });
                 }

@@ -1,6 +1,6 @@
 //! The segmented Raft log of Nezha, which is also its value log.
 //!
-//! A command is encoded once ([`Draft`]) and gets its log index when it is appended. From then on its bytes are the
+//! A command is encoded once ([`Command`]) and gets its log index when it is appended. From then on its bytes are the
 //! same on the wire, in the log, in sorted value segments and in snapshots. Votes, entries, truncations and purges are
 //! written to one sequence of files, and one `fdatasync` covers everything that is queued.
 //!
@@ -45,8 +45,8 @@ mod space_wait;
 mod write_queue;
 mod writer;
 
-pub use command::{Command, Draft, Op, OpKind, Precondition};
-pub use entry::{Entry, EntryMeta, EntryMetaPayload, OpMeta, Payload, command_memory_bytes};
+pub use command::{Command, RecordRef};
+pub use entry::{Entry, Payload};
 pub use error::{DecodeError, Error};
 pub use hard_state::HardState;
 pub use ids::{LogId, SegmentId, Seq, ValueRef, Vote};

@@ -5,7 +5,8 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::entry::Entry;
+use crate::command::Command;
+use crate::entry::{Entry, Payload};
 use crate::error::{DecodeError, Error};
 use crate::format::{APPEND_LEN_MAX, BODY_LEN_MAX, FRAME_HEADER_LEN, INDEX_MAX, segment_path};
 use crate::fs::Fs;
@@ -66,8 +67,13 @@ impl Log {
     /// Without entries this is a barrier: `callback` is called once every earlier submission is durable.
     /// Errors: `NotConsecutive` unless the first entry follows the last one of the log (or lies above the purge point of an
     /// empty log) and each other entry follows the one before it; `TooLarge`; `Malformed` for an index above 2^64 - 2;
-    /// `Poisoned`; `Closed`. After an error `callback` is dropped without a call.
+    /// `Poisoned`; `Closed`. After an error `callback` is dropped without a call. Panics unless all commands are sealed.
     pub fn append(&self, entries: Vec<Entry>, callback: SyncCallback) -> Result<Seq, Error> {
+        for entry in &entries {
+            if let Payload::Command(command) = &entry.payload {
+                assert!(matches!(command, Command::Sealed(_)), "cannot append a {command}");
+            }
+        }
         check_sizes(&entries)?;
         self.shared.submit(|state| state.append(entries, callback))
     }

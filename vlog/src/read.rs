@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::entry::{Entry, EntryMeta, Payload};
+use crate::entry::{Entry, Payload};
 use crate::entry_cache::FrameRef;
 use crate::error::{DecodeError, Error};
 use crate::format::{FRAME_HEADER_LEN, segment_path};
@@ -17,7 +17,7 @@ use crate::segment_ranges::SegmentRange;
 
 /// Entries located while the log's state is locked once. Limits how long the lock is held.
 const CHUNK_ENTRIES: u64 = 2048;
-/// Maximum memory of the result of one [`Log::entry_metas`] call, in bytes; the last entry may exceed it.
+/// Maximum memory of the result of one [`Log::entries_without_values`] call, in bytes; the last entry may exceed it.
 const METADATA_BYTES: u64 = 4 << 20;
 
 /// Locations of consecutive entries: first those that must be read from disk, then those in the entry cache.
@@ -91,23 +91,23 @@ impl Log {
         Ok(entries)
     }
 
-    /// Reads the metadata of entries: log ids, keys, value pointers, and the values of up to `inline_max` bytes.
+    /// Reads entries for apply: log ids, keys, value pointers, and the values of up to `inline_max` bytes.
     ///
     /// Shape: consecutive entries of `range`, as in [`Log::entries`]. The result ends early when it uses 4 MiB
     /// of memory: call again for the rest.
     /// Errors: `NotDurable` if one of the entries is not durable yet; `Corruption`, `Io`.
     /// Blocking: not for cached entries; otherwise positioned reads, which skip longer values.
-    pub fn entry_metas(&self, range: Range<u64>, inline_max: u32) -> Result<Vec<EntryMeta>, Error> {
-        let metas = self.read_entry_metas(range.clone(), inline_max)?;
-        check_consecutive(metas.iter().map(|meta| meta.log_id), range.start);
-        Ok(metas)
+    pub fn entries_without_values(&self, range: Range<u64>, inline_max: u32) -> Result<Vec<Entry>, Error> {
+        let entries = self.read_without_values(range.clone(), inline_max)?;
+        check_consecutive(entries.iter().map(|entry| entry.log_id), range.start);
+        Ok(entries)
     }
 
-    fn read_entry_metas(&self, range: Range<u64>, inline_max: u32) -> Result<Vec<EntryMeta>, Error> {
-        let mut metas: Vec<EntryMeta> = Vec::new();
+    fn read_without_values(&self, range: Range<u64>, inline_max: u32) -> Result<Vec<Entry>, Error> {
+        let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0;
-        let mut is_full = |meta: &EntryMeta| {
-            bytes += meta.memory_bytes();
+        let mut is_full = |entry: &Entry| {
+            bytes += entry.encoded_len();
             bytes >= METADATA_BYTES
         };
         let mut next = range.start;
@@ -119,13 +119,13 @@ impl Log {
             for part in &chunk.on_disk {
                 let mut reader = self.frame_reader(part)?;
                 for offset in self.frame_offsets(part)? {
-                    let read = reader.entry_meta(offset, inline_max);
-                    let meta =
+                    let read = reader.entry_without_values(offset, inline_max);
+                    let entry =
                         read.map_err(|(at, e)| e.at(&self.shared.files.dir, part.entries.segment, at))?;
-                    let full = is_full(&meta);
-                    metas.push(meta);
+                    let full = is_full(&entry);
+                    entries.push(entry);
                     if full {
-                        return Ok(metas);
+                        return Ok(entries);
                     }
                 }
             }
@@ -133,16 +133,16 @@ impl Log {
                 let frame = frame.ok_or(Error::NotDurable {
                     index: entry.log_id.index,
                 })?;
-                let meta = entry.meta(frame.segment, frame.offset, inline_max);
-                let full = is_full(&meta);
-                metas.push(meta);
+                let entry = entry.without_values(frame.segment, frame.offset, inline_max);
+                let full = is_full(&entry);
+                entries.push(entry);
                 if full {
-                    return Ok(metas);
+                    return Ok(entries);
                 }
             }
             (next, previous) = (chunk.end, chunk.last);
         }
-        Ok(metas)
+        Ok(entries)
     }
 
     /// Whether the entry cache has every entry from `index` on, so that reading them does not block.
@@ -299,14 +299,10 @@ impl Log {
             return None;
         };
         let in_body = at.offset.checked_sub(frame.offset + FRAME_HEADER_LEN)?;
-        let op = command
-            .layout()
-            .ops
-            .into_iter()
-            .find(|op| op.record_offset == in_body)?;
-        let end = op.record_end() as usize;
-        (op.key == key && op.value_len() == at.value_len)
-            .then(|| command.as_bytes().slice(end - at.value_len as usize..end))
+        let mut records = command.layout().records.into_iter();
+        let record = records.find(|record| record.offset == in_body)?;
+        (record.key == key && record.header.value_len == at.value_len)
+            .then(|| command.as_bytes().slice(record.value_range()))
     }
 }
 

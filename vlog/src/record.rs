@@ -81,14 +81,18 @@ pub fn verify_record(bytes: &[u8], key: &[u8], log_index: u64) -> Result<(), Dec
 pub fn encode_record(log_index: u64, key: &[u8], value: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(record_len(key.len(), value.len()) as usize);
     put_unsealed(&mut out, key, Some(value));
-    seal(&mut out, log_index, key_value_hasher(key, value));
+    seal(&mut out, log_index);
     out.into()
 }
 
-/// Appends a record without log index and checksum; `seal` sets them. A `value` of `None` makes a delete.
+/// Appends a record without log index, whose checksum covers only key and value until `seal` completes it. A `value` of `None`
+/// makes a delete.
 pub(crate) fn put_unsealed(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) {
     let len = |bytes: &[u8]| u32::try_from(bytes.len()).expect("keys and values are below 4 GiB");
-    out.put_u32_le(0);
+    let mut hasher = Hasher::new();
+    hasher.update(key);
+    hasher.update(value.unwrap_or_default());
+    out.put_u32_le(hasher.finalize());
     out.put_u8(if value.is_none() { FLAG_DELETE } else { 0 });
     out.put_bytes(0, 3);
     out.put_u64_le(0);
@@ -98,29 +102,19 @@ pub(crate) fn put_unsealed(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) 
     append(out, value.unwrap_or_default());
 }
 
-/// Checksum of key and value. `seal` combines it with the checksum of the fields before them.
-pub(crate) fn key_value_hasher(key: &[u8], value: &[u8]) -> Hasher {
+/// Sets log index and checksum of the first of `records` without reading key and value again. Returns the other records.
+pub(crate) fn seal(records: &mut [u8], log_index: u64) -> &mut [u8] {
+    let header = RecordHeader::decode(records).expect("`put_unsealed` has written the record");
+    let key_value_len = header.record_len() - RECORD_HEADER_LEN;
+    let (mut crc, rest) = records.split_at_mut(4);
+    let (fields, rest) = rest.split_at_mut(RECORD_HEADER_LEN as usize - 4);
+    let (_flags, mut index) = fields.split_at_mut(4);
+    index.put_u64_le(log_index);
     let mut hasher = Hasher::new();
-    hasher.update(key);
-    hasher.update(value);
-    hasher
-}
-
-/// Sets log index and checksum of a record without reading key and value again.
-pub(crate) fn seal(record: &mut [u8], log_index: u64, key_value_crc: Hasher) {
-    let sealed = record.split_first_chunk_mut::<4>().and_then(|(crc, rest)| {
-        rest.get_mut(4..12)?.copy_from_slice(&log_index.to_le_bytes());
-        let mut hasher = Hasher::new();
-        hasher.update(rest.get(..RECORD_HEADER_LEN as usize - 4)?);
-        hasher.combine(&key_value_crc);
-        *crc = hasher.finalize().to_le_bytes();
-        Some(())
-    });
-    assert!(
-        sealed.is_some(),
-        "an unsealed record has a header, got {} bytes",
-        record.len()
-    );
+    hasher.update(fields);
+    hasher.combine(&Hasher::new_with_initial_len(header.crc, key_value_len));
+    crc.put_u32_le(hasher.finalize());
+    rest.split_at_mut(key_value_len as usize).1
 }
 
 /// Header of a value record: the fields before the key.

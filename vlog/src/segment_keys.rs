@@ -68,9 +68,11 @@ impl SegmentKeyReader {
         let frames = self.reader.group(&group, false).map_err(at)?;
         self.next = group.end();
         // Copies: the keys must not keep the read buffers in memory.
-        let ops = frames.iter().flat_map(|frame| &frame.command.ops);
+        let records = frames.iter().flat_map(|frame| &frame.command.records);
         Ok(Some(GroupKeys {
-            keys: ops.map(|op| Bytes::copy_from_slice(&op.key)).collect(),
+            keys: records
+                .map(|record| Bytes::copy_from_slice(&record.key))
+                .collect(),
             bytes_read: self.reader.bytes_read - read_before,
         }))
     }

@@ -11,7 +11,7 @@ use nezha::internals::{
     ApplyContext, DataDir, ScanItem, ScanRange, Store, StoreError, StoreOptions, ValueReader, rewrite,
 };
 use nezha_gc::plan::{Limits, plan};
-use nezha_vlog::{Draft, Entry, LogId, Payload, Precondition, Writer};
+use nezha_vlog::{Command, Entry, LogId, Payload, Writer};
 use std::ops::{Bound, ControlFlow};
 
 use crate::data::DataSet;
@@ -64,20 +64,16 @@ impl NodeStore {
     /// Writes `data` in random order, then seals the last segment with values of a key that is deleted again.
     pub fn fill(&mut self, data: &DataSet) -> anyhow::Result<()> {
         for group in data.write_order().chunks(GROUP_ENTRIES) {
-            let drafts = group
+            let commands = group
                 .iter()
-                .map(|&number| Draft::put(&data.key(number), &data.value(number), Precondition::None));
-            self.write(drafts.collect())?;
+                .map(|&number| Command::put(&data.key(number), &data.value(number)));
+            self.write(commands.collect())?;
         }
         let segments = self.store.log().segments().len();
         while self.store.log().segments().len() == segments {
-            self.write(vec![Draft::put(
-                FILLER_KEY,
-                &[0; FILLER_BYTES],
-                Precondition::None,
-            )])?;
+            self.write(vec![Command::put(FILLER_KEY, &[0; FILLER_BYTES])])?;
         }
-        self.write(vec![Draft::delete(FILLER_KEY, Precondition::None)])?;
+        self.write(vec![Command::delete(FILLER_KEY)])?;
         self.store.flush()?;
         let keys = self.store.index().state().keys;
         ensure!(keys == data.keys, "{keys} keys were written, not {}", data.keys);
@@ -85,17 +81,17 @@ impl NodeStore {
     }
 
     /// Appends, syncs and applies one group.
-    pub fn write(&mut self, drafts: Vec<Draft>) -> anyhow::Result<()> {
+    pub fn write(&mut self, commands: Vec<Command>) -> anyhow::Result<()> {
         let first = self.store.log().last_log_id().map_or(1, |last| last.index + 1);
         let entries: Vec<Entry> = (first..)
-            .zip(drafts)
-            .map(|(index, draft)| Entry {
+            .zip(commands)
+            .map(|(index, command)| Entry {
                 log_id: LogId {
                     term: 1,
                     node: 1,
                     index,
                 },
-                payload: Payload::Command(draft.seal(index)),
+                payload: Payload::Command(command.seal(index)),
             })
             .collect();
         self.store.log().append(entries, Box::new(|_| {}))?;
@@ -113,7 +109,10 @@ impl NodeStore {
                 .state()
                 .applied
                 .map_or(0, |applied| applied.index + 1);
-            let heads = self.store.log().entry_metas(next..u64::MAX, inline_max)?;
+            let heads = self
+                .store
+                .log()
+                .entries_without_values(next..u64::MAX, inline_max)?;
             if heads.is_empty() {
                 return Ok(());
             }

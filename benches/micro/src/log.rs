@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use criterion::{Criterion, SamplingMode};
-use nezha_vlog::{EntryMetaPayload, Log, Options, ValueRef};
+use nezha_vlog::{Command, Log, Options, Payload, ValueRef};
 
 use crate::group::{of_bytes, of_elements};
 use crate::scratch::{
@@ -117,7 +117,10 @@ fn reads(criterion: &mut Criterion, scratch: &Scratch) {
         drop(group);
         let mut group = of_elements(criterion, "log/heads", READ);
         group.bench_function(format!("{name}/{READ} of {}", size_name(SIZE)), |bencher| {
-            bencher.iter(|| log.entry_metas(1..READ + 1, 0).expect("they are durable"));
+            bencher.iter(|| {
+                log.entries_without_values(1..READ + 1, 0)
+                    .expect("they are durable")
+            });
         });
     }
 }
@@ -127,13 +130,17 @@ fn filled(dir: &Path, options: Options, size: usize) -> (Log, Vec<Known>) {
     let (log, mut writer) = open(os(), dir, options);
     submit(&log, entries(&mut Rows::new(), 1, READ, size));
     drain(&mut writer);
-    let heads = log.entry_metas(1..READ + 1, 0).expect("they are durable");
+    let heads = log
+        .entries_without_values(1..READ + 1, 0)
+        .expect("they are durable");
     let known = heads.into_iter().filter_map(|head| match head.payload {
-        EntryMetaPayload::Command { ops, .. } => ops.into_iter().next().map(|op| Known {
-            key: op.key,
-            log_index: head.log_id.index,
-            place: op.value_ref,
-        }),
+        Payload::Command(Command::WithoutValues { records, .. }) => {
+            records.into_iter().next().map(|op| Known {
+                key: op.key,
+                log_index: head.log_id.index,
+                place: op.value_ref,
+            })
+        }
         _ => None,
     });
     let known = known.collect();

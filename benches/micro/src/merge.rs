@@ -9,7 +9,7 @@ use bytes::Bytes;
 use criterion::{BatchSize, Criterion, SamplingMode};
 use nezha_gc::SegmentWriter;
 use nezha_gc::plan::{KeyRange, LEVEL_BOTTOM, LEVEL_LOG, LEVEL_RUNS, Limits, SegmentStat, Usage, plan};
-use nezha_vlog::{EntryMetaPayload, Log, Options, SegmentId, ValueRef};
+use nezha_vlog::{Command, Log, Options, Payload, SegmentId, ValueRef};
 
 use crate::group::{of_bytes, of_elements};
 use crate::scratch::{Rows, Scratch, drain, entries, open, os, size_name, submit};
@@ -55,9 +55,11 @@ fn merge(criterion: &mut Criterion, scratch: &Scratch, size: usize) {
 }
 
 fn live_refs(log: &Log, count: u64) -> LiveRefs {
-    let heads = log.entry_metas(1..count + 1, 0).expect("they are durable");
+    let heads = log
+        .entries_without_values(1..count + 1, 0)
+        .expect("they are durable");
     let refs = heads.into_iter().filter_map(|head| match head.payload {
-        EntryMetaPayload::Command { ops, .. } => ops
+        Payload::Command(Command::WithoutValues { records, .. }) => records
             .into_iter()
             .next()
             .map(|op| (op.key, (op.value_ref, head.log_id.index))),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use bytes::Bytes;
 use nezha_vlog::fs::{Fs, OsFs};
-use nezha_vlog::{Command, Draft, Entry, Log, LogId, Options, Payload, Precondition, Writer};
+use nezha_vlog::{Command, Entry, Log, LogId, Options, Payload, Writer};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
@@ -91,7 +91,7 @@ impl Rows {
 
 /// A sealed put.
 pub fn command(key: &[u8], value: &[u8], log_index: u64) -> Command {
-    Draft::put(key, value, Precondition::None).seal(log_index)
+    Command::put(key, value).seal(log_index)
 }
 
 /// Entries `first..first + count` with values of `len` bytes.

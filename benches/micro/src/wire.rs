@@ -5,7 +5,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::Criterion;
 use nezha_api::{peer, v1};
-use nezha_vlog::{Command, Draft, Precondition};
+use nezha_vlog::Command;
 use prost::Message;
 
 use crate::group::of_bytes;
@@ -47,8 +47,8 @@ fn request(criterion: &mut Criterion, size: usize, key: &Bytes, value: &Bytes) {
 /// Encodes a command in the layout of the log: one copy and one checksum of the value, then the log index.
 fn sealing(criterion: &mut Criterion, size: usize, key: &Bytes, value: &Bytes) {
     let mut group = of_bytes(criterion, "wire/command", size as u64);
-    group.bench_function(format!("draft and seal/{}", size_name(size)), |bencher| {
-        bencher.iter(|| Draft::put(black_box(key), black_box(value), Precondition::None).seal(7));
+    group.bench_function(format!("command and seal/{}", size_name(size)), |bencher| {
+        bencher.iter(|| Command::put(black_box(key), black_box(value)).seal(7));
     });
     let sealed = command(key, value, 7);
     group.bench_function(format!("verify/{}", size_name(size)), |bencher| {

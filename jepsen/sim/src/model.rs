@@ -7,7 +7,7 @@ use nezha::internals::IndexEntry;
 use nezha_api::etcd::compare::{CompareResult, TargetUnion};
 use nezha_api::log::operation::Operation;
 use nezha_api::log::{Compare, Request, Txn, request};
-use nezha_vlog::{Command, LogId, Op, OpKind, Payload, Precondition};
+use nezha_vlog::{Command, LogId, Payload, Record};
 use prost::Message;
 
 /// Value and metadata of a key, as clients see them.
@@ -91,28 +91,22 @@ impl Model {
             return;
         };
         if command.request().is_empty() {
-            command.ops().for_each(|op| self.write(op));
+            command.records().for_each(|record| self.write(record));
         } else {
             self.request(command, id.index);
         }
     }
 
     /// Applies a put or a delete of one key.
-    fn write(&mut self, op: Op) {
-        let now = self.rows.get(&op.key);
-        let holds = match op.precondition {
-            Precondition::None => true,
-            Precondition::Absent => now.is_none(),
-            Precondition::ModRevision(revision) => now.is_some_and(|row| row.mod_revision == revision),
-        };
-        if !holds || op.kind == OpKind::Delete && now.is_none() {
+    fn write(&mut self, record: Record) {
+        if record.is_delete && !self.rows.contains_key(&record.key) {
             return;
         }
         self.changes += 1;
-        if op.kind == OpKind::Delete {
-            self.rows.remove(&op.key);
+        if record.is_delete {
+            self.rows.remove(&record.key);
         } else {
-            self.put(op.key, op.value, 0);
+            self.put(record.key, record.value, 0);
         }
     }
 
@@ -120,7 +114,7 @@ impl Model {
         let request = Request::decode(command.request()).expect("a member has applied the request");
         match request.request.expect("a member has applied the request") {
             request::Request::Txn(txn) => {
-                let values: Vec<Op> = command.ops().collect();
+                let values: Vec<Record> = command.records().collect();
                 let mut steps = Vec::new();
                 self.choose(&txn, &mut steps);
                 if self.is_refused(&steps, &values) {
@@ -131,7 +125,7 @@ impl Model {
                 for step in steps {
                     match step {
                         Operation::Put(put) => {
-                            let Op { key, value, .. } = values[put.position as usize].clone();
+                            let Record { key, value, .. } = values[put.position as usize].clone();
                             let current = self.rows.get(&key).map_or(0, |row| row.lease);
                             self.put(key, value, if put.ignore_lease { current } else { put.lease });
                             is_changed = true;
@@ -213,7 +207,7 @@ impl Model {
         selected.all(|(_, row)| row_holds(Some(row)))
     }
 
-    fn is_refused(&self, steps: &[Operation], values: &[Op]) -> bool {
+    fn is_refused(&self, steps: &[Operation], values: &[Record]) -> bool {
         steps.iter().any(|step| match step {
             Operation::Put(put) => {
                 put.lease != 0 && !self.leases.contains_key(&put.lease)
@@ -256,7 +250,7 @@ fn is_selected(key: &Bytes, start: &Bytes, end: &Bytes) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-    use nezha_vlog::Draft;
+    use nezha::internals::command;
 
     use super::*;
 
@@ -267,25 +261,26 @@ mod tests {
     #[test]
     fn writes_deletes_and_preconditions() {
         let mut model = Model::default();
-        let mut write = |term, draft: Draft| {
+        let mut write = |term, command: Command| {
             let index = model.applied() + 1;
-            model.apply(id(term, index), &Payload::Command(draft.seal(index)));
+            model.apply(id(term, index), &Payload::Command(command.seal(index)));
             model.rows().get(&b"k"[..]).map(Row::describe)
         };
-        let put = |value: &[u8], precondition| Draft::put(b"k", value, precondition);
-        let delete = |precondition| Draft::delete(b"k", precondition);
-        assert_eq!(write(1, put(b"a", Precondition::ModRevision(1))), None);
-        let created = write(1, put(b"b", Precondition::Absent)).unwrap();
+        let put =
+            |value: &'static [u8], precondition| command::put("k".into(), value.into(), 0, precondition);
+        let delete = |precondition| command::delete(&"k".into(), precondition);
+        assert_eq!(write(1, put(b"a", Some(1))), None);
+        let created = write(1, put(b"b", Some(0))).unwrap();
         assert!(
             created.contains("created at 2, written at 2 as version 1"),
             "{created}"
         );
-        assert_eq!(write(1, put(b"c", Precondition::Absent)), Some(created));
-        let changed = write(3, put(b"cc", Precondition::ModRevision(2))).unwrap();
+        assert_eq!(write(1, put(b"c", Some(0))), Some(created));
+        let changed = write(3, put(b"cc", Some(2))).unwrap();
         assert!(changed.contains("2 bytes") && changed.contains("created at 2, written at 3 as version 2"));
-        assert_eq!(write(3, delete(Precondition::ModRevision(2))), Some(changed));
-        assert_eq!(write(3, delete(Precondition::None)), None);
-        let again = write(3, put(b"d", Precondition::None)).unwrap();
+        assert_eq!(write(3, delete(Some(2))), Some(changed));
+        assert_eq!(write(3, delete(None)), None);
+        let again = write(3, put(b"d", None)).unwrap();
         assert!(
             again.contains("created at 5, written at 5 as version 1"),
             "{again}"

@@ -282,13 +282,7 @@ impl PeerClient {
                 inflights.wait_for_capacity().await;
                 let request = input.next().await?;
                 inflights.add(request.entries.iter().map(entry_bytes).sum::<u64>() + 64);
-                match append_to_peer(request, &purge_limit) {
-                    Ok(message) => Some((message, (input, inflights))),
-                    Err(error) => {
-                        tracing::error!(%error, "encoding a log entry for the peer failed");
-                        None
-                    }
-                }
+                Some((append_to_peer(request, &purge_limit), (input, inflights)))
             }
         });
         let inbound = match self.open_append_stream(outbound).await {
@@ -401,18 +395,14 @@ pub(in crate::raft) fn to_streaming_error(error: RPCError<TypeConfig>) -> Stream
 fn append_to_peer(
     request: AppendEntriesRequest<TypeConfig>,
     purge_limit: &PurgeLimit,
-) -> io::Result<peer::AppendRequest> {
-    Ok(peer::AppendRequest {
+) -> peer::AppendRequest {
+    peer::AppendRequest {
         purge_limit: purge_limit.get(),
         vote: Some(vote_to_peer(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_peer),
         leader_commit: request.leader_commit.as_ref().map(log_id_to_peer),
-        entries: request
-            .entries
-            .into_iter()
-            .map(entry_to_peer)
-            .collect::<io::Result<_>>()?,
-    })
+        entries: request.entries.into_iter().map(entry_to_peer).collect(),
+    }
 }
 
 impl RaftNetworkV2<TypeConfig> for PeerClient {
@@ -425,7 +415,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let last = rpc.entries.last().map(|e| e.log_id).or(rpc.prev_log_id);
         let is_heartbeat = rpc.entries.is_empty();
-        let message = append_to_peer(rpc, &self.network.purge_limit).map_err(|e| self.network_error(e))?;
+        let message = append_to_peer(rpc, &self.network.purge_limit);
         let mut client = self.rpc(ConnectionClass::Control)?;
         let sent = Instant::now();
         let response = self

@@ -1,38 +1,30 @@
 //! `ClusterService`: changes and lists the members, and transfers leadership.
 
 mod leadership;
-mod replica_check;
 
 use std::sync::Arc;
 
 use nezha_api::errors;
-use nezha_api::v1::cluster_service_client::ClusterServiceClient;
-use nezha_api::v1::cluster_service_server::ClusterService;
 use nezha_api::v1::{
     LeaderTransferRequest, LeaderTransferResponse, Member, MemberAddRequest, MemberAddResponse,
     MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest,
     MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
-use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
 use crate::config::{addr_problem, name_problem};
 use crate::raft::{AdminError, MemberInfo, Metrics, Node, NodeId, RaftHandle};
+use crate::server::admission::{Admitted, Reply};
 use crate::server::call_context::CallContext;
-use crate::server::forward::CallKind;
 use crate::server::node_state::NodeState;
 
 pub use leadership::Leadership;
-pub use replica_check::ReplicaCheck;
-
-type Leader = ClusterServiceClient<Channel>;
 
 /// Implements `ClusterService`, used by `kvctl member` and `kvctl leader`.
-#[derive(Clone)]
-pub struct ClusterServer {
+pub struct ClusterHandler {
     node: Arc<NodeState>,
     /// Serializes adding members, so that two calls do not assign the same id.
-    adding: Arc<tokio::sync::Mutex<()>>,
+    adding: tokio::sync::Mutex<()>,
 }
 
 fn wire(member: &MemberInfo, leader: Option<NodeId>) -> Member {
@@ -113,12 +105,12 @@ fn check_remove(members: &[MemberInfo], member: &MemberInfo) -> Result<(), Statu
     Ok(())
 }
 
-impl ClusterServer {
+impl ClusterHandler {
     /// Serves `node`.
     pub fn new(node: Arc<NodeState>) -> Self {
         Self {
             node,
-            adding: Arc::default(),
+            adding: Default::default(),
         }
     }
 
@@ -173,59 +165,38 @@ impl ClusterServer {
         }
     }
 
-    fn list(&self, members: &[MemberInfo], leader: Option<NodeId>) -> Response<MemberListResponse> {
-        Response::new(MemberListResponse {
+    fn list(&self, members: &[MemberInfo], leader: Option<NodeId>) -> Admitted<MemberListResponse> {
+        Admitted::from(MemberListResponse {
             header: self.header(),
             members: members.iter().map(|member| wire(member, leader)).collect(),
         })
     }
-}
 
-#[tonic::async_trait]
-impl ClusterService for ClusterServer {
-    async fn member_list(
+    /// Returns the members.
+    pub async fn member_list(
         &self,
-        request: Request<MemberListRequest>,
-    ) -> Result<Response<MemberListResponse>, Status> {
-        let (call, message) = self.node.admit(request)?;
-        if message.local {
+        request: MemberListRequest,
+        call: CallContext,
+    ) -> Reply<MemberListResponse> {
+        if request.local {
             let Metrics { members, leader, .. } = self.node.raft.metrics();
             return Ok(self.list(&members, leader.map(|(id, _)| id)));
-        }
-        let send = async |channel, request| Leader::new(channel).member_list(request).await;
-        if let Some(response) = self
-            .node
-            .try_forward(&call, CallKind::Read, &message, send)
-            .await?
-        {
-            return Ok(response);
         }
         let members = self.agreed_members(&call).await?;
         Ok(self.list(&members, Some(self.node.node_id)))
     }
 
-    async fn member_add(
-        &self,
-        request: Request<MemberAddRequest>,
-    ) -> Result<Response<MemberAddResponse>, Status> {
-        let (call, message) = self.node.admit(request)?;
-        let send = async |channel, request| Leader::new(channel).member_add(request).await;
-        if let Some(response) = self
-            .node
-            .try_forward(&call, CallKind::Write, &message, send)
-            .await?
-        {
-            return Ok(response);
-        }
+    /// Adds a learner with a new id.
+    pub async fn member_add(&self, request: MemberAddRequest, call: CallContext) -> Reply<MemberAddResponse> {
         let Ok(_adding) = tokio::time::timeout_at(call.deadline, self.adding.lock()).await else {
             return Err(errors::timed_out(&self.node.name, "another member to be added"));
         };
         // The id must be above all ids that were ever used. After the read barrier, this node has applied all of them.
         let members = self.agreed_members(&call).await?;
         let node = Node {
-            name: message.name,
-            peer_addr: message.peer_endpoint,
-            client_addr: message.client_endpoint,
+            name: request.name,
+            peer_addr: request.peer_endpoint,
+            client_addr: request.client_endpoint,
         };
         check_node(&members, &node)?;
         let highest = members.iter().map(|m| m.id).max().unwrap_or(0);
@@ -245,27 +216,20 @@ impl ClusterService for ClusterServer {
             },
             None,
         );
-        Ok(Response::new(MemberAddResponse {
+        Ok(Admitted::from(MemberAddResponse {
             header: self.header(),
             member: Some(member),
         }))
     }
 
-    async fn member_promote(
+    /// Promotes a learner to a voter.
+    pub async fn member_promote(
         &self,
-        request: Request<MemberPromoteRequest>,
-    ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let (call, message) = self.node.admit(request)?;
-        let send = async |channel, request| Leader::new(channel).member_promote(request).await;
-        if let Some(response) = self
-            .node
-            .try_forward(&call, CallKind::Write, &message, send)
-            .await?
-        {
-            return Ok(response);
-        }
+        request: MemberPromoteRequest,
+        call: CallContext,
+    ) -> Reply<MemberPromoteResponse> {
         let members = self.agreed_members(&call).await?;
-        let member = find(&members, message.id, &message.name)?;
+        let member = find(&members, request.id, &request.name)?;
         // Also for a voter: promoting it again changes nothing.
         let id = member.id;
         self.change(&call, &member.node.name, move |raft| async move {
@@ -273,31 +237,24 @@ impl ClusterService for ClusterServer {
         })
         .await?;
         tracing::info!(id, name = member.node.name, "member promoted to voter");
-        Ok(Response::new(MemberPromoteResponse {
+        Ok(Admitted::from(MemberPromoteResponse {
             header: self.header(),
         }))
     }
 
-    async fn member_update(
+    /// Changes the addresses of a member.
+    pub async fn member_update(
         &self,
-        request: Request<MemberUpdateRequest>,
-    ) -> Result<Response<MemberUpdateResponse>, Status> {
-        let (call, message) = self.node.admit(request)?;
-        let send = async |channel, request| Leader::new(channel).member_update(request).await;
-        if let Some(response) = self
-            .node
-            .try_forward(&call, CallKind::Write, &message, send)
-            .await?
-        {
-            return Ok(response);
-        }
+        request: MemberUpdateRequest,
+        call: CallContext,
+    ) -> Reply<MemberUpdateResponse> {
         let members = self.agreed_members(&call).await?;
-        let mut member = find(&members, message.id, &message.name)?.clone();
+        let mut member = find(&members, request.id, &request.name)?.clone();
         let id = member.id;
-        let is_moved = !message.peer_endpoint.is_empty();
+        let is_moved = !request.peer_endpoint.is_empty();
         for (addr, wanted) in [
-            (&mut member.node.peer_addr, message.peer_endpoint),
-            (&mut member.node.client_addr, message.client_endpoint),
+            (&mut member.node.peer_addr, request.peer_endpoint),
+            (&mut member.node.client_addr, request.client_endpoint),
         ] {
             if !wanted.is_empty() {
                 *addr = wanted;
@@ -318,27 +275,20 @@ impl ClusterService for ClusterServer {
         })
         .await?;
         tracing::info!(id, member = %member.node, "member updated");
-        Ok(Response::new(MemberUpdateResponse {
+        Ok(Admitted::from(MemberUpdateResponse {
             header: self.header(),
             member: Some(wire(&member, Some(self.node.node_id))),
         }))
     }
 
-    async fn member_remove(
+    /// Removes a member.
+    pub async fn member_remove(
         &self,
-        request: Request<MemberRemoveRequest>,
-    ) -> Result<Response<MemberRemoveResponse>, Status> {
-        let (call, message) = self.node.admit(request)?;
-        let send = async |channel, request| Leader::new(channel).member_remove(request).await;
-        if let Some(response) = self
-            .node
-            .try_forward(&call, CallKind::Write, &message, send)
-            .await?
-        {
-            return Ok(response);
-        }
+        request: MemberRemoveRequest,
+        call: CallContext,
+    ) -> Reply<MemberRemoveResponse> {
         let members = self.agreed_members(&call).await?;
-        let member = find(&members, message.id, &message.name)?;
+        let member = find(&members, request.id, &request.name)?;
         check_remove(&members, member)?;
         let id = member.id;
         self.change(&call, &member.node.name, move |raft| async move {
@@ -346,26 +296,19 @@ impl ClusterService for ClusterServer {
         })
         .await?;
         tracing::info!(id, name = member.node.name, "member removed");
-        Ok(Response::new(MemberRemoveResponse {
+        Ok(Admitted::from(MemberRemoveResponse {
             header: self.header(),
         }))
     }
 
-    async fn leader_transfer(
+    /// Transfers leadership to a voter.
+    pub async fn leader_transfer(
         &self,
-        request: Request<LeaderTransferRequest>,
-    ) -> Result<Response<LeaderTransferResponse>, Status> {
-        let (call, message) = self.node.admit(request)?;
-        let send = async |channel, request| Leader::new(channel).leader_transfer(request).await;
-        if let Some(response) = self
-            .node
-            .try_forward(&call, CallKind::Write, &message, send)
-            .await?
-        {
-            return Ok(response);
-        }
+        request: LeaderTransferRequest,
+        call: CallContext,
+    ) -> Reply<LeaderTransferResponse> {
         let metrics = self.node.raft.metrics();
-        let target = match (message.id, message.name.as_str()) {
+        let target = match (request.id, request.name.as_str()) {
             (0, "") => None,
             (id, name) => Some(find(&metrics.members, id, name)?),
         };
@@ -378,7 +321,7 @@ impl ClusterService for ClusterServer {
                 raft.transfer_leader(id).await
             })
             .await?;
-        Ok(Response::new(LeaderTransferResponse {
+        Ok(Admitted::from(LeaderTransferResponse {
             header: self.header(),
             leader_id,
         }))

@@ -5,8 +5,6 @@ use tonic::body::Body;
 use tonic::codegen::http::Response;
 use tonic::{Code, Status};
 
-use crate::txn::InvalidRequest;
-
 /// Converts the error in the response to a gRPC call.
 pub fn convert_error(response: Response<Body>) -> Response<Body> {
     match Status::from_header_map(response.headers()) {
@@ -16,8 +14,9 @@ pub fn convert_error(response: Response<Body>) -> Response<Body> {
 }
 
 /// Converts an error of the common core. Other errors remain as they are.
-pub(super) fn convert(status: Status) -> Status {
-    let Some(reason) = ApiError::from_status(&status).reason else {
+pub fn convert(status: Status) -> Status {
+    let details = ApiError::from_status(&status);
+    let Some(reason) = details.reason else {
         return status;
     };
     let (code, text) = match reason {
@@ -35,28 +34,21 @@ pub(super) fn convert(status: Status) -> Status {
         Reason::RevisionInFuture => (Code::OutOfRange, "mvcc: required revision is a future revision"),
         Reason::MemberNotFound => (Code::NotFound, "member not found"),
         Reason::KeyTooLarge | Reason::ValueTooLarge => (Code::InvalidArgument, "request is too large"),
+        Reason::InvalidRequest => match details.violations.first().map_or("", |(field, _)| field) {
+            "ignore_value" => (Code::InvalidArgument, "value is provided"),
+            "ignore_lease" => (Code::InvalidArgument, "lease is provided"),
+            "operations" => (Code::InvalidArgument, "too many operations in txn request"),
+            "request_put" => (Code::InvalidArgument, "duplicate key given in txn request"),
+            "request" => (Code::InvalidArgument, "key not found"),
+            "sort_order" => (Code::InvalidArgument, "invalid sort option"),
+            "TTL" => (Code::OutOfRange, "too large lease TTL"),
+            _ => return Status::new(status.code(), status.message()),
+        },
         // etcd does not have these limits.
         Reason::LimitExceeded => return error(Code::InvalidArgument, status.message()),
         _ => return Status::new(status.code(), status.message()),
     };
     error(code, text)
-}
-
-/// Converts the error of an invalid request.
-pub(super) fn invalid(error: InvalidRequest) -> Status {
-    let text = match error {
-        InvalidRequest::EmptyKey => "key is not provided",
-        InvalidRequest::ValueProvided => "value is provided",
-        InvalidRequest::LeaseProvided => "lease is provided",
-        // etcd has no limit of levels.
-        InvalidRequest::TooManyOperations { .. } | InvalidRequest::TooDeep => {
-            "too many operations in txn request"
-        }
-        InvalidRequest::DuplicateKey => "duplicate key given in txn request",
-        InvalidRequest::UnknownSort => "invalid sort option",
-        InvalidRequest::NoOperation => "key not found",
-    };
-    self::error(Code::InvalidArgument, text)
 }
 
 pub(super) fn error(code: Code, text: &str) -> Status {

@@ -1,11 +1,8 @@
-//! Reads and writes keys. [`KvStore`] implements this for `KvService` (`service`) and for pipelines.
+//! Gets, scans, puts and deletes of `nezha.v1`, for unary calls and pipelines. Also proposes the commands of the other handlers.
 
 mod index_lookups;
-mod range_budget;
 mod read;
 mod scan;
-mod service;
-pub(super) mod txn;
 pub(super) mod validate;
 mod write;
 
@@ -14,23 +11,22 @@ use std::time::Duration;
 
 use nezha_api::errors;
 use nezha_api::etcd::AlarmType;
-use nezha_vlog::Draft;
+use nezha_vlog::Command;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::admission::Budget;
 use super::call_context::CallContext;
 use super::node_state::NodeState;
+use super::refusal::refusal_status;
 use crate::config::Config;
 use crate::gc::{WriteController, WriteKind, WriteStallCause};
 use crate::storage::check_alarms;
-use crate::txn::Refusal;
+use crate::storage::txn::Refusal;
 
 use index_lookups::IndexLookups;
-use range_budget::RangeBudget;
-pub(super) use read::{AdmittedResponse, TryRead};
-pub(super) use service::{KvServer, with_permit};
-pub(super) use write::{CheckedWrite, WriteRequest, write_result};
+pub(super) use read::{KeyRead, TryRead};
+pub(super) use write::{delete_response, put_response};
 
 /// Maximum number of threads that read value files and scan the index; further reads wait in order.
 const READERS_MAX: usize = 64;
@@ -41,19 +37,15 @@ const SPACE_RETRY_AFTER: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 struct Limits {
     value_bytes_max: u64,
-    /// Maximum size of the values in a response.
-    read_bytes_max: u64,
     scan_lifetime: Duration,
     /// Approximate size of a message of a scan.
     scan_chunk_bytes: u64,
     /// Maximum wait for a scan slot or for disk space.
     admission_timeout: Duration,
     scans_max: usize,
-    /// Maximum number of operations in a list of a transaction.
-    max_txn_ops: usize,
 }
 
-/// Reads and writes the keys of this node, or forwards the call to the leader.
+/// Reads and writes the keys of this node. The caller has routed the call.
 pub struct KvStore {
     pub(super) node: Arc<NodeState>,
     write_controller: Arc<WriteController>,
@@ -64,15 +56,14 @@ pub struct KvStore {
     scans: Arc<Semaphore>,
     /// Slots of threads that read value files and scan the index.
     readers: Arc<Semaphore>,
-    range_budget: RangeBudget,
     index_lookups: IndexLookups,
 }
 
-fn write_kind(draft: &Draft) -> WriteKind {
-    if draft.is_delete() {
-        WriteKind::Delete
-    } else {
+fn write_kind(command: &Command) -> WriteKind {
+    if command.has_puts() {
         WriteKind::Put
+    } else {
+        WriteKind::Delete
     }
 }
 
@@ -82,17 +73,14 @@ impl KvStore {
         Self {
             index_lookups: IndexLookups::spawn(node.store.clone()),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
-            range_budget: RangeBudget::new(&config.name, config.admission_timeout),
             node,
             write_controller,
             limits: Limits {
                 value_bytes_max: config.value_bytes_max,
-                read_bytes_max: config.read_bytes_max,
                 scan_lifetime: config.scan_lifetime,
                 scan_chunk_bytes: config.scan_chunk_bytes,
                 admission_timeout: config.admission_timeout,
                 scans_max: config.scans_max,
-                max_txn_ops: config.max_txn_ops,
             },
             responses: Budget::new(
                 "responses",
@@ -119,7 +107,7 @@ impl KvStore {
         let alarm = [AlarmType::Nospace, AlarmType::Corrupt]
             .into_iter()
             .find(|alarm| state.has_alarm(*alarm))?;
-        Some(txn::refused(Refusal::Alarm(alarm)))
+        Some(refusal_status(Refusal::Alarm(alarm)))
     }
 
     /// Whether writes are rejected now because this member lacks space.
@@ -131,25 +119,25 @@ impl KvStore {
     ///
     /// Errors: WRITE_STALLED or NO_SPACE (proposed=false) if this takes longer than the maximum wait for admission; the error of
     /// an active alarm.
-    async fn space_for(&self, draft: &Draft, call: &CallContext) -> Result<(), Status> {
-        if !draft.is_delete() {
+    async fn space_for(&self, command: &Command, call: &CallContext) -> Result<(), Status> {
+        if command.has_puts() {
             // Apply would refuse the write, but its values would still fill the log.
-            check_alarms(&self.node.store.index().state(), true).map_err(txn::refused)?;
+            check_alarms(&self.node.store.index().state(), true).map_err(refusal_status)?;
         }
         let until = call
             .deadline
             .min(tokio::time::Instant::now() + self.limits.admission_timeout);
         let admitted = self
             .write_controller
-            .admit(draft.encoded_len(), write_kind(draft), until)
+            .admit(command.size(), write_kind(command), until)
             .await;
         admitted.map_err(|cause| self.no_space(cause))
     }
 
     /// Whether a write can be proposed now without waiting for space.
-    pub fn has_space(&self, draft: &Draft) -> bool {
+    pub fn has_space(&self, command: &Command) -> bool {
         self.write_controller
-            .admits_now(draft.encoded_len(), write_kind(draft))
+            .admits_now(command.size(), write_kind(command))
     }
 
     fn no_space(&self, cause: WriteStallCause) -> Status {

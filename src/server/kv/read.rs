@@ -1,29 +1,18 @@
-//! Point reads, on this node or forwarded to the leader.
+//! Gets of one key, and the threads that read from the disk.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_api::MESSAGE_BYTES_MAX;
-use nezha_api::errors::{self, LeaderHint};
-use nezha_api::v1::kv_service_client::KvServiceClient;
+use nezha_api::errors;
 use nezha_api::v1::{GetRequest, GetResponse, KeyMetadata};
 use tokio::time::Instant;
-use tonic::body::Body;
-use tonic::codegen::http;
-use tonic::transport::Channel;
-use tonic::{Request, Status};
-use tower::util::MapResponse;
+use tonic::Status;
 
-use super::KvStore;
-use crate::server::admission::{AdmittedBody, MessageLimit, Messages, Permit, PermitSlot};
+use super::{KvStore, validate};
+use crate::server::admission::{Admitted, Permit, Reply, UNCOUNTED_BYTES_MAX};
 use crate::server::call_context::CallContext;
-use crate::server::forward::CallKind;
 use crate::storage::SuperVersion;
 use crate::storage::index::IndexEntry;
-
-/// Values up to this size are not counted, because the limit of streams per connection is sufficient; larger ones are
-/// counted.
-pub const UNCOUNTED_BYTES_MAX: u64 = 16 << 10;
 
 /// Returns the metadata of a key.
 pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
@@ -35,41 +24,36 @@ pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
     }
 }
 
-/// Never happens with a correct leader, because no value is that large.
-fn response_too_large(actual: u64, limit: u64) -> Status {
-    Status::out_of_range(format!("response too large: {actual} bytes, limit {limit}"))
-}
-
 /// Result of [`KvStore::try_read`].
 pub enum TryRead {
     /// The read is complete.
-    Done(AdmittedResponse),
+    Done(KeyRead),
     /// The read must wait for the disk or for the budget of responses. Contains the index entry, if it was in memory.
     Blocked(Option<IndexEntry>),
 }
 
 /// Response to a Get, with the permit for the bytes of its value.
 #[derive(Debug)]
-pub struct AdmittedResponse {
+pub struct KeyRead {
     /// The response contains all writes up to this revision, or newer ones.
     pub revision: u64,
-    /// The response. It has a header only if it comes from another member.
+    /// The response, without a header.
     pub response: GetResponse,
     /// Held until the response was sent.
     pub permit: Option<Permit>,
 }
 
-impl AdmittedResponse {
-    fn absent(revision: u64) -> AdmittedResponse {
-        AdmittedResponse {
+impl KeyRead {
+    fn absent(revision: u64) -> KeyRead {
+        KeyRead {
             revision,
             response: GetResponse::default(),
             permit: None,
         }
     }
 
-    fn found(revision: u64, about: KeyMetadata, value: Bytes, permit: Option<Permit>) -> AdmittedResponse {
-        AdmittedResponse {
+    fn found(revision: u64, about: KeyMetadata, value: Bytes, permit: Option<Permit>) -> KeyRead {
+        KeyRead {
             // The key may have been written since.
             revision: revision.max(about.mod_revision),
             response: GetResponse {
@@ -84,29 +68,28 @@ impl AdmittedResponse {
 }
 
 impl KvStore {
-    /// Reads a key from the store of this node. Values up to `uncounted_bytes_max` are not counted.
+    /// Reads one key.
     ///
     /// Errors: DATA_CORRUPT with file and offset if the value is corrupt; OVERLOADED if too many bytes of responses are
     /// in flight.
-    pub async fn read(
-        &self,
-        request: GetRequest,
-        revision: u64,
-        uncounted_bytes_max: u64,
-        call: &CallContext,
-    ) -> Result<AdmittedResponse, Status> {
-        let super_version = self.node.store.super_version();
-        match self.try_read(&super_version, &request, revision, uncounted_bytes_max)? {
-            TryRead::Done(response) => Ok(response),
+    pub async fn get(&self, request: GetRequest, call: CallContext) -> Reply<GetResponse> {
+        let is_stale = validate::get(&request)?;
+        let revision = self.node.read_point(is_stale, call.deadline).await?;
+        let (confirmed, super_version) = (Instant::now(), self.node.store.super_version());
+        let mut read = match self.try_read(&super_version, &request, revision, UNCOUNTED_BYTES_MAX)? {
+            TryRead::Done(read) => read,
             TryRead::Blocked(entry) => {
                 let found = entry.map(|entry| (super_version, entry));
-                self.read_blocked(found, request, revision, uncounted_bytes_max, call)
-                    .await
+                self.read_blocked(found, request, revision, UNCOUNTED_BYTES_MAX, &call)
+                    .await?
             }
-        }
+        };
+        self.node.log_slow_read(call.arrived, confirmed);
+        read.response.header = Some(self.node.header(read.revision));
+        Ok(Admitted(read.response, read.permit))
     }
 
-    /// Like [`KvStore::read`], but never waits.
+    /// Reads a key without waiting. Values up to `uncounted_bytes_max` are not counted.
     pub fn try_read(
         &self,
         super_version: &SuperVersion,
@@ -119,16 +102,11 @@ impl KvStore {
             return Ok(TryRead::Blocked(None));
         };
         let Some(entry) = found else {
-            return Ok(TryRead::Done(AdmittedResponse::absent(revision)));
+            return Ok(TryRead::Done(KeyRead::absent(revision)));
         };
         let about = metadata(&entry);
         if request.keys_only {
-            return Ok(TryRead::Done(AdmittedResponse::found(
-                revision,
-                about,
-                Bytes::new(),
-                None,
-            )));
+            return Ok(TryRead::Done(KeyRead::found(revision, about, Bytes::new(), None)));
         }
         let bytes = entry.value_len() as u64;
         let mut permit = None;
@@ -140,7 +118,7 @@ impl KvStore {
         }
         let value = super_version.try_read(&entry, &request.key);
         Ok(match value.map_err(|error| self.node.store_error(&error))? {
-            Some(value) => TryRead::Done(AdmittedResponse::found(revision, about, value, permit)),
+            Some(value) => TryRead::Done(KeyRead::found(revision, about, value, permit)),
             None => TryRead::Blocked(Some(entry)),
         })
     }
@@ -154,17 +132,17 @@ impl KvStore {
         revision: u64,
         uncounted_bytes_max: u64,
         call: &CallContext,
-    ) -> Result<AdmittedResponse, Status> {
+    ) -> Result<KeyRead, Status> {
         let found = match found {
             Some(found) => Some(found),
             None => self.look_up(request.key.clone(), call).await?,
         };
         let Some((super_version, entry)) = found else {
-            return Ok(AdmittedResponse::absent(revision));
+            return Ok(KeyRead::absent(revision));
         };
         let about = metadata(&entry);
         if request.keys_only {
-            return Ok(AdmittedResponse::found(revision, about, Bytes::new(), None));
+            return Ok(KeyRead::found(revision, about, Bytes::new(), None));
         }
         let bytes = entry.value_len() as u64;
         let mut permit = None;
@@ -179,68 +157,7 @@ impl KvStore {
                 read.await?.map_err(|error| self.node.store_error(&error))?
             }
         };
-        Ok(AdmittedResponse::found(revision, about, value, permit))
-    }
-
-    /// Counts the response to a forwarded call before it is read, because a slow client keeps it in the memory of this node. `slot`
-    /// receives the permit.
-    pub fn count_response(
-        &self,
-        channel: Channel,
-        kind: CallKind,
-        slot: PermitSlot,
-        until: Instant,
-    ) -> MapResponse<Channel, impl FnOnce(http::Response<Body>) -> http::Response<Body> + Clone + Send + use<>>
-    {
-        let limit = MessageLimit {
-            messages: match kind {
-                CallKind::Read => Messages::One,
-                CallKind::Write => Messages::WriteResponse,
-            },
-            message_bytes_max: u64::from(u32::MAX),
-            too_large: response_too_large,
-            is_upload: false,
-            uncounted_bytes_max: UNCOUNTED_BYTES_MAX,
-            // Only a list of many keys can exceed the budget of responses.
-            budget: self
-                .responses
-                .clone()
-                .with_overflow(self.range_budget.large.clone()),
-        };
-        MapResponse::new(channel, move |response: http::Response<Body>| {
-            response.map(|body| Body::new(AdmittedBody::new(body, limit, slot, until)))
-        })
-    }
-
-    /// Forwards a Get to the leader.
-    pub async fn forward_get(
-        &self,
-        leader: LeaderHint,
-        call: &CallContext,
-        message: GetRequest,
-    ) -> Result<AdmittedResponse, Status> {
-        let slot = PermitSlot::default();
-        let send = async |channel: Channel, request: Request<GetRequest>| {
-            let counted = self.count_response(channel, CallKind::Read, slot.clone(), call.deadline);
-            let mut client = KvServiceClient::new(counted).max_decoding_message_size(MESSAGE_BYTES_MAX);
-            client.get(request).await
-        };
-        let (sent, endpoint) = (Instant::now(), leader.endpoint.clone());
-        let forwarding = self.node.forward(leader, call, CallKind::Read, message, send);
-        let response = forwarding.await.map_err(|error| {
-            // The deadline expired while the value was arriving from the leader. The client may have a faster connection to the leader.
-            if Instant::now() >= call.deadline && slot.take().is_some() {
-                return self.node.not_leader();
-            }
-            error
-        })?;
-        self.node.log_slow_forward(call.arrived, sent, &endpoint);
-        let response = response.into_inner();
-        Ok(AdmittedResponse {
-            revision: response.header.as_ref().map_or(0, |header| header.revision),
-            response,
-            permit: slot.take(),
-        })
+        Ok(KeyRead::found(revision, about, value, permit))
     }
 
     /// Looks up a key whose part of the index is not in memory.

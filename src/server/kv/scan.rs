@@ -23,17 +23,15 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
-use tonic::{Response, Status};
+use tonic::Status;
 
-use super::KvStore;
 use super::read::metadata;
+use super::{KvStore, validate};
 use crate::server::admission::Permit;
 use crate::server::call_context::CallContext;
+use crate::server::forward::StreamReply;
 use crate::storage::index::{IndexEntry, IndexError, ScanItem, ScanRange};
 use crate::storage::{StoreError, SuperVersion, ValueReader, ValueRow};
-
-/// Response stream of a scan.
-pub type ScanStream = Pin<Box<dyn Stream<Item = Result<ScanResponse, Status>> + Send>>;
 
 /// Added to the size of each row.
 const ROW_OVERHEAD_BYTES: u64 = 64;
@@ -62,50 +60,54 @@ enum Stop {
     More,
 }
 
-/// Starts a scan on this node. The caller has checked that this node may serve it.
-///
-/// Errors: OVERLOADED if too many scans are open.
-pub async fn open(
-    kv: &Arc<KvStore>,
-    range: ScanRange,
-    request: &ScanRequest,
-    call: &CallContext,
-) -> Result<Response<ScanStream>, Status> {
-    let wait = call.deadline.min(Instant::now() + kv.limits.admission_timeout);
-    let slot = tokio::time::timeout_at(wait, kv.scans.clone().acquire_owned()).await;
-    let Ok(Ok(slot)) = slot else {
-        let what = format!("{} scans are open", kv.limits.scans_max);
-        return Err(errors::overloaded(&kv.node.name, &what, RETRY_AFTER));
-    };
-    let expiry = Instant::now() + kv.limits.scan_lifetime;
-    let deadline = if call.deadline_stated {
-        expiry.min(call.deadline)
-    } else {
-        expiry
-    };
-    let (queue, chunks) = mpsc::channel(QUEUE_CHUNKS);
-    let end = Arc::new(Mutex::new(None));
-    let super_version = kv.node.store.super_version();
-    let scan = Scan {
-        kv: kv.clone(),
-        reader: (!request.keys_only).then(|| ValueReader::new(super_version.clone())),
-        queue,
-        deadline,
-        rows_left: limit(request.limit_rows),
-        bytes_left: limit(request.limit_bytes),
-        header: ResponseHeader::default(),
-        last_key: request.resume_key.clone(),
-        sent_key: request.resume_key.clone(),
-        rows: Vec::new(),
-        row_bytes: 0,
-        permits: Vec::new(),
-    };
-    let failed = end.clone();
-    kv.node
-        .store
-        .executor()
-        .spawn_detached(move || scan.run(&super_version, &range, slot, &failed));
-    Ok(Response::new(Box::pin(rows(ReceiverStream::new(chunks), end))))
+impl KvStore {
+    /// Starts a scan.
+    ///
+    /// Errors: OVERLOADED if too many scans are open.
+    pub async fn scan(
+        self: &Arc<Self>,
+        request: ScanRequest,
+        call: CallContext,
+    ) -> StreamReply<ScanResponse> {
+        let range = validate::range(&request)?;
+        let is_stale = validate::is_stale(request.consistency)?;
+        self.node.read_point(is_stale, call.deadline).await?;
+        let wait = call.deadline.min(Instant::now() + self.limits.admission_timeout);
+        let slot = tokio::time::timeout_at(wait, self.scans.clone().acquire_owned()).await;
+        let Ok(Ok(slot)) = slot else {
+            let what = format!("{} scans are open", self.limits.scans_max);
+            return Err(errors::overloaded(&self.node.name, &what, RETRY_AFTER));
+        };
+        let expiry = Instant::now() + self.limits.scan_lifetime;
+        let deadline = if call.deadline_stated {
+            expiry.min(call.deadline)
+        } else {
+            expiry
+        };
+        let (queue, chunks) = mpsc::channel(QUEUE_CHUNKS);
+        let end = Arc::new(Mutex::new(None));
+        let super_version = self.node.store.super_version();
+        let scan = Scan {
+            kv: self.clone(),
+            reader: (!request.keys_only).then(|| ValueReader::new(super_version.clone())),
+            queue,
+            deadline,
+            rows_left: limit(request.limit_rows),
+            bytes_left: limit(request.limit_bytes),
+            header: ResponseHeader::default(),
+            last_key: request.resume_key.clone(),
+            sent_key: request.resume_key.clone(),
+            rows: Vec::new(),
+            row_bytes: 0,
+            permits: Vec::new(),
+        };
+        let failed = end.clone();
+        self.node
+            .store
+            .executor()
+            .spawn_detached(move || scan.run(&super_version, &range, slot, &failed));
+        Ok(Box::pin(rows(ReceiverStream::new(chunks), end)))
+    }
 }
 
 /// Zero means no limit.

@@ -4,8 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use nezha_api::errors;
-use nezha_api::v1::{Consistency, GetRequest, Precondition as WirePrecondition, ScanRequest, precondition};
-use nezha_vlog::Precondition;
+use nezha_api::v1::{Consistency, GetRequest, Precondition, ScanRequest, precondition};
 use tonic::Status;
 
 use crate::config::KEY_BYTES_MAX;
@@ -30,13 +29,13 @@ pub fn value(value: &[u8], value_bytes_max: u64) -> Result<(), Status> {
     Ok(())
 }
 
-/// Converts a precondition.
-pub fn precondition(wire: Option<&WirePrecondition>) -> Result<Precondition, Status> {
+/// Returns the `mod_revision` that a precondition requires; 0 if the key must not exist.
+pub fn precondition(wire: Option<&Precondition>) -> Result<Option<u64>, Status> {
     let Some(wire) = wire else {
-        return Ok(Precondition::None);
+        return Ok(None);
     };
     match wire.condition {
-        Some(precondition::Condition::Absent(true)) => Ok(Precondition::Absent),
+        Some(precondition::Condition::Absent(true)) => Ok(Some(0)),
         Some(precondition::Condition::Absent(false)) => Err(errors::invalid_request(
             "precondition.absent",
             "must be true; omit the precondition, or set mod_revision",
@@ -45,7 +44,7 @@ pub fn precondition(wire: Option<&WirePrecondition>) -> Result<Precondition, Sta
             "precondition.mod_revision",
             "must be above 0; set absent to require that the key does not exist",
         )),
-        Some(precondition::Condition::ModRevision(revision)) => Ok(Precondition::ModRevision(revision)),
+        Some(precondition::Condition::ModRevision(revision)) => Ok(Some(revision)),
         None => Err(errors::invalid_request(
             "precondition",
             "is empty; set absent or mod_revision",

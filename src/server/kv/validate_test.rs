@@ -31,15 +31,15 @@ fn keys_and_values_are_held_to_their_limits() {
 
 #[test]
 fn preconditions_that_mean_nothing_are_rejected_by_field() {
-    let wire = |condition| WirePrecondition { condition };
-    assert_eq!(precondition(None).unwrap(), Precondition::None);
+    let wire = |condition| Precondition { condition };
+    assert_eq!(precondition(None).unwrap(), None);
     assert_eq!(
         precondition(Some(&wire(Some(precondition::Condition::Absent(true))))).unwrap(),
-        Precondition::Absent
+        Some(0)
     );
     assert_eq!(
         precondition(Some(&wire(Some(precondition::Condition::ModRevision(7))))).unwrap(),
-        Precondition::ModRevision(7)
+        Some(7)
     );
     for (condition, field) in [
         (

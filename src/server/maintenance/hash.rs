@@ -8,7 +8,7 @@ use nezha_api::errors;
 use nezha_api::v1::{HashRequest, HashResponse, ScanRequest};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
-use tonic::{Response, Status};
+use tonic::Status;
 
 use crate::server::call_context::CallContext;
 use crate::server::kv::validate;
@@ -44,11 +44,7 @@ impl Hasher {
     /// Stops at the deadline or when the client disconnects, because the SuperVersion keeps obsolete files.
     /// Errors: OVERLOADED if too many hashes are running; INVALID_STATE if the requested log index has passed;
     /// TIMED_OUT if it is not reached, or the range not read, in time; DATA_CORRUPT.
-    pub async fn hash(
-        &self,
-        request: HashRequest,
-        call: &CallContext,
-    ) -> Result<Response<HashResponse>, Status> {
+    pub async fn hash(&self, request: HashRequest, call: &CallContext) -> Result<HashResponse, Status> {
         let node = &self.node;
         let asked = request.applied_index;
         let order = order(request, call)?;
@@ -81,7 +77,7 @@ impl Hasher {
             HashError::Canceled => errors::timed_out(&node.name, "the rest of the range"),
             HashError::Store(error) => node.store_error(&error),
         })?;
-        Ok(Response::new(HashResponse {
+        Ok(HashResponse {
             header: Some(node.header(hashed.revision)),
             name: node.name.clone(),
             applied_index: hashed.applied_index,
@@ -89,7 +85,7 @@ impl Hasher {
             keys: hashed.keys,
             bytes: hashed.bytes,
             last_key: hashed.last_key,
-        }))
+        })
     }
 }
 

@@ -2,13 +2,13 @@
 
 mod hash;
 mod metrics;
+mod replica_check;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 
 use nezha_api::errors;
 use nezha_api::etcd::{AlarmMember, AlarmType};
-use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
 use nezha_api::v1::maintenance_service_server::MaintenanceService;
 use nezha_api::v1::{
     CorruptFile, GcDebt, GcJob, GcLevel, GcPauseRequest, GcPauseResponse, GcPin, GcResumeRequest,
@@ -24,14 +24,14 @@ use crate::gc::{self, GcWorker};
 use crate::node::logging;
 use crate::raft::{AdminError, ServerState};
 use crate::server::call_context::CallContext;
-use crate::server::cluster::ReplicaCheck;
-use crate::server::forward::{CallKind, Route};
+use crate::server::forward::{Access, Forwarder};
 use crate::server::kv::KvStore;
-use crate::server::kv::txn::CORRUPT_ALARM;
 use crate::server::node_state::NodeState;
+use crate::server::refusal::CORRUPT_ALARM;
 use crate::storage;
 
 pub use hash::Hasher;
+pub use replica_check::ReplicaCheck;
 
 /// Timeout of the check whether the cluster serves reads and writes.
 const SERVICE_WAIT: Duration = Duration::from_secs(2);
@@ -46,8 +46,10 @@ pub struct MaintenanceServer {
     node: Arc<NodeState>,
     kv: Arc<KvStore>,
     gc: Arc<GcWorker>,
-    hasher: Hasher,
-    replicas: Arc<ReplicaCheck>,
+    forwarder: Arc<Forwarder>,
+    pub(super) hasher: Hasher,
+    /// Compares this member with the leader while [`ReplicaCheck::run`] runs.
+    pub replicas: Arc<ReplicaCheck>,
     /// Version of the program.
     version: Arc<str>,
     started: StdInstant,
@@ -60,14 +62,19 @@ impl MaintenanceServer {
         kv: Arc<KvStore>,
         gc: Arc<GcWorker>,
         hasher: Hasher,
-        replicas: Arc<ReplicaCheck>,
+        forwarder: Arc<Forwarder>,
     ) -> Self {
         Self {
+            replicas: Arc::new(ReplicaCheck::new(
+                kv.node.clone(),
+                forwarder.clone(),
+                hasher.clone(),
+            )),
             node: kv.node.clone(),
             kv,
             gc,
             hasher,
-            replicas,
+            forwarder,
             version: version.into(),
             started: StdInstant::now(),
         }
@@ -75,7 +82,7 @@ impl MaintenanceServer {
 
     /// Checks whether this member serves requests. Takes at most two seconds.
     pub async fn checks(&self) -> Vec<Check> {
-        let service = self.check_service(&CallContext::of(&Request::new(()))).await;
+        let service = self.check_service(CallContext::of(&Request::new(()))).await;
         let mut checks = self.local_checks();
         checks.retain(|check| check.affects != Affects::Writes);
         checks.extend([
@@ -134,44 +141,34 @@ impl MaintenanceServer {
         self.node.raft.metrics().role == ServerState::Learner
     }
 
-    /// Checks whether a linearizable read and a write through this member would succeed now. Takes at most two seconds.
-    async fn check_service(&self, call: &CallContext) -> ServiceProblems {
-        let node = &self.node;
+    /// Checks whether a linearizable read and a write through this member would succeed now. Takes at most two seconds. Sets only
+    /// `read_error`, `write_error` and `slow_commit`.
+    async fn check_service(&self, call: CallContext) -> StatusResponse {
         let deadline = call.deadline.min(Instant::now() + SERVICE_WAIT);
         let problem = |status: Status| status.message().to_owned();
-        let no_reads = |read_error| ServiceProblems {
+        let on_leader = |_, _| async move {
+            let confirmed = self.node.read_point(false, Instant::now() + CONFIRM_WAIT).await;
+            let status = StatusResponse {
+                read_error: confirmed.err().map_or_else(String::new, |_| {
+                    "no majority confirms that this member is the leader".to_owned()
+                }),
+                write_error: self.kv.write_error().map_or_else(String::new, problem),
+                slow_commit: self.slow_commit(),
+                ..StatusResponse::default()
+            };
+            Ok(status.into())
+        };
+        let request = StatusRequest { check_service: true };
+        let call = call.with_path("/nezha.v1.MaintenanceService/Status");
+        let checked = self.forwarder.serve(Access::LeaderRead, request, call, on_leader);
+        let read_error = match tokio::time::timeout_at(deadline, checked).await {
+            Ok(Ok(response)) => return response.0,
+            Ok(Err(status)) => problem(status),
+            Err(_) => "no response from the leader".to_owned(),
+        };
+        StatusResponse {
             read_error,
-            ..ServiceProblems::default()
-        };
-        let leader = match node.route(call) {
-            Ok(Route::Local) => {
-                let confirmed = node.read_point(false, Instant::now() + CONFIRM_WAIT).await;
-                let write_error = self.kv.write_error();
-                return ServiceProblems {
-                    read_error: confirmed.err().map_or_else(String::new, |_| {
-                        "no majority confirms that this member is the leader".to_owned()
-                    }),
-                    write_error: write_error.map_or_else(String::new, problem),
-                    slow_commit: self.slow_commit(),
-                };
-            }
-            Ok(Route::Forward(leader)) => leader,
-            Err(status) => return no_reads(problem(status)),
-        };
-        let send = async |channel, request| MaintenanceServiceClient::new(channel).status(request).await;
-        let question = StatusRequest { check_service: true };
-        let asked = node.forward(leader, call, CallKind::Read, question, send);
-        match tokio::time::timeout_at(deadline, asked).await {
-            Ok(Ok(response)) => {
-                let response = response.into_inner();
-                ServiceProblems {
-                    read_error: response.read_error,
-                    write_error: response.write_error,
-                    slow_commit: response.slow_commit,
-                }
-            }
-            Ok(Err(status)) => no_reads(problem(status)),
-            Err(_) => no_reads("no response from the leader".to_owned()),
+            ..StatusResponse::default()
         }
     }
 
@@ -213,14 +210,6 @@ pub enum Affects {
     Writes,
     /// Only the duration of writes. A restart of a member would not help.
     Latency,
-}
-
-/// Why reads or writes would fail now, or why writes wait. A text is empty if there is no problem.
-#[derive(Default)]
-struct ServiceProblems {
-    read_error: String,
-    write_error: String,
-    slow_commit: String,
 }
 
 fn role(state: ServerState) -> Role {
@@ -309,11 +298,11 @@ impl MaintenanceService for MaintenanceServer {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let node = &self.node;
         let service = if request.get_ref().check_service {
-            self.check_service(&CallContext::of(&request)).await
+            self.check_service(CallContext::of(&request)).await
         } else {
-            ServiceProblems {
+            StatusResponse {
                 slow_commit: self.slow_commit(),
-                ..ServiceProblems::default()
+                ..StatusResponse::default()
             }
         };
         let metrics = node.raft.metrics();
@@ -425,7 +414,9 @@ impl MaintenanceService for MaintenanceServer {
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         let call = CallContext::of(&request);
         self.node.check_local_read()?;
-        self.hasher.hash(request.into_inner(), &call).await
+        Ok(Response::new(
+            self.hasher.hash(request.into_inner(), &call).await?,
+        ))
     }
 
     async fn purge(&self, request: Request<PurgeRequest>) -> Result<Response<PurgeResponse>, Status> {

@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use nezha_api::errors::LeaderHint;
 use nezha_api::v1::{GetRequest, pipeline_response};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::responses::{OperationResponse, ResponseSender};
-use super::{Slot, VALUE_BYTES_MAX};
+use super::responses::{OperationResponse, ResponseSender, Slot};
+use crate::server::admission::Admitted;
 use crate::server::call_context::CallContext;
-use crate::server::kv::{AdmittedResponse, KvStore, TryRead};
+use crate::server::kv::{KeyRead, KvStore, TryRead};
 
 /// Maximum number of gets that share a read index.
 const ROUND_MAX: usize = 256;
@@ -20,7 +19,6 @@ const UNCOUNTED_BYTES_MAX: u64 = 0;
 
 /// A validated get.
 pub struct Get {
-    pub id: u64,
     pub request: GetRequest,
     /// Stale read, which needs no read index.
     pub stale: bool,
@@ -42,7 +40,7 @@ pub async fn serve(kv: Arc<KvStore>, responses: ResponseSender, mut queue: mpsc:
                 Ok(revision) => drop(tokio::spawn(read(kv.clone(), responses.clone(), gets, revision))),
                 Err(status) => {
                     for get in gets {
-                        responses.send(OperationResponse::failed(get.id, status.clone(), get.slot));
+                        responses.send(get_response(get.slot, Err(status.clone())));
                     }
                 }
             }
@@ -58,9 +56,9 @@ async fn read(kv: Arc<KvStore>, responses: ResponseSender, gets: Vec<Get>, revis
         match kv.try_read(&super_version, &get.request, revision, UNCOUNTED_BYTES_MAX) {
             Ok(TryRead::Done(admitted)) => {
                 kv.node.log_slow_read(get.call.arrived, confirmed);
-                responses.send(get_response(get.id, get.slot, Ok(admitted)));
+                responses.send(get_response(get.slot, Ok(admitted)));
             }
-            Err(status) => responses.send(OperationResponse::failed(get.id, status, get.slot)),
+            Err(status) => responses.send(get_response(get.slot, Err(status))),
             Ok(TryRead::Blocked(entry)) => {
                 let found = entry.map(|entry| (super_version.clone(), entry));
                 let (kv, responses) = (kv.clone(), responses.clone());
@@ -68,39 +66,17 @@ async fn read(kv: Arc<KvStore>, responses: ResponseSender, gets: Vec<Get>, revis
                     let read = kv.read_blocked(found, get.request, revision, UNCOUNTED_BYTES_MAX, &get.call);
                     let read = read.await;
                     kv.node.log_slow_read(get.call.arrived, confirmed);
-                    responses.send(get_response(get.id, get.slot, read));
+                    responses.send(get_response(get.slot, read));
                 });
             }
         }
     }
 }
 
-impl Get {
-    /// Forwards the get to the leader.
-    pub async fn forward(self, kv: Arc<KvStore>, responses: ResponseSender, leader: LeaderHint) {
-        let admitted = kv.forward_get(leader, &self.call, self.request).await;
-        responses.send(get_response(self.id, self.slot, admitted));
-    }
-}
-
-fn get_response(id: u64, slot: Slot, admitted: Result<AdmittedResponse, Status>) -> OperationResponse {
-    let admitted = admitted.and_then(|admitted| match admitted.response.value.len() as u64 {
-        len if len > VALUE_BYTES_MAX => Err(value_too_large(len)),
-        _ => Ok(admitted),
+fn get_response(slot: Slot, read: Result<KeyRead, Status>) -> OperationResponse {
+    let reply = read.map(|read| {
+        let response = pipeline_response::Result::Get(read.response);
+        Admitted((read.revision, response), read.permit)
     });
-    match admitted {
-        Ok(mut admitted) => {
-            admitted.response.header = None;
-            let response = pipeline_response::Result::Get(admitted.response);
-            OperationResponse::done(id, admitted.revision, response, slot).with_permit(admitted.permit)
-        }
-        Err(status) => OperationResponse::failed(id, status, slot),
-    }
-}
-
-/// Returns the error for a value that would delay the responses after it.
-fn value_too_large(len: u64) -> Status {
-    Status::out_of_range(format!(
-        "value too large for a pipeline: {len} bytes, limit {VALUE_BYTES_MAX}; use KvService.Get"
-    ))
+    OperationResponse::new(slot, reply)
 }

@@ -17,27 +17,27 @@ use std::time::Duration;
 
 use nezha_api::errors;
 use nezha_api::v1::pipeline_request::Operation;
-use nezha_api::v1::pipeline_response;
+use nezha_api::v1::pipeline_response::Result as Outcome;
 use nezha_api::v1::pipeline_service_server::PipelineService;
-use nezha_api::v1::{DeleteResponse, GetRequest, PipelineRequest, PutResponse};
+use nezha_api::v1::{PipelineRequest, ResponseHeader};
 use nezha_tls::PROGRESS_TIMEOUT;
+use nezha_vlog::Command;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::admission::PermitSlot;
+use super::admission::{Admitted, PermitSlot, Reply};
 use super::call_context::CallContext;
 use super::calls::Call;
-use super::forward::Route;
-use super::kv::KvStore;
-use super::kv::txn::AdmittedTxn;
-use super::kv::validate;
-use super::kv::{CheckedWrite, WriteRequest, write_result};
+use super::forward::{Access, Route};
+use super::kv::{delete_response, put_response, validate};
+use super::refusal::refusal_status;
+use super::{Services, txn};
+use crate::storage::txn::CommandResult;
 use gets::Get;
-use responses::{OperationResponse, ResponseSender, ResponseStream};
+pub use responses::VALUE_BYTES_MAX;
+use responses::{OperationResponse, ResponseSender, ResponseStream, Slot};
 
-/// Maximum value size on a pipeline: larger values would delay the operations after them.
-pub const VALUE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of operations in flight on one stream, including unread responses.
 const OPERATIONS_MAX: usize = 1024;
 /// Maximum number of open pipelines.
@@ -50,16 +50,16 @@ const UNREAD_WAIT: Duration = PROGRESS_TIMEOUT;
 /// Implements `PipelineService`.
 #[derive(Clone)]
 pub struct PipelineServer {
-    kv: Arc<KvStore>,
+    services: Arc<Services>,
     /// Slots of open pipelines.
     slots: Arc<Semaphore>,
 }
 
 impl PipelineServer {
-    /// Serves the keys of `kv`.
-    pub fn new(kv: Arc<KvStore>) -> Self {
+    /// Serves operations with the handlers in `services`.
+    pub fn new(services: Arc<Services>) -> Self {
         Self {
-            kv,
+            services,
             slots: Arc::new(Semaphore::new(PIPELINES_MAX)),
         }
     }
@@ -73,7 +73,7 @@ impl PipelineService for PipelineServer {
         &self,
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<ResponseStream>, Status> {
-        let kv = &self.kv;
+        let kv = &self.services.kv;
         kv.node.check_admission()?;
         let Ok(open) = self.slots.clone().try_acquire_owned() else {
             let what = format!("{PIPELINES_MAX} pipelines are open");
@@ -85,7 +85,7 @@ impl PipelineService for PipelineServer {
         let (gets, queue) = mpsc::unbounded_channel();
         tokio::spawn(gets::serve(kv.clone(), responses.clone(), queue));
         let reader = Reader {
-            kv: kv.clone(),
+            services: self.services.clone(),
             call,
             permits: permits.unwrap_or_default(),
             slots: Arc::new(Semaphore::new(OPERATIONS_MAX)),
@@ -100,17 +100,9 @@ impl PipelineService for PipelineServer {
     }
 }
 
-/// Slot of an operation in flight, and its call.
-pub struct Slot {
-    /// Ends when the response is queued.
-    call: Call,
-    /// Held until the response was sent.
-    permit: OwnedSemaphorePermit,
-}
-
 /// Receives and starts the operations of one stream.
 struct Reader {
-    kv: Arc<KvStore>,
+    services: Arc<Services>,
     /// Metadata of the stream.
     call: CallContext,
     permits: PermitSlot,
@@ -133,7 +125,7 @@ impl Reader {
         while tokio::time::timeout(UNREAD_WAIT, &mut completed).await.is_err() {
             if !self.responses.is_client_reading() {
                 let what = "the operations before an error on their stream";
-                let status = errors::outcome_unknown(&self.kv.node.name, what);
+                let status = errors::outcome_unknown(&self.services.kv.node.name, what);
                 return self.responses.abort(status);
             }
         }
@@ -161,152 +153,125 @@ impl Reader {
                 _ = watch.tick() => if !self.responses.is_client_reading() {
                     tracing::debug!("client does not read the responses of its pipeline, aborting the stream");
                     let what = "the client to read its responses";
-                    self.responses.abort(errors::timed_out(&self.kv.node.name, what));
+                    self.responses.abort(errors::timed_out(&self.services.kv.node.name, what));
                     return Ok(());
                 },
             }
         }
     }
 
+    /// Starts an operation.
     async fn take(&self, request: PipelineRequest, permit: OwnedSemaphorePermit) {
-        let PipelineRequest {
-            id,
-            timeout_ms,
-            operation,
-        } = request;
-        let timeout = Duration::from_millis(timeout_ms.into());
-        let call = self.call.operation(timeout, self.permits.take());
-        let path = match &operation {
-            Some(Operation::Put(_)) => "/nezha.v1.KvService/Put",
-            Some(Operation::Delete(_)) => "/nezha.v1.KvService/Delete",
-            Some(Operation::Get(_)) => "/nezha.v1.KvService/Get",
-            Some(Operation::Txn(_)) => "/nezha.v1.TxnService/Txn",
-            None => "",
+        let (path, access) = match &request.operation {
+            Some(Operation::Put(_)) => ("/nezha.v1.KvService/Put", Access::LeaderWrite),
+            Some(Operation::Delete(_)) => ("/nezha.v1.KvService/Delete", Access::LeaderWrite),
+            Some(Operation::Get(get)) => ("/nezha.v1.KvService/Get", get.consistency().into()),
+            Some(Operation::Txn(txn)) => ("/nezha.v1.TxnService/Txn", txn::access(txn)),
+            None => ("", Access::Local),
         };
+        let timeout = Duration::from_millis(request.timeout_ms.into());
+        let call = self.call.operation(path, timeout, self.permits.take());
         let slot = Slot {
+            id: request.id,
             call: Call::start(path, call.arrived),
             permit,
         };
-        match operation {
-            Some(Operation::Put(put)) => self.write(id, put, call, slot).await,
-            Some(Operation::Delete(delete)) => self.write(id, delete, call, slot).await,
-            Some(Operation::Get(get)) => self.get(id, get, call, slot),
-            Some(Operation::Txn(txn)) => {
-                let (kv, responses) = (self.kv.clone(), self.responses.clone());
-                tokio::spawn(async move {
-                    responses.send(match kv.txn(txn, call).await {
-                        Ok(AdmittedTxn { mut response, permit }) => {
-                            let header = response.header.take();
-                            let revision = header.map_or(0, |header| header.revision.cast_unsigned());
-                            let response = pipeline_response::Result::Txn(response);
-                            OperationResponse::done(id, revision, response, slot).with_permit(permit)
-                        }
-                        Err(status) => OperationResponse::failed(id, status, slot),
-                    });
-                });
+        let kv = &self.services.kv;
+        let is_local = matches!(self.services.forwarder.route(access, &call), Ok(Route::Local));
+        match request.operation {
+            Some(Operation::Put(put)) if is_local => {
+                let outcome = |result: &_| Outcome::Put(put_response(None, result));
+                self.propose(kv.put_command(put), outcome, call, slot).await;
             }
-            None => {
-                let status = errors::invalid_request("operation", "is not set, or unknown to this version");
-                self.responses.send(OperationResponse::failed(id, status, slot));
+            Some(Operation::Delete(delete)) if is_local => {
+                let outcome = |result: &_| Outcome::Delete(delete_response(None, result));
+                self.propose(kv.delete_command(delete), outcome, call, slot).await;
             }
-        }
-    }
-
-    async fn write<Q: PipelineWrite>(&self, id: u64, message: Q, call: CallContext, slot: Slot) {
-        let kv = self.kv.clone();
-        match kv.check_write(message, &call) {
-            Err(status) => self.responses.send(OperationResponse::failed(id, status, slot)),
-            Ok(CheckedWrite::Local(draft)) => {
-                let (responses, has_space) = (self.responses.clone(), kv.has_space(&draft));
-                let proposing = kv.propose(draft, call, move |written| {
-                    responses.send(match written.and_then(write_result) {
-                        Ok(written) => {
-                            let (_, response) = Q::pipeline_result(Q::response(None, &written));
-                            OperationResponse::done(id, written.revision, response, slot)
-                        }
-                        Err(status) => OperationResponse::failed(id, status, slot),
+            Some(Operation::Get(request)) if is_local => match validate::get(&request) {
+                Ok(stale) => {
+                    // The receiver is dropped only after this sender.
+                    let _ = self.gets.send(Get {
+                        request,
+                        stale,
+                        call,
+                        slot,
                     });
-                });
-                if has_space {
-                    proposing.await
-                } else {
-                    drop(tokio::spawn(proposing))
                 }
-            }
-            Ok(CheckedWrite::Forward(leader, message)) => {
-                let responses = self.responses.clone();
+                Err(status) => self.responses.send(OperationResponse::new(slot, Err(status))),
+            },
+            operation => {
+                let (services, responses) = (self.services.clone(), self.responses.clone());
                 tokio::spawn(async move {
-                    let mut call = call;
-                    let permit = call.permit.take();
-                    let response = kv.forward_write(leader, message, &call).await;
-                    drop(permit);
-                    responses.send(match response {
-                        Ok(response) => {
-                            let (revision, response) = Q::pipeline_result(response);
-                            OperationResponse::done(id, revision, response, slot)
-                        }
-                        Err(status) => OperationResponse::failed(id, status, slot),
-                    });
+                    let reply = serve_unary(&services, access, operation, call).await;
+                    responses.send(OperationResponse::new(slot, reply));
                 });
             }
         }
     }
 
-    fn get(&self, id: u64, request: GetRequest, call: CallContext, slot: Slot) {
-        let kv = &self.kv;
-        let stale = match validate::get(&request) {
-            Ok(stale) => stale,
-            Err(status) => return self.responses.send(OperationResponse::failed(id, status, slot)),
+    /// Proposes a put or a delete. Starts a task only if the write must wait for space.
+    async fn propose(
+        &self,
+        command: Result<Command, Status>,
+        outcome: fn(&CommandResult) -> Outcome,
+        call: CallContext,
+        slot: Slot,
+    ) {
+        let (kv, responses) = (self.services.kv.clone(), self.responses.clone());
+        let command = match command {
+            Ok(command) => command,
+            Err(status) => return responses.send(OperationResponse::new(slot, Err(status))),
         };
-        let route = kv.node.check_admission().and_then(|()| {
-            if stale {
-                Ok(Route::Local)
-            } else {
-                kv.node.route(&call)
-            }
+        let has_space = kv.has_space(&command);
+        let proposing = kv.propose(command, call, move |result| {
+            let result = result.and_then(|result| result.map_err(refusal_status));
+            let reply = result.map(|result| (result.revision, outcome(&result)).into());
+            responses.send(OperationResponse::new(slot, reply));
         });
-        let get = Get {
-            id,
-            request,
-            stale,
-            call,
-            slot,
-        };
-        match route {
-            Err(status) => self
-                .responses
-                .send(OperationResponse::failed(id, status, get.slot)),
-            // The receiver is dropped only after this sender.
-            Ok(Route::Local) => {
-                let _ = self.gets.send(get);
-            }
-            Ok(Route::Forward(leader)) => {
-                tokio::spawn(get.forward(kv.clone(), self.responses.clone(), leader));
-            }
+        if has_space {
+            proposing.await;
+        } else {
+            tokio::spawn(proposing);
         }
     }
 }
 
-/// Converts the response to a write for a pipeline.
-trait PipelineWrite: WriteRequest {
-    /// Returns the revision from the header (0 without a header) and the response without the header.
-    fn pipeline_result(response: Self::Response) -> (u64, pipeline_response::Result);
-}
-
-impl PipelineWrite for nezha_api::v1::PutRequest {
-    fn pipeline_result(mut response: PutResponse) -> (u64, pipeline_response::Result) {
-        let header = response.header.take();
-        (revision(header), pipeline_response::Result::Put(response))
-    }
-}
-
-impl PipelineWrite for nezha_api::v1::DeleteRequest {
-    fn pipeline_result(mut response: DeleteResponse) -> (u64, pipeline_response::Result) {
-        let header = response.header.take();
-        (revision(header), pipeline_response::Result::Delete(response))
-    }
-}
-
-fn revision(header: Option<nezha_api::v1::ResponseHeader>) -> u64 {
-    header.map_or(0, |header| header.revision)
+/// Serves an operation like a unary call, on this member or on the leader. Replaces the header of the response by its revision.
+async fn serve_unary(
+    services: &Services,
+    access: Access,
+    operation: Option<Operation>,
+    call: CallContext,
+) -> Reply<(u64, Outcome)> {
+    let (kv, forwarder) = (&services.kv, &services.forwarder);
+    let revision = |header: Option<ResponseHeader>| header.map_or(0, |header| header.revision);
+    Ok(match operation {
+        Some(Operation::Put(put)) => {
+            let handler = |put, call| kv.put(put, call);
+            let Admitted(mut put, permit) = forwarder.serve(access, put, call, handler).await?;
+            Admitted((revision(put.header.take()), Outcome::Put(put)), permit)
+        }
+        Some(Operation::Delete(delete)) => {
+            let handler = |delete, call| kv.delete(delete, call);
+            let Admitted(mut delete, permit) = forwarder.serve(access, delete, call, handler).await?;
+            Admitted((revision(delete.header.take()), Outcome::Delete(delete)), permit)
+        }
+        Some(Operation::Get(get)) => {
+            let handler = |get, call| kv.get(get, call);
+            let Admitted(mut get, permit) = forwarder.serve(access, get, call, handler).await?;
+            Admitted((revision(get.header.take()), Outcome::Get(get)), permit)
+        }
+        Some(Operation::Txn(txn)) => {
+            let handler = |txn, call| services.txn.txn(txn, call);
+            let Admitted(mut txn, permit) = forwarder.serve(access, txn, call, handler).await?;
+            let revision = txn.header.take().map_or(0, |header| header.revision);
+            Admitted((revision.cast_unsigned(), Outcome::Txn(txn)), permit)
+        }
+        None => {
+            return Err(errors::invalid_request(
+                "operation",
+                "is not set, or unknown to this version",
+            ));
+        }
+    })
 }

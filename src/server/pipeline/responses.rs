@@ -6,14 +6,28 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, ready};
 
 use nezha_api::v1::{OperationError, PipelineResponse, ResponseHeader, pipeline_response};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
-use super::Slot;
-use crate::server::admission::{Permit, SentChunks};
+use crate::server::admission::{Admitted, Permit, Reply};
+use crate::server::calls::Call;
+use crate::server::chunked_body::SentChunks;
 use crate::server::kv::KvStore;
+
+/// Maximum value size on a pipeline: larger values would delay the operations after them.
+pub const VALUE_BYTES_MAX: u64 = 1 << 20;
+
+/// Slot of an operation in flight, and its call.
+pub struct Slot {
+    /// Id of the operation on its stream.
+    pub id: u64,
+    /// Ends when the response is queued.
+    pub call: Call,
+    /// Held until the response was sent.
+    pub permit: OwnedSemaphorePermit,
+}
 
 /// Response to one operation.
 pub struct OperationResponse {
@@ -26,39 +40,34 @@ pub struct OperationResponse {
 }
 
 impl OperationResponse {
-    /// Creates the response to a completed operation.
-    pub fn done(
-        id: u64,
-        revision: u64,
-        response: pipeline_response::Result,
-        slot: Slot,
-    ) -> OperationResponse {
-        slot.call.finish(match &response {
-            pipeline_response::Result::Error(error) => Code::from_i32(error.code),
-            _ => Code::Ok,
+    /// Creates the response to an operation from its revision and result, or from its error.
+    pub fn new(slot: Slot, reply: Reply<(u64, pipeline_response::Result)>) -> Self {
+        let reply = reply.and_then(|reply| match &reply.0 {
+            (_, pipeline_response::Result::Get(get)) if get.value.len() as u64 > VALUE_BYTES_MAX => {
+                Err(Status::out_of_range(format!(
+                    "value too large for a pipeline: {} bytes, limit {VALUE_BYTES_MAX}; use KvService.Get",
+                    get.value.len()
+                )))
+            }
+            _ => Ok(reply),
         });
-        OperationResponse {
-            id,
+        slot.call
+            .finish(reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
+        let Admitted((revision, response), permit) = reply.unwrap_or_else(|status| {
+            let error = OperationError {
+                code: status.code().into(),
+                message: status.message().to_owned(),
+                details: status.details().to_vec().into(),
+            };
+            (0, pipeline_response::Result::Error(error)).into()
+        });
+        Self {
+            id: slot.id,
             revision,
             response,
-            permit: None,
+            permit,
             slot: slot.permit,
         }
-    }
-
-    /// Creates the response to a failed operation.
-    pub fn failed(id: u64, status: Status, slot: Slot) -> OperationResponse {
-        let error = OperationError {
-            code: status.code().into(),
-            message: status.message().to_owned(),
-            details: status.details().to_vec().into(),
-        };
-        OperationResponse::done(id, 0, pipeline_response::Result::Error(error), slot)
-    }
-
-    /// Holds `permit` until the response was sent.
-    pub fn with_permit(self, permit: Option<Permit>) -> OperationResponse {
-        OperationResponse { permit, ..self }
     }
 }
 
@@ -116,7 +125,7 @@ impl ResponseSender {
     /// Drops all queued and future responses, and ends the stream with an error. The transport does not poll the stream
     /// while its client does not read, so it would keep them.
     pub fn abort(&self, status: Status) {
-        *lock(&self.shared.aborted) = Some(status);
+        *self.shared.aborted.lock() = Some(status);
         self.shared.close();
     }
 }
@@ -124,22 +133,18 @@ impl ResponseSender {
 impl ResponseQueue {
     /// Drops all queued and future responses, with their slots and memory.
     fn close(&self) {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         queue.close();
         while queue.try_recv().is_ok() {}
     }
 
     fn poll(&self, cx: &mut std::task::Context<'_>) -> Poll<Option<Queued>> {
-        let next = ready!(lock(&self.queue).poll_recv(cx));
+        let next = ready!(self.queue.lock().poll_recv(cx));
         if matches!(next, Some(Ok(_))) {
             self.taken.fetch_add(1, Ordering::Relaxed);
         }
-        Poll::Ready(next.or_else(|| lock(&self.aborted).take().map(Err)))
+        Poll::Ready(next.or_else(|| self.aborted.lock().take().map(Err)))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 fn queue() -> (ResponseSender, Arc<ResponseQueue>) {
@@ -252,15 +257,15 @@ mod tests {
 
     use super::*;
     use crate::server::admission::Budget;
-    use crate::server::calls::Call;
 
     fn response(budget: &Budget, slots: &Arc<Semaphore>) -> OperationResponse {
         let slot = Slot {
+            id: 1,
             call: Call::start("", Instant::now()),
             permit: slots.clone().try_acquire_owned().unwrap(),
         };
         let done = pipeline_response::Result::Put(PutResponse::default());
-        OperationResponse::done(1, 1, done, slot).with_permit(budget.try_acquire(100))
+        OperationResponse::new(slot, Ok(Admitted((1, done), budget.try_acquire(100))))
     }
 
     /// Regression: the responses to a client that did not read them kept their bytes in the budget until it

@@ -4,31 +4,38 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use nezha_vlog::{LogId, OpKind, OpMeta, Precondition, SegmentId, record_len};
+use nezha_vlog::{LogId, SegmentId};
 
-use super::WriteResult;
+use super::change::Change;
 use crate::storage::index::{
-    AppliedState, Index, IndexEntry, IndexEntryMeta, IndexError, Lease, ScanRange, ValueLocation, WriteSet,
+    AppliedState, Index, IndexEntry, IndexEntryMeta, IndexError, Lease, ScanRange, WriteSet,
 };
 
 /// The keys and leases that a batch reads or writes.
 pub(super) struct Batch<'a> {
     pub(super) index: &'a dyn Index,
     pub(super) state: AppliedState,
-    slots: Vec<Slot>,
+    /// Revision of the current log entry, if it changes keys.
+    pub(super) next_revision: u64,
+    /// Changes of the current log entry; `None` if the caller does not need them.
+    pub(super) changes: Option<Vec<Change>>,
+    slots: Vec<KeySlot>,
     slot_of: HashMap<Bytes, usize>,
     /// All slots in the order of their keys; updated by [`Batch::live_keys`].
     by_key: Vec<usize>,
     leases: HashMap<i64, LeaseSlot>,
     lease_keys: HashMap<(i64, Bytes), bool>,
-    live_delta: BTreeMap<SegmentId, i64>,
+    pub(super) live_delta: BTreeMap<SegmentId, i64>,
 }
 
-struct Slot {
+/// The current state of a key in a batch.
+pub(super) struct KeySlot {
     key: Bytes,
-    current: Option<IndexEntryMeta>,
-    /// The entry to commit, if the batch has changed the key; `Some(None)` deletes it.
-    written: Option<Option<IndexEntry>>,
+    /// `None` if the key does not exist.
+    pub(super) meta: Option<IndexEntryMeta>,
+    /// The complete index entry. Valid only if the key was changed, or if the batch lists changes.
+    pub(super) entry: Option<IndexEntry>,
+    pub(super) is_changed: bool,
 }
 
 struct LeaseSlot {
@@ -41,36 +48,60 @@ impl<'a> Batch<'a> {
     pub(super) fn load<'k>(
         index: &'a dyn Index,
         keys: impl Iterator<Item = &'k Bytes>,
+        lists_changes: bool,
     ) -> Result<Batch<'a>, IndexError> {
-        let mut slot_of = HashMap::new();
-        let mut distinct = Vec::new();
-        for key in keys {
-            slot_of.entry(key.clone()).or_insert_with(|| {
-                distinct.push(key.clone());
-                distinct.len() - 1
-            });
-        }
-        let metas = index.multi_get_meta(&distinct)?;
-        assert_eq!(
-            metas.len(),
-            distinct.len(),
-            "the index returned a wrong number of entries"
-        );
-        let slots = distinct.into_iter().zip(metas).map(|(key, current)| Slot {
-            key,
-            current,
-            written: None,
-        });
-        Ok(Batch {
+        let mut batch = Batch {
             index,
             state: index.state(),
-            slots: slots.collect(),
-            slot_of,
+            next_revision: 0,
+            changes: lists_changes.then(Vec::new),
+            slots: Vec::new(),
+            slot_of: HashMap::new(),
             by_key: Vec::new(),
             leases: HashMap::new(),
             lease_keys: HashMap::new(),
             live_delta: BTreeMap::new(),
-        })
+        };
+        batch.read(&keys.cloned().collect::<Vec<_>>())?;
+        Ok(batch)
+    }
+
+    /// Reads keys from the index into the batch.
+    fn read(&mut self, keys: &[Bytes]) -> Result<(), IndexError> {
+        self.slots.reserve(keys.len());
+        self.slot_of.reserve(keys.len());
+        if self.changes.is_some() {
+            for (key, entry) in keys.iter().zip(self.index.multi_get(keys)?) {
+                self.add(key, entry.as_ref().map(IndexEntry::meta), entry);
+            }
+        } else {
+            for (key, meta) in keys.iter().zip(self.index.multi_get_meta(keys)?) {
+                self.add(key, meta, None);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a key as it is in the index, unless the batch already has it.
+    pub(super) fn add(&mut self, key: &Bytes, meta: Option<IndexEntryMeta>, entry: Option<IndexEntry>) {
+        self.slot_of.entry(key.clone()).or_insert_with(|| {
+            self.slots.push(KeySlot {
+                key: key.clone(),
+                meta,
+                entry: entry.filter(|_| self.changes.is_some()),
+                is_changed: false,
+            });
+            self.slots.len() - 1
+        });
+    }
+
+    /// Returns the current state of a key, and reads it from the index if necessary.
+    pub(super) fn slot(&mut self, key: &Bytes) -> Result<&mut KeySlot, IndexError> {
+        if let Some(slot) = self.slot_of.get(key) {
+            return Ok(&mut self.slots[*slot]);
+        }
+        self.read(std::slice::from_ref(key))?;
+        Ok(&mut self.slots[self.slot_of[key]])
     }
 
     /// Continues with the entry `log_id`.
@@ -81,85 +112,28 @@ impl<'a> Batch<'a> {
             return Err(IndexError::OutOfOrder { applied, got: log_id });
         }
         self.state.applied = Some(log_id);
+        self.next_revision = self.state.revision + 1;
         Ok(())
     }
 
-    /// Applies a put or a delete of one key.
-    pub(super) fn write(&mut self, log_index: u64, op: OpMeta) -> Result<WriteResult, IndexError> {
-        let slot = self.slot(&op.key)?;
-        let old = self.slots[slot].current;
-        let existed = old.is_some();
-        let mod_revision = old.map_or(0, |entry| entry.mod_revision);
-        let succeeded = match op.precondition {
-            Precondition::None => true,
-            Precondition::Absent => !existed,
-            Precondition::ModRevision(expected) => existed && mod_revision == expected,
-        };
-        let mut result = WriteResult {
-            succeeded,
-            existed,
-            mod_revision,
-            revision: self.state.revision,
-        };
-        if !succeeded {
-            return Ok(result);
-        }
-        let is_put = op.kind == OpKind::Put;
-        if is_put || existed {
-            self.state.revision += 1;
-            result.revision = self.state.revision;
-        }
-        result.mod_revision = if is_put { result.revision } else { 0 };
-        if is_put {
-            self.put(slot, op, log_index, 0)?;
-        } else if existed {
-            self.set(slot, None)?;
-        }
-        Ok(result)
-    }
-
-    /// Writes a value at the current revision.
-    pub(super) fn put(
-        &mut self,
-        slot: usize,
-        op: OpMeta,
-        log_index: u64,
-        lease: i64,
-    ) -> Result<(), IndexError> {
-        let (old, revision) = (self.slots[slot].current, self.state.revision);
-        let entry = IndexEntry {
-            create_revision: old.map_or(revision, |old| old.create_revision),
-            mod_revision: revision,
-            version: old.map_or(1, |old| old.version + 1),
-            lease,
-            log_index,
-            location: match op.inline {
-                Some(value) => ValueLocation::Inline(value),
-                None => ValueLocation::At(op.value_ref),
-            },
-        };
-        self.set(slot, Some(entry))
-    }
-
-    /// Returns the metadata of a key.
-    pub(super) fn meta_at(&self, slot: usize) -> Option<IndexEntryMeta> {
-        self.slots[slot].current
+    /// Returns the index of the current log entry.
+    pub(super) fn log_index(&self) -> u64 {
+        self.state.applied.map_or(0, |applied| applied.index)
     }
 
     /// Returns the index entry of a key.
     pub(super) fn entry(&self, key: &Bytes) -> Result<Option<IndexEntry>, IndexError> {
         let slot = self.slot_of.get(key).map(|slot| &self.slots[*slot]);
-        match slot.and_then(|slot| slot.written.as_ref()) {
-            Some(entry) => Ok(entry.clone()),
+        match slot.filter(|slot| slot.is_changed) {
+            Some(slot) => Ok(slot.entry.clone()),
             None => self.index.get(key),
         }
     }
 
     /// Returns the keys that the batch has changed, with their new entries.
     pub(super) fn written(&self) -> impl Iterator<Item = (&Bytes, &Option<IndexEntry>)> {
-        self.slots
-            .iter()
-            .filter_map(|slot| Some((&slot.key, slot.written.as_ref()?)))
+        let changed = self.slots.iter().filter(|slot| slot.is_changed);
+        changed.map(|slot| (&slot.key, &slot.entry))
     }
 
     /// Returns the keys in `range` that exist, in ascending order. The caller has read the range into the batch.
@@ -179,28 +153,12 @@ impl<'a> Batch<'a> {
         let selected = self.by_key[start..].iter().map(|slot| &slots[*slot]);
         let live = selected
             .take_while(|slot| range.contains(&slot.key))
-            .filter(|slot| slot.current.is_some());
+            .filter(|slot| slot.meta.is_some());
         live.map(|slot| slot.key.clone()).collect()
     }
 
-    /// Writes or deletes a key, and attaches it to its new lease.
-    pub(super) fn set(&mut self, slot: usize, new: Option<IndexEntry>) -> Result<(), IndexError> {
-        let slot = &mut self.slots[slot];
-        let now = new.as_ref().map(IndexEntry::meta);
-        let old = std::mem::replace(&mut slot.current, now);
-        slot.written = Some(new);
-        account(&mut self.state, &mut self.live_delta, &slot.key, old, now);
-        let lease = |entry: Option<IndexEntryMeta>| entry.map_or(0, |entry| entry.lease);
-        if lease(old) != lease(now) {
-            let key = slot.key.clone();
-            self.attach(lease(old), &key, false)?;
-            self.attach(lease(now), &key, true)?;
-        }
-        Ok(())
-    }
-
     /// Attaches a key to a lease, or detaches it.
-    fn attach(&mut self, id: i64, key: &Bytes, attached: bool) -> Result<(), IndexError> {
+    pub(super) fn attach(&mut self, id: i64, key: &Bytes, attached: bool) -> Result<(), IndexError> {
         if id == 0 {
             return Ok(());
         }
@@ -243,41 +201,14 @@ impl<'a> Batch<'a> {
         self.leases.insert(id, slot);
     }
 
-    /// Returns the slot of a key, and reads its index entry if that is missing.
-    pub(super) fn slot(&mut self, key: &Bytes) -> Result<usize, IndexError> {
-        if let Some(slot) = self.slot_of.get(key) {
-            return Ok(*slot);
-        }
-        let current = self.index.multi_get_meta(std::slice::from_ref(key))?;
-        Ok(self.add_slot(key, current.into_iter().next().flatten()))
-    }
-
-    /// Returns the slot of a key whose index entry the caller has read.
-    pub(super) fn slot_with(&mut self, key: &Bytes, current: IndexEntryMeta) -> usize {
-        match self.slot_of.get(key) {
-            Some(slot) => *slot,
-            None => self.add_slot(key, Some(current)),
-        }
-    }
-
-    fn add_slot(&mut self, key: &Bytes, current: Option<IndexEntryMeta>) -> usize {
-        let slot = self.slots.len();
-        self.slot_of.insert(key.clone(), slot);
-        self.slots.push(Slot {
-            key: key.clone(),
-            current,
-            written: None,
-        });
-        slot
-    }
-
     pub(super) fn into_write_set(self) -> WriteSet {
         let entries = self.slots.into_iter();
         let leases = self.leases.into_iter();
         let lease_keys = self.lease_keys.into_iter();
         WriteSet {
             entries: entries
-                .filter_map(|slot| Some((slot.key, slot.written?)))
+                .filter(|slot| slot.is_changed)
+                .map(|slot| (slot.key, slot.entry))
                 .collect(),
             leases: leases
                 .filter(|(_, slot)| slot.is_changed)
@@ -288,34 +219,6 @@ impl<'a> Batch<'a> {
                 .collect(),
             live_delta: self.live_delta,
             state: self.state,
-        }
-    }
-}
-
-/// Updates key count and live bytes when an index entry changes from `old` to `new`. All live byte accounting happens here.
-pub(crate) fn account(
-    state: &mut AppliedState,
-    live_delta: &mut BTreeMap<SegmentId, i64>,
-    key: &[u8],
-    old: Option<IndexEntryMeta>,
-    new: Option<IndexEntryMeta>,
-) {
-    // A record is bounded by the frame size limit, far below i64::MAX.
-    let signed = |bytes: u64| i64::try_from(bytes).expect("a record is shorter than 2^63 bytes");
-    if let Some(old) = old {
-        let bytes = record_len(key.len(), old.value_len);
-        state.keys -= 1;
-        state.live_bytes -= bytes;
-        if let Some(segment) = old.segment {
-            *live_delta.entry(segment).or_default() -= signed(bytes);
-        }
-    }
-    if let Some(new) = new {
-        let bytes = record_len(key.len(), new.value_len);
-        state.keys += 1;
-        state.live_bytes += bytes;
-        if let Some(segment) = new.segment {
-            *live_delta.entry(segment).or_default() += signed(bytes);
         }
     }
 }

@@ -6,21 +6,24 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use nezha_vlog::{EntryMeta, EntryMetaPayload, OpKind, OpMeta, Precondition};
+use nezha_vlog::{Command, Entry, Payload, RecordRef};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::storage::{ApplyResult, WriteResult, apply_entries};
+use crate::storage::apply_entries;
+use crate::storage::command::{self, WriteResult};
 
 /// Returns the highest node id of a test membership: its first byte.
 fn max_node_id(membership: &Bytes) -> u64 {
     membership.first().copied().map_or(0, u64::from)
 }
 
-fn run(index: &dyn Index, metas: &[EntryMeta]) -> Vec<Option<WriteResult>> {
+fn run(index: &dyn Index, metas: &[Entry]) -> Vec<WriteResult> {
     let results = apply_entries(index, metas.to_vec(), &max_node_id).unwrap();
-    results.iter().map(ApplyResult::write).collect()
+    let results = results.into_iter().map(Result::unwrap);
+    let writes = results.filter(|result| !result.txn.operations.is_empty());
+    writes.map(|result| WriteResult::from(&result)).collect()
 }
 
 fn id(index: u64) -> LogId {
@@ -38,6 +41,8 @@ struct LogGen {
     inline_max: usize,
     /// Estimated `mod_revision` of each key, so that some preconditions succeed.
     seen: Vec<u64>,
+    /// Record and precondition of each generated write, for the model.
+    writes: Vec<(RecordRef, Option<u64>)>,
 }
 
 impl LogGen {
@@ -47,56 +52,45 @@ impl LogGen {
             next: 1,
             inline_max,
             seen: vec![0; 40],
+            writes: Vec::new(),
         }
     }
 
-    fn metas(&mut self, count: usize) -> Vec<EntryMeta> {
+    fn metas(&mut self, count: usize) -> Vec<Entry> {
         (0..count).map(|_| self.meta()).collect()
     }
 
-    fn meta(&mut self) -> EntryMeta {
+    fn meta(&mut self) -> Entry {
         let log_id = LogId {
             term: 1 + self.next / 100,
             node: 1,
             index: self.next,
         };
         let payload = match self.rng.random_range(0..20) {
-            0 => EntryMetaPayload::Blank,
-            1 => EntryMetaPayload::Membership(Bytes::from(vec![self.rng.random_range(1..9)])),
-            _ => EntryMetaPayload::Command {
-                request: Bytes::new(),
-                ops: vec![self.op()],
-            },
+            0 => Payload::Blank,
+            1 => Payload::Membership(Bytes::from(vec![self.rng.random_range(1..9)])),
+            _ => Payload::Command(self.command()),
         };
         self.next += 1;
-        EntryMeta { log_id, payload }
+        Entry { log_id, payload }
     }
 
-    fn op(&mut self) -> OpMeta {
+    fn command(&mut self) -> Command {
         let number = self.rng.random_range(0..self.seen.len());
         let value: Vec<u8> = vec![self.next as u8; self.rng.random_range(0..100)];
-        let kind = if self.rng.random_range(0..4) == 0 {
-            OpKind::Delete
-        } else {
-            OpKind::Put
-        };
+        let is_delete = self.rng.random_range(0..4) == 0;
         let precondition = match self.rng.random_range(0..6) {
-            0 => Precondition::Absent,
-            1 => Precondition::ModRevision(self.seen[number]),
-            2 => Precondition::ModRevision(self.rng.random_range(1..self.next + 1)),
-            _ => Precondition::None,
+            0 => Some(0),
+            1 => Some(self.seen[number]),
+            2 => Some(self.rng.random_range(1..self.next + 1)),
+            _ => None,
         };
         self.seen[number] = self.next;
-        let value_len = if kind == OpKind::Put {
-            value.len() as u32
-        } else {
-            0
-        };
+        let value_len = if is_delete { 0 } else { value.len() as u32 };
         let segment = SegmentId::new(1 + self.next / 16);
-        let inline = kind == OpKind::Put && value.len() <= self.inline_max;
-        OpMeta {
-            kind,
-            precondition,
+        let inline = !is_delete && value.len() <= self.inline_max;
+        let record = RecordRef {
+            is_delete,
             key: Bytes::from(format!("key-{number:03}")),
             value_ref: ValueRef {
                 segment,
@@ -104,6 +98,16 @@ impl LogGen {
                 value_len,
             },
             inline: inline.then(|| value.into()),
+        };
+        self.writes.push((record.clone(), precondition));
+        let command = if is_delete {
+            command::delete(&record.key, precondition)
+        } else {
+            command::put(record.key.clone(), Bytes::new(), 0, precondition)
+        };
+        Command::WithoutValues {
+            request: command.request().to_vec().into(),
+            records: vec![record; command.seal(1).records().count()],
         }
     }
 }
@@ -166,42 +170,39 @@ struct Model {
 }
 
 impl Model {
-    fn run(&mut self, metas: &[EntryMeta]) -> Vec<Option<WriteResult>> {
-        metas
-            .iter()
-            .map(|meta| match &meta.payload {
-                EntryMetaPayload::Command { ops, .. } => Some(self.op(&ops[0])),
-                _ => None,
-            })
+    /// Applies the writes that `log` has generated since the last call.
+    fn run(&mut self, log: &mut LogGen) -> Vec<WriteResult> {
+        let writes = log.writes.drain(..);
+        writes
+            .map(|(record, required)| self.write(&record, required))
             .collect()
     }
 
-    fn op(&mut self, op: &OpMeta) -> WriteResult {
+    fn write(&mut self, record: &RecordRef, precondition: Option<u64>) -> WriteResult {
         let revision = self.changes + 2;
-        let old = self.keys.get(&op.key).copied();
+        let old = self.keys.get(&record.key).copied();
         let current = old.map_or(0, |(_, modified, _, _)| modified);
         let existed = old.is_some();
-        let succeeded = match op.precondition {
-            Precondition::None => true,
-            Precondition::Absent => !existed,
-            Precondition::ModRevision(revision) => revision == current && existed,
-        };
-        if succeeded && (existed || op.kind == OpKind::Put) {
+        let succeeded = precondition.is_none_or(|required| required == current);
+        if succeeded && (existed || !record.is_delete) {
             self.changes += 1;
         }
-        if succeeded && op.kind == OpKind::Put {
+        if succeeded && !record.is_delete {
             let (created, version) = old.map_or((revision, 0), |(created, _, version, _)| (created, version));
             self.keys.insert(
-                op.key.clone(),
-                (created, revision, version + 1, op.value_ref.value_len),
+                record.key.clone(),
+                (created, revision, version + 1, record.value_ref.value_len),
             );
         } else if succeeded {
-            self.keys.remove(&op.key);
+            self.keys.remove(&record.key);
         }
-        let mod_revision = self.keys.get(&op.key).map_or(0, |(_, modified, _, _)| *modified);
+        let mod_revision = self
+            .keys
+            .get(&record.key)
+            .map_or(0, |(_, modified, _, _)| *modified);
         WriteResult {
             succeeded,
-            existed,
+            deleted: succeeded && existed && record.is_delete,
             mod_revision,
             revision: self.changes + 1,
         }
@@ -258,7 +259,7 @@ fn both_engines_match_the_model() {
         for step in 0..60 {
             let count = log.rng.random_range(1..30);
             let metas = log.metas(count);
-            let outcomes = model.run(&metas);
+            let outcomes = model.run(&mut log);
             assert_eq!(run(&rocks, &metas), outcomes, "step {step}");
             assert_eq!(run(&map, &metas), outcomes, "step {step}");
             if step % 10 == 9 {
@@ -400,13 +401,12 @@ fn both_engines_scan_equally() {
         b"\xff",
         b"\xff\xff",
     ];
-    let put = |(at, key): (usize, &&[u8])| EntryMeta {
+    let put = |(at, key): (usize, &&[u8])| Entry {
         log_id: id(at as u64 + 1),
-        payload: EntryMetaPayload::Command {
+        payload: Payload::Command(Command::WithoutValues {
             request: Bytes::new(),
-            ops: vec![OpMeta {
-                kind: OpKind::Put,
-                precondition: Precondition::None,
+            records: vec![RecordRef {
+                is_delete: false,
                 key: Bytes::copy_from_slice(key),
                 value_ref: ValueRef {
                     segment: SegmentId::new(1),
@@ -415,9 +415,9 @@ fn both_engines_scan_equally() {
                 },
                 inline: None,
             }],
-        },
+        }),
     };
-    let metas: Vec<EntryMeta> = keys.iter().enumerate().map(put).collect();
+    let metas: Vec<Entry> = keys.iter().enumerate().map(put).collect();
     for index in [&rocks as &dyn Index, &map] {
         run(index, &metas);
     }
@@ -485,9 +485,9 @@ fn scan_is_consistent_during_writes() {
 fn membership_and_max_node_id_are_durable() {
     let dir = tempfile::tempdir().unwrap();
     let index = open(dir.path());
-    let membership = |index, bytes: &'static [u8]| EntryMeta {
+    let membership = |index, bytes: &'static [u8]| Entry {
         log_id: id(index),
-        payload: EntryMetaPayload::Membership(Bytes::from_static(bytes)),
+        payload: Payload::Membership(Bytes::from_static(bytes)),
     };
     run(&index, &[membership(1, &[7]), membership(2, &[3])]);
     index.flush().unwrap();
@@ -508,9 +508,9 @@ fn membership_and_max_node_id_are_durable() {
 #[test]
 fn entries_out_of_order_are_rejected() {
     let map = MapIndex::new();
-    let blank = |index| EntryMeta {
+    let blank = |index| Entry {
         log_id: id(index),
-        payload: EntryMetaPayload::Blank,
+        payload: Payload::Blank,
     };
     run(&map, &[blank(5)]);
     for metas in [vec![blank(5)], vec![blank(4)], vec![blank(6), blank(6)]] {

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use nezha_api::log::{Operation, Put, Request, Txn, operation, request};
-use nezha_vlog::{Command, Draft, Entry, LogId, Op, OpKind, Payload, Precondition, record_len};
-use prost::Message;
+use nezha_api::log::{Operation, Put, Txn, operation};
+use nezha_vlog::{Command, Entry, LogId, Payload, record_len};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::Events;
-use crate::storage::WriteResult;
+use crate::storage::command::{self, WriteResult};
 
 const KEYS: u32 = 40;
 
@@ -37,6 +36,14 @@ pub(super) struct State {
     pub rows: BTreeMap<Bytes, Row>,
 }
 
+/// A write of a client.
+enum Write {
+    /// Key, value (`None`: a delete) and required `mod_revision`.
+    OneKey(Bytes, Option<Bytes>, Option<u64>),
+    /// A transaction with these puts.
+    Puts(Vec<(Bytes, Bytes)>),
+}
+
 impl State {
     /// Returns the sum of the record lengths of all live keys.
     pub fn live_bytes(&self) -> u64 {
@@ -47,63 +54,49 @@ impl State {
         lens.sum()
     }
 
-    /// Applies a command, and returns the result if it is a put or a delete of one key.
-    fn apply(&mut self, command: &Command, events: &mut Events) -> Option<WriteResult> {
-        if command.request().is_empty() {
-            let op = command.ops().next()?;
-            return Some(self.write(&op, events));
-        }
-        events.count("transaction");
-        self.revision += 1;
-        for op in command.ops() {
-            self.put(&op);
-        }
-        None
-    }
-
-    fn write(&mut self, op: &Op, events: &mut Events) -> WriteResult {
-        let found = self.rows.get(&op.key);
-        let (existed, current) = (found.is_some(), found.map_or(0, |row| row.mod_revision));
-        let succeeded = match op.precondition {
-            Precondition::None => true,
-            Precondition::Absent => !existed,
-            Precondition::ModRevision(wanted) => existed && wanted == current,
-        };
-        match (op.kind, succeeded, existed) {
-            (_, false, _) => events.count("precondition failed"),
-            (OpKind::Put, true, true) => events.count("overwrite"),
-            (OpKind::Delete, true, true) => events.count("delete"),
-            _ => {}
-        }
-        let mod_revision = match (succeeded, op.kind) {
-            (false, _) => current,
-            (true, OpKind::Delete) => {
-                self.revision += u64::from(self.rows.remove(&op.key).is_some());
-                0
-            }
-            (true, OpKind::Put) => {
+    /// Applies a write, and returns the result if it is a put or a delete of one key.
+    fn apply(&mut self, write: Write, events: &mut Events) -> Option<WriteResult> {
+        let (key, value, precondition) = match write {
+            Write::OneKey(key, value, precondition) => (key, value, precondition),
+            Write::Puts(puts) => {
+                events.count("transaction");
                 self.revision += 1;
-                self.put(op);
-                self.revision
+                puts.into_iter().for_each(|(key, value)| self.put(key, value));
+                return None;
             }
         };
-        WriteResult {
-            succeeded,
-            existed,
-            mod_revision,
-            revision: self.revision,
+        let current = self.rows.get(&key).map_or(0, |row| row.mod_revision);
+        let succeeded = precondition.is_none_or(|required| required == current);
+        let deleted = succeeded && value.is_none() && self.rows.remove(&key).is_some();
+        if !succeeded {
+            events.count("precondition failed");
+        } else if deleted {
+            events.count("delete");
+            self.revision += 1;
+        } else if let Some(value) = value {
+            if current != 0 {
+                events.count("overwrite");
+            }
+            self.revision += 1;
+            self.put(key.clone(), value);
         }
+        Some(WriteResult {
+            succeeded,
+            deleted,
+            mod_revision: self.rows.get(&key).map_or(0, |row| row.mod_revision),
+            revision: self.revision,
+        })
     }
 
-    fn put(&mut self, op: &Op) {
-        let found = self.rows.get(&op.key);
+    fn put(&mut self, key: Bytes, value: Bytes) {
+        let found = self.rows.get(&key);
         let row = Row {
-            value: op.value.clone(),
+            value,
             create_revision: found.map_or(self.revision, |row| row.create_revision),
             mod_revision: self.revision,
             version: found.map_or(0, |row| row.version) + 1,
         };
-        self.rows.insert(op.key.clone(), row);
+        self.rows.insert(key, row);
     }
 }
 
@@ -140,17 +133,18 @@ impl History {
                 term += 2;
             }
             let log_id = log_id_at(term, index);
+            let write = random_write(&mut rng, history.state(index - 1));
             let payload = match rng.random_range(0..25) {
                 0 => Payload::Blank,
                 1 => Payload::Membership(Bytes::from(vec![rng.random_range(1..9); 3])),
-                _ => Payload::Command(command(&mut rng, history.state(index - 1), index)),
+                _ => Payload::Command(encode(&write).seal(index)),
             };
-            history.push(Entry { log_id, payload }, events);
+            history.push(Entry { log_id, payload }, write, events);
         }
         history
     }
 
-    fn push(&mut self, entry: Entry, events: &mut Events) {
+    fn push(&mut self, entry: Entry, write: Write, events: &mut Events) {
         let mut state = self.state(entry.log_id.index - 1).clone();
         state.applied = Some(entry.log_id);
         let mut result = None;
@@ -161,7 +155,7 @@ impl History {
                 state.membership_log_id = Some(entry.log_id);
                 state.membership = bytes.clone();
             }
-            Payload::Command(command) => result = state.apply(command, events),
+            Payload::Command(_) => result = state.apply(write, events),
         }
         self.entries.push(entry);
         self.states.push(state);
@@ -200,7 +194,7 @@ impl History {
         (index + 1..=last)
             .map(|at| Entry {
                 log_id: log_id_at(before + 1, at),
-                payload: Payload::Command(command(rng, self.state(index), at)),
+                payload: Payload::Command(encode(&random_write(rng, self.state(index))).seal(at)),
             })
             .collect()
     }
@@ -214,13 +208,14 @@ fn log_id_at(term: u64, index: u64) -> LogId {
     }
 }
 
-/// Returns a random command for `state`: often with hot keys, and with values of all sizes.
-fn command(rng: &mut StdRng, state: &State, log_index: u64) -> Command {
-    if rng.random_range(0..5) > 0 {
-        return draft(rng, state).seal(log_index);
-    }
-    let values: BTreeMap<Bytes, Bytes> = (0..4).map(|_| (key(rng), value(rng))).collect();
-    let values: Vec<(Bytes, Bytes)> = values.into_iter().collect();
+fn encode(write: &Write) -> Command {
+    let values = match write {
+        Write::OneKey(key, Some(value), required) => {
+            return command::put(key.clone(), value.clone(), 0, *required);
+        }
+        Write::OneKey(key, None, required) => return command::delete(key, *required),
+        Write::Puts(values) => values,
+    };
     let put = |position| Operation {
         operation: Some(operation::Operation::Put(Put {
             position,
@@ -231,10 +226,7 @@ fn command(rng: &mut StdRng, state: &State, log_index: u64) -> Command {
         success: (0..values.len() as u32).map(put).collect(),
         ..Txn::default()
     };
-    let request = Request {
-        request: Some(request::Request::Txn(txn)),
-    };
-    Draft::request(&request.encode_to_vec(), &values).seal(log_index)
+    command::txn(txn, values)
 }
 
 fn key(rng: &mut StdRng) -> Bytes {
@@ -256,17 +248,20 @@ fn value(rng: &mut StdRng) -> Bytes {
     value.into()
 }
 
-fn draft(rng: &mut StdRng, state: &State) -> Draft {
+/// Returns a random write for `state`: often with hot keys, and with values of all sizes.
+fn random_write(rng: &mut StdRng, state: &State) -> Write {
+    if rng.random_range(0..5) == 0 {
+        let values: BTreeMap<Bytes, Bytes> = (0..4).map(|_| (key(rng), value(rng))).collect();
+        return Write::Puts(values.into_iter().collect());
+    }
     let key = key(rng);
     let current = state.rows.get(&key).map_or(0, |row| row.mod_revision);
     let precondition = match rng.random_range(0..8) {
-        0 => Precondition::Absent,
-        1 => Precondition::ModRevision(current.max(1)),
-        2 => Precondition::ModRevision(rng.random_range(1..state.revision + 1)),
-        _ => Precondition::None,
+        0 => Some(0),
+        1 => Some(current.max(1)),
+        2 => Some(rng.random_range(1..state.revision + 1)),
+        _ => None,
     };
-    if rng.random_range(0..6) == 0 {
-        return Draft::delete(&key, precondition);
-    }
-    Draft::put(&key, &value(rng), precondition)
+    let is_put = rng.random_range(0..6) > 0;
+    Write::OneKey(key, is_put.then(|| value(rng)), precondition)
 }

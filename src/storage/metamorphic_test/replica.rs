@@ -215,7 +215,7 @@ impl<'a> Replica<'a> {
         let metas = self
             .store
             .log()
-            .entry_metas(from..to + 1, self.profile.inline_value_max)
+            .entries_without_values(from..to + 1, self.profile.inline_value_max)
             .map_err(|e| StoreError::log(&self.store.data().log_dir(), e))?;
         let context = ApplyContext {
             max_node_id: &max_node_id,
@@ -223,8 +223,10 @@ impl<'a> Replica<'a> {
         };
         let results = self.store.apply(metas, &context)?;
         for (index, result) in (from..=to).zip(&results) {
-            let (result, expected) = (result.write(), self.history.result(index));
-            assert_eq!(result, expected, "{} at {index}", self.name());
+            let result = result.as_ref().unwrap();
+            if let Some(expected) = self.history.result(index) {
+                assert_eq!(expected, result.into(), "{} at {index}", self.name());
+            }
         }
         Ok(())
     }

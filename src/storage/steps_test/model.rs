@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use nezha_vlog::format::segment_path;
 use nezha_vlog::fs::{CrashFs, Fs};
-use nezha_vlog::{Draft, Entry, Payload, Precondition};
+use nezha_vlog::{Command, Entry, Payload};
 use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -136,9 +136,9 @@ pub fn write(store: &Store, writer: &mut Writer, model: &Mutex<Model>, rng: &mut
     let index = store.log().last_log_id().map_or(0, |id| id.index) + 1;
     let key = format!("key-{}", rng.random_range(0..30)).into_bytes();
     let mut rows = lock(model).rows();
-    let draft = if rng.random_range(0..6) == 0 {
+    let command = if rng.random_range(0..6) == 0 {
         rows.remove(&key);
-        Draft::delete(&key, Precondition::None)
+        Command::delete(&key)
     } else {
         let len = [
             rng.random_range(0..16),
@@ -147,12 +147,12 @@ pub fn write(store: &Store, writer: &mut Writer, model: &Mutex<Model>, rng: &mut
         ];
         let value = vec![rng.random(); len[rng.random_range(0..3)]];
         rows.insert(key.clone(), (value.clone(), index));
-        Draft::put(&key, &value, Precondition::None)
+        Command::put(&key, &value)
     };
     lock(model).history().insert(index, rows);
     let entry = Entry {
         log_id: id(index),
-        payload: Payload::Command(draft.seal(index)),
+        payload: Payload::Command(command.seal(index)),
     };
     store
         .log()
@@ -162,7 +162,7 @@ pub fn write(store: &Store, writer: &mut Writer, model: &Mutex<Model>, rng: &mut
     lock(model).acked = index;
     let metas = store
         .log()
-        .entry_metas(index..index + 1, options().inline_value_max)
+        .entries_without_values(index..index + 1, options().inline_value_max)
         .unwrap();
     store.apply(metas, &ApplyContext::default()).unwrap();
 }

@@ -26,19 +26,21 @@ fn drain(writer: &mut Writer) {
 fn check_reads(log: &Log, range: std::ops::Range<u64>, value: impl Fn(u64) -> Vec<u8>) {
     let entries = log.entries(range.clone(), u64::MAX).unwrap();
     assert_eq!(entries.len() as u64, range.end - range.start);
-    let metas = log.entry_metas(range.clone(), 8).unwrap();
+    let metas = log.entries_without_values(range.clone(), 8).unwrap();
     assert_eq!(metas.len(), entries.len());
     for ((entry, meta), index) in entries.iter().zip(&metas).zip(range) {
         assert_eq!(entry.log_id.index, index);
         assert_eq!(meta.log_id, entry.log_id);
-        let EntryMetaPayload::Command { ops, .. } = &meta.payload else {
+        let Payload::Command(Command::WithoutValues { records, .. }) = &meta.payload else {
             panic!("a command")
         };
         let value = value(index);
-        let read = log.read_value(ops[0].value_ref, &ops[0].key, index).unwrap();
+        let read = log
+            .read_value(records[0].value_ref, &records[0].key, index)
+            .unwrap();
         assert_eq!(read, value);
         assert_eq!(
-            ops[0].inline.as_ref().map(|v| v.to_vec()),
+            records[0].inline.as_ref().map(|v| v.to_vec()),
             Some(value).filter(|v| v.len() <= 8)
         );
     }
@@ -60,7 +62,10 @@ fn write_read_reopen(fs: Arc<dyn Fs>, dir: &Path) {
         });
         log.append(vec![entry(1, index, &value(index))], callback)
             .unwrap();
-        assert!(log.entry_metas(index..index + 1, 0).is_err(), "not durable yet");
+        assert!(
+            log.entries_without_values(index..index + 1, 0).is_err(),
+            "not durable yet"
+        );
         assert_eq!(
             log.entries(index..index + 1, 0).unwrap().len(),
             1,
@@ -152,16 +157,20 @@ fn entry_metas_limits_the_memory_of_its_result() {
                 .unwrap();
         }
         drain(&mut writer);
-        assert_eq!(log.entry_metas(1..9, 8).unwrap().len(), 8, "no value is inline");
+        assert_eq!(
+            log.entries_without_values(1..9, 8).unwrap().len(),
+            8,
+            "no value is inline"
+        );
         let (mut counts, mut next) = (Vec::new(), 1);
         while next < 9 {
-            let metas = log.entry_metas(next..9, u32::MAX).unwrap();
+            let metas = log.entries_without_values(next..9, u32::MAX).unwrap();
             for (meta, index) in metas.iter().zip(next..) {
                 assert_eq!(meta.log_id.index, index);
-                let EntryMetaPayload::Command { ops, .. } = &meta.payload else {
+                let Payload::Command(Command::WithoutValues { records, .. }) = &meta.payload else {
                     panic!("a command")
                 };
-                assert_eq!(ops[0].inline.as_ref().map(|v| v.to_vec()), Some(value(index)));
+                assert_eq!(records[0].inline.as_ref().map(|v| v.to_vec()), Some(value(index)));
             }
             counts.push(metas.len());
             next += metas.len() as u64;
@@ -179,12 +188,12 @@ fn entry_metas_counts_the_memory_of_requests() {
     )
     .unwrap();
     for index in 1..9 {
-        let command = Draft::request(&vec![1; 3 << 19], &[]).seal(index);
+        let command = Command::with_request(&vec![1; 3 << 19], &[]).seal(index);
         let payload = Payload::Command(command);
         let log_id = LogId::new(1, 1, index);
         log.append(vec![Entry { log_id, payload }], no_callback())
             .unwrap();
     }
     drain(&mut writer);
-    assert_eq!(log.entry_metas(1..9, 8).unwrap().len(), 3);
+    assert_eq!(log.entries_without_values(1..9, 8).unwrap().len(), 3);
 }

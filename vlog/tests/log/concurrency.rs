@@ -25,18 +25,18 @@ fn read(log: &Log, start: u64) {
         .durable_log_id()
         .map_or(0, |last| last.index + 1)
         .min(start + 50);
-    let metas = match log.entry_metas(start..end, 16) {
+    let metas = match log.entries_without_values(start..end, 16) {
         Ok(metas) => metas,
         // The entry was truncated and replaced in the meantime, and the new one is not durable yet.
         Err(Error::NotDurable { .. }) => return,
         Err(e) => panic!("{e}"),
     };
     for meta in metas {
-        let EntryMetaPayload::Command { ops, .. } = &meta.payload else {
+        let Payload::Command(Command::WithoutValues { records, .. }) = &meta.payload else {
             panic!("a command")
         };
         let value = log
-            .read_value(ops[0].value_ref, &ops[0].key, meta.log_id.index)
+            .read_value(records[0].value_ref, &records[0].key, meta.log_id.index)
             .unwrap();
         assert!(value.iter().all(|byte| u64::from(*byte) == meta.log_id.term));
     }

@@ -81,15 +81,11 @@ fn write_round(subject: &mut Subject, log: &Log, writer: &mut Writer, round: u64
         let index = log.last_log_id().unwrap().index + 1;
         append_of(subject, 3, put_again(index));
     };
-    let put = |index: u64, len: usize| {
-        Payload::Command(
-            Draft::put(b"key", &vec![index as u8; len], Precondition::ModRevision(3)).seal(index),
-        )
-    };
+    let put =
+        |index: u64, len: usize| Payload::Command(Command::put(b"key", &vec![index as u8; len]).seal(index));
     let blank: fn(u64, usize) -> Payload = |_, _| Payload::Blank;
     let members: fn(u64, usize) -> Payload = |_, _| Payload::Membership(Bytes::from_static(b"n1, n2"));
-    let delete: fn(u64, usize) -> Payload =
-        |index, _| Payload::Command(Draft::delete(b"key", Precondition::Absent).seal(index));
+    let delete: fn(u64, usize) -> Payload = |index, _| Payload::Command(Command::delete(b"key").seal(index));
 
     log.save_vote(
         Vote {
@@ -119,7 +115,7 @@ fn write_round(subject: &mut Subject, log: &Log, writer: &mut Writer, round: u64
 
 /// A put whose value differs from that of the truncated entry at the same index.
 fn put_again(index: u64) -> Payload {
-    Payload::Command(Draft::put(b"other key", &[0xee; 90], Precondition::None).seal(index))
+    Payload::Command(Command::put(b"other key", &[0xee; 90]).seal(index))
 }
 
 fn subject() -> Subject {
@@ -252,17 +248,17 @@ impl Subject {
                 Ok(entries) => assert_eq!(entries, std::slice::from_ref(expected)),
                 Err(e) => check_error(e),
             }
-            match log.entry_metas(id.index..id.index + 1, 0) {
+            match log.entries_without_values(id.index..id.index + 1, 0) {
                 Ok(metas) => {
                     assert_eq!(metas[0].log_id, id);
-                    let (EntryMetaPayload::Command { ops, .. }, Payload::Command(command)) =
+                    let (Payload::Command(Command::WithoutValues { records, .. }), Payload::Command(command)) =
                         (&metas[0].payload, &expected.payload)
                     else {
                         continue;
                     };
-                    let expected = command.ops().next().unwrap();
-                    assert_eq!(ops[0].key, expected.key);
-                    match log.read_value(ops[0].value_ref, &ops[0].key, id.index) {
+                    let expected = command.records().next().unwrap();
+                    assert_eq!(records[0].key, expected.key);
+                    match log.read_value(records[0].value_ref, &records[0].key, id.index) {
                         Ok(value) => assert_eq!(value, expected.value),
                         Err(e) => check_error(e),
                     }

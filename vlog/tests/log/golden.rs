@@ -60,8 +60,7 @@ const FRAME: Fields = &[
     ("node", 8),
     ("index", 8),
 ];
-const COMMAND: Fields = &[("op count", 2), ("request length", 4)];
-const OP: Fields = &[("op kind", 1), ("precondition", 1), ("precondition revision", 8)];
+const COMMAND: Fields = &[("record count", 2), ("request length", 4)];
 const RECORD: Fields = &[
     ("crc32", 4),
     ("flags", 1),
@@ -138,7 +137,7 @@ fn known_log() -> CrashFs {
     let id = |index| LogId::new(2, 7, index);
     let put = |key: &[u8], value: &[u8], index| Entry {
         log_id: id(index),
-        payload: Payload::Command(Draft::put(key, value, Precondition::ModRevision(0x1234)).seal(index)),
+        payload: Payload::Command(Command::put(key, value).seal(index)),
     };
     log.save_vote(
         Vote {
@@ -149,7 +148,7 @@ fn known_log() -> CrashFs {
         no_callback(),
     )
     .unwrap();
-    let delete = Draft::delete(b"gone", Precondition::Absent).seal(3);
+    let delete = Command::delete(b"gone").seal(3);
     let entries = vec![
         Entry {
             log_id: id(1),
@@ -174,7 +173,9 @@ fn known_log() -> CrashFs {
     log.purge(id(4), no_callback()).unwrap();
     let request = Entry {
         log_id: id(6),
-        payload: Payload::Command(Draft::request(b"request", &[(Bytes::from("next"), Bytes::new())]).seal(6)),
+        payload: Payload::Command(
+            Command::with_request(b"request", &[(Bytes::from("next"), Bytes::new())]).seal(6),
+        ),
     };
     log.append(vec![put(b"big", &[0; 4000], 5), request], no_callback())
         .unwrap();
@@ -239,11 +240,11 @@ fn layouts_equal_their_golden_files() {
                     FrameKind::Command if header.log_id.index == 5 => {}
                     FrameKind::Command if header.log_id.index == 6 => {
                         let request: Fields = &[("request", 7)];
-                        let fields = [FRAME, COMMAND, request, OP, RECORD];
+                        let fields = [FRAME, COMMAND, request, RECORD];
                         check(&name, &render(bytes, &fields, "key and value"))
                     }
                     FrameKind::Command => {
-                        let fields = [FRAME, COMMAND, OP, RECORD];
+                        let fields = [FRAME, COMMAND, RECORD];
                         check(&name, &render(bytes, &fields, "key and value"))
                     }
                     FrameKind::Membership => check(&name, &render(bytes, &[FRAME], "membership")),

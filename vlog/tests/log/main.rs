@@ -16,12 +16,12 @@ mod harness;
 mod lost_sectors;
 mod random_bytes;
 
-use nezha_vlog::{Draft, Entry, LogId, Payload, Precondition};
+use nezha_vlog::{Command, Entry, LogId, Payload};
 
 /// An entry that puts a value.
 fn put_entry(term: u64, index: u64, key: &[u8], value: &[u8]) -> Entry {
     Entry {
         log_id: LogId::new(term, 1, index),
-        payload: Payload::Command(Draft::put(key, value, Precondition::None).seal(index)),
+        payload: Payload::Command(Command::put(key, value).seal(index)),
     }
 }

@@ -16,7 +16,7 @@ use crate::put_entry;
 const SEGMENT: SegmentId = SegmentId::new(1);
 
 fn decode_all(bytes: &[u8]) {
-    let _ = Command::from_bytes(Bytes::copy_from_slice(bytes)).map(|command| command.ops().count());
+    let _ = Command::from_bytes(Bytes::copy_from_slice(bytes)).map(|command| command.records().count());
     let _ = decode_record(Bytes::copy_from_slice(bytes));
     let _ = SegmentHeader::decode(bytes, SEGMENT);
     let _ = GroupHeader::decode(bytes, SEGMENT, 0, 160);
@@ -83,7 +83,7 @@ fn a_corrupt_segment_opens_or_is_reported_as_corrupt() {
         match Log::open(Arc::new(fs), Path::new("/log"), Options::default()) {
             Ok((log, ..)) => {
                 let _ = log.entries(0..u64::MAX, u64::MAX);
-                let _ = log.entry_metas(0..u64::MAX, 16);
+                let _ = log.entries_without_values(0..u64::MAX, 16);
             }
             Err(e) => assert!(e.is_corruption(), "{e}"),
         }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use nezha::internals::{ScanItem, ScanRange};
-use nezha_vlog::{Draft, Precondition};
+use nezha_vlog::Command;
 
 use super::{Baseline, Settings, Storage};
 use crate::store::{NodeStore, copy_dir};
@@ -56,7 +56,7 @@ fn value(number: usize, round: usize, length: usize) -> Bytes {
 
 /// One round: most keys are put, each eleventh is deleted.
 fn play(node: &mut NodeStore, model: &mut Model, round: usize) {
-    let mut drafts = Vec::new();
+    let mut commands = Vec::new();
     for number in 0..KEYS {
         let key = key(number);
         // Only the first key has values of the greatest length.
@@ -67,18 +67,18 @@ fn play(node: &mut NodeStore, model: &mut Model, round: usize) {
         };
         let length = LENGTHS[(number * 3 + round * 5 + LENGTHS.len() - 1) % lengths];
         if (number + round) % 11 == 10 {
-            drafts.push(Draft::delete(&key, Precondition::None));
+            commands.push(Command::delete(&key));
             model.remove(&key);
         } else {
             let value = value(number, round, length);
-            drafts.push(Draft::put(&key, &value, Precondition::None));
+            commands.push(Command::put(&key, &value));
             model.insert(key, value);
         }
-        if drafts.len() == 16 {
-            node.write(std::mem::take(&mut drafts)).unwrap();
+        if commands.len() == 16 {
+            node.write(std::mem::take(&mut commands)).unwrap();
         }
     }
-    node.write(drafts).unwrap();
+    node.write(commands).unwrap();
 }
 
 fn check(node: &NodeStore, model: &Model, what: &str) {

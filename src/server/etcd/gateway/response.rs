@@ -11,14 +11,15 @@ use tonic::{Code, Status};
 
 use super::json::JsonEncoder;
 use super::{PREFIX_BYTES, stream_error_body};
-use crate::server::admission::{ChunkedBody, ResponsePermit};
+use crate::server::admission::Permit;
+use crate::server::chunked_body::ChunkedBody;
 
 /// Returns the body with the messages of `response`. Those of a stream are lines with a field `result`.
 ///
 /// Waits for the first message. Errors: the call has failed before it. A later error is the last line of the body.
 pub async fn json_body(method: &MethodDescriptor, response: Response<Body>) -> Result<Body, Status> {
     check_status(response.headers())?;
-    let permit = response.extensions().get::<ResponsePermit>().cloned();
+    let permit = response.extensions().get::<Permit>().cloned();
     let mut body = JsonBody {
         method: method.clone(),
         messages: Messages {

@@ -1,6 +1,6 @@
 //! Reads a log and compares it with its expected content.
 
-use nezha_vlog::{Entry, EntryMeta, EntryMetaPayload, Log, Payload, RecoveryCase};
+use nezha_vlog::{Command, Entry, Log, Payload, RecoveryCase};
 
 /// Whether recovery truncates the log in this case.
 pub fn truncates(case: RecoveryCase) -> bool {
@@ -25,31 +25,31 @@ pub fn read_all(log: &Log) -> Vec<Entry> {
     entries
 }
 
-pub fn read_metas(log: &Log) -> Vec<EntryMeta> {
+pub fn read_metas(log: &Log) -> Vec<Entry> {
     let end = log.last_log_id().map_or(0, |last| last.index + 1);
-    log.entry_metas(log.first_index()..end, 64)
+    log.entries_without_values(log.first_index()..end, 64)
         .expect("no corruption")
 }
 
 /// Compares metadata with its entry, and reads the values.
-pub fn check_meta(log: &Log, meta: &EntryMeta, entry: &Entry) {
+pub fn check_meta(log: &Log, meta: &Entry, entry: &Entry) {
     assert_eq!(meta.log_id, entry.log_id);
     match (&meta.payload, &entry.payload) {
-        (EntryMetaPayload::Blank, Payload::Blank) => {}
-        (EntryMetaPayload::Membership(a), Payload::Membership(b)) => assert_eq!(a, b),
-        (EntryMetaPayload::Command { request, ops }, Payload::Command(command)) => {
+        (Payload::Blank, Payload::Blank) => {}
+        (Payload::Membership(a), Payload::Membership(b)) => assert_eq!(a, b),
+        (Payload::Command(Command::WithoutValues { request, records }), Payload::Command(command)) => {
             assert_eq!(*request, command.request());
-            for (op, expected) in ops.iter().zip(command.ops()) {
+            for (record, expected) in records.iter().zip(command.records()) {
                 assert_eq!(
-                    (op.kind, op.precondition, &op.key),
-                    (expected.kind, expected.precondition, &expected.key)
+                    (record.is_delete, &record.key),
+                    (expected.is_delete, &expected.key)
                 );
-                assert_eq!(op.value_ref.value_len as usize, expected.value.len());
-                if let Some(inline) = &op.inline {
+                assert_eq!(record.value_ref.value_len as usize, expected.value.len());
+                if let Some(inline) = &record.inline {
                     assert_eq!(*inline, expected.value);
                 }
                 let value = log
-                    .read_value(op.value_ref, &op.key, entry.log_id.index)
+                    .read_value(record.value_ref, &record.key, entry.log_id.index)
                     .expect("no corruption");
                 assert_eq!(value, expected.value);
             }

@@ -7,9 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use nezha_vlog::fs::CrashFs;
-use nezha_vlog::{
-    Draft, Entry, Error, Log, LogId, Options, Payload, Precondition, Seq, SyncCallback, Vote, Writer,
-};
+use nezha_vlog::{Command, Entry, Error, Log, LogId, Options, Payload, Seq, SyncCallback, Vote, Writer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -162,17 +160,16 @@ impl History {
             let payload = match self.rng.random_range(0..20) {
                 0 => Payload::Blank,
                 1 => Payload::Membership(Bytes::from(format!("members {}", self.written))),
-                2 => Payload::Command(Draft::delete(b"gone", Precondition::Absent).seal(index)),
+                2 => Payload::Command(Command::delete(b"gone").seal(index)),
                 3 => {
                     let values: Vec<(Bytes, Bytes)> = (0..self.rng.random_range(0..4))
                         .map(|number| (Bytes::from(format!("key-{number}")), self.value().into()))
                         .collect();
-                    Payload::Command(Draft::request(b"request", &values).seal(index))
+                    Payload::Command(Command::with_request(b"request", &values).seal(index))
                 }
                 _ => {
                     let key = format!("key-{}", self.rng.random_range(0..50));
-                    let precondition = Precondition::ModRevision(self.written);
-                    Payload::Command(Draft::put(key.as_bytes(), &self.value(), precondition).seal(index))
+                    Payload::Command(Command::put(key.as_bytes(), &self.value()).seal(index))
                 }
             };
             entries.push(Entry {
@@ -349,7 +346,7 @@ impl History {
             expected.iter().map(|entry| entry.log_id).collect::<Vec<_>>()
         );
         let all_durable = log.seq_of(range.clone()).unwrap() <= log.durable_seq();
-        match log.entry_metas(range.clone(), 100) {
+        match log.entries_without_values(range.clone(), 100) {
             Ok(metas) => {
                 assert!(all_durable);
                 assert_eq!(metas.len(), expected.len());

@@ -1,8 +1,10 @@
 //! Goal: transactions and leases have the effects and results of etcd, also in batches, and refused ones change nothing.
 //! Method: requests on a real store, with both index engines. Real clients compare all calls with etcd (`tests/etcd/`).
 
+mod changes;
 mod limits;
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,18 +12,18 @@ use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use nezha_api::etcd::request_op::Request as Op;
 use nezha_api::etcd::{
-    AlarmRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    AlarmRequest, AlarmType, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use nezha_api::log::request::Request as Kind;
-use nezha_api::log::{LeaseCheckpoint, LeaseGrant, LeaseRevoke, Request, lease_checkpoint};
-use nezha_vlog::{Draft, Payload, Precondition};
+use nezha_api::log::{LeaseCheckpoint, LeaseGrant, LeaseRevoke, lease_checkpoint};
+use nezha_vlog::{Command, Payload};
 use prost::Message;
 
 use super::*;
 use crate::membership::DataDir;
 use crate::storage::index::{Engine, MapEngine, RocksEngine, RocksOptions, ScanItem, ScanRange};
 use crate::storage::store_test::{Node, options};
-use crate::txn::{OperationResult, RangeRead, TxnResult, prepare};
+use crate::storage::txn::{OperationResult, RangeRead, TxnResult, prepare};
 
 fn put(key: &'static str, value: &'static str) -> Op {
     Op::RequestPut(PutRequest {
@@ -84,6 +86,8 @@ fn version_is(key: &'static str, version: i64) -> Compare {
 /// A store to which requests are applied immediately.
 struct Machine {
     node: Node,
+    /// The lists of changes so far.
+    changes: RefCell<Vec<Vec<Change>>>,
     _dir: tempfile::TempDir,
 }
 
@@ -103,13 +107,17 @@ impl Machine {
                 writer,
                 history: Default::default(),
             };
-            test(Machine { node, _dir: dir });
+            test(Machine {
+                node,
+                changes: RefCell::default(),
+                _dir: dir,
+            });
         }
     }
 
-    fn append(&mut self, draft: Draft) {
+    fn append(&mut self, command: Command) {
         let index = self.node.last() + 1;
-        self.node.append(index, Payload::Command(draft.seal(index)));
+        self.node.append(index, Payload::Command(command.seal(index)));
     }
 
     /// Applies all appended entries in one call, and returns their results.
@@ -120,30 +128,34 @@ impl Machine {
             .state()
             .applied
             .map_or(1, |applied| applied.index + 1);
-        let metas = store.log().entry_metas(from..self.node.last() + 1, 16).unwrap();
-        store.apply(metas, &ApplyContext::default()).unwrap()
+        let metas = store
+            .log()
+            .entries_without_values(from..self.node.last() + 1, 16)
+            .unwrap();
+        let context = ApplyContext {
+            on_changes: Some(&|list| self.changes.borrow_mut().push(list)),
+            ..ApplyContext::default()
+        };
+        store.apply(metas, &context).unwrap()
     }
 
     fn append_txn(&mut self, txn: TxnRequest) {
         let prepared = prepare(txn, &self.node.store.super_version(), &|| false).unwrap();
-        self.append(request(Kind::Txn(prepared.txn), &prepared.values));
+        self.append(command::txn(prepared.txn, &prepared.values));
     }
 
-    fn txn(&mut self, txn: TxnRequest) -> Result<Box<RequestResult>, Refusal> {
+    fn txn(&mut self, txn: TxnRequest) -> ApplyResult {
         self.append_txn(txn);
         self.last_result()
     }
 
-    fn request(&mut self, kind: Kind) -> Result<Box<RequestResult>, Refusal> {
-        self.append(request(kind, &[]));
+    fn request(&mut self, kind: Kind) -> ApplyResult {
+        self.append(command::request(kind));
         self.last_result()
     }
 
-    fn last_result(&mut self) -> Result<Box<RequestResult>, Refusal> {
-        match self.apply().pop() {
-            Some(ApplyResult::Request(result)) => result,
-            other => panic!("{other:?}"),
-        }
+    fn last_result(&mut self) -> ApplyResult {
+        self.apply().pop().unwrap()
     }
 
     fn grant(&mut self, id: i64) -> u64 {
@@ -177,16 +189,11 @@ impl Machine {
     }
 }
 
-fn request(kind: Kind, values: &[(Bytes, Bytes)]) -> Draft {
-    let request = Request { request: Some(kind) };
-    Draft::request(&request.encode_to_vec(), values)
-}
-
 /// Returns the keys of the range reads of a transaction.
 fn read_keys(txn: TxnResult) -> Vec<Vec<Bytes>> {
     let mut reads = Vec::new();
     for operation in txn.operations {
-        let OperationResult::Range(_, _, read) = operation else {
+        let OperationResult::Range { read, .. } = operation else {
             continue;
         };
         let selected = match read {
@@ -203,12 +210,12 @@ fn revisions_count_the_entries_that_change_keys() {
     Machine::each(|mut machine| {
         assert_eq!(machine.revision(), 1);
         machine.node.append(1, Payload::Blank);
-        machine.append(Draft::delete(b"absent", Precondition::None));
-        machine.append(Draft::put(b"a", b"1", Precondition::None));
-        machine.append(Draft::put(b"a", b"2", Precondition::Absent));
+        machine.append(Command::delete(b"absent"));
+        machine.append(Command::put(b"a", b"1"));
+        machine.append(command::put("a".into(), "2".into(), 0, Some(0)));
         machine.append_txn(txn(vec![], vec![put("b", "1"), put("c", "1")], vec![]));
         machine.append_txn(txn(vec![], vec![delete("x", "")], vec![]));
-        machine.append(Draft::delete(b"a", Precondition::None));
+        machine.append(Command::delete(b"a"));
         machine.apply();
         assert_eq!(machine.revision(), 4);
         let expected = ["b", "c"].map(|key| (key.to_owned(), "1".to_owned(), 3, 0));
@@ -235,10 +242,10 @@ fn comparisons_see_the_state_before_the_transaction() {
         machine.append_txn(outer.clone());
         // In the same batch, so that it sees the first one only there.
         machine.append_txn(outer);
-        let succeeded = machine.apply().into_iter().map(|result| match result {
-            ApplyResult::Request(Ok(result)) => result.txn.succeeded,
-            other => panic!("{other:?}"),
-        });
+        let succeeded = machine
+            .apply()
+            .into_iter()
+            .map(|result| result.unwrap().txn.succeeded);
         assert_eq!(succeeded.collect::<Vec<_>>(), [true, false]);
         let values: Vec<String> = machine.rows().into_iter().map(|(_, value, ..)| value).collect();
         assert_eq!(values, ["1", "no a"]);
@@ -265,10 +272,8 @@ fn reads_see_the_earlier_writes_of_their_transaction() {
         ];
         machine.append_txn(txn(vec![], operations, vec![]));
         // Must not appear in the responses before.
-        machine.append(Draft::put(b"e", b"1", Precondition::None));
-        let Some(ApplyResult::Request(Ok(result))) = machine.apply().into_iter().next() else {
-            panic!("the transaction has no result")
-        };
+        machine.append(Command::put(b"e", b"1"));
+        let result = machine.apply().remove(0).unwrap();
         assert_eq!(result.revision, 3);
         let reads = read_keys(result.txn);
         assert_eq!(
@@ -348,8 +353,8 @@ fn a_transaction_with_outdated_values_is_refused() {
         );
         for request in [swap.clone(), keep.clone()] {
             let prepared = prepare(request, &machine.node.store.super_version(), &|| false).unwrap();
-            machine.append(Draft::put(b"a", b"a long value, not inline", Precondition::None));
-            machine.append(self::request(Kind::Txn(prepared.txn), &prepared.values));
+            machine.append(Command::put(b"a", b"a long value, not inline"));
+            machine.append(command::txn(prepared.txn, &prepared.values));
             assert_eq!(machine.last_result().err(), Some(Refusal::Conflict));
         }
         machine.txn(keep).unwrap();
@@ -439,14 +444,13 @@ fn alarms_also_refuse_writes_of_one_key_and_have_a_limit() {
             })
         };
         let (activate, deactivate) = (AlarmAction::Activate, AlarmAction::Deactivate);
-        machine.append(Draft::put(b"a", b"1", Precondition::None));
+        machine.append(Command::put(b"a", b"1"));
         for (alarm, delete_succeeds) in [(AlarmType::Corrupt, false), (AlarmType::Nospace, true)] {
             machine.request(change(activate, 1, alarm)).unwrap();
-            machine.append(Draft::put(b"b", b"2", Precondition::None));
+            machine.append(Command::put(b"b", b"2"));
             assert_eq!(machine.last_result().err(), Some(Refusal::Alarm(alarm)));
-            machine.append(Draft::delete(b"a", Precondition::None));
-            let deleted = machine.apply().pop().and_then(|result| result.write());
-            assert_eq!(deleted.is_some(), delete_succeeds, "{alarm:?}");
+            machine.append(Command::delete(b"a"));
+            assert_eq!(machine.last_result().is_ok(), delete_succeeds, "{alarm:?}");
             assert_eq!(machine.keys().is_empty(), delete_succeeds, "{alarm:?}");
             machine.request(change(deactivate, 1, alarm)).unwrap();
         }
@@ -465,8 +469,8 @@ fn alarms_also_refuse_writes_of_one_key_and_have_a_limit() {
 fn unknown_requests_are_never_skipped() {
     Machine::each(|mut machine| {
         // Field 99 of a later version.
-        machine.append(Draft::request(&[0x9a, 0x06, 0x00], &[]));
-        let metas = machine.node.store.log().entry_metas(1..2, 16).unwrap();
+        machine.append(Command::with_request(&[0x9a, 0x06, 0x00], &[]));
+        let metas = machine.node.store.log().entries_without_values(1..2, 16).unwrap();
         let error = machine
             .node
             .store

@@ -1,9 +1,9 @@
 //! Goal: a request at a limit is refused, and never stops a member.
 
 use super::*;
+use crate::server::txn::validate;
 use crate::storage::apply::batch::Batch;
 use crate::storage::index::Lease;
-use crate::txn::{InvalidRequest, check};
 
 /// Returns a transaction with `levels` levels of nested transactions, each with `width` operations like the next level.
 fn nested(levels: usize, width: usize) -> TxnRequest {
@@ -19,16 +19,16 @@ fn accepted_transactions_can_be_applied() {
         let mut accepted = 0;
         for levels in 1.. {
             let deep = nested(levels, 1);
-            if check(&deep, 128).is_err() {
+            if validate::txn(&deep, 128).is_err() {
                 break;
             }
             machine.txn(deep).unwrap();
             accepted = levels;
         }
         assert_eq!(accepted, 32);
-        assert_eq!(check(&nested(3, 60), 128), Ok(()));
-        let too_many = InvalidRequest::TooManyOperations { list_max: 48 };
-        assert_eq!(check(&nested(4, 40), 128), Err(too_many));
+        validate::txn(&nested(3, 60), 128).unwrap();
+        let too_many = validate::txn(&nested(4, 40), 128).unwrap_err();
+        assert!(too_many.message().contains("limit 48 per list"), "{too_many}");
     });
 }
 
@@ -89,7 +89,7 @@ fn a_full_lease_accepts_only_its_own_keys() {
         };
         machine.txn(attached("a")).unwrap();
         let index = machine.node.store.index();
-        let mut batch = Batch::load(index.as_ref(), [].into_iter()).unwrap();
+        let mut batch = Batch::load(index.as_ref(), [].into_iter(), false).unwrap();
         let lease = batch.lease(7).unwrap().unwrap();
         batch.set_lease(
             7,
@@ -109,16 +109,14 @@ fn a_full_lease_accepts_only_its_own_keys() {
 #[test]
 fn a_read_at_a_revision_sees_the_entries_before_its_transaction() {
     Machine::each(|mut machine| {
-        machine.append(Draft::put(b"a", b"1", Precondition::None));
+        machine.append(Command::put(b"a", b"1"));
         let read = Op::RequestRange(RangeRequest {
             key: "a".into(),
             revision: 2,
             ..RangeRequest::default()
         });
         machine.append_txn(txn(vec![], vec![put("b", "1"), read], vec![]));
-        let Some(ApplyResult::Request(Ok(result))) = machine.apply().pop() else {
-            panic!("the transaction has no result")
-        };
+        let result = machine.last_result().unwrap();
         assert_eq!(read_keys(result.txn), [["a"]]);
     });
 }

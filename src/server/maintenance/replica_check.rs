@@ -7,13 +7,12 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use nezha_api::errors::{ApiError, Reason};
-use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
 use nezha_api::v1::{HashRequest, HashResponse};
 use tokio::time::sleep;
 use tonic::{Request, Status};
 
 use crate::server::call_context::CallContext;
-use crate::server::forward::{CallKind, Route};
+use crate::server::forward::{Access, Forwarder, Route};
 use crate::server::maintenance::Hasher;
 use crate::server::node_state::NodeState;
 
@@ -29,15 +28,17 @@ const AHEAD_MIN: u64 = 16;
 /// Compares this member with the leader, and stores the first difference.
 pub struct ReplicaCheck {
     node: Arc<NodeState>,
+    forwarder: Arc<Forwarder>,
     hasher: Hasher,
     inconsistency: ArcSwap<String>,
 }
 
 impl ReplicaCheck {
     /// Creates the check for `node`.
-    pub fn new(node: Arc<NodeState>, hasher: Hasher) -> Self {
+    pub fn new(node: Arc<NodeState>, forwarder: Arc<Forwarder>, hasher: Hasher) -> Self {
         Self {
             node,
+            forwarder,
             hasher,
             inconsistency: ArcSwap::default(),
         }
@@ -102,17 +103,16 @@ impl ReplicaCheck {
 
     /// Returns the hashes of this member and of the leader; `None` if this member is the leader.
     async fn both(&self, range: &HashRequest) -> Result<Option<(HashResponse, HashResponse)>, Status> {
-        let call = CallContext::of(&Request::new(()));
-        let Route::Forward(leader) = self.node.route(&call)? else {
+        let call = CallContext::of(&Request::new(())).with_path("/nezha.v1.MaintenanceService/Hash");
+        let Route::Forward(leader) = self.forwarder.route(Access::LeaderRead, &call)? else {
             return Ok(None);
         };
-        let send = async |channel, request| MaintenanceServiceClient::new(channel).hash(request).await;
         let (ours, theirs) = tokio::join!(
             self.hasher.hash(range.clone(), &call),
-            self.node
-                .forward(leader, &call, CallKind::Read, range.clone(), send)
+            self.forwarder
+                .forward(&leader, Access::LeaderRead, range.clone(), &call)
         );
-        Ok(Some((ours?.into_inner(), theirs?.into_inner())))
+        Ok(Some((ours?, theirs?.0)))
     }
 
     fn differs(&self, range: &HashRequest, ours: &HashResponse, theirs: &HashResponse) {

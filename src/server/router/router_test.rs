@@ -1,30 +1,13 @@
 //! Goal: the router responds to requests that no service receives. Method: calls without a network.
 
-use std::future::{Ready, ready};
-
 use http_body_util::BodyExt;
 use nezha_api::errors::{ApiError, Reason};
 use nezha_api::v1::{PutRequest, PutResponse};
 use tonic::codegen::http::StatusCode;
-use tonic::server::{Grpc, UnaryService};
-use tonic_prost::ProstCodec;
 
+use super::grpc_call::RequestLimits;
 use super::*;
-use crate::server::admission::Budget;
-use crate::server::call_context::CallContext;
-
-/// A handler that returns an error without details.
-struct Handler;
-
-impl UnaryService<PutRequest> for Handler {
-    type Response = PutResponse;
-    type Future = Ready<Result<tonic::Response<PutResponse>, Status>>;
-
-    fn call(&mut self, request: tonic::Request<PutRequest>) -> Self::Future {
-        drop(CallContext::of(&request));
-        ready(Err(Status::internal("a handler's")))
-    }
-}
+use crate::server::admission::{Budget, Reply};
 
 /// Regression: the response was 405, so that clients did not try again.
 #[tokio::test]
@@ -38,19 +21,17 @@ async fn a_starting_member_asks_clients_of_the_gateway_to_try_again() {
     assert!(text.contains("\"code\":14,"), "{text}");
 }
 
-async fn put(body: &'static str) -> Option<Status> {
-    let limit = MessageLimit {
-        messages: Messages::One,
-        message_bytes_max: SMALL_MESSAGE_BYTES_MAX,
-        too_large: small_request_too_large,
-        is_upload: true,
-        uncounted_bytes_max: 0,
-        budget: Budget::new("requests", "n1", 1 << 20, Duration::from_secs(1)),
+/// Returns the error of a put whose handler fails without details.
+async fn put(body: &'static str) -> Status {
+    let limits = RequestLimits::new(&Budget::new("requests", "n1", 1 << 20, Duration::ZERO), 100);
+    let call = GrpcCall {
+        request: Request::new(Body::new(body.to_owned())),
+        metrics: Call::start("", Instant::now()),
+        slot: Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap(),
     };
-    let (request, permit) = admitted(Request::new(Body::new(body.to_owned())), &limit);
-    let mut grpc = Grpc::new(ProstCodec::<PutResponse, PutRequest>::default());
-    let response = grpc.unary(Handler, request).await;
-    decode_error(&Status::from_header_map(response.headers())?, &permit)
+    let handler = |_: PutRequest, _| async { Reply::<PutResponse>::Err(Status::internal("handler")) };
+    let response = call.unary("", &limits.value, handler).await.unwrap();
+    Status::from_header_map(response.headers()).unwrap()
 }
 
 /// Goal: a request that tonic cannot decode is rejected with a reason, and other errors are not changed.
@@ -63,14 +44,14 @@ async fn malformed_requests_are_rejected_with_a_reason() {
         "\0\0\0\0\x05\x0a",
         "\x01\0\0\0\x02\x0a\0",
     ] {
-        let status = put(body).await.unwrap_or_else(|| panic!("{body:?} is refused"));
+        let status = put(body).await;
         let error = ApiError::from_status(&status);
         assert_eq!(error.reason, Some(Reason::InvalidRequest), "{status}");
         assert_eq!((error.code, error.proposed), (Code::InvalidArgument, Some(false)));
         assert_eq!(error.violations[0].0, "message");
     }
     // An empty message is valid, so the error of the handler is not changed.
-    assert!(put("\0\0\0\0\0").await.is_none());
-    let long = put("\0\x7f\0\0\0").await;
-    assert!(long.is_none(), "the error of the body has details: {long:?}");
+    assert_eq!(put("\0\0\0\0\0").await.message(), "handler");
+    let long = ApiError::from_status(&put("\0\x7f\0\0\0").await);
+    assert_eq!(long.reason, Some(Reason::ValueTooLarge));
 }

@@ -8,7 +8,7 @@ use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
 use nezha_api::log::operation::Operation;
 use nezha_api::log::{Compare, Put, Txn};
 
-use super::{Refusal, key_range};
+use super::{CommandError, Refusal, key_range};
 use crate::storage::index::{IndexEntryMeta, IndexError, ScanRange};
 
 /// Maximum number of keys that the comparisons of a transaction read. Belongs to the format of the log, because all replicas must
@@ -50,30 +50,14 @@ pub enum Step<'a> {
     Txn(Branch<'a>),
 }
 
-/// Why no branch was chosen.
-enum Stop {
-    Refused(Refusal),
-    Index(IndexError),
-}
-
-impl From<IndexError> for Stop {
-    fn from(error: IndexError) -> Self {
-        Stop::Index(error)
-    }
-}
-
 impl<'a> Branch<'a> {
     /// Evaluates all comparisons on `state`, those of nested transactions included.
     ///
     /// Refuses with `Conflict` if a key has changed whose value the leader has compared, and with `TooManyKeys` above
     /// [`COMPARED_KEYS_MAX`].
-    pub fn choose(txn: &'a Txn, state: &mut dyn TxnState) -> Result<Result<Branch<'a>, Refusal>, IndexError> {
+    pub fn choose(txn: &'a Txn, state: &mut dyn TxnState) -> Result<Branch<'a>, CommandError> {
         let keys_left = COMPARED_KEYS_MAX;
-        match (Chooser { state, keys_left }).branch(txn) {
-            Ok(branch) => Ok(Ok(branch)),
-            Err(Stop::Refused(refusal)) => Ok(Err(refusal)),
-            Err(Stop::Index(error)) => Err(error),
-        }
+        Chooser { state, keys_left }.branch(txn)
     }
 
     /// Visits all operations in order, those of nested transactions included.
@@ -95,7 +79,7 @@ struct Chooser<'s> {
 }
 
 impl Chooser<'_> {
-    fn branch<'a>(&mut self, txn: &'a Txn) -> Result<Branch<'a>, Stop> {
+    fn branch<'a>(&mut self, txn: &'a Txn) -> Result<Branch<'a>, CommandError> {
         let mut succeeded = true;
         for compare in &txn.compare {
             succeeded = self.holds(compare)?;
@@ -111,14 +95,14 @@ impl Chooser<'_> {
                 Some(Operation::DeleteRange(delete)) => Step::DeleteRange(delete),
                 Some(Operation::Range(range)) => Step::Range(range),
                 Some(Operation::Txn(nested)) => Step::Txn(self.branch(nested)?),
-                // `check` refuses this before the leader proposes it.
+                // The validation refuses this before the leader proposes it.
                 None => continue,
             });
         }
         Ok(Branch { succeeded, steps })
     }
 
-    fn holds(&mut self, compare: &Compare) -> Result<bool, Stop> {
+    fn holds(&mut self, compare: &Compare) -> Result<bool, CommandError> {
         let Some(request) = &compare.compare else {
             return Ok(true);
         };
@@ -140,10 +124,10 @@ impl Chooser<'_> {
                 .visit(&key_range(&request.key, &request.range_end), &mut add)?;
         }
         let left = keys_left.checked_sub(keys);
-        self.keys_left = left.ok_or(Stop::Refused(Refusal::TooManyKeys))?;
+        self.keys_left = left.ok_or(Refusal::TooManyKeys)?;
         if let Some(values) = &compare.values {
             if (values.keys, values.mod_revision) != (keys, mod_revision) {
-                return Err(Stop::Refused(Refusal::Conflict));
+                return Err(Refusal::Conflict.into());
             }
             return Ok(values.holds);
         }
@@ -252,7 +236,11 @@ mod tests {
             compare: vec![compare; 2],
             ..Txn::default()
         };
-        let refusal = |keys| Branch::choose(&txn, &mut Keys(keys)).unwrap().err();
+        let refusal = |keys| {
+            Branch::choose(&txn, &mut Keys(keys))
+                .err()
+                .map(|error| error.into_refusal().unwrap())
+        };
         assert_eq!(refusal(COMPARED_KEYS_MAX / 2), None);
         assert_eq!(refusal(COMPARED_KEYS_MAX / 2 + 1), Some(Refusal::TooManyKeys));
     }

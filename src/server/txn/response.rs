@@ -10,13 +10,12 @@ use nezha_api::etcd::{
 };
 use tonic::Status;
 
-use super::{AdmittedTxn, Failure};
-use crate::server::admission::Permit;
+use super::{Failure, TxnHandler};
+use crate::server::admission::{Admitted, Permit, Reply};
 use crate::server::call_context::CallContext;
-use crate::server::kv::KvStore;
 use crate::storage::index::IndexEntry;
+use crate::storage::txn::{CommandResult, OperationResult, Pair, RangeRead, TxnResult, pair_bytes};
 use crate::storage::{SuperVersion, ValueReader};
-use crate::txn::{OperationResult, Pair, RangeRead, RequestResult, TxnResult, pair_bytes};
 
 /// Memory that a response needs, in bytes.
 #[derive(Default)]
@@ -38,19 +37,19 @@ impl ResponseSize {
     }
 }
 
-impl KvStore {
+impl TxnHandler {
     /// Creates the response to a transaction. Reads its values on a blocking thread, when the budget of responses has enough free
     /// bytes. `key_permit` is the reservation for its keys, if it has ranges.
     pub(super) async fn txn_response(
         self: &Arc<Self>,
-        mut result: RequestResult,
+        mut result: CommandResult,
         mut key_permit: Option<Permit>,
         call: &CallContext,
-    ) -> Result<AdmittedTxn, Status> {
-        let header = self.node.etcd_header(result.revision);
-        let (response, permit) = if has_pairs(&result.txn) {
+    ) -> Reply<TxnResponse> {
+        let header = Some(self.node.etcd_header(result.revision));
+        let (response, permit) = if result.txn.has_pairs() {
             let size = self.complete(&mut result.txn).await?;
-            let (mut bytes, limit) = (size.values, self.limits.read_bytes_max);
+            let (mut bytes, limit) = (size.values, self.read_bytes_max);
             if bytes > limit {
                 let text = format!(
                     "response too large: {bytes} bytes of values, limit {limit} (--read-bytes-max); use `limit` or `keys_only`"
@@ -65,25 +64,20 @@ impl KvStore {
                 .pairs
                 .saturating_sub(key_permit.as_ref().map_or(0, Permit::bytes) as u64);
             let permit = self
+                .kv
                 .responses
                 .acquire(bytes, call.deadline)
                 .await?
                 .with(key_permit);
-            let kv = self.clone();
+            let this = self.clone();
             // The thread holds the permit, because it continues if the client disconnects.
-            let convert = move || (kv.convert(result.txn, result.super_version.as_ref()), permit);
-            let (response, permit) = self.on_reader(call, convert).await?;
+            let convert = move || (this.convert(result.txn, result.super_version.as_ref()), permit);
+            let (response, permit) = self.kv.on_reader(call, convert).await?;
             (response?, Some(permit))
         } else {
             (self.convert(result.txn, None)?, None)
         };
-        Ok(AdmittedTxn {
-            response: TxnResponse {
-                header: Some(header),
-                ..response
-            },
-            permit,
-        })
+        Ok(Admitted(TxnResponse { header, ..response }, permit))
     }
 
     /// Waits for the ranges that another thread reads. Returns the size of the response.
@@ -92,19 +86,19 @@ impl KvStore {
         while let Some(txn) = txns.pop() {
             for operation in &mut txn.operations {
                 match operation {
-                    OperationResult::Put(_, previous) => size.add(previous.as_slice(), false),
-                    OperationResult::DeleteRange(_, _, previous) => size.add(previous, false),
-                    OperationResult::Range(_, request, read) => {
+                    OperationResult::Put { previous, .. } => size.add(previous.as_slice(), false),
+                    OperationResult::DeleteRange { previous, .. } => size.add(previous, false),
+                    OperationResult::Range { keys_only, read, .. } => {
                         let selected = match std::mem::take(read) {
                             RangeRead::Done(selected) => selected,
                             RangeRead::Pending(pending) => {
                                 let selected = pending.await.map_err(|_| {
                                     errors::internal(&self.node.name, "reading a range failed", true)
                                 })?;
-                                selected.map_err(|error| self.failed(Failure::Range(error)))?
+                                selected.map_err(|error| self.failure_status(Failure::Range(error)))?
                             }
                         };
-                        size.add(&selected.pairs, request.keys_only);
+                        size.add(&selected.pairs, *keys_only);
                         *read = RangeRead::Done(selected);
                     }
                     OperationResult::Txn(nested) => txns.push(nested),
@@ -124,22 +118,28 @@ impl KvStore {
         let mut responses = Vec::with_capacity(txn.operations.len());
         for operation in txn.operations {
             let response = match operation {
-                OperationResult::Put(revision, previous) => OperationResponse::ResponsePut(PutResponse {
+                OperationResult::Put { revision, previous } => OperationResponse::ResponsePut(PutResponse {
                     header: Some(inner_header(revision)),
                     prev_kv: pairs(previous.into_iter().collect(), false)?.pop(),
                 }),
-                OperationResult::DeleteRange(revision, deleted, previous) => {
-                    OperationResponse::ResponseDeleteRange(DeleteRangeResponse {
-                        header: Some(inner_header(revision)),
-                        deleted: deleted.cast_signed(),
-                        prev_kvs: pairs(previous, false)?,
-                    })
-                }
-                OperationResult::Range(revision, request, read) => {
+                OperationResult::DeleteRange {
+                    revision,
+                    deleted,
+                    previous,
+                } => OperationResponse::ResponseDeleteRange(DeleteRangeResponse {
+                    header: Some(inner_header(revision)),
+                    deleted: deleted.cast_signed(),
+                    prev_kvs: pairs(previous, false)?,
+                }),
+                OperationResult::Range {
+                    revision,
+                    keys_only,
+                    read,
+                } => {
                     let RangeRead::Done(selected) = read else { continue };
                     OperationResponse::ResponseRange(RangeResponse {
                         header: Some(inner_header(revision)),
-                        kvs: pairs(selected.pairs, request.keys_only)?,
+                        kvs: pairs(selected.pairs, keys_only)?,
                         more: selected.more,
                         count: selected.count.cast_signed(),
                     })
@@ -212,14 +212,4 @@ fn inner_header(revision: u64) -> ResponseHeader {
         revision: revision.cast_signed(),
         ..ResponseHeader::default()
     }
-}
-
-fn has_pairs(txn: &TxnResult) -> bool {
-    txn.operations.iter().any(|operation| match operation {
-        OperationResult::Put(_, previous) => previous.is_some(),
-        OperationResult::DeleteRange(_, _, previous) => !previous.is_empty(),
-        OperationResult::Range(_, _, RangeRead::Done(selected)) => !selected.pairs.is_empty(),
-        OperationResult::Range(_, _, RangeRead::Pending(_)) => true,
-        OperationResult::Txn(nested) => has_pairs(nested),
-    })
 }

@@ -3,17 +3,18 @@
 use std::fmt;
 use std::sync::Arc;
 
-use nezha_api::etcd::{AlarmType, RangeRequest};
+use nezha_api::etcd::AlarmType;
 use tokio::sync::oneshot;
 
-use super::select::{Pair, RangeError, RangeResult};
+use super::range::{Pair, RangeError, RangeResult};
 use crate::storage::SuperVersion;
+use crate::storage::index::IndexError;
 
-/// Result of a request on the member that has proposed it.
-pub struct RequestResult {
-    /// Revision of the store after the request.
+/// Result of a command. Only the member that has proposed it has the results of its operations.
+pub struct CommandResult {
+    /// Revision of the store after the command.
     pub revision: u64,
-    /// Raft log index of the request.
+    /// Raft log index of the command.
     pub log_index: u64,
     /// Result of a transaction.
     pub txn: TxnResult,
@@ -21,9 +22,9 @@ pub struct RequestResult {
     pub super_version: Option<Arc<SuperVersion>>,
 }
 
-impl fmt::Debug for RequestResult {
+impl fmt::Debug for CommandResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RequestResult")
+        f.debug_struct("CommandResult")
             .field("revision", &self.revision)
             .field("txn", &self.txn)
             .finish_non_exhaustive()
@@ -39,15 +40,38 @@ pub struct TxnResult {
     pub operations: Vec<OperationResult>,
 }
 
+impl TxnResult {
+    /// Whether the response may contain keys.
+    pub fn has_pairs(&self) -> bool {
+        self.operations.iter().any(|operation| match operation {
+            OperationResult::Put { previous, .. } => previous.is_some(),
+            OperationResult::DeleteRange { previous, .. } => !previous.is_empty(),
+            OperationResult::Range { read, .. } => match read {
+                RangeRead::Done(selected) => !selected.pairs.is_empty(),
+                RangeRead::Pending(_) => true,
+            },
+            OperationResult::Txn(nested) => nested.has_pairs(),
+        })
+    }
+}
+
 /// Result of an operation of a transaction, with the revision after it.
 #[derive(Debug)]
 pub enum OperationResult {
-    /// The previous pair, if it was requested and the key existed.
-    Put(u64, Option<Pair>),
-    /// Number of deleted keys, and their pairs if they were requested.
-    DeleteRange(u64, u64, Vec<Pair>),
-    /// The keys of a range.
-    Range(u64, RangeRequest, RangeRead),
+    /// `previous`: if it was requested and the key existed.
+    Put { revision: u64, previous: Option<Pair> },
+    /// `deleted`: number of keys. `previous`: if they were requested.
+    DeleteRange {
+        revision: u64,
+        deleted: u64,
+        previous: Vec<Pair>,
+    },
+    /// `keys_only`: the response needs no values.
+    Range {
+        revision: u64,
+        keys_only: bool,
+        read: RangeRead,
+    },
     /// A nested transaction.
     Txn(TxnResult),
 }
@@ -67,7 +91,38 @@ impl Default for RangeRead {
     }
 }
 
-/// Why a request has changed nothing.
+/// Why a command has no result.
+#[derive(Debug)]
+pub enum CommandError {
+    /// All replicas refuse it, and continue with the next one.
+    Refused(Refusal),
+    /// The index of this member has failed.
+    Index(IndexError),
+}
+
+impl CommandError {
+    /// Returns the refusal for the client. Errors: the index has failed.
+    pub fn into_refusal(self) -> Result<Refusal, IndexError> {
+        match self {
+            CommandError::Refused(refusal) => Ok(refusal),
+            CommandError::Index(error) => Err(error),
+        }
+    }
+}
+
+impl From<Refusal> for CommandError {
+    fn from(refusal: Refusal) -> Self {
+        CommandError::Refused(refusal)
+    }
+}
+
+impl From<IndexError> for CommandError {
+    fn from(error: IndexError) -> Self {
+        CommandError::Index(error)
+    }
+}
+
+/// Why a command has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
     /// A key has changed since the leader has read its value. It must prepare the transaction again.

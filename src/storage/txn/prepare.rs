@@ -11,7 +11,7 @@ use nezha_api::log::{self, ComparedValues};
 use nezha_vlog::format::BODY_LEN_MAX;
 use nezha_vlog::record_len;
 
-use super::branch::{COMPARED_KEYS_MAX, result_holds};
+use super::compare::{COMPARED_KEYS_MAX, result_holds};
 use super::key_range;
 use crate::storage::index::ScanItem;
 use crate::storage::{StoreError, SuperVersion};
@@ -131,7 +131,7 @@ impl Preparer<'_> {
         }
         self.values.push((put.key, value));
         Ok(log::Put {
-            // `check` limits the number of operations.
+            // The validation limits the number of operations.
             position: self.values.len() as u32 - 1,
             lease: put.lease,
             prev_kv: put.prev_kv,

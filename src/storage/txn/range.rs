@@ -8,10 +8,9 @@ use bytes::Bytes;
 use nezha_api::etcd::RangeRequest;
 use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 
-use super::key_range;
 use crate::config::KEY_BYTES_MAX;
 use crate::storage::StoreError;
-use crate::storage::index::{IndexEntry, IndexView, ValueLocation};
+use crate::storage::index::{IndexEntry, IndexView, ScanRange, ValueLocation};
 
 /// Maximum memory for the ranges of a transaction, in bytes.
 pub const RANGES_BYTES_MAX: u64 = 256 << 20;
@@ -74,6 +73,22 @@ pub enum RangeError {
     Store(#[from] StoreError),
 }
 
+/// Returns the keys that `key` and `range_end` select in etcd's API.
+///
+/// Empty `range_end`: only `key`. One zero byte: all keys from `key` on.
+pub fn key_range(key: &Bytes, range_end: &Bytes) -> ScanRange {
+    let end = match &range_end[..] {
+        [] => Bound::Included(key.clone()),
+        [0] => Bound::Unbounded,
+        _ => Bound::Excluded(range_end.clone()),
+    };
+    ScanRange {
+        start: Bound::Included(key.clone()),
+        end,
+        reverse: false,
+    }
+}
+
 /// Receives keys in ascending order, until it breaks.
 pub type Visitor<'a> = dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()> + 'a;
 
@@ -81,7 +96,7 @@ pub type Visitor<'a> = dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()> + 'a;
 ///
 /// `memory` counts the bytes that all ranges of a transaction hold. `value` reads a value: a range that is sorted by values returns
 /// them inline. Errors: `TooLarge`, `Canceled` as soon as `is_canceled` returns true, or an error of a closure.
-pub fn select(
+pub fn collect_range(
     request: &RangeRequest,
     memory: &mut RangeMemory,
     visit: impl FnOnce(&mut Visitor<'_>) -> Result<(), StoreError>,
@@ -156,7 +171,7 @@ pub fn pair_bytes((key, entry): &Pair) -> u64 {
     PAIR_BYTES + (key.len() + inline(entry).map_or(0, Bytes::len)) as u64
 }
 
-/// Returns the most memory that [`select`] can need for `request`, in bytes. Ignores inline values, which are short.
+/// Returns the most memory that [`collect_range`] can need for `request`, in bytes. Ignores inline values, which are short.
 pub fn range_bytes_max(request: &RangeRequest) -> u64 {
     if request.count_only {
         0
@@ -303,7 +318,7 @@ mod tests {
             Ok(())
         };
         let value = |_: &Pair| panic!("all values are inline");
-        select(request, &mut RangeMemory::new(bytes_max), visit, &value, &|| {
+        collect_range(request, &mut RangeMemory::new(bytes_max), visit, &value, &|| {
             is_canceled
         })
     }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nezha_api::log::Txn;
 
-use super::branch::{Branch, Step, TxnState};
-use super::result::{OperationResult, RangeRead, Refusal, RequestResult, TxnResult, check_revision};
-use super::select::{Overlay, Pair, RangeError, RangeMemory, select, visit_range};
+use super::compare::{Branch, Step, TxnState};
+use super::range::{Overlay, Pair, RangeError, RangeMemory, collect_range, visit_range};
+use super::result::{CommandResult, OperationResult, RangeRead, Refusal, TxnResult, check_revision};
 use crate::storage::index::{IndexEntryMeta, IndexError, IndexView, ScanRange};
 use crate::storage::{StoreError, SuperVersion};
 
@@ -20,7 +20,7 @@ pub fn read(
     super_version: &Arc<SuperVersion>,
     mut memory: RangeMemory,
     is_canceled: &dyn Fn() -> bool,
-) -> Result<Result<RequestResult, Refusal>, RangeError> {
+) -> Result<Result<CommandResult, Refusal>, RangeError> {
     let mut result = Ok(Err(Refusal::Conflict));
     super_version
         .index()
@@ -35,11 +35,10 @@ fn read_view(
     memory: &mut RangeMemory,
     is_canceled: &dyn Fn() -> bool,
     view: &dyn IndexView,
-) -> Result<Result<RequestResult, Refusal>, RangeError> {
-    let chosen = Branch::choose(txn, &mut ViewState(view)).map_err(StoreError::from)?;
-    let branch = match chosen {
+) -> Result<Result<CommandResult, Refusal>, RangeError> {
+    let branch = match Branch::choose(txn, &mut ViewState(view)) {
         Ok(branch) => branch,
-        Err(refusal) => return Ok(Err(refusal)),
+        Err(error) => return Ok(Err(error.into_refusal().map_err(StoreError::from)?)),
     };
     let state = view.state();
     let mut operations = Vec::with_capacity(branch.steps.len());
@@ -51,20 +50,20 @@ fn read_view(
         }
         let overlay = Overlay::new();
         let value = |(key, entry): &Pair| super_version.read(entry, key);
-        let selected = select(
+        let selected = collect_range(
             range,
             memory,
             |visitor| visit_range(range, view, &overlay, visitor),
             &value,
             is_canceled,
         )?;
-        operations.push(OperationResult::Range(
-            state.revision,
-            (*range).clone(),
-            RangeRead::Done(selected),
-        ));
+        operations.push(OperationResult::Range {
+            revision: state.revision,
+            keys_only: range.keys_only,
+            read: RangeRead::Done(selected),
+        });
     }
-    Ok(Ok(RequestResult {
+    Ok(Ok(CommandResult {
         revision: state.revision,
         log_index: state.applied.map_or(0, |id| id.index),
         txn: TxnResult {

@@ -6,9 +6,12 @@
 
 use std::time::Duration;
 
+use nezha_api::etcd::request_op::Request;
+use nezha_api::etcd::{RangeRequest, TxnRequest};
+
 use crate::server::admission::Budget;
-use crate::server::forward::CallKind;
-use crate::txn::RANGES_BYTES_MAX;
+use crate::server::forward::Access;
+use crate::storage::txn::RANGES_BYTES_MAX;
 
 /// Sizes of the reservations below [`RANGES_BYTES_MAX`], in bytes.
 const SMALL_BYTES: u64 = 2 << 20;
@@ -36,10 +39,10 @@ impl RangeBudget {
     }
 
     /// Returns the reservations that a call tries in this order: the share, and the number of bytes.
-    pub fn reservations(&self, kind: CallKind) -> [(&Budget, u64); 3] {
-        let small = match kind {
-            CallKind::Read => &self.small_reads,
-            CallKind::Write => &self.small_writes,
+    pub fn reservations(&self, access: Access) -> [(&Budget, u64); 3] {
+        let small = match access {
+            Access::Local | Access::LeaderRead => &self.small_reads,
+            Access::LeaderWrite => &self.small_writes,
         };
         [
             (small, SMALL_BYTES),
@@ -47,4 +50,27 @@ impl RangeBudget {
             (&self.large, RANGES_BYTES_MAX),
         ]
     }
+}
+
+/// Returns a read for each range whose keys the response may contain, in both branches.
+pub fn returned_ranges(txn: &TxnRequest) -> Vec<RangeRequest> {
+    let mut ranges = Vec::new();
+    for operation in txn.success.iter().chain(&txn.failure) {
+        match &operation.request {
+            Some(Request::RequestRange(range)) if !range.range_end.is_empty() => ranges.push(RangeRequest {
+                revision: 0,
+                ..range.clone()
+            }),
+            Some(Request::RequestDeleteRange(delete)) if delete.prev_kv && !delete.range_end.is_empty() => {
+                ranges.push(RangeRequest {
+                    key: delete.key.clone(),
+                    range_end: delete.range_end.clone(),
+                    ..RangeRequest::default()
+                });
+            }
+            Some(Request::RequestTxn(nested)) => ranges.append(&mut returned_ranges(nested)),
+            _ => {}
+        }
+    }
+    ranges
 }

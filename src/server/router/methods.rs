@@ -1,0 +1,188 @@
+//! The table of all gRPC methods: the limit of the request, the member that serves it, and its handler.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use nezha_api::etcd::alarm_request::AlarmAction;
+use nezha_api::etcd::{
+    self, AlarmRequest, AlarmResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest,
+};
+use nezha_api::v1::maintenance_service_server::MaintenanceServiceServer;
+use nezha_api::v1::pipeline_service_server::PipelineServiceServer;
+use nezha_api::v1::{self, ScanRequest};
+use tonic::{Request, Status, Streaming};
+use tonic_health::pb::health_server::HealthServer;
+use tower::Service;
+
+use super::grpc_call::{GrpcCall, RequestLimits, ResponseFuture};
+use crate::server::admission::Reply;
+use crate::server::call_context::CallContext;
+use crate::server::forward::Access::{self, LeaderRead, LeaderWrite, Local};
+use crate::server::forward::StreamReply;
+use crate::server::health::HealthChecks;
+use crate::server::maintenance::MaintenanceServer;
+use crate::server::pipeline::PipelineServer;
+use crate::server::{self, Services, txn};
+
+/// Serves the methods of the client port.
+pub(super) struct Methods {
+    pub(super) services: Arc<Services>,
+    limits: RequestLimits,
+    pipeline: PipelineServiceServer<PipelineServer>,
+    maintenance: MaintenanceServiceServer<MaintenanceServer>,
+    /// Health checks and reflection.
+    standard: tonic::service::Routes,
+}
+
+/// Defines `Methods::serve` from rows of the form `paths => limit, access, handler;`. The limit is a field of [`RequestLimits`].
+/// The access is a function of the request. The handler is a method of a field of [`Services`].
+macro_rules! unary_methods {
+    ($($($path:literal)|+ => $limit:ident, $access:expr, $service:ident.$handler:ident;)*) => {
+        impl Methods {
+            /// Serves a call on this member, or forwards it to the leader.
+            pub(super) fn serve(&self, call: GrpcCall) -> ResponseFuture {
+                let called = call.request.uri().path();
+                $(if let Some(path) = [$($path),+].into_iter().find(|path| *path == called) {
+                    let services = self.services.clone();
+                    return call.unary(path, &self.limits.$limit, |request, call| async move {
+                        let access: fn(&_) -> Access = $access;
+                        let handler = |request, call| services.$service.$handler(request, call);
+                        services.forwarder.serve(access(&request), request, call, handler).await
+                    });
+                })*
+                self.serve_other(call)
+            }
+        }
+    };
+}
+
+unary_methods! {
+    "/nezha.v1.KvService/Put" => value, |_| LeaderWrite, kv.put;
+    "/nezha.v1.KvService/Delete" => value, |_| LeaderWrite, kv.delete;
+    "/nezha.v1.KvService/Get" => small, |get: &v1::GetRequest| Access::from(get.consistency()), kv.get;
+
+    "/etcdserverpb.KV/Put" => value, |_| LeaderWrite, txn.put;
+    "/etcdserverpb.KV/Range" | "/nezha.v1.TxnService/Range" => small, |read: &RangeRequest| Access::read(read.serializable), txn.range;
+    "/etcdserverpb.KV/DeleteRange" | "/nezha.v1.TxnService/DeleteRange" => small, |_| LeaderWrite, txn.delete_range;
+    "/etcdserverpb.KV/Txn" | "/nezha.v1.TxnService/Txn" => txn, txn::access, txn.txn;
+
+    "/etcdserverpb.Lease/LeaseGrant" | "/nezha.v1.LeaseService/Grant" => small, |_| LeaderWrite, leases.grant;
+    "/etcdserverpb.Lease/LeaseRevoke" | "/nezha.v1.LeaseService/Revoke" => small, |_| LeaderWrite, leases.revoke;
+    "/etcdserverpb.Lease/LeaseTimeToLive" | "/nezha.v1.LeaseService/TimeToLive" => small, |_| LeaderRead, leases.time_to_live;
+    "/etcdserverpb.Lease/LeaseLeases" | "/nezha.v1.LeaseService/List" => small, |_| LeaderRead, leases.list;
+    "/nezha.v1.LeaseService/KeepAlive" => small, |_| LeaderRead, leases.keep_alive;
+
+    "/nezha.v1.ClusterService/MemberList" => small, |list: &v1::MemberListRequest| Access::read(list.local), cluster.member_list;
+    "/nezha.v1.ClusterService/MemberAdd" => small, |_| LeaderWrite, cluster.member_add;
+    "/nezha.v1.ClusterService/MemberPromote" => small, |_| LeaderWrite, cluster.member_promote;
+    "/nezha.v1.ClusterService/MemberUpdate" => small, |_| LeaderWrite, cluster.member_update;
+    "/nezha.v1.ClusterService/MemberRemove" => small, |_| LeaderWrite, cluster.member_remove;
+    "/nezha.v1.ClusterService/LeaderTransfer" => small, |_| LeaderWrite, cluster.leader_transfer;
+    "/etcdserverpb.Cluster/MemberList" =>
+        small, |list: &etcd::MemberListRequest| Access::read(!list.linearizable), etcd_cluster.member_list;
+
+    "/etcdserverpb.Maintenance/Status" => small, |_| Local, etcd_maintenance.status;
+    "/etcdserverpb.Maintenance/Defragment" => small, |_| Local, etcd_maintenance.defragment;
+    "/etcdserverpb.Maintenance/Hash" => small, |_| Local, etcd_maintenance.hash;
+    "/etcdserverpb.Maintenance/HashKV" => small, |_| Local, etcd_maintenance.hash_kv;
+    "/etcdserverpb.Maintenance/MoveLeader" => small, |_| Local, etcd_maintenance.move_leader;
+}
+
+const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const SCAN: &str = "/nezha.v1.KvService/Scan";
+
+impl Methods {
+    pub(super) fn new(services: Arc<Services>) -> Self {
+        Self {
+            limits: RequestLimits::new(&services.requests, services.kv.value_bytes_max()),
+            pipeline: PipelineServiceServer::new(PipelineServer::new(services.clone())),
+            maintenance: MaintenanceServiceServer::new(services.maintenance.clone()),
+            standard: standard_services(&services),
+            services,
+        }
+    }
+
+    /// Serves streams, alarms, and the services whose calls are all local.
+    fn serve_other(&self, call: GrpcCall) -> ResponseFuture {
+        let (services, limits) = (self.services.clone(), &self.limits);
+        match call.request.uri().path() {
+            ALARM => call.unary(ALARM, &limits.small, |request, call| {
+                alarm(services, request, call)
+            }),
+            SCAN => call.server_streaming(&limits.small, move |request| scan(services.clone(), request)),
+            KEEP_ALIVE => call.streaming(&limits.small_stream, move |request| {
+                keep_alive(services.clone(), request)
+            }),
+            // Routes each operation like its unary method.
+            "/nezha.v1.PipelineService/Pipeline" => {
+                call.serve(&limits.pipeline, |request| self.pipeline.clone().call(request))
+            }
+            path if path.starts_with("/nezha.v1.MaintenanceService/") => {
+                call.serve(&limits.small, |request| self.maintenance.clone().call(request))
+            }
+            path if path.starts_with("/grpc.") => call.serve(&limits.small_stream, |request| {
+                Box::pin(self.standard.clone().call(request))
+            }),
+            path => {
+                let status = Status::unimplemented(format!("this version of Nezha does not support {path}"));
+                Box::pin(async { Ok(status.into_http()) })
+            }
+        }
+    }
+}
+
+/// The leader has the replicated alarms. This member adds its own problems to the list.
+async fn alarm(services: Arc<Services>, request: AlarmRequest, call: CallContext) -> Reply<AlarmResponse> {
+    let access = match request.action() {
+        AlarmAction::Get => LeaderRead,
+        AlarmAction::Activate | AlarmAction::Deactivate => LeaderWrite,
+    };
+    let maintenance = &services.etcd_maintenance;
+    let handler = |request, call| maintenance.alarm(request, call);
+    let mut reply = services.forwarder.serve(access, request, call, handler).await?;
+    maintenance.add_local_alarms(request, &mut reply.0.alarms);
+    Ok(reply)
+}
+
+async fn scan(services: Arc<Services>, request: Request<ScanRequest>) -> StreamReply<v1::ScanResponse> {
+    let (call, request) = (CallContext::of(&request).with_path(SCAN), request.into_inner());
+    let (forwarder, access) = (services.forwarder.clone(), Access::from(request.consistency()));
+    let handler = |request, call| services.kv.scan(request, call);
+    forwarder.serve_stream(access, request, call, handler).await
+}
+
+/// Routes each message like a unary call, so that the stream survives a change of the leader. As in etcd, one at a time.
+async fn keep_alive(
+    services: Arc<Services>,
+    request: Request<Streaming<LeaseKeepAliveRequest>>,
+) -> StreamReply<LeaseKeepAliveResponse> {
+    let stream = CallContext::of_stream(&request).with_path(KEEP_ALIVE);
+    let responses = request.into_inner().then(move |request| {
+        let services = services.clone();
+        let call = stream.operation("/nezha.v1.LeaseService/KeepAlive", Duration::ZERO, None);
+        async move {
+            let handler = |request, call| services.leases.keep_alive(request, call);
+            let reply = services.forwarder.serve(LeaderRead, request?, call, handler);
+            Ok(reply.await.map_err(server::etcd::convert)?.0)
+        }
+    });
+    Ok(responses.boxed())
+}
+
+/// Returns the services that all gRPC servers have: `grpc.health.v1` and `grpc.reflection`.
+fn standard_services(services: &Services) -> tonic::service::Routes {
+    let health = HealthChecks::new(services.maintenance.clone());
+    let routes = tonic::service::Routes::new(HealthServer::new(health));
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(nezha_api::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    // Never fails, because the files are complete.
+    match (reflection().build_v1(), reflection().build_v1alpha()) {
+        (Ok(v1), Ok(v1alpha)) => routes.add_service(v1).add_service(v1alpha),
+        _ => routes,
+    }
+}

@@ -1,0 +1,365 @@
+//! Serves transactions, and etcd's Range, Put and DeleteRange, which are transactions with one operation. Both APIs use it.
+//!
+//! This module validates requests, limits their memory and creates responses. `storage/txn/` evaluates them.
+
+mod range_budget;
+mod response;
+pub(crate) mod validate;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nezha_api::errors::{self, ApiError, Reason};
+use nezha_api::etcd::request_op::Request as Operation;
+use nezha_api::etcd::response_op::Response as OperationResponse;
+use nezha_api::etcd::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
+    TxnRequest, TxnResponse,
+};
+use nezha_vlog::format::BODY_LEN_MAX;
+use tonic::Status;
+
+use super::admission::{Admitted, Budget, Permit, Reply, UNCOUNTED_BYTES_MAX};
+use super::call_context::CallContext;
+use super::forward::Access;
+use super::kv::KvStore;
+use super::node_state::NodeState;
+use super::refusal::refusal_status;
+use crate::config::Config;
+use crate::storage::txn::{
+    self, CommandResult, PrepareError, PreparedTxn, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal,
+};
+use crate::storage::{ApplyResult, command};
+
+use range_budget::{RangeBudget, returned_ranges};
+use response::key_value;
+
+/// Maximum number of attempts of a transaction whose compared values change while it is proposed.
+const ATTEMPTS_MAX: usize = 64;
+
+/// Serves the transactions of this member. The caller has routed them by their [`access`].
+pub struct TxnHandler {
+    node: Arc<NodeState>,
+    kv: Arc<KvStore>,
+    range_budget: RangeBudget,
+    /// See [`Config`].
+    max_txn_ops: usize,
+    read_bytes_max: u64,
+}
+
+/// Returns which member may serve a transaction. As in etcd, a nested transaction counts as a write.
+pub fn access(txn: &TxnRequest) -> Access {
+    // A transaction without operations is linearizable.
+    let mut is_stale = !(txn.success.is_empty() && txn.failure.is_empty());
+    for operation in txn.success.iter().chain(&txn.failure) {
+        match &operation.request {
+            Some(Operation::RequestRange(range)) => is_stale &= range.serializable,
+            _ => return Access::LeaderWrite,
+        }
+    }
+    Access::read(is_stale)
+}
+
+/// Returns a transaction without comparisons.
+fn unconditional_txn(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
+    let operations = operations.into_iter().map(Some);
+    TxnRequest {
+        success: operations.map(|request| RequestOp { request }).collect(),
+        ..TxnRequest::default()
+    }
+}
+
+/// Why a transaction has failed.
+enum Failure {
+    Refused(Refusal),
+    Prepare(PrepareError),
+    Range(RangeError),
+}
+
+fn is_too_large(read: &Result<CommandResult, Failure>) -> bool {
+    matches!(read, Err(Failure::Range(RangeError::TooLarge(_))))
+}
+
+impl TxnHandler {
+    /// Serves the keys of `kv`.
+    pub fn new(config: &Config, kv: Arc<KvStore>) -> Self {
+        Self {
+            node: kv.node.clone(),
+            kv,
+            range_budget: RangeBudget::new(&config.name, config.admission_timeout),
+            max_txn_ops: config.max_txn_ops,
+            read_bytes_max: config.read_bytes_max,
+        }
+    }
+
+    /// Returns the budget for responses that arrive from the leader. Only a list of many keys can exceed the budget of values.
+    pub fn forwarded_responses(&self) -> Budget {
+        let lists = self.range_budget.large.clone();
+        self.kv.responses.clone().with_overflow(lists)
+    }
+
+    /// Runs a transaction.
+    pub async fn txn(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
+        validate::txn(&request, self.max_txn_ops)?;
+        self.run(request, call).await
+    }
+
+    /// Reads a range.
+    pub async fn range(
+        self: &Arc<Self>,
+        mut request: RangeRequest,
+        call: CallContext,
+    ) -> Reply<RangeResponse> {
+        // As in etcd, except within a transaction.
+        request.revision = request.revision.max(0);
+        validate::range(&request)?;
+        if let Some(read) = self.try_read_key(&request, &call).await? {
+            return Ok(read);
+        }
+        let txn = unconditional_txn([Operation::RequestRange(request)]);
+        let Admitted(mut txn, permit) = self.run(txn, call).await?;
+        let Some(OperationResponse::ResponseRange(only)) = txn.responses.remove(0).response else {
+            unreachable!("a response has the type of its operation")
+        };
+        let header = txn.header;
+        Ok(Admitted(RangeResponse { header, ..only }, permit))
+    }
+
+    /// Writes a key.
+    pub async fn put(self: &Arc<Self>, request: PutRequest, call: CallContext) -> Reply<PutResponse> {
+        validate::put(&request)?;
+        let lease = request.lease;
+        let txn = unconditional_txn([Operation::RequestPut(request)]);
+        let written = self.run(txn, call).await;
+        let Admitted(mut txn, permit) = written.map_err(|status| self.put_error(status, lease))?;
+        let Some(OperationResponse::ResponsePut(only)) = txn.responses.remove(0).response else {
+            unreachable!("a response has the type of its operation")
+        };
+        let header = txn.header;
+        Ok(Admitted(PutResponse { header, ..only }, permit))
+    }
+
+    /// Deletes a range.
+    pub async fn delete_range(
+        self: &Arc<Self>,
+        request: DeleteRangeRequest,
+        call: CallContext,
+    ) -> Reply<DeleteRangeResponse> {
+        validate::key(&request.key)?;
+        let txn = unconditional_txn([Operation::RequestDeleteRange(request)]);
+        let Admitted(mut txn, permit) = self.run(txn, call).await?;
+        let Some(OperationResponse::ResponseDeleteRange(only)) = txn.responses.remove(0).response else {
+            unreachable!("a response has the type of its operation")
+        };
+        let header = txn.header;
+        Ok(Admitted(DeleteRangeResponse { header, ..only }, permit))
+    }
+
+    /// Converts the error of a put. As in etcd, an unknown lease precedes an unknown key, except in a transaction.
+    fn put_error(&self, status: Status, lease: i64) -> Status {
+        let is_key_missing = ApiError::from_status(&status).reason == Some(Reason::KeyNotFound);
+        if is_key_missing && lease != 0 && matches!(self.node.store.index().lease(lease), Ok(None)) {
+            return refusal_status(Refusal::LeaseNotFound);
+        }
+        status
+    }
+
+    /// Reads a single key, if this member has its index entry and its value in memory.
+    async fn try_read_key(
+        &self,
+        request: &RangeRequest,
+        call: &CallContext,
+    ) -> Result<Option<Admitted<RangeResponse>>, Status> {
+        if !request.range_end.is_empty() || request.revision != 0 || txn::has_filters(request) {
+            return Ok(None);
+        }
+        self.node.read_point(request.serializable, call.deadline).await?;
+        let super_version = self.node.store.super_version();
+        let found = super_version.index().try_get_at_revision(&request.key);
+        let Some((revision, entry)) = found.map_err(|error| self.node.store_error(&error.into()))? else {
+            return Ok(None);
+        };
+        let mut response = RangeResponse {
+            header: Some(self.node.etcd_header(revision)),
+            count: i64::from(entry.is_some()),
+            ..RangeResponse::default()
+        };
+        let mut permit = None;
+        if let Some(entry) = entry.filter(|_| !request.count_only) {
+            let mut value = Bytes::new();
+            if !request.keys_only {
+                if entry.value_len() as u64 > UNCOUNTED_BYTES_MAX {
+                    permit = self.kv.responses.try_acquire(entry.value_len() as u64);
+                    if permit.is_none() {
+                        return Ok(None);
+                    }
+                }
+                let read = super_version.try_read(&entry, &request.key);
+                match read.map_err(|error| self.node.store_error(&error))? {
+                    Some(read) => value = read,
+                    None => return Ok(None),
+                }
+            }
+            response.kvs.push(key_value(request.key.clone(), &entry, value));
+        }
+        Ok(Some(Admitted(response, permit)))
+    }
+
+    /// Runs a transaction whose structure is valid.
+    async fn run(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
+        validate::sizes(&request, self.kv.value_bytes_max())?;
+        let access = access(&request);
+        if access != Access::LeaderWrite {
+            self.node
+                .read_point(access == Access::Local, call.deadline)
+                .await?;
+            let (result, permit) = self.read_txn(request, &call).await?;
+            return self.txn_response(result, permit, &call).await;
+        }
+        let permit = self.admit_ranges(&request, &call).await?;
+        let result = self.write_txn(request, &call).await?;
+        let response = self.txn_response(result, permit, &call).await;
+        response.map_err(|status| errors::response_failed(&self.node.name, &status))
+    }
+
+    /// Reserves memory for the ranges that a transaction returns after it has written. A write cannot be repeated with a larger
+    /// reservation, so this reads the ranges in advance, unless their limits bound their size.
+    async fn admit_ranges(&self, request: &TxnRequest, call: &CallContext) -> Result<Option<Permit>, Status> {
+        let ranges = returned_ranges(request);
+        if ranges.is_empty() {
+            return Ok(None);
+        }
+        let bound = ranges
+            .iter()
+            .map(txn::range_bytes_max)
+            .sum::<u64>()
+            .min(RANGES_BYTES_MAX);
+        let reads = unconditional_txn(ranges.into_iter().map(Operation::RequestRange));
+        for (share, bytes) in self.range_budget.reservations(Access::LeaderWrite) {
+            let permit = share.acquire(bytes, call.deadline).await?;
+            if bound <= bytes || !is_too_large(&self.read_within(reads.clone(), bytes, call).await?) {
+                return Ok(Some(permit));
+            }
+        }
+        unreachable!("the last reservation has the maximum size")
+    }
+
+    /// Runs a transaction that only reads. Also returns the reservation for its ranges.
+    async fn read_txn(
+        &self,
+        request: TxnRequest,
+        call: &CallContext,
+    ) -> Result<(CommandResult, Option<Permit>), Status> {
+        let has_ranges = !returned_ranges(&request).is_empty();
+        for (step, (share, bytes)) in self
+            .range_budget
+            .reservations(Access::LeaderRead)
+            .into_iter()
+            .enumerate()
+        {
+            let mut permit = None;
+            // Reads of a few single keys do not wait behind ranges.
+            if has_ranges || step > 0 {
+                permit = Some(share.acquire(bytes, call.deadline).await?);
+            }
+            let read = self.read_within(request.clone(), bytes, call).await?;
+            if !is_too_large(&read) {
+                return Ok((read.map_err(|failure| self.failure_status(failure))?, permit));
+            }
+        }
+        Err(self.failure_status(Failure::Range(RangeError::TooLarge(RANGES_BYTES_MAX))))
+    }
+
+    /// Runs a transaction that only reads, with at most `bytes_max` of memory for its keys.
+    async fn read_within(
+        &self,
+        request: TxnRequest,
+        bytes_max: u64,
+        call: &CallContext,
+    ) -> Result<Result<CommandResult, Failure>, Status> {
+        let super_version = self.node.store.super_version();
+        let read = self.kv.on_cancelable_reader(call, move |is_canceled| {
+            for _ in 0..ATTEMPTS_MAX {
+                let prepared = txn::prepare(request.clone(), &super_version, is_canceled);
+                let (prepared, memory) = (prepared.map_err(Failure::Prepare)?, RangeMemory::new(bytes_max));
+                match txn::read(&prepared.txn, &super_version, memory, is_canceled).map_err(Failure::Range)? {
+                    Err(Refusal::Conflict) => {}
+                    result => return result.map_err(Failure::Refused),
+                }
+            }
+            Err(Failure::Refused(Refusal::Conflict))
+        });
+        read.await
+    }
+
+    async fn write_txn(
+        self: &Arc<Self>,
+        request: TxnRequest,
+        call: &CallContext,
+    ) -> Result<CommandResult, Status> {
+        if !txn::reads_values(&request) {
+            let prepared = txn::prepare(request, &self.node.store.super_version(), &|| false);
+            let prepared = prepared.map_err(|error| self.failure_status(Failure::Prepare(error)))?;
+            return self.propose_txn(prepared, call).await?.map_err(refusal_status);
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            let call = self.admit_copies(&request, call).await?;
+            let (request, super_version) = (request.clone(), self.node.store.super_version());
+            let prepared = self
+                .kv
+                .on_cancelable_reader(&call, move |is_canceled| {
+                    txn::prepare(request, &super_version, is_canceled)
+                })
+                .await?;
+            let prepared = prepared.map_err(|error| self.failure_status(Failure::Prepare(error)))?;
+            match self.propose_txn(prepared, &call).await? {
+                Err(Refusal::Conflict) => {}
+                result => return result.map_err(refusal_status),
+            }
+        }
+        Err(refusal_status(Refusal::Conflict))
+    }
+
+    /// Reserves memory for the values that `ignore_value` copies into the log entry. The returned context has the permit.
+    async fn admit_copies(&self, request: &TxnRequest, call: &CallContext) -> Result<CallContext, Status> {
+        let (mut call, keys) = (call.clone(), txn::copied_keys(request));
+        if keys.is_empty() {
+            return Ok(call);
+        }
+        let super_version = self.node.store.super_version();
+        let read = move || super_version.index().multi_get_meta(&keys);
+        let metas = self.kv.on_reader(&call, read).await?;
+        let metas = metas.map_err(|error| self.node.store_error(&error.into()))?;
+        let bytes = metas.iter().flatten().map(|meta| meta.value_len as u64).sum();
+        if bytes > BODY_LEN_MAX {
+            return Err(self.failure_status(Failure::Prepare(PrepareError::TooLarge)));
+        }
+        call.copies = Some(self.kv.responses.acquire(bytes, call.deadline).await?);
+        Ok(call)
+    }
+
+    async fn propose_txn(
+        self: &Arc<Self>,
+        prepared: PreparedTxn,
+        call: &CallContext,
+    ) -> Result<ApplyResult, Status> {
+        let command = command::txn(prepared.txn, &prepared.values);
+        // Two copies of large values would exceed the budget.
+        drop(prepared.values);
+        if command.size() > BODY_LEN_MAX {
+            return Err(self.failure_status(Failure::Prepare(PrepareError::TooLarge)));
+        }
+        self.kv.write(command, call.clone()).await
+    }
+
+    fn failure_status(&self, failure: Failure) -> Status {
+        match failure {
+            Failure::Refused(refusal) => refusal_status(refusal),
+            Failure::Prepare(PrepareError::Store(error)) | Failure::Range(RangeError::Store(error)) => {
+                self.node.store_error(&error)
+            }
+            Failure::Prepare(error) => errors::refused(Reason::LimitExceeded, &error.to_string()),
+            Failure::Range(error) => errors::refused(Reason::LimitExceeded, &error.to_string()),
+        }
+    }
+}

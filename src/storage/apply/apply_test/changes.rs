@@ -1,0 +1,61 @@
+//! Goal: each entry that changes keys has one complete list of changes, even if its batch writes a key several times.
+
+use super::*;
+
+#[test]
+fn each_kind_of_write_lists_its_changes() {
+    Machine::each(|mut machine| {
+        machine.grant(7);
+        machine.append(Command::put(b"a", b"a long value, not inline"));
+        machine.append(command::put("a".into(), "2".into(), 0, Some(2)));
+        machine.append(command::put("a".into(), "not absent".into(), 0, Some(0)));
+        machine.append(command::put("a".into(), "no such lease".into(), 8, None));
+        machine.append(Command::delete(b"absent"));
+        machine.append(command::put("leased".into(), "1".into(), 7, None));
+        machine.append_txn(txn(vec![], vec![put("c", "1"), put("b", "1")], vec![]));
+        machine.append(Command::delete(b"c"));
+        machine
+            .request(Kind::LeaseRevoke(LeaseRevoke {
+                id: 7,
+                grant_index: 0,
+            }))
+            .unwrap();
+        machine
+            .txn(txn(vec![], vec![put("b", "2"), delete("a", "\0")], vec![]))
+            .unwrap();
+
+        let super_version = machine.node.store.super_version();
+        let describe = |change: &Change| {
+            let [old, new] = [&change.old, &change.new].map(|entry| match entry {
+                Some(entry) => super_version.read(entry, &change.key).unwrap(),
+                None => "-".into(),
+            });
+            let [key, old, new] = [&change.key, &old, &new].map(|bytes| bytes.escape_ascii());
+            format!("{} {key}: {old} > {new}", change.revision)
+        };
+        let lists = machine.changes.take();
+        let lists: Vec<Vec<_>> = lists
+            .iter()
+            .map(|list| list.iter().map(describe).collect())
+            .collect();
+        let expected = [
+            vec!["2 a: - > a long value, not inline"],
+            vec!["3 a: a long value, not inline > 2"],
+            vec!["4 leased: - > 1"],
+            vec!["5 c: - > 1", "5 b: - > 1"],
+            vec!["6 c: 1 > -"],
+            vec!["7 leased: 1 > -"],
+            vec!["8 b: 1 > 2", "8 a: 2 > -", "8 b: 2 > -"],
+        ];
+        assert_eq!(lists, expected);
+    });
+}
+
+#[test]
+fn plain_writes_have_the_compact_form() {
+    assert_eq!(
+        command::put("k".into(), "v".into(), 0, None),
+        Command::put(b"k", b"v")
+    );
+    assert_eq!(command::delete(&"k".into(), None), Command::delete(b"k"));
+}

@@ -1,0 +1,23 @@
+//! Evaluates transactions. This module only reads; `storage/apply/txn.rs` changes the index.
+//!
+//! 1. [`prepare`] converts a valid transaction for the Raft log. The leader reads the values that it compares or keeps, because
+//!    apply reads no values.
+//! 2. [`Branch::choose`] evaluates all comparisons on the state before the transaction, and returns the operations to run.
+//! 3. [`collect_range`] collects the keys of a range for the response.
+
+mod compare;
+mod prepare;
+mod range;
+mod read_only;
+mod result;
+
+pub use compare::{Branch, Step, TxnState};
+pub use prepare::{PrepareError, PreparedTxn, copied_keys, prepare, reads_values};
+pub use range::{
+    Overlay, Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult, Visitor, collect_range,
+    has_filters, key_range, pair_bytes, range_bytes_max, visit_range,
+};
+pub use read_only::read;
+pub use result::{
+    CommandError, CommandResult, OperationResult, RangeRead, Refusal, TxnResult, check_revision,
+};

@@ -1,0 +1,86 @@
+//! Goal: the router knows each method of both APIs, and a follower serves only those that need no leader.
+//! Method: the test sends an empty request to each method of the .proto files, with and without forwarding.
+
+use nezha_api::codec::SizedCodec;
+use nezha_api::etcd::DefragmentResponse;
+use prost::Message;
+use prost_reflect::DescriptorPool;
+use tonic::client::Grpc;
+use tonic::{Code, Request, Status};
+
+use crate::harness::block_on;
+use crate::harness::cluster::{Cluster, Node};
+
+async fn call<A: Message + Default + 'static>(
+    node: &Node,
+    path: &str,
+    no_forward: &str,
+) -> Result<A, Status> {
+    let mut request = Request::new(());
+    let metadata = request.metadata_mut();
+    metadata.insert("nezha-no-forward", no_forward.parse().unwrap());
+    metadata.insert("hasleader", "true".parse().unwrap());
+    let mut grpc = Grpc::new(node.conn().channel());
+    grpc.ready().await.unwrap();
+    let response = grpc.unary(request, path.parse().unwrap(), SizedCodec::default());
+    Ok(response.await?.into_inner())
+}
+
+/// Whether each member serves an empty request itself.
+fn is_local(path: &str) -> bool {
+    let services = ["Maintenance", "PipelineService", "etcdserverpb.Cluster"];
+    services.iter().any(|service| path.contains(service)) && !path.ends_with("/Alarm")
+}
+
+fn needs_leader(result: &Result<(), Status>) -> bool {
+    let text = result.as_ref().err().map_or("", Status::message);
+    text.contains("is not the leader") || text.contains("no leader")
+}
+
+#[test]
+fn each_method_is_served_by_the_right_member() {
+    let cluster = Cluster::serving_steadily(3);
+    let mut paths = Vec::new();
+    for service in DescriptorPool::decode(nezha_api::FILE_DESCRIPTOR_SET)
+        .unwrap()
+        .services()
+    {
+        paths.extend(
+            service
+                .methods()
+                .map(|method| format!("/{}/{}", service.full_name(), method.name())),
+        );
+    }
+    assert!(paths.len() > 40, "{paths:?}");
+    // This call changes the leader, so it comes last.
+    paths.sort_by_key(|path| path.ends_with("/LeaderTransfer"));
+    block_on(async {
+        let follower = (cluster.leader().await + 1) % 3;
+        let id = cluster.status(follower).await.header.unwrap().node_id;
+        let follower = &cluster.nodes[follower];
+        // This type decodes the header of each response of etcd.
+        for method in [
+            "KV/Txn",
+            "Lease/LeaseGrant",
+            "Lease/LeaseKeepAlive",
+            "Maintenance/Alarm",
+        ] {
+            let response: DefragmentResponse = call(follower, &format!("/etcdserverpb.{method}"), "0")
+                .await
+                .unwrap();
+            let header = response.header.unwrap();
+            assert_eq!((header.member_id, header.revision), (id, 1), "{method}");
+        }
+        for path in &paths {
+            let alone = call(follower, path, "1").await;
+            assert_eq!(needs_leader(&alone), !is_local(path), "{path}: {alone:?}");
+            let forwarded = call(follower, path, "0").await;
+            assert!(!needs_leader(&forwarded), "{path}: {forwarded:?}");
+            assert_ne!(
+                forwarded.err().map(|status| status.code()),
+                Some(Code::Unimplemented),
+                "{path}"
+            );
+        }
+    });
+}
