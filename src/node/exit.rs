@@ -21,8 +21,8 @@ pub const USAGE: i32 = 2;
 pub const NO_SPACE: i32 = 10;
 /// A write or sync of the log failed. Entries that were not synced are not acknowledged.
 pub const LOG_FAILED: i32 = crate::raft::EXIT_LOG_FAILED;
-/// Corrupt data, or an unknown format.
-pub const DATA_REFUSED: i32 = 12;
+/// Corrupt data, an unknown format, or an unsupported feature level.
+pub const DATA_REFUSED: i32 = crate::raft::EXIT_DATA_REFUSED;
 /// The data directory belongs to another node or cluster, was wiped, or is an older copy; or this member was removed.
 pub const WRONG_DIRECTORY: i32 = crate::raft::EXIT_REFUSED;
 /// Another process uses the data directory.
@@ -135,7 +135,9 @@ impl NodeError {
                 | StoreError::IncompleteDataDir { .. }
                 | StoreError::Corruption { .. },
             ) => DATA_REFUSED,
-            Self::Store(StoreError::Index(IndexError::UnknownFormat { .. })) => DATA_REFUSED,
+            Self::Store(StoreError::Index(
+                IndexError::UnknownFormat { .. } | IndexError::UnsupportedLevel(_),
+            )) => DATA_REFUSED,
             Self::Store(StoreError::Log(_) | StoreError::Values(_)) => DATA_REFUSED,
             Self::Port { source, .. } if source.kind() == io::ErrorKind::AddrInUse => PORT_IN_USE,
             Self::NoSpace { .. } | Self::DiskFull { .. } => NO_SPACE,

@@ -303,6 +303,7 @@ impl Node {
             async move { state.follow_raft().await }
         });
         let announcer = tokio::spawn(announcer.run(state.raft.clone(), others));
+        tokio::spawn(state.raft.clone().complete_upgrade());
         tokio::spawn(become_ready(state.clone()));
         let leadership = Leadership::new(state.clone(), gc.write_controller().clone(), net.dialer);
         tokio::spawn(leadership.watch());

@@ -9,8 +9,9 @@ use nezha_vlog::{Command, Entry, LogId, Payload, RecordRef, SegmentId, ValueRef,
 
 use super::*;
 use crate::storage::apply_entries;
+use crate::storage::index::AppliedState;
 use crate::storage::index::{IndexEntry, RocksEngine, ValueLocation, WriteSet};
-use crate::storage::{SnapshotKey, SnapshotMeta, Store, StoreOptions};
+use crate::storage::{SnapshotKey, Store, StoreOptions};
 
 fn id(index: u64) -> LogId {
     LogId {
@@ -68,13 +69,13 @@ impl Planted {
                 })
                 .unwrap();
         }
-        let meta = SnapshotMeta {
-            last_log_id: id(100),
+        let meta = AppliedState {
+            applied: Some(id(100)),
             membership_log_id: None,
             membership: Bytes::new(),
             max_node_id: 3,
             revision: 50,
-            alarms: Vec::new(),
+            ..AppliedState::default()
         };
         store.install(&staging.finish(meta).unwrap()).unwrap();
         log.purge(id(100), Box::new(|done| done.unwrap())).unwrap();

@@ -5,6 +5,16 @@ use std::io;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, ForwardToLeader, RaftError};
 
 use super::types::{Node, NodeId, TypeConfig};
+use crate::env::Executor;
+
+/// Exit code if this build cannot use the data of its member.
+pub const EXIT_DATA_REFUSED: i32 = 12;
+
+/// Ends the process because a log entry or a snapshot needs a newer build. Skipping it would make the replicas differ.
+pub(super) fn stop_unsupported(executor: &Executor, error: &dyn std::error::Error) {
+    tracing::error!("{error}");
+    executor.exit(EXIT_DATA_REFUSED);
+}
 
 /// Error of a write.
 #[derive(Debug, Clone, thiserror::Error)]

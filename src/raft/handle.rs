@@ -33,8 +33,8 @@ use super::snapshot::{TransferLimits, TransferTimeouts};
 use super::state_machine::StateMachine;
 use super::types::{Node, NodeId, TypeConfig};
 use super::write_stages::{StageTimes, WriteStages};
-use crate::storage::ApplyResult;
-use crate::storage::Store;
+use crate::storage::txn::Refusal;
+use crate::storage::{ApplyResult, Store, command, feature_level};
 
 /// Maximum time to wait for Raft to stop before the log is closed.
 const STOP_WAIT: Duration = Duration::from_secs(5);
@@ -181,12 +181,16 @@ impl RaftHandle {
     /// runs on a task of Raft, so it must not block.
     ///
     /// Returns when the proposal is in Raft's queue. Proposals of one caller keep their order. The caller must limit
-    /// the bytes in flight.
+    /// the bytes in flight. A command above the feature level of the cluster is refused without a log entry.
     pub async fn propose(
         &self,
         command: Command,
         done: impl FnOnce(Result<ApplyResult, WriteError>) + Send + 'static,
     ) {
+        let needed = command::needed_level(command.request());
+        if needed > feature_level::FIRST && needed > self.store.index().state().feature_level {
+            return done(Ok(Err(Refusal::FeatureLevel(needed))));
+        }
         #[cfg(debug_assertions)]
         let store = self.store.clone();
         let responder = CallbackResponder::new(move |result| {

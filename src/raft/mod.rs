@@ -29,6 +29,7 @@ mod snapshot;
 mod sole_member;
 mod state_machine;
 mod types;
+mod upgrade;
 mod write_stages;
 
 #[cfg(test)]
@@ -39,7 +40,7 @@ mod purge_test;
 mod raft_test;
 
 pub use conflict::EXIT_CONFLICT;
-pub use errors::{AdminError, ReadError, StartError, WriteError};
+pub use errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
 pub use handle::{Purgeable, RaftHandle};
 pub use log_writer::EXIT_LOG_FAILED;
 pub use metrics::{MemberInfo, Metrics};

@@ -14,12 +14,14 @@ use tokio::sync::oneshot;
 
 use super::codec::{entry_to_vlog, log_id_from_vlog, max_node_id, stored_membership};
 use super::drop_on_blocking::DropOnBlocking;
+use super::errors::stop_unsupported;
 use super::full_disk::{SpaceWait, retry_until_space};
 use super::log_writer::to_io;
 use super::snapshot::{Snapshot, SnapshotBuilder, SnapshotData, SnapshotStream};
 use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use super::write_stages::WriteStages;
 use crate::metrics::APPLY_SECONDS;
+use crate::storage::index::IndexError;
 use crate::storage::{ApplyContext, ApplyResult, Store};
 
 /// Maximum number of entries in a write batch.
@@ -213,6 +215,10 @@ async fn apply_with_space(
                 Err(error) => Err((entries, error)),
             });
         match applied.await.map_err(io::Error::other)? {
+            Ok(Err(error @ (IndexError::UnsupportedLevel(_) | IndexError::UnknownRequest { .. }))) => {
+                stop_unsupported(store.executor(), &error);
+                return Err(io::Error::other(error));
+            }
             Ok(outcomes) => return outcomes.map_err(io::Error::other),
             Err((unapplied, error)) => {
                 wait.pause(error.into()).await?;

@@ -49,6 +49,12 @@ pub fn refusal_status(refusal: Refusal) -> Status {
             Reason::NoSpace,
             "the alarm NOSPACE is active, so only deletes are accepted; free disk space, then run `etcdctl alarm disarm`",
         ),
+        Refusal::FeatureLevel(needed) => {
+            let text = format!(
+                "this call needs feature level {needed}; upgrade and start all members, learners included, then retry"
+            );
+            return errors::refused(Reason::InvalidState, &text);
+        }
         Refusal::TooManyAlarms => (
             Reason::LimitExceeded,
             "too many active alarms: limit 100; run `etcdctl alarm disarm`",

@@ -1,6 +1,7 @@
 //! Encodes and decodes the commands in the Raft log.
 //!
 //! Each write of keys is a transaction. A transaction that only puts or deletes one key has a compact form without a request.
+//! Other commands have a request: the feature level that it needs (u32, little-endian), then a `nezha.log.v1.Request`.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -14,8 +15,12 @@ use nezha_api::log::{self, Put, Txn};
 use nezha_vlog::{Command, RecordRef};
 use prost::Message;
 
+use super::feature_level;
 use super::index::IndexError;
 use super::txn::{CommandResult, OperationResult, RangeRead};
+
+/// Length of the feature level at the start of a request.
+const LEVEL_BYTES: usize = size_of::<u32>();
 
 /// The request that the compact form of a put stands for.
 static PLAIN_PUT: LazyLock<Request> = LazyLock::new(|| {
@@ -130,12 +135,19 @@ fn single_key_txn(key: &Bytes, write: Operation, precondition: Option<u64>) -> T
 }
 
 fn encode(request: Request, values: &[(Bytes, Bytes)]) -> Command {
-    let mut bytes = Vec::with_capacity(request.encoded_len());
+    let mut bytes = Vec::with_capacity(LEVEL_BYTES + request.encoded_len());
+    bytes.extend(feature_level::needed_by(&request).to_le_bytes());
     request.encode(&mut bytes);
     Command::with_request(&bytes, values)
 }
 
-/// Returns the request of the command at `log_index`. Errors: `UnknownRequest`.
+/// Returns the feature level that a command with this request needs.
+pub fn needed_level(request: &[u8]) -> u32 {
+    let level = request.first_chunk().copied();
+    level.map_or(feature_level::FIRST, u32::from_le_bytes)
+}
+
+/// Returns the request of the command at `log_index`. Errors: `UnsupportedLevel`, `UnknownRequest`.
 pub(super) fn decode(
     request: &Bytes,
     records: &[RecordRef],
@@ -148,8 +160,11 @@ pub(super) fn decode(
         let delete = single_key_txn(&record.key, delete_key(&record.key), None);
         return Ok(Cow::Owned(Request::Txn(delete)));
     }
-    match log::Request::decode(request.clone()).map(|decoded| decoded.request) {
-        Ok(Some(decoded)) => Ok(Cow::Owned(decoded)),
+    feature_level::check("a log entry", needed_level(request))?;
+    let message = request.slice(LEVEL_BYTES.min(request.len())..);
+    match log::Request::decode(message.clone()).map(|decoded| decoded.request) {
+        // The decoder skips unknown fields, which then makes the request shorter.
+        Ok(Some(decoded)) if decoded.encoded_len() == message.len() => Ok(Cow::Owned(decoded)),
         _ => Err(IndexError::UnknownRequest { log_index }),
     }
 }

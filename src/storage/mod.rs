@@ -9,6 +9,7 @@ pub mod command;
 mod consistency;
 mod corruption;
 mod error;
+pub mod feature_level;
 mod hash;
 pub mod index;
 mod obsolete_files;
@@ -65,7 +66,7 @@ pub use hash::{HashError, HashOptions};
 pub use obsolete_files::PinnedBy;
 pub use segment_stats::StoreStats;
 pub use snapshot_pins::{SnapshotPin, SnapshotPins};
-pub use snapshot_stager::{SnapshotKey, SnapshotMeta, SnapshotStager, StagedSnapshot};
+pub use snapshot_stager::{SnapshotKey, SnapshotStager, StagedSnapshot};
 pub use super_version::SuperVersion;
 pub use value_reader::{ValueReader, ValueRow};
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use nezha_api::etcd::AlarmMember;
 use nezha_gc::SegmentWriter;
 use nezha_vlog::{Log, LogId, SegmentId, decode_record};
 use parking_lot::Mutex;
@@ -26,23 +25,6 @@ const LEVEL: u8 = 2;
 /// Limits of one write of the index: this many times `relocate_keys`, or this many bytes.
 const BATCH_RELOCATIONS: usize = 8;
 const BATCH_BYTES_MAX: usize = 1 << 20;
-
-/// Metadata of a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SnapshotMeta {
-    /// Last log id that the snapshot covers.
-    pub last_log_id: LogId,
-    /// Log id of the membership.
-    pub membership_log_id: Option<LogId>,
-    /// Encoded membership, as in the log.
-    pub membership: Bytes,
-    /// Highest node id ever used.
-    pub max_node_id: u64,
-    /// Revision of the store.
-    pub revision: u64,
-    /// Active alarms.
-    pub alarms: Vec<AlarmMember>,
-}
 
 /// A key of a snapshot.
 #[derive(Debug, Clone)]
@@ -215,16 +197,21 @@ impl SnapshotStager {
         Ok(())
     }
 
-    /// Completes and syncs the store, and opens it, so that the install is fast.
-    pub fn finish(mut self, meta: SnapshotMeta) -> Result<StagedSnapshot, StoreError> {
+    /// Completes and syncs the store, and opens it, so that the install is fast. `sent` is the state of the sender; its
+    /// counts and segment ids are ignored.
+    pub fn finish(mut self, sent: AppliedState) -> Result<StagedSnapshot, StoreError> {
         self.finish_segment()?;
-        self.state.applied = Some(meta.last_log_id);
-        self.state.installed_at = Some(meta.last_log_id);
-        self.state.membership_log_id = meta.membership_log_id;
-        self.state.membership = meta.membership;
-        self.state.max_node_id = meta.max_node_id;
-        self.state.revision = meta.revision;
-        self.state.alarms = meta.alarms;
+        let Some(applied) = sent.applied else {
+            let reason = "it has no log id".to_owned();
+            return Err(StoreError::InvalidSnapshot { reason });
+        };
+        self.state = AppliedState {
+            installed_at: sent.applied,
+            keys: self.state.keys,
+            live_bytes: self.state.live_bytes,
+            next_value_segment: self.state.next_value_segment,
+            ..sent
+        };
         let leases = std::mem::take(&mut self.leases).into_iter();
         self.commit(leases.map(|(id, lease)| (id, Some(lease))).collect())?;
         self.index.flush()?;
@@ -248,7 +235,7 @@ impl SnapshotStager {
         }
         Ok(StagedSnapshot {
             super_version: Arc::new(super_version),
-            applied: meta.last_log_id,
+            applied,
             dir_guard,
         })
     }

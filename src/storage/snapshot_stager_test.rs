@@ -10,20 +10,21 @@ use rand::{RngExt, SeedableRng};
 
 use super::store_test::{Node, Rows, id, options, rows};
 use super::*;
+use crate::storage::index::AppliedState;
 use crate::storage::index::{MapEngine, RocksEngine, RocksOptions, ValueLocation};
 
 /// Last log index of the test snapshots; higher than in all test logs.
 pub(super) const SNAPSHOT_AT: u64 = 1000;
 
-pub(super) fn meta() -> SnapshotMeta {
+pub(super) fn meta() -> AppliedState {
     let membership = Bytes::from_static(b"members");
-    SnapshotMeta {
-        last_log_id: id(SNAPSHOT_AT),
+    AppliedState {
+        applied: Some(id(SNAPSHOT_AT)),
         membership_log_id: Some(id(3)),
         membership,
         max_node_id: 4,
         revision: 900,
-        alarms: Vec::new(),
+        ..AppliedState::default()
     }
 }
 
@@ -275,8 +276,8 @@ fn invalid_snapshots_are_rejected() {
             .slice(nezha_vlog::format::COMMAND_HEADER_LEN as usize..),
     )]);
 
-    let older = SnapshotMeta {
-        last_log_id: id(2),
+    let older = AppliedState {
+        applied: Some(id(2)),
         ..meta()
     };
     let staged = node.store.stage().unwrap().finish(older).unwrap();
@@ -296,7 +297,7 @@ fn empty_snapshot_can_be_installed() {
         member_id: 2,
         alarm: 1,
     }];
-    let meta = SnapshotMeta {
+    let meta = AppliedState {
         alarms: alarms.clone(),
         ..meta()
     };

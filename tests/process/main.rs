@@ -53,3 +53,4 @@ mod sync_failure;
 mod sync_trace;
 mod tls;
 mod uncommitted;
+mod upgrade;

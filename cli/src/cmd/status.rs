@@ -28,7 +28,8 @@ JSON keys: healthy, available, summary, slow_commit (null, or the oldest log ent
 and the members that lack it), cluster_id, leader_id, term, members; of a member: id, name,
 endpoint, reachable, role, voter, ready, term, last_log_index, committed_index, applied_index, flushed_index,
 purged_index, snapshot_index, lag, keys, live_bytes, disk_bytes, disk_free_bytes, index_cache_bytes,
-index_cache_used_bytes, index_hit_rate, uptime_ms, version, errors, warnings. index_hit_rate is the share of reads
+index_cache_used_bytes, index_hit_rate, uptime_ms, version, feature_level (of the cluster), feature_level_max (of
+this member), errors, warnings. index_hit_rate is the share of reads
 that found their key in the index cache.
 jsonl prints one member per line.";
 
@@ -140,6 +141,8 @@ struct MemberReport {
     index_hit_rate: Option<f64>,
     uptime_ms: u64,
     version: String,
+    feature_level: u32,
+    feature_level_max: u32,
     errors: Vec<String>,
     /// Problems that need action before they interrupt service.
     warnings: Vec<String>,
@@ -303,6 +306,8 @@ impl MemberReport {
                         .then(|| 1.0 - status.index_misses as f64 / status.index_reads as f64),
                     uptime_ms: status.uptime_ms,
                     version: status.version,
+                    feature_level: status.feature_level,
+                    feature_level_max: status.feature_level_max,
                     errors,
                     warnings,
                     read_error: status.read_error,

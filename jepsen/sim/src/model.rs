@@ -111,7 +111,8 @@ impl Model {
     }
 
     fn request(&mut self, command: &Command, log_index: u64) {
-        let request = Request::decode(command.request()).expect("a member has applied the request");
+        // Skips the feature level.
+        let request = Request::decode(&command.request()[4..]).expect("a member has applied the request");
         match request.request.expect("a member has applied the request") {
             request::Request::Txn(txn) => {
                 let values: Vec<Record> = command.records().collect();
@@ -153,7 +154,7 @@ impl Model {
                     self.changes += u64::from(self.rows.len() < before);
                 }
             }
-            request::Request::LeaseCheckpoint(_) => {}
+            request::Request::LeaseCheckpoint(_) | request::Request::RaiseFeatureLevel(_) => {}
             request::Request::Alarm(_) => unreachable!("simulated clients do not change alarms"),
         }
     }

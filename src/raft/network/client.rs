@@ -146,13 +146,23 @@ impl NetworkFactory {
 
     /// As [`NetworkFactory::is_reachable`], at this address.
     pub(in crate::raft) async fn is_reachable_at(&self, target: NodeId, addr: &str) -> bool {
-        let Ok(channel) = self.channel(addr, ConnectionClass::Control) else {
-            return false;
-        };
-        let mut client = PeerServiceClient::new(channel);
-        let response =
-            tokio::time::timeout(PROBE_TIMEOUT, client.identify(peer::IdentifyRequest::default())).await;
-        matches!(response, Ok(Ok(response)) if response.get_ref().node_id == target && response.get_ref().initialized)
+        self.identify(target, addr)
+            .await
+            .is_some_and(|member| member.initialized)
+    }
+
+    /// Returns the highest feature level that a member supports; 0 if it does not respond.
+    pub(in crate::raft) async fn feature_level(&self, target: NodeId, node: &Node) -> u32 {
+        let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
+        let member = self.identify(target, &addr).await;
+        member.map_or(0, |member| member.feature_level)
+    }
+
+    async fn identify(&self, target: NodeId, addr: &str) -> Option<peer::IdentifyResponse> {
+        let mut client = PeerServiceClient::new(self.channel(addr, ConnectionClass::Control).ok()?);
+        let response = tokio::time::timeout(PROBE_TIMEOUT, client.identify(peer::IdentifyRequest::default()));
+        let member = response.await.ok()?.ok()?.into_inner();
+        ((member.cluster_id, member.node_id) == (self.identity.cluster_id, target)).then_some(member)
     }
 
     fn client(&self, target: NodeId, node: &Node, class: ConnectionClass) -> PeerClient {

@@ -31,7 +31,7 @@ use crate::raft::snapshot::Snapshot;
 use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
-use crate::storage::Store;
+use crate::storage::{Store, feature_level};
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
@@ -214,6 +214,7 @@ impl PeerService for PeerServer {
             announced_start: starts.announced,
             confirmed_start: starts.confirmed,
             removed,
+            feature_level: feature_level::supported(),
             lost_log: identity.has_lost_log(caller.node_id),
             ..peer::IdentifyResponse::default()
         }))

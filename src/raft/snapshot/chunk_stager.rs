@@ -6,10 +6,8 @@ use nezha_api::peer;
 
 use super::{chunk_checksum, stage_item};
 use crate::env::Executor;
-use crate::raft::codec::{decode_membership, log_id_from_peer};
 use crate::raft::drop_on_blocking::DropOnBlocking;
-use crate::raft::snapshot::stream::{Snapshot, SnapshotData, store_meta};
-use crate::raft::types::{SnapshotMeta, StoredMembership};
+use crate::raft::snapshot::stream::{Snapshot, SnapshotData, snapshot_meta};
 use crate::storage::index::AppliedState;
 use crate::storage::{SnapshotStager, Store, StoreError};
 
@@ -121,28 +119,18 @@ impl ChunkStager {
             node: id.node,
             index: id.index,
         };
-        let store_meta = store_meta(AppliedState {
+        let state = AppliedState {
             applied: self.header.last_log_id.map(from_peer),
             membership_log_id: self.header.membership_log_id.map(from_peer),
             membership: self.header.membership.clone(),
             max_node_id: self.header.max_node_id,
             revision: self.header.revision,
             alarms: self.header.alarms.clone(),
+            feature_level: self.header.feature_level,
             ..AppliedState::default()
-        })
-        .map_err(failed)?;
-        let membership = decode_membership(&self.header.membership).map_err(failed)?;
-        let meta = SnapshotMeta {
-            last_log_id: self.header.last_log_id.map(log_id_from_peer),
-            last_membership: StoredMembership::new(
-                self.header.membership_log_id.map(log_id_from_peer),
-                membership,
-            ),
         };
-        let staged = self
-            .stager
-            .finish(store_meta)
-            .map_err(|e: StoreError| failed(e))?;
+        let meta = snapshot_meta(&state).map_err(failed)?;
+        let staged = self.stager.finish(state).map_err(|e: StoreError| failed(e))?;
         Ok(Snapshot {
             meta,
             snapshot: SnapshotData::StagedSnapshot(DropOnBlocking::new(&self.executor, staged)),

@@ -23,9 +23,10 @@ use super::{TransferTimeouts, response};
 use crate::env::JoinError;
 use crate::raft::codec::{check_sequence, log_id_from_peer, vote_from_peer, vote_to_peer};
 use crate::raft::drop_on_blocking::DropOnBlocking;
+use crate::raft::errors::stop_unsupported;
 use crate::raft::snapshot::stream::{Snapshot, SnapshotData};
 use crate::raft::types::{NodeId, Vote};
-use crate::storage::Store;
+use crate::storage::{Store, feature_level};
 
 /// Messages that arrive on one connection.
 pub(in crate::raft) type SnapshotParts =
@@ -133,6 +134,10 @@ impl SnapshotReceiver {
         let vote = vote_from_peer(header.vote).map_err(malformed)?;
         let last = header.last_log_id.map(log_id_from_peer);
         check_sequence(&vote, last.as_ref(), &[]).map_err(malformed)?;
+        if let Err(error) = feature_level::check("the snapshot of the leader", header.feature_level) {
+            stop_unsupported(self.shared.store.executor(), &error);
+            return Err(Status::failed_precondition(error.to_string()));
+        }
         let (responses, stream) = watch::channel(Ok(peer::SnapshotResponse::default()));
         let stream = WatchStream::from_changes(stream);
         let connection = Connection {

@@ -369,6 +369,7 @@ fn header(vote: &Vote, stream: &SnapshotStream) -> peer::SnapshotHeader {
         transfer_id: rand::random(),
         max_node_id: state.max_node_id,
         revision: state.revision,
+        feature_level: state.feature_level,
         alarms: state.alarms.clone(),
         acknowledged: 0,
     }

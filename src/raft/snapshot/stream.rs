@@ -10,12 +10,12 @@ use nezha_vlog::encode_record;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::env::Executor;
-use crate::raft::codec::{invalid_data, log_id_from_vlog, stored_membership};
+use crate::raft::codec::{log_id_from_vlog, stored_membership};
 use crate::raft::drop_on_blocking::DropOnBlocking;
 use crate::raft::snapshot::stage_item;
 use crate::raft::types::{NodeId, SnapshotMeta, TypeConfig};
 use crate::storage::index::{AppliedState, Lease, ScanRange};
-use crate::storage::{self, SnapshotPin, StagedSnapshot, Store, StoreError, SuperVersion, ValueReader};
+use crate::storage::{SnapshotPin, StagedSnapshot, Store, StoreError, SuperVersion, ValueReader};
 
 /// Maximum size of a chunk in bytes, as [`item_bytes`] counts them. A larger record gets its own chunk.
 pub const CHUNK_BYTES: u64 = 1 << 20;
@@ -128,8 +128,8 @@ impl SnapshotStream {
             })
             .await?;
         }
-        let meta = store_meta(self.state)?;
-        blocking(executor, move || stager.into_inner().finish(meta)).await
+        let state = self.state;
+        blocking(executor, move || stager.into_inner().finish(state)).await
     }
 }
 
@@ -149,21 +149,6 @@ pub(super) fn snapshot_meta(state: &AppliedState) -> io::Result<SnapshotMeta> {
     Ok(SnapshotMeta {
         last_log_id: state.applied.map(log_id_from_vlog),
         last_membership: stored_membership(state.membership_log_id, &state.membership)?,
-    })
-}
-
-/// Metadata of a snapshot, for the store.
-pub(crate) fn store_meta(state: AppliedState) -> io::Result<storage::SnapshotMeta> {
-    let last_log_id = state
-        .applied
-        .ok_or_else(|| invalid_data("snapshot has no log id"))?;
-    Ok(storage::SnapshotMeta {
-        last_log_id,
-        membership_log_id: state.membership_log_id,
-        membership: state.membership,
-        max_node_id: state.max_node_id,
-        revision: state.revision,
-        alarms: state.alarms,
     })
 }
 

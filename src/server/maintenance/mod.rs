@@ -343,6 +343,8 @@ impl MaintenanceService for MaintenanceServer {
             flushed_index: metrics.flushed,
             purged_index: metrics.purged,
             snapshot_index: metrics.snapshot,
+            feature_level: state.feature_level,
+            feature_level_max: storage::feature_level::supported(),
             keys: state.keys,
             live_bytes: state.live_bytes,
             disk_bytes,

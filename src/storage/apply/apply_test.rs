@@ -15,7 +15,7 @@ use nezha_api::etcd::{
     AlarmRequest, AlarmType, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use nezha_api::log::request::Request as Kind;
-use nezha_api::log::{LeaseCheckpoint, LeaseGrant, LeaseRevoke, lease_checkpoint};
+use nezha_api::log::{LeaseCheckpoint, LeaseGrant, LeaseRevoke, RaiseFeatureLevel, lease_checkpoint};
 use nezha_vlog::{Command, Payload};
 use prost::Message;
 
@@ -466,20 +466,50 @@ fn alarms_also_refuse_writes_of_one_key_and_have_a_limit() {
 }
 
 #[test]
-fn unknown_requests_are_never_skipped() {
+fn requests_of_a_later_version_are_never_skipped() {
+    let next = feature_level::supported() + 1;
+    let too_new = format!("needs feature level {next}");
+    let raise = command::request(raise(next, 0));
+    for (request, text) in [
+        // Field 99, as a request and within a grant of a lease.
+        (
+            &[1, 0, 0, 0, 0x9a, 0x06, 0][..],
+            "unknown request or field in log entry 1",
+        ),
+        (
+            &[1, 0, 0, 0, 0x12, 5, 0x08, 7, 0x98, 0x06, 1],
+            "unknown request or field",
+        ),
+        (&[next as u8, 0, 0, 0, 0x12, 2, 0x08, 7], &too_new),
+        (raise.request(), &too_new),
+    ] {
+        Machine::each(|mut machine| {
+            machine.append(Command::with_request(request, &[]));
+            let store = &machine.node.store;
+            let entries = store.log().entries_without_values(1..2, 16).unwrap();
+            let error = store.apply(entries, &ApplyContext::default()).unwrap_err();
+            assert!(error.to_string().contains(text), "{error}");
+            assert_eq!(store.index().state().applied, None);
+        });
+    }
+}
+
+fn raise(level: u32, membership_index: u64) -> Kind {
+    Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+        level,
+        membership_index,
+    })
+}
+
+#[test]
+fn the_feature_level_neither_decreases_nor_rises_for_another_membership() {
     Machine::each(|mut machine| {
-        // Field 99 of a later version.
-        machine.append(Command::with_request(&[0x9a, 0x06, 0x00], &[]));
-        let metas = machine.node.store.log().entries_without_values(1..2, 16).unwrap();
-        let error = machine
-            .node
-            .store
-            .apply(metas, &ApplyContext::default())
-            .unwrap_err();
-        assert!(
-            matches!(error, IndexError::UnknownRequest { log_index: 1 }),
-            "{error}"
+        machine.node.append(1, Payload::Membership("members".into()));
+        assert_eq!(machine.request(raise(99, 0)).err(), Some(Refusal::Conflict));
+        machine.request(raise(0, 1)).unwrap();
+        assert_eq!(
+            machine.node.store.index().state().feature_level,
+            feature_level::FIRST
         );
-        assert_eq!(machine.node.store.index().state().applied, None);
     });
 }

@@ -26,7 +26,7 @@ use super::txn::{
     CommandError, CommandResult, Pair, RANGES_BYTES_MAX, RangeMemory, Refusal, TxnResult, Visitor,
     collect_range, visit_range,
 };
-use super::{Store, SuperVersion, command};
+use super::{Store, SuperVersion, command, feature_level};
 
 pub use alarm::check_alarms;
 use batch::Batch;
@@ -66,7 +66,8 @@ impl Store {
     /// The entries become visible atomically, except that apply pauses at each log index that [`Store::hash`] waits for, and that
     /// requests that read key ranges are applied alone.
     ///
-    /// Errors: `OutOfOrder` if the log indices do not ascend from the applied one; `UnknownRequest`; errors of the engine.
+    /// Errors: `OutOfOrder` if the log indices do not ascend from the applied one; `UnsupportedLevel`; `UnknownRequest`;
+    /// errors of the engine.
     /// Blocking: for each batch, one read of its keys, and one write without a sync.
     pub fn apply(
         &self,
@@ -171,7 +172,8 @@ fn needs_own_batch(request: Option<&Request>, responds: &dyn Fn() -> bool) -> bo
     match request {
         Some(Request::Txn(txn)) => txn::reads_committed_index(txn, responds),
         Some(Request::LeaseRevoke(_)) => true,
-        Some(Request::LeaseGrant(_) | Request::LeaseCheckpoint(_) | Request::Alarm(_)) | None => false,
+        Some(Request::LeaseGrant(_) | Request::LeaseCheckpoint(_)) => false,
+        Some(Request::Alarm(_) | Request::RaiseFeatureLevel(_)) | None => false,
     }
 }
 
@@ -261,6 +263,14 @@ fn apply_entry(
         Some(Request::LeaseRevoke(revoke)) => lease::revoke(batch, revoke)?,
         Some(Request::LeaseCheckpoint(checkpoint)) => lease::checkpoint(batch, checkpoint)?,
         Some(Request::Alarm(alarm)) => alarm::apply(&mut batch.state, alarm)?,
+        Some(Request::RaiseFeatureLevel(raise)) => {
+            // The leader has not asked a member that was added in the meantime.
+            if batch.state.membership_log_id.map_or(0, |id| id.index) != raise.membership_index {
+                return Err(Refusal::Conflict.into());
+            }
+            feature_level::check("the cluster", raise.level).map_err(IndexError::from)?;
+            batch.state.feature_level = batch.state.feature_level.max(raise.level);
+        }
         None => {}
     }
     Ok(TxnResult::default())

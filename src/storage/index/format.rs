@@ -5,7 +5,7 @@
 //! key                     value
 //! 00 'F'                  format     "NZHAIDX\0", version u32
 //! 00 'S'                  state      version u8 = 3, applied opt, installed_at opt, revision u64, max_node_id u64, keys u64,
-//!                                    live_bytes u64, next_value_segment u64, number of alarms u16, alarms
+//!                                    live_bytes u64, next_value_segment u64, feature_level u32, number of alarms u16, alarms
 //! 00 'M'                  membership version u8 = 3, log id opt, encoded membership to the end
 //! 00 'L' segment u64      live bytes of the segment u64; absent when 0
 //! 01 key...               entry
@@ -30,7 +30,7 @@ use prost::encoding::{decode_varint, encode_varint};
 
 use super::{AppliedState, IndexEntry, Lease, ValueLocation};
 
-pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 4;
 
 pub(super) const KEY_FORMAT: &[u8] = b"\x00F";
 pub(super) const KEY_STATE: &[u8] = b"\x00S";
@@ -240,6 +240,7 @@ pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
     out.put_u64_le(state.keys);
     out.put_u64_le(state.live_bytes);
     out.put_u64_le(state.next_value_segment);
+    out.put_u32_le(state.feature_level);
     // Apply limits their number.
     out.put_u16_le(state.alarms.len() as u16);
     for alarm in &state.alarms {
@@ -279,6 +280,7 @@ pub(super) fn decode_state(
         out.keys = bytes.get_u64_le();
         out.live_bytes = bytes.get_u64_le();
         out.next_value_segment = bytes.get_u64_le();
+        out.feature_level = bytes.get_u32_le();
         let alarms = usize::from(bytes.get_u16_le());
         expect_len("alarms", bytes.len(), alarms * ALARM_BYTES)?;
         out.alarms = (0..alarms)
@@ -304,7 +306,7 @@ pub(super) fn decode_state(
 }
 
 const LOG_ID_BYTES: usize = 25;
-const STATE_BYTES: usize = 1 + 2 * LOG_ID_BYTES + 5 * 8 + 2;
+const STATE_BYTES: usize = 1 + 2 * LOG_ID_BYTES + 5 * 8 + 4 + 2;
 const ALARM_BYTES: usize = 12;
 
 fn put_log_id(out: &mut Vec<u8>, log_id: Option<LogId>) {
@@ -423,6 +425,7 @@ mod tests {
             keys: 4,
             live_bytes: 500,
             next_value_segment: super::super::FIRST_VALUE_SEGMENT,
+            feature_level: 6,
             alarms: vec![AlarmMember {
                 member_id: 7,
                 alarm: 2,
@@ -458,6 +461,7 @@ mod tests {
                 "0400000000000000",
                 "f401000000000000",
                 "0100000000000080",
+                "06000000",
                 "0100",
                 "070000000000000002000000"
             )
@@ -467,7 +471,7 @@ mod tests {
             concat!("03", "01010000000000000001000000000000000000000000000000", "6d6d")
         );
         assert_eq!(hex(&live_key(SegmentId::new(3))), "004c0300000000000000");
-        assert_eq!(hex(&encode_format()), "4e5a48414944580003000000");
+        assert_eq!(hex(&encode_format()), "4e5a48414944580004000000");
     }
 
     #[test]

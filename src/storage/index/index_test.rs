@@ -555,6 +555,8 @@ fn the_format_is_checked() {
         let db = rocksdb::DB::open_default(dir.path()).unwrap();
         db.put(key, value).unwrap();
     };
+    // Regression: the state of another version was reported as corruption.
+    put(b"\x00S", b"another layout");
     put(b"\x00F", b"NZHAIDX\0\x07\0\0\0");
     let error = RocksIndex::open(dir.path(), &small_rocks()).err().unwrap();
     assert!(
@@ -562,7 +564,7 @@ fn the_format_is_checked() {
             error,
             IndexError::UnknownFormat {
                 found: 7,
-                supported: 3,
+                supported: 4,
                 ..
             }
         ),

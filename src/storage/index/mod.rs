@@ -23,6 +23,8 @@ use bytes::Bytes;
 use nezha_api::etcd::{AlarmMember, AlarmType};
 use nezha_vlog::{LogId, SegmentId, ValueRef, record_len};
 
+use super::feature_level::{self, UnsupportedLevel};
+
 pub use engine::{Engine, MapEngine, RocksEngine};
 pub use map::MapIndex;
 pub use rocks::RocksIndex;
@@ -150,6 +152,8 @@ pub struct AppliedState {
     pub live_bytes: u64,
     /// Id of the next value segment. Ids are never reused.
     pub next_value_segment: u64,
+    /// Feature level of the cluster: the leader proposes no entries that need a higher one. It never decreases.
+    pub feature_level: u32,
     /// Active alarms of the etcd API, which limit what all members accept.
     pub alarms: Vec<AlarmMember>,
 }
@@ -166,6 +170,7 @@ impl Default for AppliedState {
             keys: 0,
             live_bytes: 0,
             next_value_segment: FIRST_VALUE_SEGMENT,
+            feature_level: feature_level::FIRST,
             alarms: Vec::new(),
         }
     }
@@ -315,8 +320,13 @@ pub enum IndexError {
         /// Supported format version.
         supported: u32,
     },
-    /// A log entry contains a request that this version does not know.
-    #[error("unknown request in log entry {log_index}; start the kvd version that the other members have")]
+    /// The index or a log entry needs a newer build.
+    #[error(transparent)]
+    UnsupportedLevel(#[from] UnsupportedLevel),
+    /// A log entry contains a request or a field that this version does not know.
+    #[error(
+        "unknown request or field in log entry {log_index}; start the kvd version that the other members have"
+    )]
     UnknownRequest {
         /// Log index of the entry.
         log_index: u64,

@@ -25,6 +25,7 @@ use super::{
     AppliedState, CacheStats, FORMAT_VERSION, Index, IndexEntry, IndexError, IndexView, Lease, WriteSet,
 };
 
+use crate::storage::feature_level;
 use errors::{decode_error, engine_error};
 use view::RocksView;
 
@@ -91,8 +92,9 @@ impl RocksIndex {
         let family = ColumnFamilyDescriptor::new(FAMILY, options.clone());
         let db =
             DB::open_cf_descriptors(&options, dir, [family]).map_err(|e| engine_error("open", dir, &e))?;
+        let content = check_format(&db, dir)?;
         let index = RocksIndex::load(db, dir, flush_bytes)?;
-        if index.check_format()? == Content::Empty {
+        if content == Content::Empty {
             index.write("create", {
                 let mut batch = WriteBatch::default();
                 batch.put(format::KEY_FORMAT, format::encode_format());
@@ -109,14 +111,14 @@ impl RocksIndex {
         let family = ColumnFamilyDescriptor::new(FAMILY, options.clone());
         let db = DB::open_cf_descriptors_read_only(&options, dir, [family], false)
             .map_err(|e| engine_error("open", dir, &e))?;
-        let index = RocksIndex::load(db, dir, flush_bytes)?;
-        index.check_format()?;
-        Ok(index)
+        check_format(&db, dir)?;
+        RocksIndex::load(db, dir, flush_bytes)
     }
 
     fn load(db: DB, dir: &Path, flush_bytes: u64) -> Result<RocksIndex, IndexError> {
         let dir = dir.to_path_buf();
         let state = read_state(&dir, |key| db.get(key))?;
+        feature_level::check("the data directory", state.feature_level)?;
         let mut records = Vec::new();
         let from = IteratorMode::From(format::PREFIX_LIVE, rocksdb::Direction::Forward);
         for record in db.iterator(from) {
@@ -153,33 +155,6 @@ impl RocksIndex {
                 flushed,
             }),
         })
-    }
-
-    fn check_format(&self) -> Result<Content, IndexError> {
-        match self
-            .db
-            .get(format::KEY_FORMAT)
-            .map_err(|e| engine_error("open", &self.dir, &e))?
-        {
-            Some(bytes) => match format::decode_format(&bytes).map_err(|e| decode_error(&self.dir, e))? {
-                FORMAT_VERSION => Ok(Content::Index),
-                found => Err(IndexError::UnknownFormat {
-                    dir: self.dir.clone(),
-                    found,
-                    supported: FORMAT_VERSION,
-                }),
-            },
-            None => match self.db.iterator(IteratorMode::Start).next() {
-                None => Ok(Content::Empty),
-                Some(Err(e)) => Err(engine_error("open", &self.dir, &e)),
-                // The first batch contains the format record, so another program wrote this data.
-                Some(Ok(_)) => Err(IndexError::Corruption {
-                    file: self.dir.clone(),
-                    offset: 0,
-                    reason: "format record is missing".to_owned(),
-                }),
-            },
-        }
     }
 
     fn write(&self, op: &'static str, batch: WriteBatch) -> Result<(), IndexError> {
@@ -239,6 +214,33 @@ impl RocksIndex {
 enum Content {
     Empty,
     Index,
+}
+
+/// Checks the format version. This comes first, because the other records of an unknown version would look corrupt.
+fn check_format(db: &DB, dir: &Path) -> Result<Content, IndexError> {
+    match db
+        .get(format::KEY_FORMAT)
+        .map_err(|e| engine_error("open", dir, &e))?
+    {
+        Some(bytes) => match format::decode_format(&bytes).map_err(|e| decode_error(dir, e))? {
+            FORMAT_VERSION => Ok(Content::Index),
+            found => Err(IndexError::UnknownFormat {
+                dir: dir.into(),
+                found,
+                supported: FORMAT_VERSION,
+            }),
+        },
+        None => match db.iterator(IteratorMode::Start).next() {
+            None => Ok(Content::Empty),
+            Some(Err(e)) => Err(engine_error("open", dir, &e)),
+            // The first batch contains the format record, so another program wrote this data.
+            Some(Ok(_)) => Err(IndexError::Corruption {
+                file: dir.into(),
+                offset: 0,
+                reason: "format record is missing".to_owned(),
+            }),
+        },
+    }
 }
 
 impl Index for RocksIndex {

@@ -16,9 +16,7 @@ use super::history::{History, max_node_id};
 use crate::gc::rewrite;
 use crate::storage::index::{Engine, IndexEntry, MapEngine, ScanRange};
 use crate::storage::store_test::open_store;
-use crate::storage::{
-    ApplyContext, SnapshotKey, SnapshotMeta, Store, StoreError, StoreOptions, SuperVersion,
-};
+use crate::storage::{ApplyContext, SnapshotKey, Store, StoreError, StoreOptions, SuperVersion};
 
 /// Maximum number of file operations before a crash within a job or an install.
 const CRASH_AFTER_MAX: u64 = 80;
@@ -549,12 +547,5 @@ fn receive(store: &Store, source: &Store) -> Result<(), StoreError> {
     super_version.index().scan(&ScanRange::all(), &mut visit)?;
     result?;
     let state = super_version.index().state();
-    store.install(&staging.finish(SnapshotMeta {
-        last_log_id: state.applied.unwrap(),
-        membership_log_id: state.membership_log_id,
-        membership: state.membership,
-        max_node_id: state.max_node_id,
-        revision: state.revision,
-        alarms: state.alarms,
-    })?)
+    store.install(&staging.finish(state)?)
 }

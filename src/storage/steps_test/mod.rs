@@ -23,6 +23,7 @@ use super::snapshot_stager_test::{meta, snapshot, stage};
 use super::store_test::Node;
 use super::*;
 use crate::gc::{GcStep, rewrite};
+use crate::storage::index::AppliedState;
 use crate::storage::index::{ScanItem, ScanRange};
 use crate::test_seeds::{PrintSeedOnPanic, seeds};
 
@@ -329,8 +330,8 @@ fn crash_at_any_step_of_a_snapshot_transfer() {
         let staging = send(&sender, &receiver);
         receiver.recorder.enter(Phase::Finish);
         let staged = staging
-            .finish(SnapshotMeta {
-                last_log_id: at,
+            .finish(AppliedState {
+                applied: Some(at),
                 ..meta()
             })
             .unwrap();
@@ -354,7 +355,7 @@ fn crash_at_any_step_of_a_job_that_an_install_stops() {
         purge(&mut receiver.node);
         let rows = snapshot(seed, 20);
         let mut staged = Some(stage(&receiver.node.store, &rows).unwrap());
-        let at = meta().last_log_id;
+        let at = meta().applied.unwrap();
         receiver.model().new.insert(at.index, rows);
         receiver.recorder.enter(Phase::RewriteReplaced);
         let (store, model) = (&receiver.node.store, &receiver.model);

@@ -125,7 +125,7 @@ impl From<IndexError> for CommandError {
 /// Why a command has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// A key has changed since the leader has read its value. It must prepare the transaction again.
+    /// A value or the membership has changed since the leader has read it. The leader must prepare the command again.
     Conflict,
     /// No lease has this id.
     LeaseNotFound,
@@ -147,6 +147,8 @@ pub enum Refusal {
     Alarm(AlarmType),
     /// Too many alarms are active.
     TooManyAlarms,
+    /// The command needs this feature level, which the cluster does not have yet.
+    FeatureLevel(u32),
 }
 
 /// Checks the revision of a read. The store keeps only the current one.

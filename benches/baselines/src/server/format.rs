@@ -4,8 +4,8 @@
 //! ```text
 //! key           value
 //! 00 'F'        format      "NZHACLS\0", version u64
-//! 00 's'        state       applied id, installed_at id, revision, max_node_id, keys, live_bytes, next_value_segment, number of
-//!                           alarms, member and type of each alarm
+//! 00 's'        state       applied id, installed_at id, revision, max_node_id, keys, live_bytes, next_value_segment,
+//!                           feature_level, number of alarms, member and type of each alarm
 //! 00 'm'        membership  log id, encoded membership to the end
 //! 01 key...     meta     create_revision, mod_revision, version, value length
 //! 02 key...     row         create_revision, mod_revision, version, value to the end
@@ -23,7 +23,7 @@ use nezha::internals::{AlarmMember, AppliedState, IndexEntry, IndexEntryMeta, Va
 use nezha_vlog::LogId;
 
 /// Other versions are rejected.
-pub(super) const VERSION: u32 = 2;
+pub(super) const VERSION: u32 = 3;
 pub(super) const KEY_FORMAT: &[u8] = b"\x00F";
 pub(super) const KEY_STATE: &[u8] = b"\x00s";
 pub(super) const KEY_MEMBERSHIP: &[u8] = b"\x00m";
@@ -139,6 +139,7 @@ pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
     out.put_u64_le(state.keys);
     out.put_u64_le(state.live_bytes);
     out.put_u64_le(state.next_value_segment);
+    out.put_u64_le(state.feature_level.into());
     out.put_u64_le(state.alarms.len() as u64);
     for alarm in &state.alarms {
         out.put_u64_le(alarm.member_id);
@@ -169,6 +170,7 @@ pub(super) fn decode_state(
         out.keys = fields.number()?;
         out.live_bytes = fields.number()?;
         out.next_value_segment = fields.number()?;
+        out.feature_level = fields.number()? as u32;
         for _ in 0..fields.number()? {
             out.alarms.push(AlarmMember {
                 member_id: fields.number()?,
@@ -252,6 +254,7 @@ mod tests {
             keys: 5,
             live_bytes: 6,
             next_value_segment: 7,
+            feature_level: 9,
             alarms: vec![AlarmMember {
                 member_id: 8,
                 alarm: 1,

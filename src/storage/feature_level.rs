@@ -1,0 +1,53 @@
+//! Feature levels: which kinds of log entries this build supports. `raft/upgrade.rs` raises the level of a cluster.
+//!
+//! All replicas must apply an entry in the same way. So each new request, each new field of a request, and each change of their
+//! effect needs a new level: increment [`LEVEL_MAX`], and return the new level from [`needed_by`].
+
+use nezha_api::log::request::Request;
+
+/// Level of a new cluster, and of all entries without a request.
+pub const FIRST: u32 = 1;
+/// Highest level that this build can apply.
+const LEVEL_MAX: u32 = 1;
+
+/// Data needs a newer build.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{what} needs feature level {needed}, but this build of kvd supports only level {}. Next: upgrade kvd on this member",
+    supported()
+)]
+pub struct UnsupportedLevel {
+    what: &'static str,
+    needed: u32,
+}
+
+/// Returns the highest level that this build supports.
+pub fn supported() -> u32 {
+    LEVEL_MAX + u32::from(has_next_level())
+}
+
+/// Checks that this build supports the level that `what` needs.
+pub fn check(what: &'static str, needed: u32) -> Result<(), UnsupportedLevel> {
+    if needed > supported() {
+        return Err(UnsupportedLevel { what, needed });
+    }
+    Ok(())
+}
+
+/// Returns the level that a cluster must have before its leader may propose `request`.
+pub fn needed_by(request: &Request) -> u32 {
+    match request {
+        Request::Alarm(_) if has_next_level() => supported(),
+        Request::Txn(_)
+        | Request::LeaseGrant(_)
+        | Request::LeaseRevoke(_)
+        | Request::LeaseCheckpoint(_)
+        | Request::Alarm(_)
+        | Request::RaiseFeatureLevel(_) => FIRST,
+    }
+}
+
+/// Whether this is a test build of the next release, in which alarms are a new kind of entry. Needs debug assertions.
+fn has_next_level() -> bool {
+    cfg!(debug_assertions) && std::env::var_os("NEZHA_NEXT_FEATURE_LEVEL").is_some()
+}
