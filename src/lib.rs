@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 mod config;
+mod data_dir;
 mod env;
 mod gc;
 mod lease;
@@ -40,8 +41,8 @@ pub mod internals {
     pub use crate::raft::{Metrics, RaftHandle, ServerState};
 
     // Storage without Raft.
+    pub use crate::data_dir::DataDir;
     pub use crate::gc::rewrite;
-    pub use crate::membership::DataDir;
     pub use crate::storage::{
         ApplyContext, HashOptions, Store, StoreError, StoreOptions, SuperVersion, ValueReader, command,
     };

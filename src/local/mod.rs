@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Endpoint;
 
-use crate::membership::{DataDir, IdentityError};
+use crate::data_dir::{DataDir, DataDirError};
 use crate::node::exit;
 use crate::node::signals::StopSignals;
 
@@ -171,7 +171,7 @@ async fn supervise(options: &LocalOptions) -> io::Result<i32> {
         Err(error) => {
             errln!("kvd local: {error}");
             return Ok(match error {
-                IdentityError::Locked { .. } => exit::LOCKED,
+                DataDirError::Locked { .. } => exit::LOCKED,
                 _ => exit::OTHER,
             });
         }

@@ -2,7 +2,7 @@
 //!
 //! The other members reject Raft messages of a start that they have not recorded. This member stops if another one has
 //! recorded a later start than its own data directory: the directory is then an older copy.
-//! [`crate::membership::Peers`] describes the numbers, and why a crash at any point is harmless.
+//! [`crate::data_dir::Peers`] describes the numbers, and why a crash at any point is harmless.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::BootstrapError;
 use super::discovery::{RETRY_DELAY, WAIT_LOG_INTERVAL, identify, peer};
 use crate::config::Config;
-use crate::membership::{OlderCopy, PeerRecords, Peers, RecordError, StartRecord};
+use crate::data_dir::{OlderCopy, PeerRecords, Peers, RecordError, StartRecord};
 use crate::raft::{Metrics, Node, NodeId, PeerIdentity, RaftHandle, ServerState};
 
 /// Interval at which this member looks for members that have not recorded its start.

@@ -14,7 +14,7 @@ use nezha_api::peer::IdentifyRequest;
 use nezha_api::v1::Member;
 
 use crate::config::{Bootstrap, Config, InitialMember};
-use crate::membership::{DataDir, Identity, Peers};
+use crate::data_dir::{DataDir, Identity, Peers};
 use crate::raft::{Node, NodeId};
 
 use super::BootstrapError;

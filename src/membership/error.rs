@@ -1,127 +1,16 @@
-//! Errors of the data directory, and errors that prevent a node from joining or rejoining its cluster.
-
-use std::io;
-use std::path::PathBuf;
+//! Errors that prevent a node from joining or rejoining its cluster.
 
 use thiserror::Error;
 
+use crate::data_dir::DataDirError;
 use crate::raft::NodeId;
-
-/// The next step for a node that lost its data, for error messages.
-pub const REPLACE_NODE: &str = "replace the node: `kvctl member remove NAME`, then `kvctl member add NEWNAME \
-    --peer-addr HOST:PORT --client-addr HOST:PORT`, then start it with an empty --data-dir, --name NEWNAME and --join PEER_ADDRESS";
-
-/// Error of a data directory. The messages contain the next step.
-#[derive(Debug, Error)]
-pub enum IdentityError {
-    /// A file operation failed.
-    #[error("cannot {action} {}: {source}", path.display())]
-    Io {
-        /// The operation, as a verb.
-        action: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// Its error.
-        source: io::Error,
-    },
-    /// A file is corrupt.
-    #[error("corruption in {} at offset {offset}: {reason}. Next: {REPLACE_NODE}", path.display())]
-    Corruption {
-        /// The file.
-        path: PathBuf,
-        /// Offset in bytes.
-        offset: u64,
-        /// What is wrong.
-        reason: String,
-    },
-    /// The format version of a file is unknown.
-    #[error("unknown format version in {}: {found}, this build supports {supported}. Next: start the version of kvd that wrote it", path.display())]
-    UnknownVersion {
-        /// The file.
-        path: PathBuf,
-        /// Version in the file.
-        found: u32,
-        /// Version that this build reads and writes.
-        supported: u32,
-    },
-    /// Another process has locked the directory.
-    #[error("{} is in use by another process{}. Next: stop that process, or choose another --data-dir", dir.display(), holder_text(*holder))]
-    Locked {
-        /// The directory.
-        dir: PathBuf,
-        /// Process id of the owner, if known.
-        holder: Option<u32>,
-    },
-    /// The data directory is a symbolic link without a target.
-    #[error("{} is a symbolic link to {}, which does not exist. Next: mount or create that directory, or choose another --data-dir", link.display(), target.display())]
-    DanglingLink {
-        /// The link.
-        link: PathBuf,
-        /// Its target.
-        target: PathBuf,
-    },
-    /// The directory contains data, but no identity.
-    #[error("{} contains {found}, but no IDENTITY. Next: choose an empty --data-dir, or {REPLACE_NODE}", dir.display())]
-    Missing {
-        /// The directory.
-        dir: PathBuf,
-        /// A file or directory with data.
-        found: String,
-    },
-    /// The directory belongs to another node.
-    #[error("{} belongs to node {found} (id {found_id}), not to {wanted}. Next: start with --name {found}, or choose the data directory of {wanted}", dir.display())]
-    OtherNode {
-        /// The directory.
-        dir: PathBuf,
-        /// Name in the directory.
-        found: String,
-        /// Node id in the directory.
-        found_id: u64,
-        /// Configured name.
-        wanted: String,
-    },
-    /// The directory belongs to another cluster.
-    #[error("{} belongs to cluster {found:016x}, not to the cluster of --initial-cluster and --cluster-token ({wanted:016x}). Next: correct these options, or choose another --data-dir; if the peer address of a member has changed, start without --initial-cluster", dir.display())]
-    OtherCluster {
-        /// The directory.
-        dir: PathBuf,
-        /// Cluster id in the directory.
-        found: u64,
-        /// Cluster id of the configuration.
-        wanted: u64,
-    },
-    /// `kvd recover` was interrupted.
-    #[error("the recovery of {} was interrupted. Next: run `kvd recover {}` again", dir.display(), dir.display())]
-    Recovering {
-        /// The directory.
-        dir: PathBuf,
-    },
-    /// The directory already has an identity.
-    #[error("{} already has an identity", dir.display())]
-    Exists {
-        /// The directory.
-        dir: PathBuf,
-    },
-    /// The name of the node is invalid.
-    #[error("invalid node name {name:?}: must have 1 to {bytes_max} bytes and no control characters")]
-    BadName {
-        /// The name.
-        name: String,
-        /// Maximum length.
-        bytes_max: usize,
-    },
-}
-
-fn holder_text(holder: Option<u32>) -> String {
-    holder.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
-}
 
 /// Error that prevents a node from joining or rejoining its cluster. The messages contain the next step.
 #[derive(Debug, Error)]
 pub enum BootstrapError {
     /// The data directory belongs to another node, is corrupt, or cannot be used.
     #[error(transparent)]
-    Identity(#[from] IdentityError),
+    DataDir(#[from] DataDirError),
     /// The data directory is new, and the configuration names no cluster.
     #[error(
         "{dir} is not a member's data directory yet. Next: to create a cluster, start all members with the same \

@@ -6,8 +6,8 @@ use std::io;
 
 use thiserror::Error;
 
+use crate::data_dir::DataDirError;
 use crate::membership::BootstrapError;
-use crate::membership::IdentityError;
 use crate::offline::OfflineError;
 use crate::raft::{AdminError, StartError};
 use crate::storage::index::IndexError;
@@ -86,10 +86,7 @@ pub enum NodeError {
         reason: String,
     },
     /// An entry of the log is corrupt.
-    #[error(
-        "corruption in the Raft log: {what}. Next: {}",
-        crate::membership::REPLACE_NODE
-    )]
+    #[error("corruption in the Raft log: {what}. Next: {}", crate::data_dir::REPLACE_NODE)]
     Corruption {
         /// File, offset and kind of corruption.
         what: String,
@@ -116,8 +113,8 @@ impl NodeError {
     /// Returns the exit code of kvd for this error.
     pub fn exit_code(&self) -> i32 {
         match self {
-            Self::Bootstrap(BootstrapError::Identity(error)) | Self::Store(StoreError::Identity(error)) => {
-                identity_exit(error)
+            Self::Bootstrap(BootstrapError::DataDir(error)) | Self::Store(StoreError::DataDir(error)) => {
+                data_dir_exit(error)
             }
             Self::Bootstrap(BootstrapError::NoCluster { .. } | BootstrapError::AddressMismatch { .. }) => {
                 USAGE
@@ -151,19 +148,19 @@ impl NodeError {
 /// The next step, unless the message of the error contains it.
 fn next_step(error: &StoreError) -> String {
     match error {
-        StoreError::Corruption { .. } => format!(". Next: {}", crate::membership::REPLACE_NODE),
+        StoreError::Corruption { .. } => format!(". Next: {}", crate::data_dir::REPLACE_NODE),
         _ => String::new(),
     }
 }
 
-fn identity_exit(error: &IdentityError) -> i32 {
+fn data_dir_exit(error: &DataDirError) -> i32 {
     match error {
-        IdentityError::Locked { .. } => LOCKED,
-        IdentityError::Corruption { .. } | IdentityError::UnknownVersion { .. } => DATA_REFUSED,
-        IdentityError::Missing { .. }
-        | IdentityError::Recovering { .. }
-        | IdentityError::OtherNode { .. }
-        | IdentityError::OtherCluster { .. } => WRONG_DIRECTORY,
+        DataDirError::Locked { .. } => LOCKED,
+        DataDirError::Corruption { .. } | DataDirError::UnknownVersion { .. } => DATA_REFUSED,
+        DataDirError::Missing { .. }
+        | DataDirError::Recovering { .. }
+        | DataDirError::OtherNode { .. }
+        | DataDirError::OtherCluster { .. } => WRONG_DIRECTORY,
         error if caused_by_no_space(error) => NO_SPACE,
         _ => OTHER,
     }
@@ -172,7 +169,7 @@ fn identity_exit(error: &IdentityError) -> i32 {
 /// Returns the exit code of `kvd check`, `kvd dump` and `kvd recover` for this error.
 pub fn offline_exit_code(error: &OfflineError) -> i32 {
     match error {
-        OfflineError::Identity(error) => identity_exit(error),
+        OfflineError::DataDir(error) => data_dir_exit(error),
         OfflineError::NoNode { .. } => WRONG_DIRECTORY,
         OfflineError::Output(_)
         | OfflineError::Log(nezha_vlog::Error::Io { .. })
@@ -190,17 +187,17 @@ mod tests {
     #[test]
     fn refusals_have_their_own_exit_codes() {
         let dir = || "d".into();
-        let boot = |error: IdentityError| NodeError::Bootstrap(error.into());
+        let boot = |error: DataDirError| NodeError::Bootstrap(error.into());
         let cases = [
             (
-                boot(IdentityError::Locked {
+                boot(DataDirError::Locked {
                     dir: dir(),
                     holder: Some(1),
                 }),
                 LOCKED,
             ),
             (
-                boot(IdentityError::OtherCluster {
+                boot(DataDirError::OtherCluster {
                     dir: dir(),
                     found: 1,
                     wanted: 2,
@@ -208,7 +205,7 @@ mod tests {
                 WRONG_DIRECTORY,
             ),
             (
-                boot(IdentityError::UnknownVersion {
+                boot(DataDirError::UnknownVersion {
                     path: dir(),
                     found: 9,
                     supported: 1,
@@ -285,7 +282,7 @@ mod tests {
         for (error, code) in cases {
             assert_eq!(error.exit_code(), code, "{error}");
         }
-        let full = IdentityError::Io {
+        let full = DataDirError::Io {
             action: "write",
             path: "d".into(),
             source: io::ErrorKind::StorageFull.into(),

@@ -21,12 +21,13 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::config::{Config, PortTls};
+use crate::data_dir::{DataDir, Identity};
 use crate::env::{Env, Listener, Transport};
 use crate::gc::{GcWorker, WriteController};
 use crate::lease::Lessor;
+use crate::membership::BootstrapError;
 use crate::membership::announce::Announcer;
 use crate::membership::bootstrap::{self, Established};
-use crate::membership::{BootstrapError, DataDir, Identity};
 use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
 use crate::server::{self, Certificates, Leadership, NodeState, PeerPort, PeerRouter, Router, Services};
 use crate::storage::index::{Engine, NO_SPACE_LEFT, RocksEngine, RocksOptions};

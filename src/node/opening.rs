@@ -10,9 +10,9 @@ use nezha_vlog::fs::{DiskSpace, Fs};
 
 use super::Parts;
 use crate::config::{Config, GcMode, MIB};
+use crate::data_dir::DataDir;
 use crate::env::Executor;
 use crate::gc;
-use crate::membership::DataDir;
 use crate::node::exit::NodeError;
 use crate::raft::Settings;
 use crate::storage::{Store, StoreOptions};

@@ -11,7 +11,7 @@ use nezha_vlog::{LogId, SegmentId};
 use super::records::Records;
 use super::{CheckReport, IndexReport, LogReport, OfflineError, StoppedNode, ValuesReport};
 use crate::storage::index::{AppliedState, IndexEntry, IndexError, ScanItem, ScanRange, ValueLocation};
-use crate::storage::{LogFacts, check_order, check_segments, index_dir};
+use crate::storage::{LogFacts, check_order, check_segments};
 
 /// Verifies all files in the data directory of a stopped node, without changing them.
 ///
@@ -36,7 +36,7 @@ pub fn check(dir: &Path) -> Result<CheckReport, OfflineError> {
     let state = stopped.index.state();
     let log = check_log(&stopped, state.applied, &mut report)?;
     check_values(&stopped, &mut report);
-    let index_dir = index_dir(&stopped.data, stopped.store);
+    let index_dir = stopped.data.index_dir(stopped.store);
     if let Some(facts) = &log.facts
         && let Err(breach) = check_order(&state, facts)
     {

@@ -16,9 +16,9 @@ use std::sync::Arc;
 
 use nezha_gc::ValueSegments;
 
-use crate::membership::{DataDir, Identity, IdentityError};
+use crate::data_dir::{DataDir, DataDirError, Identity};
+use crate::storage::StoreError;
 use crate::storage::index::{Index, IndexError, RocksIndex, RocksOptions};
-use crate::storage::{StoreError, index_dir, read_current, values_dir};
 
 pub use check::check;
 pub use dump::{DumpFormat, dump};
@@ -31,7 +31,7 @@ pub use report::{CheckReport, IndexReport, LogReport, Problem, ValuesReport};
 pub enum OfflineError {
     /// The directory is in use, its identity is corrupt, or similar.
     #[error(transparent)]
-    Identity(#[from] IdentityError),
+    DataDir(#[from] DataDirError),
     /// The directory does not belong to a node.
     #[error("{} is not a node's data directory: {reason}", dir.display())]
     NoNode {
@@ -77,10 +77,11 @@ impl StoppedNode {
         };
         let identity = data.identity()?.ok_or_else(|| no_node("no IDENTITY"))?;
         let fs = Arc::clone(data.fs());
-        let store = read_current(fs.as_ref(), &data)?
+        let store = data
+            .read_current()?
             .ok_or_else(|| no_node("no CURRENT, the node was never started"))?;
-        let (values, unreadable) = ValueSegments::open_each(&fs, &values_dir(&data, store))?;
-        let index = RocksIndex::open_read_only(&index_dir(&data, store), &RocksOptions::default())?;
+        let (values, unreadable) = ValueSegments::open_each(&fs, &data.values_dir(store))?;
+        let index = RocksIndex::open_read_only(&data.index_dir(store), &RocksOptions::default())?;
         Ok(StoppedNode {
             data,
             identity,

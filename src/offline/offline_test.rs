@@ -382,13 +382,13 @@ fn directories_without_a_stopped_node_are_rejected() {
     assert!(matches!(check(empty.path()), Err(OfflineError::NoNode { .. })));
     assert!(matches!(
         check(&empty.path().join("nowhere")),
-        Err(OfflineError::Identity(IdentityError::Io { .. }))
+        Err(OfflineError::DataDir(DataDirError::Io { .. }))
     ));
     let planted = Planted::new();
     let running = DataDir::open(planted.path()).unwrap();
     let error = check(planted.path()).unwrap_err();
     assert!(
-        matches!(error, OfflineError::Identity(IdentityError::Locked { .. })),
+        matches!(error, OfflineError::DataDir(DataDirError::Locked { .. })),
         "{error}"
     );
     drop(running);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::OfflineError;
-use crate::membership::{DataDir, Identity};
+use crate::data_dir::{DataDir, Identity};
 use crate::raft::make_sole_member;
 use crate::storage::index::{RocksEngine, RocksOptions};
 use crate::storage::{Store, StoreOptions};

@@ -29,7 +29,7 @@ use super::log_storage::LogStore;
 use super::log_writer::LogWriter;
 use super::state_machine::{FlushPolicy, StateMachine};
 use super::types::{Entry, LogId, TypeConfig, Vote};
-use crate::membership::DataDir;
+use crate::data_dir::DataDir;
 use crate::storage::index::{Engine, MapEngine, RocksEngine, RocksOptions};
 use crate::storage::{Store, StoreOptions};
 use crate::test_seeds::{PrintSeedOnPanic, seeds};

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::certificates::Certificates;
 use crate::config::Config;
-use crate::membership::Identity;
+use crate::data_dir::Identity;
 use crate::metrics::LEADER_CHANGES;
 use crate::raft::{Metrics, Node, NodeId, RaftHandle, ReadError};
 use crate::storage::{Store, StoreError};

@@ -4,7 +4,7 @@
 
 use nezha_vlog::{LogId, SegmentId};
 
-use crate::membership::REPLACE_NODE;
+use crate::data_dir::REPLACE_NODE;
 use crate::storage::index::AppliedState;
 
 /// State of the durable log, for the check.

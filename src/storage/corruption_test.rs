@@ -6,6 +6,7 @@ use nezha_gc::plan::{GcJob, GcReason, LEVEL_LOG, SegmentStat};
 use nezha_vlog::SegmentId;
 use nezha_vlog::fs::CrashFs;
 use std::ops::ControlFlow;
+use std::path::PathBuf;
 
 use super::store_test::Node;
 use super::*;

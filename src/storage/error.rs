@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::consistency::Inconsistency;
-use crate::membership::{IdentityError, REPLACE_NODE};
+use crate::data_dir::{DataDirError, REPLACE_NODE};
 use crate::storage::index::IndexError;
 
 /// Error of a store. Corruption is always reported as `Corruption`, whichever file is corrupt.
@@ -53,7 +53,7 @@ pub enum StoreError {
     Index(IndexError),
     /// Error of another file in the data directory.
     #[error(transparent)]
-    Identity(#[from] IdentityError),
+    DataDir(#[from] DataDirError),
 }
 
 impl StoreError {

@@ -40,20 +40,20 @@ mod store_test;
 #[cfg(test)]
 mod value_reader_test;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use nezha_gc::ValueSegments;
-use nezha_vlog::fs::{DiskSpace, Fs};
+use nezha_vlog::fs::DiskSpace;
 use nezha_vlog::{Log, LogId, RecoveryReport, SegmentId, Writer};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::data_dir::{DataDir, io_error};
 use crate::env::Executor;
-use crate::membership::{DataDir, checksummed_file};
 use crate::storage::index::{Engine, Index, IndexEntry};
 
 #[cfg(any(test, debug_assertions))]
@@ -172,7 +172,7 @@ impl Store {
         for other in data.stores()?.into_iter().filter(|other| *other != number) {
             remove_store(&data, engine.as_ref(), other)?;
         }
-        checksummed_file::remove_temporary(data.fs().as_ref(), &data.current_path())?;
+        data.remove_temporary_current()?;
         obsolete_files::delete_unreferenced(&super_version)?;
         let store = Store {
             data,
@@ -256,9 +256,9 @@ impl Store {
         let super_version = self.super_version();
         let log: u64 = self.log.segments().iter().map(|segment| segment.bytes).sum();
         let fs = self.data.fs();
-        let dir = index_dir(&self.data, super_version.number);
+        let dir = self.data.index_dir(super_version.number);
         let mut bytes = log + super_version.values.bytes();
-        for name in fs.list(&dir).map_err(checksummed_file::io_error("list", &dir))? {
+        for name in fs.list(&dir).map_err(io_error("list", &dir))? {
             // Compaction may have just deleted the file.
             bytes += fs.len(&dir.join(name)).unwrap_or(0);
         }
@@ -272,7 +272,7 @@ impl Store {
             .data
             .fs()
             .space(dir)
-            .map_err(checksummed_file::io_error("get the free space of", dir))?)
+            .map_err(io_error("get the free space of", dir))?)
     }
 
     /// Replaces the live store by a staged snapshot, atomically: after a crash, the node has the old store or the new one.
@@ -296,9 +296,13 @@ impl Store {
             purged.is_none_or(|purged| purged.index <= applied.index),
             "I8: cannot install a snapshot that ends at {applied}, the log is purged up to {purged:?}"
         );
+        if planted(Bug::InstallNotAtomic) {
+            let path = self.data.current_path();
+            self.data.fs().remove(&path).map_err(io_error("remove", &path))?;
+        }
         // Crash before the rename in `write_current`: the old store is live, and the next open deletes the new one. Crash after
         // it: the new store is live, and its `installed_at` allows a log that ends before `applied`.
-        write_current(&self.data, super_version.number)?;
+        self.data.write_current(super_version.number)?;
         staged.keep();
         self.next_value
             .fetch_max(first_free_value_segment(&super_version), Ordering::Relaxed);
@@ -364,10 +368,10 @@ fn open_super_version(
     log: &Log,
     corrupt_files: &CorruptFiles,
 ) -> Result<SuperVersion, StoreError> {
-    let values_dir = values_dir(data, number);
+    let values_dir = data.values_dir(number);
     let values =
         ValueSegments::open(data.fs(), &values_dir).map_err(|e| StoreError::values(&values_dir, e))?;
-    let index = engine.open(&index_dir(data, number))?;
+    let index = engine.open(&data.index_dir(number))?;
     Ok(SuperVersion {
         number,
         index,
@@ -384,11 +388,8 @@ fn open_super_version(
 /// acknowledged entries would be forgotten.
 fn find_current_store(data: &DataDir) -> Result<Option<u64>, StoreError> {
     let fs = data.fs().as_ref();
-    let exists = |dir: &Path| {
-        fs.exists(dir)
-            .map_err(checksummed_file::io_error("look for", dir))
-    };
-    let Some(number) = read_current(fs, data)? else {
+    let exists = |dir: &Path| fs.exists(dir).map_err(io_error("look for", dir));
+    let Some(number) = data.read_current()? else {
         if data.stores()?.iter().any(|number| *number != 1) {
             return Err(incomplete_data_dir(data, "CURRENT is missing, but there is data"));
         }
@@ -399,11 +400,7 @@ fn find_current_store(data: &DataDir) -> Result<Option<u64>, StoreError> {
         return Err(incomplete_data_dir(data, &reason));
     }
     let log_dir = data.log_dir();
-    let has_log = exists(&log_dir)?
-        && !fs
-            .list(&log_dir)
-            .map_err(checksummed_file::io_error("list", &log_dir))?
-            .is_empty();
+    let has_log = exists(&log_dir)? && !fs.list(&log_dir).map_err(io_error("list", &log_dir))?.is_empty();
     if !has_log {
         return Err(incomplete_data_dir(
             data,
@@ -420,10 +417,10 @@ fn create_first(data: &DataDir, engine: &dyn Engine, log: &RecoveryReport) -> Re
         return Err(incomplete_data_dir(data, "CURRENT is missing, but there is data"));
     }
     remove_store(data, engine, 1)?;
-    create_store_dir(data, 1)?;
-    drop(engine.open(&index_dir(data, 1))?);
-    sync_store_dir(data, 1)?;
-    write_current(data, 1)?;
+    data.create_store_dir(1)?;
+    drop(engine.open(&data.index_dir(1))?);
+    data.sync_store_dir(1)?;
+    data.write_current(1)?;
     Ok(1)
 }
 
@@ -434,66 +431,11 @@ fn incomplete_data_dir(data: &DataDir, reason: &str) -> StoreError {
     }
 }
 
-/// Reads the store number from CURRENT; `None` if the file does not exist.
-pub(crate) fn read_current(fs: &dyn Fs, data: &DataDir) -> Result<Option<u64>, StoreError> {
-    let path = data.current_path();
-    match checksummed_file::read(fs, &path, "current")? {
-        Some(fields) => Ok(Some(checksummed_file::field(&path, &fields, "store")?)),
-        None => Ok(None),
-    }
-}
-
-fn write_current(data: &DataDir, number: u64) -> Result<(), StoreError> {
-    let (fs, path) = (data.fs().as_ref(), data.current_path());
-    if planted(Bug::InstallNotAtomic) && number > 1 {
-        fs.remove(&path)
-            .map_err(checksummed_file::io_error("remove", &path))?;
-    }
-    let fields = vec![("store".to_owned(), number.to_string())];
-    Ok(checksummed_file::write(fs, &path, "current", &fields)?)
-}
-
-fn create_store_dir(data: &DataDir, number: u64) -> Result<(), StoreError> {
-    for dir in [values_dir(data, number), index_dir(data, number)] {
-        data.fs()
-            .create_dir_all(&dir)
-            .map_err(checksummed_file::io_error("create", &dir))?;
-    }
-    Ok(())
-}
-
-/// Syncs the directories of a store, so that their entries are durable.
-fn sync_store_dir(data: &DataDir, number: u64) -> Result<(), StoreError> {
-    let dir = data.store_dir(number);
-    for dir in [values_dir(data, number).as_path(), &dir, data.path()] {
-        data.fs()
-            .sync_dir(dir)
-            .map_err(checksummed_file::io_error("sync", dir))?;
-    }
-    Ok(())
-}
-
 fn remove_store(data: &DataDir, engine: &dyn Engine, number: u64) -> Result<(), StoreError> {
     let dir = data.store_dir(number);
-    if data
-        .fs()
-        .exists(&dir)
-        .map_err(checksummed_file::io_error("look for", &dir))?
-    {
-        data.fs()
-            .remove_dir_all(&dir)
-            .map_err(checksummed_file::io_error("remove", &dir))?;
+    if data.fs().exists(&dir).map_err(io_error("look for", &dir))? {
+        data.fs().remove_dir_all(&dir).map_err(io_error("remove", &dir))?;
     }
-    engine.removed(&index_dir(data, number));
+    engine.removed(&data.index_dir(number));
     Ok(())
-}
-
-/// Returns the index directory of a store.
-pub(crate) fn index_dir(data: &DataDir, number: u64) -> PathBuf {
-    data.store_dir(number).join("index")
-}
-
-/// Returns the directory of the value segments of a store.
-pub(crate) fn values_dir(data: &DataDir, number: u64) -> PathBuf {
-    data.store_dir(number).join("values")
 }

@@ -14,10 +14,8 @@ use super::apply::account;
 use super::corruption::CorruptFiles;
 use super::error::StoreError;
 use super::super_version::SuperVersion;
-use super::{
-    Store, StoreOptions, create_store_dir, index_dir, open_super_version, sync_store_dir, values_dir,
-};
-use crate::membership::DataDir;
+use super::{Store, StoreOptions, open_super_version};
+use crate::data_dir::DataDir;
 use crate::storage::index::{AppliedState, Engine, Index, IndexEntry, Lease, ValueLocation, WriteSet};
 
 /// Level of the value segments of a snapshot: one sorted run over the whole key space.
@@ -88,8 +86,8 @@ impl Store {
             kept: AtomicBool::new(false),
             abandoned_stores: self.abandoned_stores.clone(),
         };
-        create_store_dir(&self.data, number)?;
-        let index = self.engine.open(&index_dir(&self.data, number))?;
+        self.data.create_store_dir(number)?;
+        let index = self.engine.open(&self.data.index_dir(number))?;
         // Continue the ids of the live store, so that no id is ever reused.
         let next_value_segment = self.index().state().next_value_segment;
         Ok(SnapshotStager {
@@ -226,7 +224,7 @@ impl SnapshotStager {
             ..
         } = self;
         drop(index);
-        sync_store_dir(&data, dir_guard.number)?;
+        data.sync_store_dir(dir_guard.number)?;
         let super_version =
             open_super_version(&data, engine.as_ref(), dir_guard.number, &log, &corrupt_files)?;
         let found = super_version.index.state();
@@ -271,7 +269,7 @@ impl SnapshotStager {
     }
 
     fn values_dir(&self) -> PathBuf {
-        values_dir(&self.data, self.dir_guard.number)
+        self.data.values_dir(self.dir_guard.number)
     }
 
     fn values_error(&self, error: nezha_gc::Error) -> StoreError {

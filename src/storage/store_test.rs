@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use nezha_vlog::fs::{CrashFs, OsFs};
+use nezha_vlog::fs::{CrashFs, Fs, OsFs};
 use nezha_vlog::{Command, Entry, Payload, RecoveryCase, Vote};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nezha_gc::plan::{GcJob, GcReason};
-use nezha_vlog::fs::{CrashFs, DiskSpace, File};
+use nezha_vlog::fs::{CrashFs, DiskSpace, File, Fs};
 use nezha_vlog::{Command, Payload};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;

@@ -1,10 +1,11 @@
 //! Files of the log's segments: creates them, and caches open files and the offset tables of sealed segments.
 
-use std::collections::HashMap;
 use std::hash::Hash;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::error::{DecodeError, Error};
 use crate::format::{FooterSummary, SEGMENT_HEADER_LEN, SUMMARY_LEN, SegmentHeader, segment_path};
@@ -57,8 +58,8 @@ impl OffsetTable {
 pub(crate) struct SegmentFiles {
     pub(crate) fs: Arc<dyn Fs>,
     pub(crate) dir: PathBuf,
-    files: Mutex<LruCache<SegmentId, Arc<dyn File>>>,
-    offset_tables: Mutex<LruCache<SegmentId, Arc<OffsetTable>>>,
+    files: Mutex<WeightedCache<SegmentId, Arc<dyn File>>>,
+    offset_tables: Mutex<WeightedCache<SegmentId, Arc<OffsetTable>>>,
 }
 
 impl SegmentFiles {
@@ -71,14 +72,14 @@ impl SegmentFiles {
         SegmentFiles {
             fs,
             dir,
-            files: Mutex::new(LruCache::new(open_files_max)),
-            offset_tables: Mutex::new(LruCache::new(table_bytes_max)),
+            files: Mutex::new(WeightedCache::new(open_files_max)),
+            offset_tables: Mutex::new(WeightedCache::new(table_bytes_max)),
         }
     }
 
     /// Returns the file of a segment, open for reading. Errors: `NoSuchSegment`; `Io`.
     pub(crate) fn file(&self, segment: SegmentId) -> Result<Arc<dyn File>, Error> {
-        if let Some(file) = lock(&self.files).get(&segment) {
+        if let Some(file) = self.files.lock().get(&segment) {
             return Ok(file);
         }
         let path = segment_path(&self.dir, segment);
@@ -90,19 +91,19 @@ impl SegmentFiles {
                 source,
             },
         })?;
-        lock(&self.files).insert(segment, file.clone(), 1);
+        self.files.lock().insert(segment, file.clone(), 1);
         Ok(file)
     }
 
     /// Removes a segment from the caches.
     pub(crate) fn evict(&self, segment: SegmentId) {
-        lock(&self.files).remove(&segment);
-        lock(&self.offset_tables).remove(&segment);
+        self.files.lock().remove(&segment);
+        self.offset_tables.lock().remove(&segment);
     }
 
     /// Returns the offset table of a sealed segment.
     pub(crate) fn offset_table(&self, segment: SegmentId) -> Result<Arc<OffsetTable>, Error> {
-        if let Some(table) = lock(&self.offset_tables).get(&segment) {
+        if let Some(table) = self.offset_tables.lock().get(&segment) {
             return Ok(table);
         }
         let file = self.file(segment)?;
@@ -130,7 +131,7 @@ impl SegmentFiles {
 
     pub(crate) fn cache_offset_table(&self, segment: SegmentId, table: Arc<OffsetTable>) {
         let bytes = 64 + 4 * table.offsets.len() as u64;
-        lock(&self.offset_tables).insert(segment, table, bytes);
+        self.offset_tables.lock().insert(segment, table, bytes);
     }
 
     /// Offset of the frame of the entry at `index` in a sealed segment.
@@ -151,82 +152,50 @@ impl SegmentFiles {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .expect("no thread panics while it holds a file cache")
-}
-
 /// A least-recently-used cache with a limit on the total weight of its items. It always keeps the newest item.
 #[derive(Debug)]
-struct LruCache<K, V> {
-    items: HashMap<K, Item<V>>,
+struct WeightedCache<K: Hash + Eq, V> {
+    items: lru::LruCache<K, (V, u64)>,
     weight: u64,
     weight_max: u64,
-    clock: u64,
 }
 
-#[derive(Debug)]
-struct Item<V> {
-    value: V,
-    weight: u64,
-    last_used: u64,
-}
-
-impl<K: Hash + Eq + Copy, V: Clone> LruCache<K, V> {
-    fn new(weight_max: u64) -> LruCache<K, V> {
-        LruCache {
-            items: HashMap::new(),
+impl<K: Hash + Eq, V: Clone> WeightedCache<K, V> {
+    fn new(weight_max: u64) -> Self {
+        Self {
+            items: lru::LruCache::unbounded(),
             weight: 0,
             weight_max,
-            clock: 0,
         }
     }
 
     fn get(&mut self, key: &K) -> Option<V> {
-        self.clock += 1;
-        let item = self.items.get_mut(key)?;
-        item.last_used = self.clock;
-        Some(item.value.clone())
+        self.items.get(key).map(|(value, _)| value.clone())
     }
 
     fn remove(&mut self, key: &K) {
-        let removed = self.items.remove(key);
-        self.weight -= removed.map_or(0, |item| item.weight);
+        self.weight -= self.items.pop(key).map_or(0, |(_, weight)| weight);
     }
 
     fn insert(&mut self, key: K, value: V, weight: u64) {
-        self.clock += 1;
+        self.remove(&key);
         self.weight += weight;
-        let item = Item {
-            value,
-            weight,
-            last_used: self.clock,
-        };
-        if let Some(replaced) = self.items.insert(key, item) {
-            self.weight -= replaced.weight;
+        while self.weight > self.weight_max
+            && let Some((_, (_, evicted))) = self.items.pop_lru()
+        {
+            self.weight -= evicted;
         }
-        while self.weight > self.weight_max && self.items.len() > 1 {
-            // Linear, but only after a miss, which reads from a file anyway.
-            let oldest = self
-                .items
-                .iter()
-                .min_by_key(|(_, item)| item.last_used)
-                .map(|(key, _)| *key);
-            if let Some(key) = oldest {
-                self.remove(&key);
-            }
-        }
+        self.items.put(key, (value, weight));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::LruCache;
+    use super::WeightedCache;
 
     #[test]
     fn the_least_recently_used_item_is_evicted_first() {
-        let mut cache = LruCache::new(10);
+        let mut cache = WeightedCache::new(10);
         cache.insert(1, "a", 4);
         cache.insert(2, "b", 4);
         assert_eq!(cache.get(&1), Some("a"));

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
+use crate::data_dir::{Identity, PeerError, Peers};
 use crate::env::Executor;
-use crate::membership::{Identity, PeerError, Peers};
 use crate::raft::types::NodeId;
 
 /// Exit code if the cluster rejects the data directory.

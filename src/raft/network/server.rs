@@ -20,7 +20,7 @@ use super::failures::PeerFailures;
 use super::heartbeat::LeaderConfirmation;
 use super::identity::PeerIdentity;
 use crate::config::addr_problem;
-use crate::membership::RecordError;
+use crate::data_dir::RecordError;
 use crate::raft::codec::{
     check_sequence, entry_from_peer, log_id_from_peer, log_id_to_peer, vote_from_peer, vote_to_peer,
 };

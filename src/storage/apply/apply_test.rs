@@ -20,7 +20,7 @@ use nezha_vlog::{Command, Payload};
 use prost::Message;
 
 use super::*;
-use crate::membership::DataDir;
+use crate::data_dir::DataDir;
 use crate::storage::index::{Engine, MapEngine, RocksEngine, RocksOptions, ScanItem, ScanRange};
 use crate::storage::store_test::{Node, options};
 use crate::storage::txn::{OperationResult, RangeRead, TxnResult, prepare};

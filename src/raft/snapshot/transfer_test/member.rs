@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::data_dir::{DataDir, Identity};
 use crate::env::Executor;
-use crate::membership::{DataDir, Identity};
 use crate::raft::network::PeerIdentity;
 use crate::raft::raft_test::Node;
 use crate::raft::snapshot::receiver::SnapshotParts;

@@ -26,7 +26,7 @@ fn an_identity_is_created_once_and_read_back() {
     assert_eq!(data.identity().unwrap(), Some(identity()));
     assert!(matches!(
         data.create_identity(&identity()),
-        Err(IdentityError::Exists { .. })
+        Err(DataDirError::Exists { .. })
     ));
     drop(data);
     assert_eq!(
@@ -71,10 +71,7 @@ fn names_that_would_break_the_file_are_rejected() {
             ..identity()
         };
         assert!(
-            matches!(
-                data.create_identity(&identity),
-                Err(IdentityError::BadName { .. })
-            ),
+            matches!(data.create_identity(&identity), Err(DataDirError::BadName { .. })),
             "{name:?}"
         );
     }
@@ -86,7 +83,7 @@ fn a_second_process_is_rejected_with_the_first_ones_pid() {
     let first = DataDir::open(dir.path()).unwrap();
     let error = DataDir::open(dir.path()).unwrap_err();
     assert!(
-        matches!(error, IdentityError::Locked { holder: Some(pid), .. } if pid == std::process::id()),
+        matches!(error, DataDirError::Locked { holder: Some(pid), .. } if pid == std::process::id()),
         "{error}"
     );
     assert!(error.to_string().contains("stop that process"), "{error}");
@@ -102,7 +99,7 @@ fn data_without_identity_is_rejected() {
         let data = DataDir::open(dir.path()).unwrap();
         let error = data.identity().unwrap_err();
         assert!(
-            matches!(&error, IdentityError::Missing { found: f, .. } if f == found),
+            matches!(&error, DataDirError::Missing { found: f, .. } if f == found),
             "{error}"
         );
         assert!(error.to_string().contains("kvctl member remove"), "{error}");
@@ -123,10 +120,10 @@ fn the_directory_of_another_node_or_cluster_is_rejected() {
     data.expect(&identity(), Some("n2"), Some(0xc1)).unwrap();
     data.expect(&identity(), None, None).unwrap();
     let error = data.expect(&identity(), Some("n3"), Some(0xc1)).unwrap_err();
-    assert!(matches!(error, IdentityError::OtherNode { .. }), "{error}");
+    assert!(matches!(error, DataDirError::OtherNode { .. }), "{error}");
     assert!(error.to_string().contains("--name n2"), "{error}");
     let error = data.expect(&identity(), Some("n2"), Some(0xc2)).unwrap_err();
-    assert!(matches!(error, IdentityError::OtherCluster { .. }), "{error}");
+    assert!(matches!(error, DataDirError::OtherCluster { .. }), "{error}");
 }
 
 #[test]
@@ -143,12 +140,12 @@ fn a_flipped_bit_in_identity_or_peers_is_rejected_by_file() {
     }
     let error = data.identity().unwrap_err();
     assert!(
-        matches!(&error, IdentityError::Corruption { path, .. } if path.ends_with("IDENTITY")),
+        matches!(&error, DataDirError::Corruption { path, .. } if path.ends_with("IDENTITY")),
         "{error}"
     );
     let error = data.peers().unwrap_err();
     assert!(
-        matches!(&error, IdentityError::Corruption { path, .. } if path.ends_with("PEERS")),
+        matches!(&error, DataDirError::Corruption { path, .. } if path.ends_with("PEERS")),
         "{error}"
     );
 }
@@ -320,7 +317,7 @@ fn a_dangling_link_is_named() {
     let link = dir.path().join("data");
     std::os::unix::fs::symlink("/no/such/disk", &link).unwrap();
     let error = DataDir::open(&link).unwrap_err();
-    assert!(matches!(error, IdentityError::DanglingLink { .. }), "{error}");
+    assert!(matches!(error, DataDirError::DanglingLink { .. }), "{error}");
     assert!(error.to_string().contains("/no/such/disk"), "{error}");
 }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! nezha <kind> <format version>\n
-//! <field> <value>\n            any number
+//! <content as JSON>\n
 //! crc32 <8 hex digits>\n       CRC-32 of everything before this line
 //! ```
 //! They are readable, but an edited file fails its checksum.
@@ -11,21 +11,25 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use nezha_vlog::fs::Fs;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use super::error::IdentityError;
+use super::error::{DataDirError, io_error};
 
 /// Format version of all of these files.
-pub(crate) const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 const TEMPORARY_SUFFIX: &str = ".tmp";
 /// Far above the size of any of these files.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// Fields of a file in order; a name may occur more than once.
-pub(crate) type Fields = Vec<(String, String)>;
-
 /// Replaces `path` atomically and durably: after a crash, it has the old content or the new one.
-pub(crate) fn write(fs: &dyn Fs, path: &Path, kind: &str, fields: &Fields) -> Result<(), IdentityError> {
-    let bytes = encode(kind, fields);
+pub(super) fn write(
+    fs: &dyn Fs,
+    path: &Path,
+    kind: &str,
+    content: &impl Serialize,
+) -> Result<(), DataDirError> {
+    let bytes = encode(kind, content);
     remove_temporary(fs, path)?;
     let temporary = temporary_path(path);
     let file = fs.create(&temporary).map_err(io_error("create", &temporary))?;
@@ -40,7 +44,7 @@ pub(crate) fn write(fs: &dyn Fs, path: &Path, kind: &str, fields: &Fields) -> Re
 }
 
 /// Removes the temporary file of an unfinished [`write`] of `path`.
-pub(crate) fn remove_temporary(fs: &dyn Fs, path: &Path) -> Result<(), IdentityError> {
+pub(super) fn remove_temporary(fs: &dyn Fs, path: &Path) -> Result<(), DataDirError> {
     let temporary = temporary_path(path);
     if fs.exists(&temporary).map_err(io_error("look for", &temporary))? {
         fs.remove(&temporary).map_err(io_error("remove", &temporary))?;
@@ -49,7 +53,11 @@ pub(crate) fn remove_temporary(fs: &dyn Fs, path: &Path) -> Result<(), IdentityE
 }
 
 /// Reads `path`; `None` if the file does not exist.
-pub(crate) fn read(fs: &dyn Fs, path: &Path, kind: &str) -> Result<Option<Fields>, IdentityError> {
+pub(super) fn read<T: DeserializeOwned>(
+    fs: &dyn Fs,
+    path: &Path,
+    kind: &str,
+) -> Result<Option<T>, DataDirError> {
     let file = match fs.open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -65,21 +73,15 @@ pub(crate) fn read(fs: &dyn Fs, path: &Path, kind: &str) -> Result<Option<Fields
     decode(path, kind, &bytes).map(Some)
 }
 
-fn encode(kind: &str, fields: &Fields) -> Vec<u8> {
-    let mut text = format!("nezha {kind} {VERSION}\n");
-    for (name, value) in fields {
-        assert!(
-            !value.contains('\n'),
-            "field {name} of a {kind} file has a line break"
-        );
-        text.push_str(&format!("{name} {value}\n"));
-    }
+fn encode(kind: &str, content: &impl Serialize) -> Vec<u8> {
+    let json = serde_json::to_string_pretty(content).expect("the content has only numbers and text");
+    let mut text = format!("nezha {kind} {VERSION}\n{json}\n");
     let crc = crc32fast::hash(text.as_bytes());
     text.push_str(&format!("crc32 {crc:08x}\n"));
     text.into_bytes()
 }
 
-fn decode(path: &Path, kind: &str, bytes: &[u8]) -> Result<Fields, IdentityError> {
+fn decode<T: DeserializeOwned>(path: &Path, kind: &str, bytes: &[u8]) -> Result<T, DataDirError> {
     // Verify the checksum before parsing anything.
     let body_len = bytes.len().saturating_sub("crc32 00000000\n".len());
     let (body, seal) = bytes.split_at(body_len);
@@ -93,8 +95,7 @@ fn decode(path: &Path, kind: &str, bytes: &[u8]) -> Result<Fields, IdentityError
     }
     let text = str::from_utf8(body)
         .map_err(|e| corruption(path, e.valid_up_to() as u64, "invalid UTF-8".to_owned()))?;
-    let mut lines = text.lines();
-    let head = lines.next().unwrap_or_default();
+    let (head, json) = text.split_once('\n').unwrap_or_default();
     let Some(version) = head.strip_prefix(&format!("nezha {kind} ")) else {
         return Err(corruption(
             path,
@@ -105,7 +106,7 @@ fn decode(path: &Path, kind: &str, bytes: &[u8]) -> Result<Fields, IdentityError
     match version.parse() {
         Ok(VERSION) => {}
         Ok(found) => {
-            return Err(IdentityError::UnknownVersion {
+            return Err(DataDirError::UnknownVersion {
                 path: path.into(),
                 found,
                 supported: VERSION,
@@ -113,41 +114,15 @@ fn decode(path: &Path, kind: &str, bytes: &[u8]) -> Result<Fields, IdentityError
         }
         Err(_) => return Err(corruption(path, 0, format!("invalid version {version:?}"))),
     }
-    lines
-        .map(|line| match line.split_once(' ') {
-            Some((name, value)) => Ok((name.to_owned(), value.to_owned())),
-            None => Err(corruption(path, 0, format!("line {line:?} has no value"))),
-        })
-        .collect()
+    serde_json::from_str(json).map_err(|error| corruption(path, 0, error.to_string()))
 }
 
-/// Returns the value of field `name`, parsed.
-pub(crate) fn field<T: std::str::FromStr>(
-    path: &Path,
-    fields: &Fields,
-    name: &str,
-) -> Result<T, IdentityError> {
-    let value = fields
-        .iter()
-        .find(|(field, _)| field == name)
-        .map(|(_, value)| value);
-    let value = value.ok_or_else(|| corruption(path, 0, format!("missing field {name}")))?;
-    value
-        .parse()
-        .map_err(|_| corruption(path, 0, format!("invalid value {value:?} of field {name}")))
-}
-
-pub(crate) fn corruption(path: &Path, offset: u64, reason: String) -> IdentityError {
-    IdentityError::Corruption {
+fn corruption(path: &Path, offset: u64, reason: String) -> DataDirError {
+    DataDirError::Corruption {
         path: path.into(),
         offset,
         reason,
     }
-}
-
-pub(crate) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
-    let path = path.to_path_buf();
-    move |source| IdentityError::Io { action, path, source }
 }
 
 fn temporary_path(path: &Path) -> PathBuf {
@@ -160,24 +135,24 @@ fn temporary_path(path: &Path) -> PathBuf {
 mod tests {
     //! Goal: every truncation and every flipped bit is detected. Method: all of them.
 
+    use serde_json::{Value, json};
+
     use super::*;
 
     #[test]
     fn golden_text() {
-        let fields = vec![("id".to_owned(), "7".to_owned())];
+        let fields = json!({ "id": 7 });
         assert_eq!(
             String::from_utf8(encode("peers", &fields)).unwrap(),
-            "nezha peers 2\nid 7\ncrc32 135f71f9\n"
+            "nezha peers 3\n{\n  \"id\": 7\n}\ncrc32 68d32577\n"
         );
     }
 
     #[test]
     fn every_truncation_and_flipped_bit_is_detected() {
         let path = Path::new("IDENTITY");
-        let fields = vec![
-            ("node_id".to_owned(), "3".to_owned()),
-            ("name".to_owned(), "n 3".to_owned()),
-        ];
+        let fields = json!({ "node_id": u64::MAX, "name": "n 3" });
+        let decode = decode::<Value>;
         let bytes = encode("identity", &fields);
         assert_eq!(decode(path, "identity", &bytes).unwrap(), fields);
         assert!(decode(path, "peers", &bytes).is_err(), "another kind");
@@ -199,11 +174,11 @@ mod tests {
         let mut text = "nezha identity 9\n".to_owned();
         let crc = crc32fast::hash(text.as_bytes());
         text.push_str(&format!("crc32 {crc:08x}\n"));
-        let error = decode(Path::new("IDENTITY"), "identity", text.as_bytes()).unwrap_err();
+        let error = decode::<Value>(Path::new("IDENTITY"), "identity", text.as_bytes()).unwrap_err();
         assert!(
             matches!(
                 error,
-                IdentityError::UnknownVersion {
+                DataDirError::UnknownVersion {
                     found: 9,
                     supported: VERSION,
                     ..

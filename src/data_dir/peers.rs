@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use nezha_vlog::fs::Fs;
 use parking_lot::{Mutex, MutexGuard};
+use serde::{Deserialize, Serialize};
 
 use super::checksummed_file;
-use super::error::{IdentityError, REPLACE_NODE};
+use super::error::{DataDirError, REPLACE_NODE};
 
 const PEERS: &str = "PEERS";
 
@@ -39,7 +40,7 @@ struct Known {
 }
 
 /// Records about one other member.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct Peer {
     /// Incarnation of its data directory.
     incarnation: u64,
@@ -130,7 +131,7 @@ pub enum RecordError {
     Rejected(#[from] PeerError),
     /// Writing the file failed.
     #[error(transparent)]
-    Identity(#[from] IdentityError),
+    DataDir(#[from] DataDirError),
 }
 
 /// Which of two members runs with an older copy of its data directory.
@@ -145,21 +146,9 @@ pub enum OlderCopy {
 }
 
 impl Peers {
-    pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path) -> Result<Peers, IdentityError> {
+    pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path) -> Result<Peers, DataDirError> {
         let path = dir.join(PEERS);
-        let mut peers = BTreeMap::new();
-        for (name, value) in checksummed_file::read(fs.as_ref(), &path, "peers")?.unwrap_or_default() {
-            match Peer::parse(&value) {
-                Some((id, peer)) if name == "peer" => peers.insert(id, peer),
-                _ => {
-                    return Err(checksummed_file::corruption(
-                        &path,
-                        0,
-                        format!("line {name} {value:?}"),
-                    ));
-                }
-            };
-        }
+        let peers = checksummed_file::read(fs.as_ref(), &path, "peers")?.unwrap_or_default();
         let known = Mutex::new(Known { peers, added: 0 });
         Ok(Peers {
             fs,
@@ -170,8 +159,8 @@ impl Peers {
     }
 
     /// Removes all records, because the directory becomes the only member of a new cluster.
-    pub(super) fn remove(fs: &dyn Fs, dir: &Path) -> Result<(), IdentityError> {
-        checksummed_file::write(fs, &dir.join(PEERS), "peers", &Vec::new())
+    pub(super) fn remove(fs: &dyn Fs, dir: &Path) -> Result<(), DataDirError> {
+        checksummed_file::write(fs, &dir.join(PEERS), "peers", &Known::default().peers)
     }
 
     /// Returns the recorded incarnation of member `id`.
@@ -291,10 +280,8 @@ impl Peers {
         peer.check_incarnation(id, incarnation)?;
         change(&mut peer)?;
         next.insert(id, peer);
-        let line = |(id, peer): (&u64, &Peer)| ("peer".to_owned(), peer.line(*id));
-        let fields = next.iter().map(line).collect();
         // Log the error here, because the callers only retry.
-        checksummed_file::write(self.fs.as_ref(), &self.path, "peers", &fields).inspect_err(
+        checksummed_file::write(self.fs.as_ref(), &self.path, "peers", &next).inspect_err(
             |error| tracing::warn!(%error, "recording the start of a member failed, retrying"),
         )?;
         let mut known = self.lock();
@@ -315,33 +302,6 @@ impl Peers {
 }
 
 impl Peer {
-    /// `<id> <incarnation> <start> <own recorded> <own sent> <address>`; the address may be empty.
-    fn line(&self, id: u64) -> String {
-        let Peer {
-            incarnation,
-            start,
-            own_recorded,
-            own_sent,
-            addr,
-        } = self;
-        format!("{id} {incarnation} {start} {own_recorded} {own_sent} {addr}")
-    }
-
-    fn parse(line: &str) -> Option<(u64, Peer)> {
-        let mut fields = line.splitn(6, ' ');
-        let mut number = || fields.next()?.parse().ok();
-        let (id, incarnation, start) = (number()?, number()?, number()?);
-        let (own_recorded, own_sent) = (number()?, number()?);
-        let peer = Peer {
-            incarnation,
-            start,
-            own_recorded,
-            own_sent,
-            addr: fields.next()?.to_owned(),
-        };
-        Some((id, peer))
-    }
-
     fn check_incarnation(&self, id: u64, got: u64) -> Result<(), PeerError> {
         match self.incarnation {
             known if known == got => Ok(()),

@@ -1,0 +1,162 @@
+//! The file IDENTITY: the cluster and the member that a data directory belongs to.
+
+use nezha_vlog::fs::sync_parent;
+use serde::{Deserialize, Serialize};
+
+use super::error::{DataDirError, io_error};
+use super::{DataDir, Peers, checksummed_file};
+
+const IDENTITY: &str = "IDENTITY";
+const NAME_BYTES_MAX: usize = 128;
+
+/// Identity of a node. Written once, when its directory is created.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// Id of the cluster.
+    pub cluster_id: u64,
+    /// Id of the node in the cluster; never reused.
+    pub node_id: u64,
+    /// Random number that distinguishes this directory from others with the same node id. Above 0.
+    pub incarnation: u64,
+    /// Name of the node; 1 to 128 bytes, no control characters.
+    pub name: String,
+}
+
+impl Identity {
+    /// Creates an identity with a new incarnation.
+    pub fn fresh(cluster_id: u64, node_id: u64, name: &str) -> Identity {
+        let incarnation = rand::random_range(1..=u64::MAX);
+        Identity {
+            cluster_id,
+            node_id,
+            incarnation,
+            name: name.to_owned(),
+        }
+    }
+
+    fn validate(&self) -> Result<(), DataDirError> {
+        let bad = self.name.is_empty()
+            || self.name.len() > NAME_BYTES_MAX
+            || self.name.chars().any(char::is_control);
+        if bad {
+            return Err(DataDirError::BadName {
+                name: self.name.clone(),
+                bytes_max: NAME_BYTES_MAX,
+            });
+        }
+        Ok(())
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct IdentityFile {
+    identity: Identity,
+    /// Differs from the current id after `kvd recover`. The configuration may still list the first members, from which it is derived.
+    first_cluster_id: u64,
+    /// Whether `kvd recover` has started and not finished.
+    is_recovering: bool,
+}
+
+impl DataDir {
+    /// Reads the identity; `None` if the directory contains no data.
+    ///
+    /// Errors: `Missing` if there is data without an identity, `UnknownVersion`, `Corruption`.
+    pub fn identity(&self) -> Result<Option<Identity>, DataDirError> {
+        match self.read_identity()? {
+            Some(file) if file.is_recovering => Err(DataDirError::Recovering {
+                dir: self.path.clone(),
+            }),
+            found => Ok(found.map(|file| file.identity)),
+        }
+    }
+
+    fn read_identity(&self) -> Result<Option<IdentityFile>, DataDirError> {
+        let file = checksummed_file::read(self.fs.as_ref(), &self.path.join(IDENTITY), "identity")?;
+        if file.is_none()
+            && let Some(found) = self.find_data()?
+        {
+            let dir = self.path.clone();
+            return Err(DataDirError::Missing { dir, found });
+        }
+        Ok(file)
+    }
+
+    fn write_identity(&self, identity: &Identity, is_recovering: bool) -> Result<(), DataDirError> {
+        let old = self.read_identity()?;
+        let file = IdentityFile {
+            identity: identity.clone(),
+            first_cluster_id: old.map_or(identity.cluster_id, |old| old.first_cluster_id),
+            is_recovering,
+        };
+        checksummed_file::write(self.fs.as_ref(), &self.path.join(IDENTITY), "identity", &file)
+    }
+
+    /// Like [`DataDir::identity`], but also returns the identity of an interrupted recovery.
+    pub fn identity_to_recover(&self) -> Result<Option<Identity>, DataDirError> {
+        Ok(self.read_identity()?.map(|file| file.identity))
+    }
+
+    /// Replaces the identity by that of a new cluster, and removes the records of the old members. The directory cannot
+    /// be used until [`DataDir::finish_recovery`].
+    pub fn begin_recovery(&self, identity: &Identity) -> Result<(), DataDirError> {
+        self.write_identity(identity, true)?;
+        Peers::remove(self.fs.as_ref(), &self.path)
+    }
+
+    /// Removes the marker of an unfinished recovery.
+    pub fn finish_recovery(&self) -> Result<(), DataDirError> {
+        let identity = self.identity_to_recover()?;
+        identity.map_or(Ok(()), |identity| self.write_identity(&identity, false))
+    }
+
+    /// Writes the identity of a new directory; durable on return.
+    pub fn create_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
+        identity.validate()?;
+        if self.identity()?.is_some() {
+            return Err(DataDirError::Exists {
+                dir: self.path.clone(),
+            });
+        }
+        self.write_identity(identity, false)?;
+        // The process that created the directory may have been killed before it was durable.
+        sync_parent(self.fs.as_ref(), &self.path)
+            .map_err(io_error("sync the parent directory of", &self.path))
+    }
+
+    /// Checks that the identity is that of node `name` of cluster `cluster_id` (`None`: any).
+    pub fn expect(
+        &self,
+        found: &Identity,
+        name: Option<&str>,
+        cluster_id: Option<u64>,
+    ) -> Result<(), DataDirError> {
+        if let Some(wanted) = cluster_id.filter(|wanted| *wanted != found.cluster_id)
+            && self.read_identity()?.map(|file| file.first_cluster_id) != Some(wanted)
+        {
+            return Err(DataDirError::OtherCluster {
+                dir: self.path.clone(),
+                found: found.cluster_id,
+                wanted,
+            });
+        }
+        if let Some(wanted) = name.filter(|wanted| *wanted != found.name) {
+            return Err(DataDirError::OtherNode {
+                dir: self.path.clone(),
+                found: found.name.clone(),
+                found_id: found.node_id,
+                wanted: wanted.to_owned(),
+            });
+        }
+        Ok(())
+    }
+
+    fn find_data(&self) -> Result<Option<String>, DataDirError> {
+        let names = self.fs.list(&self.path).map_err(io_error("list", &self.path))?;
+        let is_data = |name: &str| matches!(name, "CURRENT" | "PEERS" | "log") || name.starts_with("store-");
+        Ok(names
+            .iter()
+            .filter_map(|name| name.to_str())
+            .find(|name| is_data(name))
+            .map(str::to_owned))
+    }
+}

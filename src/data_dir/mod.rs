@@ -1,0 +1,115 @@
+//! Data directory of a node: its identity, its lock, and the paths of its files.
+//!
+//! ```text
+//! data-dir/  IDENTITY   cluster id, node id, incarnation, name; written once
+//!            LOCK       held (flock) by the running process
+//!            PEERS      incarnations and starts of the other members (see peers)
+//!            CURRENT    names the live store (see stores)
+//!            log/  store-<n>/
+//! ```
+
+mod checksummed_file;
+#[cfg(test)]
+mod data_dir_test;
+mod error;
+mod identity;
+mod lock;
+mod peers;
+mod stores;
+
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use nezha_vlog::fs::{Fs, OsFs, create_dir_durable};
+
+pub(crate) use error::io_error;
+pub use error::{DataDirError, REPLACE_NODE};
+pub use identity::Identity;
+use lock::{LOCK, lock};
+pub use peers::{OlderCopy, PeerError, PeerRecords, Peers, RecordError, StartRecord};
+
+/// Data directory of a node, locked until it is dropped.
+#[derive(Debug)]
+pub struct DataDir {
+    fs: Arc<dyn Fs>,
+    path: PathBuf,
+    /// The kernel releases the lock when this file is closed, also if the process is killed.
+    _lock: Option<fs::File>,
+}
+
+impl DataDir {
+    /// Locks the directory, and creates it if needed.
+    ///
+    /// Errors: `Locked` if another process, or another `DataDir` in this process, has locked it.
+    pub fn open(path: &Path) -> Result<DataDir, DataDirError> {
+        DataDir::open_on(Arc::new(OsFs), path)
+    }
+
+    /// Like [`DataDir::open`], but accesses all files except LOCK through `on`, which must use the same files as the
+    /// operating system.
+    pub fn open_on(on: Arc<dyn Fs>, path: &Path) -> Result<DataDir, DataDirError> {
+        create_dir_durable(on.as_ref(), path).map_err(|error| match fs::read_link(path) {
+            Ok(target) => DataDirError::DanglingLink {
+                link: path.to_path_buf(),
+                target,
+            },
+            Err(_) => io_error("create", path)(error),
+        })?;
+        let lock = lock(path)?;
+        // The process id is only for error messages, so it is not synced.
+        let noted = lock
+            .set_len(0)
+            .and_then(|()| writeln!(&lock, "{}", std::process::id()));
+        noted.map_err(io_error("write", &path.join(LOCK)))?;
+        Ok(DataDir {
+            fs: on,
+            path: path.into(),
+            _lock: Some(lock),
+        })
+    }
+
+    /// Locks an existing directory without changing its files, for commands that read a stopped node.
+    pub fn open_existing(path: &Path) -> Result<DataDir, DataDirError> {
+        if !path.is_dir() {
+            return Err(io_error("open", path)(io::ErrorKind::NotFound.into()));
+        }
+        Ok(DataDir {
+            fs: Arc::new(OsFs),
+            path: path.into(),
+            _lock: Some(lock(path)?),
+        })
+    }
+
+    /// Opens a directory without locking it, and creates it if needed; for tests and simulations, whose files no other
+    /// process can access.
+    pub fn unlocked(fs: Arc<dyn Fs>, path: &Path) -> Result<DataDir, DataDirError> {
+        fs.create_dir_all(path).map_err(io_error("create", path))?;
+        Ok(DataDir {
+            fs,
+            path: path.into(),
+            _lock: None,
+        })
+    }
+
+    /// The directory.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The file system of the directory.
+    pub fn fs(&self) -> &Arc<dyn Fs> {
+        &self.fs
+    }
+
+    /// Directory of the Raft log.
+    pub fn log_dir(&self) -> PathBuf {
+        self.path.join("log")
+    }
+
+    /// Opens the file PEERS.
+    pub fn peers(&self) -> Result<Peers, DataDirError> {
+        Peers::open(Arc::clone(&self.fs), &self.path)
+    }
+}
