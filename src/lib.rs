@@ -9,6 +9,7 @@ mod env;
 mod gc;
 mod lease;
 mod local;
+mod logging;
 mod membership;
 mod metrics;
 mod node;
@@ -24,8 +25,8 @@ mod test_seeds;
 
 pub use config::{Config, Options};
 pub use local::{LocalOptions, run_local};
+pub use logging::flush_and_exit;
 pub use node::exit;
-pub use node::logging::flush_and_exit;
 pub use node::{Parts, run_process};
 pub use offline::{DumpFormat, OfflineError, Recovered, check, dump, recover};
 

@@ -180,7 +180,7 @@ impl Executor {
     /// Ends the process immediately, without running destructors. In a simulation, returns and ends the node soon.
     pub fn exit(&self, code: i32) {
         match &self.0 {
-            None => crate::node::logging::flush_and_exit(code),
+            None => crate::logging::flush_and_exit(code),
             Some(simulated) => simulated.exit(code),
         }
     }

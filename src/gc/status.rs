@@ -100,7 +100,7 @@ impl GcWorker {
             ..
         } = self.store.segment_stats(purgeable.index)?;
         let pinned = self.store.pinned_segments();
-        let corrupt = self.store.corrupt_segments();
+        let corrupt = self.store.corruption().quarantined();
         let mut levels = [LevelStats::default(); 3];
         for stat in &stats {
             let level = &mut levels[usize::from(stat.level)];

@@ -152,7 +152,7 @@ impl GcWorker {
                         break;
                     }
                     // The planner excludes the corrupt segment from now on, so there is no reason to wait.
-                    Err(JobError::Store(error)) if self.store.is_quarantined(&error) => {
+                    Err(JobError::Store(error)) if self.store.corruption().is_quarantined(&error) => {
                         tracing::warn!(%error, "gc job stopped at a corrupt segment, continuing with other segments");
                         self.state().last_error = Some(error.to_string());
                     }

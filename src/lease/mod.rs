@@ -25,7 +25,7 @@ use crate::raft::{RaftHandle, ReadError, ServerState};
 use crate::storage::index::Lease;
 use crate::storage::txn::Refusal;
 use crate::storage::{Store, command};
-use timers::Timers;
+use timers::{Timers, seconds_to_duration};
 
 /// Shortest TTL in seconds: shorter ones would end during an election.
 pub const TTL_MIN: i64 = 2;
@@ -359,10 +359,6 @@ impl Drop for Renewal<'_> {
     fn drop(&mut self) {
         self.lessor.state.lock().timers.end_renewal(self.id);
     }
-}
-
-fn seconds_to_duration(seconds: i64) -> Duration {
-    Duration::from_secs(seconds.max(0).cast_unsigned())
 }
 
 #[cfg(test)]

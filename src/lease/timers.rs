@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::seconds_to_duration;
 use crate::storage::index::Lease;
 
 /// Expiry of each lease.
@@ -181,6 +180,10 @@ impl Timers {
             }
         }
     }
+}
+
+pub(super) fn seconds_to_duration(seconds: i64) -> Duration {
+    Duration::from_secs(seconds.max(0).cast_unsigned())
 }
 
 #[cfg(test)]

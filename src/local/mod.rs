@@ -23,10 +23,8 @@ use tonic::transport::Endpoint;
 
 use crate::data_dir::{DataDir, DataDirError};
 use crate::node::exit;
-use crate::node::signals::StopSignals;
+use crate::node::signals::{SUPERVISED, StopSignals};
 
-/// Environment variable set for child processes: they end when their parent does.
-const SUPERVISED: &str = "KVD_SUPERVISED";
 /// Delay before a restart, initially and at most; it doubles with each restart.
 const RESTART_DELAY: Duration = Duration::from_millis(250);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -78,21 +76,6 @@ struct Member {
     dir: PathBuf,
     client: String,
     args: Vec<String>,
-}
-
-/// Ends this process when its parent `kvd local` ends: nodes without a supervisor would keep their ports.
-pub fn die_with_parent() {
-    if std::env::var_os(SUPERVISED).is_none() {
-        return;
-    }
-    let parent = rustix::process::getppid();
-    let asked = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
-    // The parent may have ended before the call.
-    if asked.is_err() || rustix::process::getppid() != parent {
-        tracing::warn!(
-            "cannot detect the end of the parent process; this node may continue to run without it"
-        );
-    }
 }
 
 /// Runs the cluster until a signal arrives or all nodes have ended. Returns the exit code.

@@ -1,8 +1,8 @@
 //! Creates, starts and stops the parts of a node.
 
 pub mod exit;
-pub mod logging;
 mod opening;
+mod parts;
 mod serve;
 mod tls;
 
@@ -16,7 +16,6 @@ use std::time::Duration;
 use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::client::Dialer;
 use nezha_tls::TlsAcceptor;
-use nezha_vlog::fs::{Fs, OsFs};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -25,13 +24,15 @@ use crate::data_dir::{DataDir, Identity};
 use crate::env::{Env, Listener, Transport};
 use crate::gc::{GcWorker, WriteController};
 use crate::lease::Lessor;
+use crate::logging;
 use crate::membership::BootstrapError;
 use crate::membership::announce::Announcer;
 use crate::membership::bootstrap::{self, Established};
 use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
 use crate::server::{self, Certificates, Leadership, NodeState, PeerPort, PeerRouter, Router, Services};
-use crate::storage::index::{Engine, NO_SPACE_LEFT, RocksEngine, RocksOptions};
-use crate::storage::{Store, StoreOptions};
+use crate::storage::Store;
+use crate::storage::index::NO_SPACE_LEFT;
+pub use parts::Parts;
 pub use serve::run_process;
 
 use exit::NodeError;
@@ -48,40 +49,6 @@ const PEER_PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Blocking threads for work other than scans: apply, log reads, point reads, administration.
 const BLOCKING_THREADS_SPARE: usize = 512;
-
-/// Replaceable parts of a node. [`Parts::new`] returns those of the production node; benchmarks and simulations replace some.
-pub struct Parts {
-    /// Storage engine of the index.
-    pub engine: Arc<dyn Engine>,
-    /// File system of log and values.
-    pub fs: Arc<dyn Fs>,
-    /// See [`StoreOptions::inline_value_max`].
-    pub inline_value_max: u32,
-    /// Version of the program, returned in the status of the node.
-    pub version: String,
-    /// Threads and network.
-    pub env: Env,
-    /// Lock the data directory; `false` only if no other process can access its files.
-    pub lock: bool,
-}
-
-impl Parts {
-    /// Returns the parts of the production node. `index_cache_bytes`: see [`Config::index_cache_bytes`].
-    pub fn new(index_cache_bytes: u64) -> Parts {
-        let options = RocksOptions {
-            block_cache_bytes: usize::try_from(index_cache_bytes).unwrap_or(usize::MAX),
-            ..RocksOptions::default()
-        };
-        Parts {
-            engine: Arc::new(RocksEngine::new(&options)),
-            fs: Arc::new(OsFs),
-            inline_value_max: StoreOptions::default().inline_value_max,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            env: Env::default(),
-            lock: true,
-        }
-    }
-}
 
 /// Runs a node until SIGTERM, SIGINT or SIGQUIT; a second signal ends the process immediately. Blocking.
 ///

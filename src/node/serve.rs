@@ -1,8 +1,8 @@
 //! Runs a node as a process: options, logging, panics, exit code.
 
-use super::{exit, logging};
+use super::{exit, signals};
 use crate::config::{Config, LogFormat, Options};
-use crate::local;
+use crate::logging;
 use crate::node::{self, Parts};
 
 /// Runs a node with the configuration from `options`, environment and file. Returns the exit code, with which the
@@ -22,7 +22,7 @@ pub fn run_process(program: &str, options: Options, parts: impl FnOnce(&Config) 
         return exit::USAGE;
     }
     end_on_panic();
-    local::die_with_parent();
+    signals::die_with_parent();
     let json = config.log_format == LogFormat::Json;
     let parts = parts(&config);
     let Err(error) = node::run(config, parts) else {

@@ -43,3 +43,21 @@ pub fn ignore_others() -> io::Result<()> {
     }
     Ok(())
 }
+
+/// Environment variable set for child processes: they end when their parent does.
+pub const SUPERVISED: &str = "KVD_SUPERVISED";
+
+/// Ends this process when its parent `kvd local` ends: nodes without a supervisor would keep their ports.
+pub fn die_with_parent() {
+    if std::env::var_os(SUPERVISED).is_none() {
+        return;
+    }
+    let parent = rustix::process::getppid();
+    let asked = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
+    // The parent may have ended before the call.
+    if asked.is_err() || rustix::process::getppid() != parent {
+        tracing::warn!(
+            "cannot detect the end of the parent process; this node may continue to run without it"
+        );
+    }
+}

@@ -7,8 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use super::log_reader::REPLICATION_BYTES;
 use crate::rate_limiter::{RateLimiter, UNBOUNDED};
+
+/// Maximum payload of a replication request in bytes. It allows large groups at the follower, and several requests fit
+/// into the window. A larger entry is sent alone.
+pub const REPLICATION_BYTES: u64 = 1 << 20;
 
 /// Minimum size of a limited request for log entries, in bytes.
 const REQUEST_BYTES_MIN: u64 = 64 << 10;

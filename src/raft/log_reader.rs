@@ -12,15 +12,11 @@ use openraft::OptionalSend;
 use openraft::storage::RaftLogReader;
 use tokio::sync::watch;
 
-use super::catch_up_limiter::CatchUpLimiter;
+use super::catch_up_limiter::{CatchUpLimiter, REPLICATION_BYTES};
 use super::codec::{entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vlog};
 use super::log_writer::to_io;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use crate::env::Executor;
-
-/// Maximum payload of a replication request in bytes. It allows large groups at the follower, and several requests fit
-/// into the window. A larger entry is sent alone.
-pub const REPLICATION_BYTES: u64 = 1 << 20;
 
 /// Maximum number of entries that apply reads at once.
 const APPLY_ENTRIES: u64 = 512;

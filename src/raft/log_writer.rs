@@ -1,58 +1,19 @@
 //! Log-writer thread: writes all queued entries as one group, syncs once, and notifies the waiting tasks.
 
-use std::collections::VecDeque;
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use nezha_vlog::{Error, Log, Seq, Writer};
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::write_stages::{first_with, push};
+use super::write_stages::GroupTimes;
 use crate::env::Executor;
-use crate::metrics::LOG_SYNC_SECONDS;
 
 /// Exit code after a failed write or sync of the log (I7).
 pub const EXIT_LOG_FAILED: i32 = 11;
-
-/// Number and total duration of the log's groups since the start of the process.
-#[derive(Debug, Default)]
-pub struct GroupTimes {
-    groups: AtomicU64,
-    nanos: AtomicU64,
-    /// Start and end of the last groups.
-    recent: Mutex<VecDeque<(Instant, Instant)>>,
-}
-
-impl GroupTimes {
-    pub(super) fn record(&self, took: Duration) {
-        let ended = Instant::now();
-        push(&mut self.recent.lock(), (ended - took, ended));
-        LOG_SYNC_SECONDS.observe(took.as_secs_f64());
-        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.nanos.fetch_add(nanos, Ordering::Relaxed);
-        self.groups.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Returns when the writer began to write the group that was durable at `durable`; `None` if it is too old.
-    pub(super) fn start_of(&self, durable: Instant) -> Option<Instant> {
-        let recent = self.recent.lock();
-        first_with(&recent, |(_, ended)| *ended >= durable).map(|(started, _)| *started)
-    }
-
-    /// Returns the number of groups and the sum of their durations in nanoseconds. The two values may differ by one
-    /// group.
-    pub fn sums(&self) -> (u64, u64) {
-        (
-            self.groups.load(Ordering::Relaxed),
-            self.nanos.load(Ordering::Relaxed),
-        )
-    }
-}
 
 /// Handle of the log-writer thread.
 pub struct LogWriter {

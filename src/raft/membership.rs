@@ -1,18 +1,16 @@
 //! Membership changes. A change is rejected if the new voters would have no live majority.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 
 use futures::future::join_all;
 use openraft::ChangeMembers;
 use openraft::raft::Precondition;
 
-use super::codec::decode_membership;
 use super::errors::{AdminError, admin_error};
 use super::handle::RaftHandle;
 use super::metrics::{MemberInfo, Metrics};
+use super::state_machine::was_removed;
 use super::types::{Node, NodeId};
-use crate::storage::Store;
 
 /// Maximum lag of a learner that is promoted, in log entries.
 const PROMOTE_LAG_MAX: u64 = 1000;
@@ -151,15 +149,4 @@ impl RaftHandle {
             lag: None,
         })
     }
-}
-
-/// Returns whether a committed change has removed `id`. A lagging member may not know a new member yet. Ids are never
-/// reused, so an id above all ids that were applied here is new.
-pub(super) fn was_removed(store: &Store, id: NodeId) -> io::Result<bool> {
-    let state = store.index().state();
-    if id > state.max_node_id {
-        return Ok(false);
-    }
-    let membership = decode_membership(&state.membership)?;
-    Ok(membership.get_node(&id).is_none())
 }

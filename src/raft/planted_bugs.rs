@@ -9,13 +9,12 @@ use nezha_vlog::{Command, Payload, RecordRef, SegmentId, ValueRef};
 use openraft::errors::{ClientWriteError, Fatal};
 use openraft::raft::ClientWriteResult;
 use openraft::raft::linearizable_read::{Linearizer, ReadLogId};
+use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 
 use super::codec::{entry_from_vlog, invalid_data, max_node_id};
 use super::errors::ReadError;
-use super::network::Raft;
-use super::read_index::ReadPoint;
-use super::types::{Entry, TypeConfig};
+use super::types::{Entry, ReadPoint, TypeConfig};
 use crate::storage::Store;
 use crate::storage::txn::{CommandResult, OperationResult, TxnResult};
 use crate::storage::{ApplyResult, apply_entries};
@@ -118,7 +117,9 @@ pub(crate) fn already_applied(store: &Arc<Store>, entries: &mut Vec<vlog::Entry>
 /// committed an entry in its term; then the normal path is used.
 ///
 /// Entries that were committed before the call are applied.
-pub(super) async fn unconfirmed(raft: &Raft) -> Result<Option<ReadPoint>, ReadError> {
+pub(super) async fn unconfirmed(
+    raft: &openraft::Raft<TypeConfig, impl RaftStateMachine<TypeConfig>>,
+) -> Result<Option<ReadPoint>, ReadError> {
     if !is_enabled(Bug::StaleReadDeposed) {
         return Ok(None);
     }

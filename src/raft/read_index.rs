@@ -9,7 +9,8 @@ use openraft::{Instant as _, ReadPolicy};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::errors::ReadError;
-use super::network::Raft;
+use super::state_machine::Raft;
+use super::types::ReadPoint;
 
 /// Maximum number of reads that wait for a round.
 const QUEUE: usize = 64 * 1024;
@@ -22,15 +23,6 @@ const ATTEMPTS: u32 = 5;
 
 /// Interval at which a waiting round checks whether this leader has lost its quorum.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(25);
-
-/// Confirmed read index: every entry up to `log_index` is applied on this member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReadPoint {
-    /// Log index that the read includes.
-    pub log_index: u64,
-    /// Term of this leader.
-    pub term: u64,
-}
 
 type Waiter = oneshot::Sender<Result<ReadPoint, ReadError>>;
 

@@ -1,9 +1,8 @@
 //! Responder for openraft that calls a callback, so that many callers can share one channel for responses.
 
-use openraft::OptionalSend;
 use openraft::raft::responder::Responder;
-
-use super::types::{LogId, TypeConfig};
+use openraft::type_config::alias::LogIdOf;
+use openraft::{OptionalSend, RaftTypeConfig};
 
 /// Calls the callback exactly once: with the result of a proposal, or with `None` if Raft stopped and dropped the
 /// proposal.
@@ -29,8 +28,8 @@ impl<T> Drop for CallbackResponder<T> {
     }
 }
 
-impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for CallbackResponder<T> {
-    fn on_commit(&mut self, _: LogId) {}
+impl<C: RaftTypeConfig, T: OptionalSend + 'static> Responder<C, T> for CallbackResponder<T> {
+    fn on_commit(&mut self, _: LogIdOf<C>) {}
 
     fn on_complete(mut self, result: T) {
         self.call(Some(result));
@@ -50,7 +49,7 @@ mod tests {
             let tx = tx.clone();
             CallbackResponder::new(move |result| tx.send(result).unwrap())
         };
-        make().on_complete(7);
+        Responder::<crate::raft::types::TypeConfig, _>::on_complete(make(), 7);
         drop(make());
         assert_eq!(rx.try_iter().collect::<Vec<Option<u32>>>(), [Some(7), None]);
     }

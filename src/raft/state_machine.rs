@@ -12,17 +12,20 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
-use super::codec::{entry_to_vlog, log_id_from_vlog, max_node_id, stored_membership};
+use super::codec::{decode_membership, entry_to_vlog, log_id_from_vlog, max_node_id, stored_membership};
 use super::drop_on_blocking::DropOnBlocking;
 use super::errors::stop_unsupported;
 use super::full_disk::{SpaceWait, retry_until_space};
 use super::log_writer::to_io;
 use super::snapshot::{Snapshot, SnapshotBuilder, SnapshotData, SnapshotStream};
-use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use super::types::{LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig};
 use super::write_stages::WriteStages;
 use crate::metrics::APPLY_SECONDS;
 use crate::storage::index::IndexError;
 use crate::storage::{ApplyContext, ApplyResult, Store};
+
+/// openraft with this state machine.
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// Maximum number of entries in a write batch.
 const BATCH_ENTRIES: usize = 512;
@@ -118,6 +121,17 @@ impl StateMachine {
             flushing.store(false, Ordering::Release);
         });
     }
+}
+
+/// Returns whether a committed change has removed `id`. A lagging member may not know a new member yet. Ids are never
+/// reused, so an id above all ids that were applied here is new.
+pub(super) fn was_removed(store: &Store, id: NodeId) -> io::Result<bool> {
+    let state = store.index().state();
+    if id > state.max_node_id {
+        return Ok(false);
+    }
+    let membership = decode_membership(&state.membership)?;
+    Ok(membership.get_node(&id).is_none())
 }
 
 /// An entry and the responder of its proposal.

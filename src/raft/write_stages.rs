@@ -1,11 +1,12 @@
 //! When the last log entries reached each stage of a write, to explain slow requests.
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::log_writer::GroupTimes;
+use crate::metrics::LOG_SYNC_SECONDS;
 
 /// Number of appends and of applied batches that are kept.
 const KEPT: usize = 4096;
@@ -87,7 +88,42 @@ impl WriteStages {
     }
 }
 
-pub(super) fn push<T>(recent: &mut VecDeque<T>, item: T) {
+/// Number and total duration of the log's groups since the start of the process.
+#[derive(Debug, Default)]
+pub struct GroupTimes {
+    groups: AtomicU64,
+    nanos: AtomicU64,
+    /// Start and end of the last groups.
+    recent: Mutex<VecDeque<(Instant, Instant)>>,
+}
+
+impl GroupTimes {
+    pub(super) fn record(&self, took: Duration) {
+        let ended = Instant::now();
+        push(&mut self.recent.lock(), (ended - took, ended));
+        LOG_SYNC_SECONDS.observe(took.as_secs_f64());
+        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+        self.nanos.fetch_add(nanos, Ordering::Relaxed);
+        self.groups.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns when the writer began to write the group that was durable at `durable`; `None` if it is too old.
+    fn start_of(&self, durable: Instant) -> Option<Instant> {
+        let recent = self.recent.lock();
+        first_with(&recent, |(_, ended)| *ended >= durable).map(|(started, _)| *started)
+    }
+
+    /// Returns the number of groups and the sum of their durations in nanoseconds. The two values may differ by one
+    /// group.
+    pub fn sums(&self) -> (u64, u64) {
+        (
+            self.groups.load(Ordering::Relaxed),
+            self.nanos.load(Ordering::Relaxed),
+        )
+    }
+}
+
+fn push<T>(recent: &mut VecDeque<T>, item: T) {
     if recent.len() == KEPT {
         recent.pop_front();
     }
@@ -95,7 +131,7 @@ pub(super) fn push<T>(recent: &mut VecDeque<T>, item: T) {
 }
 
 /// Returns the oldest item of the newest ones that match.
-pub(super) fn first_with<T>(recent: &VecDeque<T>, matches: impl Fn(&T) -> bool) -> Option<&T> {
+fn first_with<T>(recent: &VecDeque<T>, matches: impl Fn(&T) -> bool) -> Option<&T> {
     recent.iter().rev().take_while(|item| matches(item)).last()
 }
 

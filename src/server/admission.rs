@@ -36,7 +36,7 @@ const RELEASE_SHARE: u32 = 5;
 /// Minimum time between these cuts.
 const RELEASE_WAIT_MIN: Duration = Duration::from_millis(10);
 /// Size of the prefix of a gRPC message: compression flag and length.
-const PREFIX_BYTES: usize = 5;
+pub const PREFIX_BYTES: usize = 5;
 /// Maximum compression ratio of gzip.
 const GZIP_RATIO_MAX: u64 = 1032;
 /// Retry delay for clients if the budget is exhausted.

@@ -254,7 +254,7 @@ impl NodeState {
                 false,
             );
         };
-        self.store.record_corruption(error);
+        self.store.corruption().record_other(error);
         errors::data_corrupt(&self.name, &file.display().to_string(), *offset, reason)
     }
 }

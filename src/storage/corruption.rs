@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use nezha_vlog::SegmentId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
-use super::Store;
 use super::error::StoreError;
 
 /// Maximum length of the list; further corrupt files are only logged.
@@ -33,9 +32,7 @@ pub struct CorruptFile {
 
 /// The corrupt files of one node. Clones share the list.
 #[derive(Debug, Clone, Default)]
-pub(super) struct CorruptFiles(Arc<Mutex<ByPath>>);
-
-type ByPath = BTreeMap<PathBuf, CorruptFile>;
+pub struct CorruptFiles(Arc<Mutex<BTreeMap<PathBuf, CorruptFile>>>);
 
 impl CorruptFiles {
     /// Records the file if `error` is a corruption. With a `segment`, gc excludes it from now on.
@@ -43,7 +40,7 @@ impl CorruptFiles {
         let StoreError::Corruption { file, offset, reason } = error else {
             return;
         };
-        let mut files = self.lock();
+        let mut files = self.0.lock();
         if let Some(known) = files.get_mut(file) {
             known.count += 1;
             return;
@@ -69,25 +66,19 @@ impl CorruptFiles {
         files.insert(file.clone(), found);
     }
 
-    fn lock(&self) -> MutexGuard<'_, ByPath> {
-        self.0.lock()
-    }
-}
-
-impl Store {
     /// Returns the corrupt files found since the start of the process, sorted by path.
-    pub fn corrupt_files(&self) -> Vec<CorruptFile> {
-        self.corrupt_files.lock().values().cloned().collect()
+    pub fn list(&self) -> Vec<CorruptFile> {
+        self.0.lock().values().cloned().collect()
     }
 
     /// Whether a corrupt file was found since the start of the process.
-    pub fn has_corruption(&self) -> bool {
-        !self.corrupt_files.lock().is_empty()
+    pub fn is_found(&self) -> bool {
+        !self.0.lock().is_empty()
     }
 
     /// Returns the quarantined segments. Gc does not copy their records, and deletes them when they have no live bytes.
-    pub fn corrupt_segments(&self) -> BTreeSet<SegmentId> {
-        let files = self.corrupt_files.lock();
+    pub fn quarantined(&self) -> BTreeSet<SegmentId> {
+        let files = self.0.lock();
         files.values().filter_map(|corrupt| corrupt.segment).collect()
     }
 
@@ -96,14 +87,14 @@ impl Store {
         let StoreError::Corruption { file, .. } = error else {
             return false;
         };
-        let files = self.corrupt_files.lock();
+        let files = self.0.lock();
         files.get(file).is_some_and(|corrupt| corrupt.segment.is_some())
     }
 
     /// Records a corrupt file that is not a segment, such as a file of the index. Reads record corrupt segments themselves.
-    pub fn record_corruption(&self, error: &StoreError) {
+    pub fn record_other(&self, error: &StoreError) {
         if !self.is_quarantined(error) {
-            self.corrupt_files.record(None, error);
+            self.record(None, error);
         }
     }
 }

@@ -112,8 +112,8 @@ fn gc_job_quarantines_a_corrupt_segment() {
     let (segment, path, offset) = flip(&fs, &node, &key(10));
     assert!(stat(&node, segment).eligible, "not detected yet");
     let error = run_gc(&node, LEVEL_LOG).unwrap_err();
-    assert!(node.store.is_quarantined(&error), "{error}");
-    let found = node.store.corrupt_files();
+    assert!(node.store.corruption().is_quarantined(&error), "{error}");
+    let found = node.store.corruption().list();
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!((&found[0].file, found[0].segment), (&path, Some(segment)));
     assert_eq!((found[0].offset, found[0].count), (offset, 1));
@@ -133,7 +133,7 @@ fn gc_job_quarantines_a_corrupt_segment() {
     // No corrupt record was copied.
     node.store.super_version().values().verify().unwrap();
     assert_eq!(
-        node.store.corrupt_files()[0].count,
+        node.store.corruption().list()[0].count,
         2,
         "detected again by the read"
     );
@@ -170,7 +170,7 @@ fn corrupt_key_stops_gc_only_if_its_record_is_live() {
     node.put(&key(10), &[10; VALUE_BYTES]);
     purge(&mut node);
     assert!(run_gc(&node, LEVEL_LOG).unwrap().finished);
-    assert!(!node.store.has_corruption());
+    assert!(!node.store.corruption().is_found());
     assert_only_corrupt(&node, &[]);
 }
 
@@ -189,7 +189,11 @@ fn read_quarantines_a_value_segment() {
     );
     assert_only_corrupt(&node, &[(key(20), path)]);
     assert_eq!(
-        node.store.corrupt_segments().into_iter().collect::<Vec<_>>(),
+        node.store
+            .corruption()
+            .quarantined()
+            .into_iter()
+            .collect::<Vec<_>>(),
         [segment]
     );
     assert!(!stat(&node, segment).eligible);
@@ -212,7 +216,7 @@ fn corrupt_table_does_not_prevent_planning() {
     assert!(result.is_err(), "the flipped bit is not in the table: {result:?}");
     let found = stat(&node, summary.id);
     assert!(!found.eligible);
-    assert_eq!(node.store.corrupt_files()[0].segment, Some(summary.id));
+    assert_eq!(node.store.corruption().list()[0].segment, Some(summary.id));
     assert_only_corrupt(&node, &[]);
 }
 
@@ -224,12 +228,12 @@ fn index_corruption_is_recorded_without_a_segment() {
         offset: 4096,
         reason: "block checksum".to_owned(),
     };
-    node.store.record_corruption(&error);
-    node.store.record_corruption(&error);
+    node.store.corruption().record_other(&error);
+    node.store.corruption().record_other(&error);
     assert!(
-        !node.store.is_quarantined(&error),
+        !node.store.corruption().is_quarantined(&error),
         "gc must not retry immediately"
     );
-    assert_eq!(node.store.corrupt_files()[0].count, 2);
-    assert!(node.store.corrupt_segments().is_empty());
+    assert_eq!(node.store.corruption().list()[0].count, 2);
+    assert!(node.store.corruption().quarantined().is_empty());
 }

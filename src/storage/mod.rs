@@ -226,6 +226,11 @@ impl Store {
         self.accepts_appends.subscribe()
     }
 
+    /// Returns the corrupt files that readers have found.
+    pub fn corruption(&self) -> &CorruptFiles {
+        &self.corrupt_files
+    }
+
     /// Returns the pins of outgoing snapshots.
     pub fn snapshot_pins(&self) -> &SnapshotPins {
         &self.snapshot_pins

@@ -31,7 +31,7 @@ impl Store {
         let live = super_version.index.live_bytes();
         let live_of = |id: &SegmentId| live.get(id).copied().unwrap_or(0);
         let obsolete = self.obsolete_files().segments();
-        let corrupt = self.corrupt_segments();
+        let corrupt = self.corruption().quarantined();
         let is_eligible =
             |id: &SegmentId| !obsolete.contains(id) && (live_of(id) == 0 || !corrupt.contains(id));
         let mut stats = Vec::new();

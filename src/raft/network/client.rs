@@ -34,7 +34,7 @@ use crate::raft::codec::{
     vote_to_message, vote_to_peer,
 };
 use crate::raft::purge_limit::PurgeLimit;
-use crate::raft::snapshot::{Snapshot, SnapshotData};
+use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotTransport};
 use crate::raft::snapshot::{SnapshotSender, TransferLimits};
 use crate::raft::types::{Node, NodeId, TypeConfig, Vote};
 
@@ -253,7 +253,7 @@ impl PeerClient {
     }
 
     /// Converts a status to an error that makes openraft pause (`Unreachable`) or retry immediately (`Network`).
-    pub(in crate::raft) fn to_rpc_error(&self, status: Status) -> RPCError<TypeConfig> {
+    fn to_rpc_error(&self, status: Status) -> RPCError<TypeConfig> {
         self.network.identity.stop_if_refused(&status);
         PEER_SEND_FAILURES
             .with_label_values(&[self.target.to_string()])
@@ -371,14 +371,15 @@ impl PeerClient {
         outage.pause = (pause * 2).min(REOPEN_PAUSE_MAX);
         tokio::time::sleep(pause).await;
     }
+}
 
-    /// Id of the peer.
-    pub(in crate::raft) fn target(&self) -> NodeId {
+#[tonic::async_trait]
+impl SnapshotTransport for PeerClient {
+    fn target(&self) -> NodeId {
         self.target
     }
 
-    /// Opens a stream that sends `parts`.
-    pub(in crate::raft) async fn open_snapshot_stream(
+    async fn open_snapshot_stream(
         &self,
         parts: mpsc::Receiver<peer::SnapshotPart>,
     ) -> Result<Streaming<peer::SnapshotResponse>, Status> {
@@ -391,14 +392,14 @@ impl PeerClient {
         self.network.identity.verify(opened.metadata(), self.target)?;
         Ok(opened.into_inner())
     }
-}
 
-pub(in crate::raft) fn to_streaming_error(error: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
-    match error {
-        RPCError::Timeout(e) => StreamingError::Timeout(e),
-        RPCError::Unreachable(e) => StreamingError::Unreachable(e),
-        RPCError::Network(e) => StreamingError::Network(e),
-        RPCError::RemoteError(e) => StreamingError::Network(NetworkError::new(&e)),
+    fn to_streaming_error(&self, status: Status) -> StreamingError<TypeConfig> {
+        match self.to_rpc_error(status) {
+            RPCError::Timeout(e) => StreamingError::Timeout(e),
+            RPCError::Unreachable(e) => StreamingError::Unreachable(e),
+            RPCError::Network(e) => StreamingError::Network(e),
+            RPCError::RemoteError(e) => StreamingError::Network(NetworkError::new(&e)),
+        }
     }
 }
 

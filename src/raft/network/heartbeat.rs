@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::failures::PeerFailures;
-use super::server::Raft;
 use crate::raft::codec::{log_id_to_vlog, vote_to_vlog};
+use crate::raft::state_machine::Raft;
 use crate::raft::types::TypeConfig;
 
 /// Confirms the leader before openraft has processed its heartbeat.

@@ -8,8 +8,7 @@ mod identity;
 mod inflights;
 mod server;
 
-pub(in crate::raft) use client::{NetworkFactory, PeerClient, to_streaming_error};
+pub(in crate::raft) use client::NetworkFactory;
 pub use failures::PeerFailure;
 pub use identity::{EXIT_REFUSED, PeerIdentity};
 pub use server::PeerServer;
-pub(super) use server::Raft;

@@ -25,15 +25,12 @@ use crate::raft::codec::{
     check_sequence, entry_from_peer, log_id_from_peer, log_id_to_peer, vote_from_peer, vote_to_peer,
 };
 use crate::raft::conflict;
-use crate::raft::membership::was_removed;
 use crate::raft::purge_limit::PurgeLimit;
 use crate::raft::snapshot::Snapshot;
 use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
-use crate::raft::state_machine::StateMachine;
+use crate::raft::state_machine::{Raft, was_removed};
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
 use crate::storage::{Store, feature_level};
-
-pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// State that exists after Raft has started. Until then, only `Identify` and `AnnounceStart` work.
 #[derive(Clone)]

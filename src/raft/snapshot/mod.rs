@@ -33,7 +33,7 @@ use crate::storage::{SnapshotKey, SnapshotStager, StoreError};
 
 pub(super) use builder::SnapshotBuilder;
 pub(super) use receiver::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses};
-pub(super) use sender::SnapshotSender;
+pub(super) use sender::{SnapshotSender, SnapshotTransport};
 pub(super) use stream::{Snapshot, SnapshotData, SnapshotStream};
 
 /// Timeouts of a snapshot transfer.

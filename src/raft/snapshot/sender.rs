@@ -14,17 +14,32 @@ use tonic::{Code, Status, Streaming};
 use super::send_window::SendWindow;
 use super::{TransferLimits, chunk_checksum, part};
 use crate::raft::codec::{invalid_data, vote_from_peer, vote_to_peer};
-use crate::raft::network::{PeerClient, to_streaming_error};
 use crate::raft::snapshot::stream::SnapshotStream;
-use crate::raft::types::{TypeConfig, Vote};
+use crate::raft::types::{NodeId, TypeConfig, Vote};
 
 /// First and longest pause before a reconnect. It doubles after each failure.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
+/// Connects to the receiver of a snapshot.
+#[tonic::async_trait]
+pub(in crate::raft) trait SnapshotTransport: Sync {
+    /// Returns the id of the receiver.
+    fn target(&self) -> NodeId;
+
+    /// Opens a stream that sends `parts`, and verifies the identity of the receiver.
+    async fn open_snapshot_stream(
+        &self,
+        parts: mpsc::Receiver<peer::SnapshotPart>,
+    ) -> Result<Streaming<peer::SnapshotResponse>, Status>;
+
+    /// Converts the error that has ended a transfer.
+    fn to_streaming_error(&self, status: Status) -> StreamingError<TypeConfig>;
+}
+
 /// Sends one snapshot. Memory: the window, and the chunks that the stream reads ahead.
 pub(in crate::raft) struct SnapshotSender<'a> {
-    client: &'a PeerClient,
+    client: &'a dyn SnapshotTransport,
     limits: TransferLimits,
     header: peer::SnapshotHeader,
     stream: SnapshotStream,
@@ -65,7 +80,7 @@ struct Connection {
 
 impl<'a> SnapshotSender<'a> {
     pub(in crate::raft) fn new(
-        client: &'a PeerClient,
+        client: &'a dyn SnapshotTransport,
         limits: TransferLimits,
         vote: &Vote,
         stream: SnapshotStream,
@@ -105,7 +120,7 @@ impl<'a> SnapshotSender<'a> {
                 Err(ConnectionError::Abort(error)) => return Err(error),
                 Err(ConnectionError::Retry(status)) if self.has_responded => status,
                 Err(ConnectionError::Retry(status)) => {
-                    return Err(to_streaming_error(self.client.to_rpc_error(status)));
+                    return Err(self.client.to_streaming_error(status));
                 }
             };
             // Logged once until there is progress again, so that an outage does not flood the log.
@@ -317,7 +332,7 @@ impl<'a> SnapshotSender<'a> {
             | Code::Unauthenticated
             | Code::Unimplemented => {
                 tracing::warn!(peer = self.client.target(), %status, "snapshot rejected by the receiver");
-                ConnectionError::Abort(to_streaming_error(self.client.to_rpc_error(status)))
+                ConnectionError::Abort(self.client.to_streaming_error(status))
             }
             _ => ConnectionError::Retry(status),
         }

@@ -78,7 +78,7 @@ impl Leadership {
     }
 
     fn transfer_reason(&self) -> Option<TransferReason> {
-        if self.node.store.has_corruption() {
+        if self.node.store.corruption().is_found() {
             return Some(TransferReason::Corruption);
         }
         let full = self.write_controller.space().disk.low;

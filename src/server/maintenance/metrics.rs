@@ -206,7 +206,7 @@ impl MaintenanceServer {
         to.gauge(
             "nezha_corrupt_files",
             "Number of files with corrupt records.",
-            store.corrupt_files().len() as u64,
+            store.corruption().list().len() as u64,
         );
         to.gauge(
             "nezha_replica_inconsistent",

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 
 use crate::config::KEY_BYTES_MAX;
 use crate::gc::{self, GcWorker};
-use crate::node::logging;
+use crate::logging;
 use crate::raft::{AdminError, ServerState};
 use crate::server::call_context::CallContext;
 use crate::server::forward::{Access, Forwarder};
@@ -101,7 +101,7 @@ impl MaintenanceServer {
             "still replaying the Raft log"
         };
         // Monitoring needs no client certificate, so the texts contain neither keys nor files.
-        let corruption = if self.node.store.has_corruption() {
+        let corruption = if self.node.store.corruption().is_found() {
             "a file has corrupt records, see `kvctl status`"
         } else if !self.replicas.inconsistency().is_empty() {
             "keys differ from those of the leader, see `kvctl status`"
@@ -121,7 +121,7 @@ impl MaintenanceServer {
 
     /// Adds an alarm for each problem that this member has now. These alarms are not replicated.
     pub fn add_local_alarms(&self, alarms: &mut Vec<AlarmMember>) {
-        let is_corrupt = self.node.store.has_corruption() || !self.replicas.inconsistency().is_empty();
+        let is_corrupt = self.node.store.corruption().is_found() || !self.replicas.inconsistency().is_empty();
         for (alarm, is_active) in [
             (AlarmType::Nospace, self.kv.lacks_space()),
             (AlarmType::Corrupt, is_corrupt),
@@ -349,7 +349,13 @@ impl MaintenanceService for MaintenanceServer {
             live_bytes: state.live_bytes,
             disk_bytes,
             disk_free_bytes,
-            corrupt_files: node.store.corrupt_files().into_iter().map(corrupt_file).collect(),
+            corrupt_files: node
+                .store
+                .corruption()
+                .list()
+                .into_iter()
+                .map(corrupt_file)
+                .collect(),
             value_bytes_max: self.kv.value_bytes_max(),
             key_bytes_max: KEY_BYTES_MAX,
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),

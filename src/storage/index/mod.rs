@@ -30,9 +30,6 @@ pub use map::MapIndex;
 pub use rocks::RocksIndex;
 pub use rocks_options::{RocksOptions, block_cache};
 
-/// Version of the byte layout in `index/format.rs`. An index with another version is not opened.
-pub const FORMAT_VERSION: u32 = format::VERSION;
-
 /// First id of a value segment. The high bit distinguishes value segments from log segments.
 pub const FIRST_VALUE_SEGMENT: u64 = (1 << 63) | 1;
 

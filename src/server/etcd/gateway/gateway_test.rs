@@ -51,7 +51,7 @@ async fn a_request_reserves_twice_its_length_and_keeps_its_metadata() {
     ] {
         request
             .headers_mut()
-            .insert(name, HeaderValue::from_static("true"));
+            .insert(name, header::HeaderValue::from_static("true"));
     }
     let response = call(requests.clone(), request, move |request| {
         assert_eq!(requests.acquired(), 2 * text.len() as u64);

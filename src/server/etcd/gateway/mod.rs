@@ -3,6 +3,7 @@
 //! It converts each request to a gRPC request for the router of the port (`request`), and the response back to JSON while it is
 //! sent (`response`).
 
+mod errors;
 mod json;
 mod request;
 mod response;
@@ -14,16 +15,17 @@ use std::time::Duration;
 
 use http_body_util::Full;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
-use serde::Serialize;
 use tokio::time::Instant;
+use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
-use tonic::{Code, Status};
 
 use crate::server::admission::Budget;
 use crate::server::uploads::Upload;
 
+pub use errors::error_response;
+use errors::{http_status, json_response, response, stream_error_body};
 use request::{SMALL_BODY_BYTES, collect};
 
 /// Prefixes of the paths. `/v3beta/` and `/v3alpha/` are those of older clients.
@@ -52,8 +54,6 @@ const METHODS: [(&str, &str, &str); 19] = [
 ];
 /// Maximum time to read the body of a request that is rejected.
 const UNUSED_BODY_WAIT: Duration = Duration::from_secs(5);
-/// Length of the prefix of a gRPC message: compression flag and length.
-const PREFIX_BYTES: usize = 5;
 
 static ROUTES: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(nezha_api::FILE_DESCRIPTOR_SET).unwrap_or_default();
@@ -129,81 +129,6 @@ where
         };
         let body = response::json_body(method, response).await?;
         Ok(self::response(StatusCode::OK, "application/json", body))
-    }
-}
-
-/// Body of the response to a failed call. Clients may compare it, so the order of the fields is that of etcd, here and below.
-#[derive(Serialize)]
-struct ErrorBody<'a> {
-    error: &'a str,
-    code: i32,
-    message: &'a str,
-}
-
-/// Error at the end of a stream.
-#[derive(Serialize)]
-struct StreamError<'a> {
-    grpc_code: i32,
-    http_code: u16,
-    message: &'a str,
-    http_status: Option<&'static str>,
-}
-
-/// Returns the response to a call that failed with `status`.
-pub fn error_response(status: &Status) -> Response<Body> {
-    let (message, code) = (status.message(), i32::from(status.code()));
-    let body = ErrorBody {
-        error: message,
-        code,
-        message,
-    };
-    json_response(http_status(status.code()), to_vec(&body))
-}
-
-/// Returns the last line of a stream that failed with `status`.
-fn stream_error_body(status: &Status) -> Vec<u8> {
-    let http = http_status(status.code());
-    let error = StreamError {
-        grpc_code: i32::from(status.code()),
-        http_code: http.as_u16(),
-        message: status.message(),
-        http_status: http.canonical_reason(),
-    };
-    to_vec(&HashMap::from([("error", error)]))
-}
-
-/// Never fails for the types in this file.
-fn to_vec(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).unwrap_or_default()
-}
-
-fn json_response(status: StatusCode, body: Vec<u8>) -> Response<Body> {
-    response(status, "application/json", Body::new(Full::from(body)))
-}
-
-fn response(status: StatusCode, content_type: &'static str, body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    let content_type = HeaderValue::from_static(content_type);
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    response
-}
-
-/// Returns the HTTP status that belongs to a gRPC code in etcd's gateway.
-fn http_status(code: Code) -> StatusCode {
-    match code {
-        Code::Ok => StatusCode::OK,
-        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
-        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
-        Code::NotFound => StatusCode::NOT_FOUND,
-        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }
 

@@ -11,8 +11,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version, header};
 use tonic::{Code, Status};
 
-use super::PREFIX_BYTES;
-use crate::server::admission::Budget;
+use crate::server::admission::{Budget, PREFIX_BYTES};
 use crate::server::call_context::{TIMEOUT, upload_deadline};
 use crate::server::etcd::errors::{convert, error};
 use crate::server::uploads::Upload;

@@ -9,9 +9,9 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Response};
 use tonic::{Code, Status};
 
+use super::errors::stream_error_body;
 use super::json::JsonEncoder;
-use super::{PREFIX_BYTES, stream_error_body};
-use crate::server::admission::Permit;
+use crate::server::admission::{PREFIX_BYTES, Permit};
 use crate::server::chunked_body::ChunkedBody;
 
 /// Returns the body with the messages of `response`. Those of a stream are lines with a field `result`.

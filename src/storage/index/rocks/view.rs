@@ -1,11 +1,12 @@
 //! Reads of a RocksDB snapshot.
 
 use std::ops::{Bound, ControlFlow};
+use std::path::Path;
 
 use bytes::Bytes;
-use rocksdb::{IteratorMode, ReadOptions};
+use rocksdb::{DBPinnableSlice, IteratorMode, ReadOptions};
 
-use super::{RocksIndex, decode_error, engine_error};
+use super::errors::{decode_error, engine_error};
 use crate::storage::index::format::{self, DecodeError};
 use crate::storage::index::{AppliedState, IndexEntry, IndexError, IndexView, Lease, ScanRange};
 
@@ -19,7 +20,7 @@ type Record = (Bytes, Box<[u8]>);
 
 /// A RocksDB snapshot. It borrows the index, because the crate rocksdb has no owned snapshots: a scan stays on one thread.
 pub(super) struct RocksView<'a> {
-    pub(super) index: &'a RocksIndex,
+    pub(super) dir: &'a Path,
     pub(super) snapshot: rocksdb::Snapshot<'a>,
     pub(super) state: AppliedState,
 }
@@ -31,7 +32,7 @@ impl RocksView<'_> {
         options.set_iterate_range(rocksdb::PrefixRange(prefix));
         let records = self.snapshot.iterator_opt(IteratorMode::Start, options);
         let found = records.map(|record| {
-            let (key, value) = record.map_err(|e| engine_error("scan", &self.index.dir, &e))?;
+            let (key, value) = record.map_err(|e| engine_error("scan", self.dir, &e))?;
             Ok((Bytes::from(key).slice(prefix.len()..), value))
         });
         found.collect()
@@ -47,8 +48,8 @@ impl IndexView for RocksView<'_> {
         let found = self
             .snapshot
             .get_pinned(format::user_key(key))
-            .map_err(|e| engine_error("get", &self.index.dir, &e))?;
-        found.map(|bytes| self.index.decode(&bytes)).transpose()
+            .map_err(|e| engine_error("get", self.dir, &e))?;
+        found.map(|bytes| decode_entry(self.dir, &bytes)).transpose()
     }
 
     fn scan(
@@ -68,7 +69,7 @@ impl IndexView for RocksView<'_> {
         let mut visited = 0;
         while let Some((key, value)) = rows.item() {
             let user_key = Bytes::copy_from_slice(key.get(1..).unwrap_or_default());
-            let entry = self.index.decode(value)?;
+            let entry = decode_entry(self.dir, value)?;
             visited += 1;
             if visited == LONG_SCAN_ROWS {
                 let at = key.to_vec();
@@ -91,13 +92,11 @@ impl IndexView for RocksView<'_> {
                 rows.next();
             }
         }
-        rows.status()
-            .map_err(|e| engine_error("scan", &self.index.dir, &e))
+        rows.status().map_err(|e| engine_error("scan", self.dir, &e))
     }
 
     fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
-        self.index
-            .decode_lease(self.snapshot.get_pinned(format::lease_id_key(id)))
+        decode_lease(self.dir, self.snapshot.get_pinned(format::lease_id_key(id)))
     }
 
     fn leases(&self) -> Result<Vec<(i64, Lease)>, IndexError> {
@@ -109,13 +108,26 @@ impl IndexView for RocksView<'_> {
                 Ok((id, format::decode_lease(&lease)?))
             })
             .collect::<Result<_, DecodeError>>()
-            .map_err(|e| decode_error(&self.index.dir, e))
+            .map_err(|e| decode_error(self.dir, e))
     }
 
     fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, IndexError> {
         let records = self.records(&format::lease_key(lease, b""))?;
         Ok(records.into_iter().map(|(key, _)| key).collect())
     }
+}
+
+pub(super) fn decode_lease(
+    dir: &Path,
+    found: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>,
+) -> Result<Option<Lease>, IndexError> {
+    let found = found.map_err(|e| engine_error("get", dir, &e))?;
+    let lease = found.map(|bytes| format::decode_lease(&bytes)).transpose();
+    lease.map_err(|e| decode_error(dir, e))
+}
+
+pub(super) fn decode_entry(dir: &Path, bytes: &[u8]) -> Result<IndexEntry, IndexError> {
+    format::decode_entry(bytes).map_err(|e| decode_error(dir, e))
 }
 
 fn scan_options(range: &ScanRange) -> ReadOptions {

@@ -14,20 +14,18 @@ use bytes::Bytes;
 use nezha_vlog::{LogId, SegmentId};
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{
-    ColumnFamilyDescriptor, DB, DBPinnableSlice, ErrorKind, FlushOptions, IteratorMode, ReadOptions,
-    ReadTier, WriteBatch, WriteOptions,
+    ColumnFamilyDescriptor, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, ReadTier, WriteBatch,
+    WriteOptions,
 };
 
 use super::format;
 use super::live_bytes::LiveBytes;
 use super::rocks_options::RocksOptions;
-use super::{
-    AppliedState, CacheStats, FORMAT_VERSION, Index, IndexEntry, IndexError, IndexView, Lease, WriteSet,
-};
+use super::{AppliedState, CacheStats, Index, IndexEntry, IndexError, IndexView, Lease, WriteSet};
 
 use crate::storage::feature_level;
 use errors::{decode_error, engine_error};
-use view::RocksView;
+use view::{RocksView, decode_entry, decode_lease};
 
 const FAMILY: &str = "default";
 
@@ -195,19 +193,6 @@ impl RocksIndex {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock()
     }
-
-    fn decode_lease(
-        &self,
-        found: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>,
-    ) -> Result<Option<Lease>, IndexError> {
-        let found = found.map_err(|e| engine_error("get", &self.dir, &e))?;
-        let lease = found.map(|bytes| format::decode_lease(&bytes)).transpose();
-        lease.map_err(|e| decode_error(&self.dir, e))
-    }
-
-    fn decode(&self, bytes: &[u8]) -> Result<IndexEntry, IndexError> {
-        format::decode_entry(bytes).map_err(|e| decode_error(&self.dir, e))
-    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -223,11 +208,11 @@ fn check_format(db: &DB, dir: &Path) -> Result<Content, IndexError> {
         .map_err(|e| engine_error("open", dir, &e))?
     {
         Some(bytes) => match format::decode_format(&bytes).map_err(|e| decode_error(dir, e))? {
-            FORMAT_VERSION => Ok(Content::Index),
+            format::VERSION => Ok(Content::Index),
             found => Err(IndexError::UnknownFormat {
                 dir: dir.into(),
                 found,
-                supported: FORMAT_VERSION,
+                supported: format::VERSION,
             }),
         },
         None => match db.iterator(IteratorMode::Start).next() {
@@ -249,13 +234,16 @@ impl Index for RocksIndex {
             .db
             .get_pinned(format::user_key(key))
             .map_err(|e| engine_error("get", &self.dir, &e))?;
-        found.map(|bytes| self.decode(&bytes)).transpose()
+        found.map(|bytes| decode_entry(&self.dir, &bytes)).transpose()
     }
 
     fn try_get(&self, key: &[u8]) -> Result<Option<Option<IndexEntry>>, IndexError> {
         self.reads.fetch_add(1, Ordering::Relaxed);
         match self.db.get_pinned_opt(format::user_key(key), &self.in_memory) {
-            Ok(found) => found.map(|bytes| self.decode(&bytes)).transpose().map(Some),
+            Ok(found) => found
+                .map(|bytes| decode_entry(&self.dir, &bytes))
+                .transpose()
+                .map(Some),
             Err(error) if error.kind() == ErrorKind::Incomplete => {
                 self.misses.fetch_add(1, Ordering::Relaxed);
                 Ok(None)
@@ -285,7 +273,7 @@ impl Index for RocksIndex {
             .into_iter()
             .map(
                 |result| match result.map_err(|e| engine_error("multi-get", &self.dir, &e))? {
-                    Some(bytes) => self.decode(&bytes).map(Some),
+                    Some(bytes) => decode_entry(&self.dir, &bytes).map(Some),
                     None => Ok(None),
                 },
             )
@@ -304,7 +292,7 @@ impl Index for RocksIndex {
     }
 
     fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
-        self.decode_lease(self.db.get_pinned(format::lease_id_key(id)))
+        decode_lease(&self.dir, self.db.get_pinned(format::lease_id_key(id)))
     }
 
     fn state(&self) -> AppliedState {
@@ -385,7 +373,7 @@ impl Index for RocksIndex {
         let snapshot = self.db.snapshot();
         let state = read_state(&self.dir, |key| snapshot.get(key))?;
         read(&RocksView {
-            index: self,
+            dir: &self.dir,
             snapshot,
             state,
         });

@@ -1,0 +1,43 @@
+//! The parts of a node that benchmarks and simulations replace.
+
+use std::sync::Arc;
+
+use nezha_vlog::fs::{Fs, OsFs};
+
+use crate::env::Env;
+use crate::storage::StoreOptions;
+use crate::storage::index::{Engine, RocksEngine, RocksOptions};
+
+/// Replaceable parts of a node. [`Parts::new`] returns those of the production node; benchmarks and simulations replace some.
+pub struct Parts {
+    /// Storage engine of the index.
+    pub engine: Arc<dyn Engine>,
+    /// File system of log and values.
+    pub fs: Arc<dyn Fs>,
+    /// See [`StoreOptions::inline_value_max`].
+    pub inline_value_max: u32,
+    /// Version of the program, returned in the status of the node.
+    pub version: String,
+    /// Threads and network.
+    pub env: Env,
+    /// Lock the data directory; `false` only if no other process can access its files.
+    pub lock: bool,
+}
+
+impl Parts {
+    /// Returns the parts of the production node. `index_cache_bytes`: see [`crate::Config::index_cache_bytes`].
+    pub fn new(index_cache_bytes: u64) -> Parts {
+        let options = RocksOptions {
+            block_cache_bytes: usize::try_from(index_cache_bytes).unwrap_or(usize::MAX),
+            ..RocksOptions::default()
+        };
+        Parts {
+            engine: Arc::new(RocksEngine::new(&options)),
+            fs: Arc::new(OsFs),
+            inline_value_max: StoreOptions::default().inline_value_max,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            env: Env::default(),
+            lock: true,
+        }
+    }
+}
