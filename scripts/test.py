@@ -137,7 +137,7 @@ def verify(section, options):
         TESTS.run(section, *ARCHITECTURE)
     else:
         section.compile("cargo", "test", "--locked", "--package=nezha-architecture")
-    for each in sorted([*ROOT.glob("benches/*_test.py"), *ROOT.glob("report/*_test.py")]):
+    for each in sorted([*ROOT.glob("benches/*_test.py"), *ROOT.glob("html_reports/*_test.py")]):
         section.run("scripts/python.sh", each)
     if shutil.which("cargo-deny"):
         section.run("cargo", "deny", "--offline", "check", "bans", "licenses", "sources")

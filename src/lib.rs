@@ -3,19 +3,19 @@
 //! The root of the crate exports what `kvd` uses. [`internals`] exports parts of the node for benchmarks and simulations.
 #![forbid(unsafe_code)]
 
+mod bootstrap;
 mod config;
 mod data_dir;
-mod env;
 mod gc;
 mod lease;
 mod local;
 mod logging;
-mod membership;
 mod metrics;
 mod node;
 mod offline;
 #[cfg(all(test, debug_assertions))]
 mod planted_bugs_test;
+mod platform;
 mod raft;
 mod rate_limiter;
 mod server;
@@ -27,7 +27,7 @@ pub use config::{Config, Options};
 pub use local::{LocalOptions, run_local};
 pub use logging::flush_and_exit;
 pub use node::exit;
-pub use node::{Parts, run_process};
+pub use node::{NodeParts, run_process};
 pub use offline::{DumpFormat, OfflineError, Recovered, check, dump, recover};
 
 /// Parts of the node for `benches/baselines` and `jepsen/sim`. This interface is not stable.
@@ -37,8 +37,10 @@ pub mod internals {
     pub use nezha_api::{errln, outln};
 
     // A node, its Raft, and the interfaces that a simulation replaces.
-    pub use crate::env::{Accept, Accepted, Env, Executor, Io, Ports, SimulatedExecutor, Transport, Work};
     pub use crate::node::Node;
+    pub use crate::platform::{
+        Accept, Accepted, Executor, Io, Platform, SimulatedExecutor, SimulatedNetwork, Transport, Work,
+    };
     pub use crate::raft::{Metrics, RaftHandle, ServerState};
 
     // Storage without Raft.

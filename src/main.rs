@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-use nezha::{Config, DumpFormat, LocalOptions, OfflineError, Options, Parts, Recovered, exit};
+use nezha::{Config, DumpFormat, LocalOptions, NodeParts, OfflineError, Options, Recovered, exit};
 
-/// Returns freed memory to the system soon, also that of RocksDB (feature `override`). With glibc's allocator, a leader that sends
+/// Returns freed memory to the system soon, RocksDB's memory included (feature `override`). With glibc's allocator, a leader that sends
 /// values of 16 MiB to a lagging follower needs twice the memory.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -62,13 +62,13 @@ Exit codes: 0 recovered; 12 corrupt data; 13 not the data directory of a member;
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true, args_override_self = true)]
 struct Cli {
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<KvdCommand>,
     #[command(flatten)]
     serve: Options,
 }
 
 #[derive(Subcommand)]
-enum Command {
+enum KvdCommand {
     /// Run a node; the same as kvd without a command
     #[command(after_help = EXAMPLES)]
     Serve(Box<Options>),
@@ -101,20 +101,20 @@ fn main() {
     let cli = Cli::parse();
     let code = match cli.command {
         None => nezha::run_process("kvd", cli.serve, parts),
-        Some(Command::Serve(options)) => nezha::run_process("kvd", *options, parts),
-        Some(Command::Local(options)) => nezha::run_local(&options),
-        Some(Command::Check(offline)) => check(&offline),
-        Some(Command::Recover(offline)) => recover(&offline),
-        Some(Command::Dump(offline)) => dump(&offline),
+        Some(KvdCommand::Serve(options)) => nezha::run_process("kvd", *options, parts),
+        Some(KvdCommand::Local(options)) => nezha::run_local(&options),
+        Some(KvdCommand::Check(offline)) => check(&offline),
+        Some(KvdCommand::Recover(offline)) => recover(&offline),
+        Some(KvdCommand::Dump(offline)) => dump(&offline),
     };
     // Do not return from main: threads that still run must not delay the exit, and no destructor may write.
     nezha::flush_and_exit(code);
 }
 
-fn parts(config: &Config) -> Parts {
-    Parts {
+fn parts(config: &Config) -> NodeParts {
+    NodeParts {
         version: VERSION.to_owned(),
-        ..Parts::new(config.index_cache_bytes)
+        ..NodeParts::new(config.index_cache_bytes)
     }
 }
 

@@ -268,7 +268,7 @@ impl Options {
 
     /// Merges flags, environment and file, and validates the result.
     ///
-    /// Errors: those of each source, and `Missing` and `Invalid` for the result.
+    /// Errors: from each source, and `Missing` and `Invalid` for the result.
     pub fn resolve(self, env: impl Fn(&str) -> Option<OsString>) -> Result<Config, ConfigError> {
         let upper = self.over(Self::from_env(env)?);
         let file = match &upper.config {

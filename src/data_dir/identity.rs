@@ -123,7 +123,7 @@ impl DataDir {
             .map_err(io_error("sync the parent directory of", &self.path))
     }
 
-    /// Checks that the identity is that of node `name` of cluster `cluster_id` (`None`: any).
+    /// Checks that the identity belongs to node `name` of cluster `cluster_id` (`None`: any).
     pub fn expect(
         &self,
         found: &Identity,

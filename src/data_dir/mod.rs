@@ -35,7 +35,7 @@ pub use peers::{OlderCopy, PeerError, PeerRecords, Peers, RecordError, StartReco
 pub struct DataDir {
     fs: Arc<dyn Fs>,
     path: PathBuf,
-    /// The kernel releases the lock when this file is closed, also if the process is killed.
+    /// The kernel releases the lock when this file is closed, even if the process is killed.
     _lock: Option<fs::File>,
 }
 

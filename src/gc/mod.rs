@@ -1,7 +1,7 @@
 //! Garbage collection of one node, and the write stalls that keep its files below their space limit.
 //!
 //! [`GcWorker`] plans and runs one job at a time. A job copies the live records of some segments into sorted segments, so
-//! that the old files can be deleted. Gc works on the files of this node only, and the planner is in the crate `nezha_gc`.
+//! that the old files can be deleted. Gc works on the files of this node only, and the planner is in the crate `nezha_values`.
 
 mod blocking_rate_limiter;
 mod catch_up_controller;
@@ -18,5 +18,5 @@ pub use rewrite::rewrite;
 #[cfg(test)]
 pub use rewrite::{GcStep, RewriteStats};
 pub use status::{LevelStats, PinnedFile, RunningJob, Status};
-pub use worker::{GcWorker, Settings};
+pub use worker::{GcSettings, GcWorker};
 pub use write_stall::{Space, WriteController, WriteKind, WriteStallCause, WriteStalls};

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use nezha_gc::plan::{Debt, SegmentStat, debt};
+use nezha_values::gc_plan::{Debt, SegmentStat, debt};
 
 use super::worker::{GcWorker, Progress};
 use super::write_stall::{Space, WriteStalls};

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use nezha_gc::plan::{GcJob, Limits, plan};
+use nezha_values::gc_plan::{GcJob, Limits, plan};
 use nezha_vlog::SegmentId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
@@ -35,7 +35,7 @@ const NICENESS: i32 = 10;
 
 /// Settings of the gc worker.
 #[derive(Debug, Clone, Default)]
-pub struct Settings {
+pub struct GcSettings {
     /// Jobs start automatically when a limit is exceeded. If false, jobs start only after [`GcWorker::run_now`], and there is
     /// no space limit.
     pub automatic: bool,
@@ -55,7 +55,7 @@ pub(super) enum JobError {
     #[error("cannot purge the Raft log: {0}")]
     Purge(#[from] AdminError),
     #[error(transparent)]
-    Interrupted(#[from] crate::env::JoinError),
+    Interrupted(#[from] crate::platform::JoinError),
     #[error("cannot start the gc thread: {0}")]
     Spawn(#[from] std::io::Error),
     #[error("gc thread ended early: {0}")]
@@ -66,17 +66,17 @@ pub(super) enum JobError {
 pub struct GcWorker {
     pub(super) store: Arc<Store>,
     pub(super) raft: RaftHandle,
-    pub(super) settings: Settings,
+    pub(super) settings: GcSettings,
     pub(super) write_controller: Arc<WriteController>,
     /// Rate limit of the running job in bytes per second, set by the [`super::rate_controller`].
     pub(super) rate: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<WorkerState>,
     pub(super) wake: Notify,
 }
 
 /// State that the worker shares with the callers of its API.
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct WorkerState {
     pub(super) paused: bool,
     pub(super) requested: bool,
     pub(super) running: Option<Progress>,
@@ -99,7 +99,7 @@ impl GcWorker {
         store: Arc<Store>,
         raft: RaftHandle,
         write_controller: Arc<WriteController>,
-        settings: Settings,
+        settings: GcSettings,
     ) -> Arc<GcWorker> {
         let worker = Arc::new(GcWorker {
             store,
@@ -337,7 +337,7 @@ impl GcWorker {
         }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, WorkerState> {
         self.state.lock()
     }
 }

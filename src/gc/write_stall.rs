@@ -10,7 +10,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use nezha_gc::plan::{Pressure, SpaceState};
+use nezha_values::gc_plan::{Pressure, SpaceState};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -95,7 +95,7 @@ impl Space {
         }
         let Some(pressure) = self
             .pressure
-            .map(|pressure| pressure.at(pressure.file_bytes + more))
+            .map(|pressure| pressure.with_file_bytes(pressure.file_bytes + more))
         else {
             return WriteStallCondition::Normal;
         };
@@ -290,7 +290,7 @@ impl WriteController {
 
 #[cfg(test)]
 mod tests {
-    use nezha_gc::plan::{Limits, Usage, pressure};
+    use nezha_values::gc_plan::{Limits, Usage, pressure};
 
     use super::*;
 

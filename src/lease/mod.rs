@@ -6,7 +6,7 @@
 //! - A keep-alive is acknowledged only after a majority has confirmed the leader, and no lease expires while one of its
 //!   keep-alives waits for that.
 //! - A new leader gives each lease its whole TTL, or the remaining time of its last checkpoint, and one election timeout.
-//! - If the process was paused, all leases last longer by the length of the pause: their keep-alives may still wait in the sockets.
+//! - After a pause of the process, every lease is extended by the pause: its keep-alives may still wait in the sockets.
 
 mod planted_bugs;
 mod timers;
@@ -46,13 +46,13 @@ pub struct Lessor {
     raft: RaftHandle,
     store: Arc<Store>,
     election_timeout: Duration,
-    state: Mutex<State>,
+    state: Mutex<LessorState>,
     /// Notified when the leases are loaded, and when a revocation or a checkpoint ends.
     changed: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct LessorState {
     /// Term of this leader; `None` while another member leads.
     term: Option<u64>,
     /// Whether `timers` has all leases.
@@ -60,7 +60,7 @@ struct State {
     timers: Timers,
 }
 
-impl State {
+impl LessorState {
     /// Forgets the timers of earlier terms. Does nothing if this term has already started.
     fn start_term(&mut self, term: u64) {
         if self.term < Some(term) {
@@ -376,7 +376,7 @@ mod tests {
             key_bytes: 0,
         };
         let expires = Instant::now() + Duration::from_secs(2);
-        let mut state = State::default();
+        let mut state = LessorState::default();
         state.start_term(5);
         state.timers.insert(1, &lease, expires);
         state.start_term(5);

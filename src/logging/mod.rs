@@ -24,9 +24,9 @@ const LINES_MAX: usize = 10_000;
 const FLUSH_WAIT: Duration = Duration::from_secs(5);
 
 /// The writer of log lines.
-static WRITER: Mutex<Option<Writer>> = Mutex::new(None);
+static WRITER: Mutex<Option<LineWriter>> = Mutex::new(None);
 
-struct Writer {
+struct LineWriter {
     lines: NonBlocking,
     /// Dropping the guard ends the thread that writes the lines, after the last line.
     guard: WorkerGuard,
@@ -37,7 +37,7 @@ struct Writer {
 /// Output of the thread that writes the lines.
 struct Output<W> {
     to: W,
-    /// Dropped when the thread ends, which closes [`Writer::ended`].
+    /// Dropped when the thread ends, which closes [`LineWriter::ended`].
     _running: Sender<()>,
 }
 
@@ -51,15 +51,15 @@ impl<W: Write> Write for Output<W> {
     }
 }
 
-impl Writer {
-    fn start(to: impl Write + Send + 'static, lines_max: usize) -> Writer {
+impl LineWriter {
+    fn start(to: impl Write + Send + 'static, lines_max: usize) -> LineWriter {
         let (_running, ended) = channel();
         let (lines, guard) = NonBlockingBuilder::default()
             .lossy(true)
             .buffered_lines_limit(lines_max)
             .thread_name("log")
             .finish(Output { to, _running });
-        Writer { lines, guard, ended }
+        LineWriter { lines, guard, ended }
     }
 
     /// Waits until the queued lines are written, for at most `limit`. Later lines are lost.
@@ -85,7 +85,7 @@ fn parse(level: &str) -> Result<EnvFilter, ParseError> {
 /// Errors: the log level of `config` is invalid.
 pub fn start(config: &Config) -> Result<(), ParseError> {
     let filter = parse(&config.log_level)?;
-    let writer = Writer::start(stderr(), LINES_MAX);
+    let writer = LineWriter::start(stderr(), LINES_MAX);
     let repeats = Repeats::default();
     let lines = fmt::layer().with_writer(writer.lines.clone());
     *WRITER.lock() = Some(writer);
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn a_writer_that_blocks_or_fails_does_not_block_logging() {
         let (release, stuck) = channel();
-        let mut writer = Writer::start(Stuck(stuck), 10);
+        let mut writer = LineWriter::start(Stuck(stuck), 10);
         for _ in 0..1_000 {
             writer.lines.write_all(b"a line\n").unwrap();
         }
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn the_last_line_is_written_although_the_disk_is_slow() {
         let written = Arc::<AtomicUsize>::default();
-        let mut writer = Writer::start(Slow(written.clone()), 10);
+        let mut writer = LineWriter::start(Slow(written.clone()), 10);
         writer.lines.write_all(b"the reason\n").unwrap();
         writer.finish(Duration::from_secs(60));
         assert_eq!(written.load(Ordering::Relaxed), 1);

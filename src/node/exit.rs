@@ -6,8 +6,8 @@ use std::io;
 
 use thiserror::Error;
 
+use crate::bootstrap::BootstrapError;
 use crate::data_dir::DataDirError;
-use crate::membership::BootstrapError;
 use crate::offline::OfflineError;
 use crate::raft::{AdminError, StartError};
 use crate::storage::index::IndexError;
@@ -125,7 +125,7 @@ impl NodeError {
             // An I/O error does not mean that the data is corrupt.
             Self::Store(
                 StoreError::Log(nezha_vlog::Error::Io { .. })
-                | StoreError::Values(nezha_gc::Error::Io { .. }),
+                | StoreError::Values(nezha_values::Error::Io { .. }),
             ) => OTHER,
             Self::Store(
                 StoreError::Inconsistent { .. }
@@ -173,7 +173,7 @@ pub fn offline_exit_code(error: &OfflineError) -> i32 {
         OfflineError::NoNode { .. } => WRONG_DIRECTORY,
         OfflineError::Output(_)
         | OfflineError::Log(nezha_vlog::Error::Io { .. })
-        | OfflineError::Values(nezha_gc::Error::Io { .. }) => OTHER,
+        | OfflineError::Values(nezha_values::Error::Io { .. }) => OTHER,
         OfflineError::Store(_) | OfflineError::Log(_) | OfflineError::Values(_) | OfflineError::Index(_) => {
             DATA_REFUSED
         }

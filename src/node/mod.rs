@@ -19,20 +19,20 @@ use nezha_tls::TlsAcceptor;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use crate::bootstrap::BootstrapError;
+use crate::bootstrap::announce::Announcer;
+use crate::bootstrap::{self, Established};
 use crate::config::{Config, PortTls};
 use crate::data_dir::{DataDir, Identity};
-use crate::env::{Env, Listener, Transport};
 use crate::gc::{GcWorker, WriteController};
 use crate::lease::Lessor;
 use crate::logging;
-use crate::membership::BootstrapError;
-use crate::membership::announce::Announcer;
-use crate::membership::bootstrap::{self, Established};
+use crate::platform::{Listener, Platform, Transport};
 use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
 use crate::server::{self, Certificates, Leadership, NodeState, PeerPort, PeerRouter, Router, Services};
 use crate::storage::Store;
 use crate::storage::index::NO_SPACE_LEFT;
-pub use parts::Parts;
+pub use parts::NodeParts;
 pub use serve::run_process;
 
 use exit::NodeError;
@@ -55,7 +55,7 @@ const BLOCKING_THREADS_SPARE: usize = 512;
 /// The caller must then end the process without running destructors, because background work may still be running.
 ///
 /// Errors: see [`NodeError`].
-pub fn run(config: Config, parts: Parts) -> Result<(), NodeError> {
+pub fn run(config: Config, parts: NodeParts) -> Result<(), NodeError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("kvd")
@@ -72,7 +72,7 @@ pub fn run(config: Config, parts: Parts) -> Result<(), NodeError> {
     result
 }
 
-async fn serve(config: Config, parts: Parts) -> Result<(), NodeError> {
+async fn serve(config: Config, parts: NodeParts) -> Result<(), NodeError> {
     let stop = signals::ignore_others().and_then(|()| StopSignals::listen());
     let mut stop = stop.map_err(|source| NodeError::System {
         what: "listening for signals failed".to_owned(),
@@ -141,11 +141,11 @@ impl Node {
     /// Starts a node: data directory, ports, identity, store, Raft, services, in this order.
     ///
     /// Errors: see [`NodeError`].
-    pub async fn start(config: Config, parts: Parts) -> Result<Self, NodeError> {
-        let Env {
+    pub async fn start(config: Config, parts: NodeParts) -> Result<Self, NodeError> {
+        let Platform {
             executor,
             transport: mut net,
-        } = parts.env.clone();
+        } = parts.platform.clone();
         let client_tls = tls::acceptor(&config.client_tls, &config.advertise_client)?;
         let peer_tls = tls::acceptor(&config.peer_tls, &config.advertise_peer)?;
         let dialer = tls::peer_dialer(&config.peer_tls)?.unwrap_or(net.dialer);
@@ -276,7 +276,7 @@ impl Node {
         let leadership = Leadership::new(state.clone(), gc.write_controller().clone(), net.dialer);
         tokio::spawn(leadership.watch());
         // A simulation has its own comparison of the replicas.
-        if !parts.env.executor.is_simulated() {
+        if !parts.platform.executor.is_simulated() {
             tokio::spawn(services.maintenance.replicas.clone().run());
         }
         Ok(Self {

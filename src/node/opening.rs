@@ -5,16 +5,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_gc::plan::Limits;
+use nezha_values::gc_plan::Limits;
 use nezha_vlog::fs::{DiskSpace, Fs};
 
-use super::Parts;
+use super::NodeParts;
 use crate::config::{Config, GcMode, MIB};
 use crate::data_dir::DataDir;
-use crate::env::Executor;
 use crate::gc;
 use crate::node::exit::NodeError;
-use crate::raft::Settings;
+use crate::platform::Executor;
+use crate::raft::RaftSettings;
 use crate::storage::{Store, StoreOptions};
 
 /// Free disk space that a node needs to start with a new data directory.
@@ -75,7 +75,7 @@ pub(super) fn check_space(config: &Config, fs: &dyn Fs) -> Result<u64, NodeError
 
 pub(super) async fn open_store(
     config: &Config,
-    parts: &Parts,
+    parts: &NodeParts,
     data: &Arc<DataDir>,
 ) -> Result<(Arc<Store>, nezha_vlog::Writer), NodeError> {
     let log = nezha_vlog::Options::default()
@@ -85,11 +85,11 @@ pub(super) async fn open_store(
         log,
         inline_value_max: parts.inline_value_max,
         value_segment_bytes: value_segment_bytes(config),
-        executor: parts.env.executor.clone(),
+        executor: parts.platform.executor.clone(),
         ..StoreOptions::default()
     };
     let (data, engine) = (data.clone(), parts.engine.clone());
-    let executor = &parts.env.executor;
+    let executor = &parts.platform.executor;
     let opened = run_blocking(executor, "opening the store", move || {
         Store::open(data, engine, options)
     });
@@ -105,20 +105,20 @@ pub(super) async fn open_store(
     Ok((Arc::new(store), writer))
 }
 
-pub(super) fn raft_settings(config: &Config, message_bytes_max: usize) -> Settings {
+pub(super) fn raft_settings(config: &Config, message_bytes_max: usize) -> RaftSettings {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    Settings {
+    RaftSettings {
         heartbeat_ms: millis(config.heartbeat_interval),
         election_ms: millis(config.election_timeout),
         message_bytes_max,
         snapshot_bytes_per_second: config.snapshot_bytes_per_second,
-        ..Settings::default()
+        ..RaftSettings::default()
     }
 }
 
-pub(super) fn gc_settings(config: &Config) -> gc::Settings {
+pub(super) fn gc_settings(config: &Config) -> gc::GcSettings {
     let defaults = Limits::default();
-    gc::Settings {
+    gc::GcSettings {
         automatic: config.gc == GcMode::Auto,
         bytes_per_second: config.gc_bytes_per_second,
         lagging_log_bytes_max: config.lagging_log_bytes_max,

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use nezha_vlog::fs::{Fs, OsFs};
 
-use crate::env::Env;
+use crate::platform::Platform;
 use crate::storage::StoreOptions;
 use crate::storage::index::{Engine, RocksEngine, RocksOptions};
 
-/// Replaceable parts of a node. [`Parts::new`] returns those of the production node; benchmarks and simulations replace some.
-pub struct Parts {
+/// Replaceable parts of a node. [`NodeParts::new`] returns the parts of the production node; benchmarks and simulations replace some.
+pub struct NodeParts {
     /// Storage engine of the index.
     pub engine: Arc<dyn Engine>,
     /// File system of log and values.
@@ -19,24 +19,24 @@ pub struct Parts {
     /// Version of the program, returned in the status of the node.
     pub version: String,
     /// Threads and network.
-    pub env: Env,
+    pub platform: Platform,
     /// Lock the data directory; `false` only if no other process can access its files.
     pub lock: bool,
 }
 
-impl Parts {
+impl NodeParts {
     /// Returns the parts of the production node. `index_cache_bytes`: see [`crate::Config::index_cache_bytes`].
-    pub fn new(index_cache_bytes: u64) -> Parts {
+    pub fn new(index_cache_bytes: u64) -> NodeParts {
         let options = RocksOptions {
             block_cache_bytes: usize::try_from(index_cache_bytes).unwrap_or(usize::MAX),
             ..RocksOptions::default()
         };
-        Parts {
+        NodeParts {
             engine: Arc::new(RocksEngine::new(&options)),
             fs: Arc::new(OsFs),
             inline_value_max: StoreOptions::default().inline_value_max,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            env: Env::default(),
+            platform: Platform::default(),
             lock: true,
         }
     }

@@ -3,13 +3,13 @@
 use super::{exit, signals};
 use crate::config::{Config, LogFormat, Options};
 use crate::logging;
-use crate::node::{self, Parts};
+use crate::node::{self, NodeParts};
 
 /// Runs a node with the configuration from `options`, environment and file. Returns the exit code, with which the
 /// caller must end the process immediately.
 ///
 /// `program` is the name in messages. `parts` is called after logging has started.
-pub fn run_process(program: &str, options: Options, parts: impl FnOnce(&Config) -> Parts) -> i32 {
+pub fn run_process(program: &str, options: Options, parts: impl FnOnce(&Config) -> NodeParts) -> i32 {
     let config = match options.resolve(|name| std::env::var_os(name)) {
         Ok(config) => config,
         Err(error) => {

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::OfflineError;
 use crate::data_dir::{DataDir, Identity};
-use crate::raft::make_sole_member;
+use crate::raft::force_new_cluster;
 use crate::storage::index::{RocksEngine, RocksOptions};
 use crate::storage::{Store, StoreOptions};
 
@@ -29,7 +29,7 @@ pub struct Recovered {
 /// Makes the member in `dir` the only member of a new cluster, with all its data and revisions.
 ///
 /// After a crash at any point, kvd refuses to start until this has been run again.
-/// Errors: `NoNode` if `dir` contains no data of a member; those of its parts. Blocking: opens the store, some syncs.
+/// Errors: `NoNode` if `dir` contains no data of a member; errors of the store. Blocking: opens the store, some syncs.
 pub fn recover(dir: &Path) -> Result<Recovered, OfflineError> {
     let data = Arc::new(DataDir::open_existing(dir)?);
     let Some(old) = data.identity_to_recover()? else {
@@ -44,7 +44,7 @@ pub fn recover(dir: &Path) -> Result<Recovered, OfflineError> {
     // opening the store has failed, the directory still belongs to the old cluster.
     let new = Identity::fresh(rand::random_range(1..=u64::MAX), old.node_id, &old.name);
     data.begin_recovery(&new)?;
-    let last = make_sole_member(&store, writer, new.node_id, &new.name)?;
+    let last = force_new_cluster(&store, writer, new.node_id, &new.name)?;
     data.finish_recovery()?;
     Ok(Recovered {
         name: new.name,

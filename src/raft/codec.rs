@@ -11,7 +11,7 @@ use openraft::impls::leader_id_adv::LeaderId;
 use openraft::raft::{StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse};
 use prost::Message;
 
-use super::types::{Entry, LogId, Membership, Node, StoredMembership, TypeConfig, Vote};
+use super::types::{Entry, LogId, MemberAddrs, Membership, StoredMembership, TypeConfig, Vote};
 
 /// Error for invalid bytes from disk or network.
 pub(crate) fn invalid_data(what: impl std::fmt::Display) -> io::Error {
@@ -132,13 +132,13 @@ pub(crate) fn decode_membership(bytes: &Bytes) -> io::Result<Membership> {
         .into_iter()
         .map(|set| set.ids.into_iter().collect())
         .collect();
-    let nodes: BTreeMap<u64, Node> = message
+    let nodes: BTreeMap<u64, MemberAddrs> = message
         .nodes
         .into_iter()
         .map(|n| {
             (
                 n.id,
-                Node {
+                MemberAddrs {
                     name: n.name,
                     peer_addr: n.peer_addr,
                     client_addr: n.client_addr,

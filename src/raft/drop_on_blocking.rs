@@ -4,7 +4,7 @@ use std::ops::Deref;
 
 use tokio::runtime::Handle;
 
-use crate::env::Executor;
+use crate::platform::Executor;
 
 /// Drops its value on a blocking thread: closing RocksDB waits for the disk, and async workers must not block because
 /// they send heartbeats.

@@ -4,8 +4,8 @@ use std::io;
 
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, ForwardToLeader, RaftError};
 
-use super::types::{Node, NodeId, TypeConfig};
-use crate::env::Executor;
+use super::types::{MemberAddrs, NodeId, TypeConfig};
+use crate::platform::Executor;
 
 /// Exit code if this build cannot use the data of its member.
 pub const EXIT_DATA_REFUSED: i32 = 12;
@@ -23,7 +23,7 @@ pub enum WriteError {
     #[error("this member is not the leader")]
     NotLeader {
         /// Leader, if this member knows it.
-        leader: Option<(NodeId, Node)>,
+        leader: Option<(NodeId, MemberAddrs)>,
     },
     /// The write was proposed. It may have been applied, or may still be.
     #[error("the outcome of the write is unknown: {reason}")]
@@ -40,7 +40,7 @@ pub enum ReadError {
     #[error("this member is not the leader")]
     NotLeader {
         /// Leader, if this member knows it.
-        leader: Option<(NodeId, Node)>,
+        leader: Option<(NodeId, MemberAddrs)>,
     },
     /// No quorum confirmed that this member is the leader.
     #[error("no quorum confirmed the leadership: {reason}")]
@@ -63,7 +63,7 @@ pub enum AdminError {
     #[error("this member is not the leader")]
     NotLeader {
         /// Leader, if this member knows it.
-        leader: Option<(NodeId, Node)>,
+        leader: Option<(NodeId, MemberAddrs)>,
     },
     /// The state of the cluster does not allow it.
     #[error("{reason}")]
@@ -101,7 +101,7 @@ pub enum StartError {
     Twice(&'static str),
 }
 
-pub(super) fn leader_of(forward: &ForwardToLeader<TypeConfig>) -> Option<(NodeId, Node)> {
+pub(super) fn leader_of(forward: &ForwardToLeader<TypeConfig>) -> Option<(NodeId, MemberAddrs)> {
     forward.leader_id.zip(forward.leader_node.clone())
 }
 

@@ -34,7 +34,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const REFUSAL_MAX: Duration = Duration::from_secs(30);
 
 /// The wait of one operation for disk space. Logs its start and its end.
-pub(super) struct SpaceWait {
+pub(super) struct SpaceRetry {
     store: Arc<Store>,
     operation: &'static str,
     is_waiting: bool,
@@ -42,7 +42,7 @@ pub(super) struct SpaceWait {
     refused_since: Option<Instant>,
 }
 
-impl SpaceWait {
+impl SpaceRetry {
     pub(super) fn new(store: &Arc<Store>, operation: &'static str) -> Self {
         Self {
             store: store.clone(),
@@ -84,7 +84,7 @@ impl SpaceWait {
     }
 }
 
-impl Drop for SpaceWait {
+impl Drop for SpaceRetry {
     fn drop(&mut self) {
         if self.is_waiting {
             tracing::info!(operation = self.operation, "no longer waiting for disk space");
@@ -98,7 +98,7 @@ pub(super) async fn retry_until_space<T: Send + 'static>(
     operation: &'static str,
     attempt: impl Fn() -> Result<T, StoreError> + Clone + Send + 'static,
 ) -> io::Result<T> {
-    let mut wait = SpaceWait::new(store, operation);
+    let mut wait = SpaceRetry::new(store, operation);
     loop {
         let result = store.executor().spawn_blocking(attempt.clone()).await;
         match result.map_err(io::Error::other)? {

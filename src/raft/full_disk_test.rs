@@ -9,15 +9,15 @@ use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, Raft
 use tokio::time::timeout;
 
 use super::drop_on_blocking::DropOnBlocking;
-use super::raft_test::{Node, log_id, put, run};
+use super::raft_test::{MemberAddrs, log_id, put, run};
 use super::snapshot::SnapshotData;
 use super::types::Vote;
 
 /// Longer than any call that does not wait for space.
 const SHORT_WAIT: Duration = Duration::from_millis(300);
 
-async fn with_entries(count: u64) -> Node {
-    let mut node = Node::open(CrashFs::new(), Arc::default());
+async fn with_entries(count: u64) -> MemberAddrs {
+    let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
     let entries = (0..count).map(|index| put(1, index, b"key", &[7; 2_000]));
     node.append(entries.collect()).await.await.unwrap().unwrap();
     node

@@ -27,10 +27,10 @@ use super::pending_commit::OldestUncommitted;
 use super::purge_limit::PurgeLimit;
 use super::read_index::ReadIndex;
 use super::responder::CallbackResponder;
-use super::settings::Settings;
+use super::settings::RaftSettings;
 use super::snapshot::{TransferLimits, TransferTimeouts};
 use super::state_machine::{Raft, StateMachine};
-use super::types::{Node, NodeId, ReadPoint, TypeConfig};
+use super::types::{MemberAddrs, NodeId, ReadPoint, TypeConfig};
 use super::write_stages::{GroupTimes, StageTimes, WriteStages};
 use crate::storage::txn::Refusal;
 use crate::storage::{ApplyResult, Store, command, feature_level};
@@ -76,7 +76,7 @@ impl RaftHandle {
     ///
     /// Errors: the settings are invalid, Raft rejects the state on disk, or the log is corrupt.
     pub async fn start(
-        settings: &Settings,
+        settings: &RaftSettings,
         store: Arc<Store>,
         writer: Writer,
         peers: &PeerServer,
@@ -143,7 +143,7 @@ impl RaftHandle {
     }
 
     /// Initializes a new cluster with these members. Errors: this member already has a log.
-    pub async fn initialize(&self, members: BTreeMap<NodeId, Node>) -> Result<(), AdminError> {
+    pub async fn initialize(&self, members: BTreeMap<NodeId, MemberAddrs>) -> Result<(), AdminError> {
         self.raft
             .initialize(members)
             .await

@@ -16,7 +16,7 @@ use super::catch_up_limiter::{CatchUpLimiter, REPLICATION_BYTES};
 use super::codec::{entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vlog};
 use super::log_writer::to_io;
 use super::types::{Entry, LogId, TypeConfig, Vote};
-use crate::env::Executor;
+use crate::platform::Executor;
 
 /// Maximum number of entries that apply reads at once.
 const APPLY_ENTRIES: u64 = 512;

@@ -10,7 +10,7 @@ use nezha_vlog::{Error, Log, Seq, Writer};
 use tokio::sync::watch;
 
 use super::write_stages::GroupTimes;
-use crate::env::Executor;
+use crate::platform::Executor;
 
 /// Exit code after a failed write or sync of the log (I7).
 pub const EXIT_LOG_FAILED: i32 = 11;

@@ -8,16 +8,16 @@ use openraft::raft::Precondition;
 
 use super::errors::{AdminError, admin_error};
 use super::handle::RaftHandle;
-use super::metrics::{MemberInfo, Metrics};
 use super::state_machine::was_removed;
-use super::types::{Node, NodeId};
+use super::status::{MemberInfo, Metrics};
+use super::types::{MemberAddrs, NodeId};
 
 /// Maximum lag of a learner that is promoted, in log entries.
 const PROMOTE_LAG_MAX: u64 = 1000;
 
 impl RaftHandle {
     /// Adds a learner, which starts to catch up immediately.
-    pub async fn add_learner(&self, id: NodeId, node: Node) -> Result<(), AdminError> {
+    pub async fn add_learner(&self, id: NodeId, node: MemberAddrs) -> Result<(), AdminError> {
         let metrics = self.metrics();
         self.check_majority(&metrics, &[], &[]).await?;
         self.change(
@@ -67,7 +67,7 @@ impl RaftHandle {
     }
 
     /// Changes the addresses of a member.
-    pub async fn update_member(&self, id: NodeId, node: Node) -> Result<(), AdminError> {
+    pub async fn update_member(&self, id: NodeId, node: MemberAddrs) -> Result<(), AdminError> {
         let metrics = self.metrics();
         // openraft would add a missing member.
         if !metrics.members.iter().any(|member| member.id == id) {
@@ -101,7 +101,7 @@ impl RaftHandle {
     async fn change(
         &self,
         metrics: &Metrics,
-        change: ChangeMembers<NodeId, Node>,
+        change: ChangeMembers<NodeId, MemberAddrs>,
         retain: bool,
     ) -> Result<(), AdminError> {
         let unchanged = Precondition::LastMembershipLogId {

@@ -44,7 +44,7 @@ fn small_segments() -> StoreOptions {
 }
 
 /// A node without Raft: disk, store and openraft's storage traits.
-pub(super) struct Node {
+pub(super) struct MemberAddrs {
     pub(super) fs: CrashFs,
     engine: Arc<MapEngine>,
     pub(super) store: Arc<Store>,
@@ -52,9 +52,9 @@ pub(super) struct Node {
     pub(super) machine: StateMachine,
 }
 
-impl Node {
-    pub(super) fn open(fs: CrashFs, engine: Arc<MapEngine>) -> Node {
-        let (node, writer) = Node::open_with_writer(fs, engine, None);
+impl MemberAddrs {
+    pub(super) fn open(fs: CrashFs, engine: Arc<MapEngine>) -> MemberAddrs {
+        let (node, writer) = MemberAddrs::open_with_writer(fs, engine, None);
         drop(writer);
         node
     }
@@ -64,7 +64,7 @@ impl Node {
         fs: CrashFs,
         engine: Arc<MapEngine>,
         durable: Option<watch::Receiver<u64>>,
-    ) -> (Node, Option<Writer>) {
+    ) -> (MemberAddrs, Option<Writer>) {
         let port: Arc<dyn Fs> = Arc::new(fs.clone());
         port.create_dir_all(Path::new("/node")).unwrap();
         let data = Arc::new(DataDir::unlocked(port, Path::new("/node")).unwrap());
@@ -83,7 +83,7 @@ impl Node {
         let log = LogStore::new(store.log().clone(), durable, inline, Some(store.clone()));
         let machine = StateMachine::new(store.clone(), FlushPolicy::default(), log.stages());
         (
-            Node {
+            MemberAddrs {
                 fs,
                 engine,
                 store,
@@ -95,10 +95,10 @@ impl Node {
     }
 
     /// Simulates a power failure and reopens the store.
-    pub(super) fn crash(self, seed: u64) -> Node {
+    pub(super) fn crash(self, seed: u64) -> MemberAddrs {
         let fs = self.fs.crash(seed);
         self.engine.crash();
-        Node::open(fs, self.engine)
+        MemberAddrs::open(fs, self.engine)
     }
 
     pub(super) async fn append(
@@ -202,7 +202,7 @@ fn acknowledged_votes_and_entries_survive_power_cuts() {
         let _guard = PrintSeedOnPanic(seed);
         run(async {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut node = Node::open(CrashFs::new(), Arc::default());
+            let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
             let mut term = 1;
             let mut vote: Option<Vote> = None;
             // Last submitted log id of each index.
@@ -279,7 +279,7 @@ fn replay_from_the_flushed_applied_id_gives_the_same_state() {
         let _guard = PrintSeedOnPanic(seed);
         run(async {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut node = Node::open(CrashFs::new(), Arc::default());
+            let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
             let mut model: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
             let mut states: BTreeMap<u64, BTreeMap<Vec<u8>, Vec<u8>>> = BTreeMap::new();
             let (mut next, mut committed) = (0, None);
@@ -323,7 +323,7 @@ fn replay_from_the_flushed_applied_id_gives_the_same_state() {
 fn apply_waits_for_the_local_flush() {
     run(async {
         let (durable_tx, durable) = watch::channel(0);
-        let (mut node, writer) = Node::open_with_writer(CrashFs::new(), Arc::default(), Some(durable));
+        let (mut node, writer) = MemberAddrs::open_with_writer(CrashFs::new(), Arc::default(), Some(durable));
         let mut writer = writer.unwrap();
         let done = node.append(vec![put(1, 0, b"k", &[7; 1000])]).await;
         let mut reader = node.log.get_log_reader().await;
@@ -351,7 +351,7 @@ fn apply_waits_for_the_local_flush() {
 fn a_failed_sync_poisons_the_log() {
     run(async {
         let (_tx, durable) = watch::channel(0);
-        let (mut node, writer) = Node::open_with_writer(CrashFs::new(), Arc::default(), Some(durable));
+        let (mut node, writer) = MemberAddrs::open_with_writer(CrashFs::new(), Arc::default(), Some(durable));
         let mut writer = writer.unwrap();
         let done = node.append(vec![put(1, 0, b"k", b"v")]).await;
         node.fs.inject(
@@ -377,7 +377,7 @@ fn a_failed_sync_poisons_the_log() {
 #[should_panic(expected = "I4")]
 fn purging_beyond_the_flushed_index_panics() {
     run(async {
-        let mut node = Node::open(CrashFs::new(), Arc::default());
+        let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
         node.append(vec![put(1, 0, b"k", b"v")])
             .await
             .await
@@ -392,7 +392,7 @@ fn purging_beyond_the_flushed_index_panics() {
 #[test]
 fn a_built_snapshot_is_not_ahead_of_the_flushed_index() {
     run(async {
-        let mut node = Node::open(CrashFs::new(), Arc::default());
+        let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
         assert!(node.machine.get_current_snapshot().await.unwrap().is_none());
         let entries = (0..10).map(|index| put(1, index, b"k", &[1; 500])).collect();
         node.append(entries).await.await.unwrap().unwrap();
@@ -422,7 +422,7 @@ fn a_built_snapshot_is_not_ahead_of_the_flushed_index() {
 #[test]
 fn an_installed_snapshot_is_the_senders_state() {
     run(async {
-        let mut sender = Node::open(CrashFs::new(), Arc::default());
+        let mut sender = MemberAddrs::open(CrashFs::new(), Arc::default());
         let entries = (0..300)
             .map(|index| {
                 put(
@@ -437,7 +437,7 @@ fn an_installed_snapshot_is_the_senders_state() {
         sender.apply_to(299).await;
         let snapshot = sender.machine.get_current_snapshot().await.unwrap().unwrap();
 
-        let mut receiver = Node::open(CrashFs::new(), Arc::default());
+        let mut receiver = MemberAddrs::open(CrashFs::new(), Arc::default());
         receiver.log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
         receiver
             .append(vec![put(1, 0, b"old", b"state")])
@@ -463,7 +463,7 @@ fn an_installed_snapshot_is_the_senders_state() {
 #[test]
 fn concurrent_readers_get_complete_entries() {
     run(async {
-        let mut node = Node::open(CrashFs::new(), Arc::default());
+        let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
         let expected = Arc::new(Mutex::new(Vec::new()));
         for index in 0..400 {
             let value = vec![index as u8; 700];

@@ -76,7 +76,7 @@ impl ReadIndex {
 /// Whether this member is a leader that no quorum has confirmed for the longest election timeout. etcd's leader would step down,
 /// but openraft's does not.
 pub(super) fn has_lost_quorum(raft: &Raft) -> bool {
-    // A follower waits for the lease and then for its timeout: see `Settings::to_openraft`.
+    // A follower waits for the lease and then for its timeout: see `RaftSettings::to_openraft`.
     let limit = Duration::from_millis(2 * raft.config().election_timeout_max);
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();

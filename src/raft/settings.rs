@@ -6,7 +6,7 @@ use super::state_machine::FlushPolicy;
 
 /// Raft settings of a node.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct RaftSettings {
     /// Heartbeat interval in milliseconds. Default 200, minimum 20.
     pub heartbeat_ms: u64,
     /// Election timeout in milliseconds. The actual timeout is random, and up to a third longer. Default 1,000, minimum
@@ -20,7 +20,7 @@ pub struct Settings {
     pub snapshot_bytes_per_second: u64,
 }
 
-impl Default for Settings {
+impl Default for RaftSettings {
     fn default() -> Self {
         Self {
             heartbeat_ms: 200,
@@ -32,7 +32,7 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+impl RaftSettings {
     /// Returns openraft's configuration. Errors: the timeouts are inconsistent.
     pub(crate) fn to_openraft(&self, cluster_id: u64) -> Result<Config, ConfigError> {
         Config {

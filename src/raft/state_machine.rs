@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::codec::{decode_membership, entry_to_vlog, log_id_from_vlog, max_node_id, stored_membership};
 use super::drop_on_blocking::DropOnBlocking;
 use super::errors::stop_unsupported;
-use super::full_disk::{SpaceWait, retry_until_space};
+use super::full_disk::{SpaceRetry, retry_until_space};
 use super::log_writer::to_io;
 use super::snapshot::{Snapshot, SnapshotBuilder, SnapshotData, SnapshotStream};
 use super::types::{LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig};
@@ -211,7 +211,7 @@ async fn apply_with_space(
     mut entries: Vec<nezha_vlog::Entry>,
     responds: Arc<HashSet<u64>>,
 ) -> io::Result<Vec<ApplyResult>> {
-    let mut wait = SpaceWait::new(store, "apply");
+    let mut wait = SpaceRetry::new(store, "apply");
     loop {
         let (applier, responds) = (store.clone(), responds.clone());
         let applied = store

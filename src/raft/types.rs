@@ -16,7 +16,7 @@ pub type NodeId = u64;
 
 /// Name and addresses of a member, as in the membership.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Node {
+pub struct MemberAddrs {
     /// Name; unique within the cluster.
     pub name: String,
     /// Address for the other members, `host:port`.
@@ -25,7 +25,7 @@ pub struct Node {
     pub client_addr: String,
 }
 
-impl fmt::Display for Node {
+impl fmt::Display for MemberAddrs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -53,7 +53,7 @@ impl RaftTypeConfig for TypeConfig {
     type D = Command;
     type R = ApplyResult;
     type NodeId = NodeId;
-    type Node = Node;
+    type Node = MemberAddrs;
     type Term = u64;
     type LeaderId = LeaderId<Self::Term, Self::NodeId>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
@@ -78,7 +78,7 @@ pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 /// Raft log entry.
 pub type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 /// Raft membership.
-pub type Membership = openraft::Membership<NodeId, Node>;
+pub type Membership = openraft::Membership<NodeId, MemberAddrs>;
 /// Membership and the log id of the entry that set it.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 /// Snapshot metadata.

@@ -249,7 +249,7 @@ pub type Reply<T> = Result<Admitted<T>, Status>;
 
 type Acquire = Pin<Box<dyn Future<Output = Result<Option<Permit>, Status>> + Send>>;
 
-enum State {
+enum BodyState {
     /// Reading the prefix.
     Prefix,
     /// Waiting for the budget.
@@ -258,13 +258,13 @@ enum State {
     Open(u64),
 }
 
-/// Number of messages in a body.
+/// Kind of a body, which decides how its messages are admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Messages {
+pub enum BodyKind {
     /// One message. Further bytes are an error, and the message is rejected if the budget is exhausted for too long.
-    One,
+    Unary,
     /// A stream of messages. Each waits for the budget without a limit, and there is no timeout between messages.
-    Many,
+    Stream,
     /// The response to a write. If the budget is exhausted for too long, it is read without being counted: an error would say that
     /// nothing was changed.
     WriteResponse,
@@ -273,8 +273,8 @@ pub enum Messages {
 /// Limits of the messages in a body.
 #[derive(Debug, Clone)]
 pub struct MessageLimit {
-    /// Number of messages.
-    pub messages: Messages,
+    /// Kind of the body.
+    pub kind: BodyKind,
     /// Maximum message size in bytes.
     pub message_bytes_max: u64,
     /// Creates the error for a larger message.
@@ -295,7 +295,7 @@ pub struct AdmittedBody {
     slot: PermitSlot,
     /// Received bytes that were not delivered yet.
     buffered: Bytes,
-    state: State,
+    state: BodyState,
     until: Instant,
     upload: Option<Upload>,
 }
@@ -311,7 +311,7 @@ impl AdmittedBody {
             limit,
             slot,
             buffered: Bytes::new(),
-            state: State::Prefix,
+            state: BodyState::Prefix,
             until,
             upload,
         }
@@ -335,7 +335,7 @@ impl AdmittedBody {
 
     fn open(&mut self, permit: Option<Permit>) {
         let message = self.message_bytes().unwrap_or(0) + PREFIX_BYTES as u64;
-        self.state = State::Open(message);
+        self.state = BodyState::Open(message);
         if let Some(upload) = &mut self.upload {
             let reserved = permit.as_ref().map_or(0, Permit::bytes);
             upload.start(reserved as u64, self.buffered.len() as u64);
@@ -348,7 +348,7 @@ impl AdmittedBody {
     /// Polls for the next frame, and returns an error if the sender has failed. This includes a complete message whose stream
     /// stays open, because the decoder reads to the end of the stream. A stream of messages may pause between them.
     fn poll_sender(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let may_pause = self.limit.messages == Messages::Many && matches!(self.state, State::Prefix);
+        let may_pause = self.limit.kind == BodyKind::Stream && matches!(self.state, BodyState::Prefix);
         match &mut self.upload {
             Some(upload) if !may_pause => upload.poll_frame(cx, &mut self.inner),
             _ => Pin::new(&mut self.inner).poll_frame(cx),
@@ -375,12 +375,12 @@ impl AdmittedBody {
             Some(permit) => self.open(Some(permit)),
             None => {
                 let until = self.until;
-                let messages = self.limit.messages;
-                self.state = State::Waiting(Box::pin(async move {
-                    match messages {
-                        Messages::One => budget.acquire_unread(bytes, until).await.map(Some),
-                        Messages::Many => Ok(budget.acquire_in_order(bytes).await),
-                        Messages::WriteResponse => {
+                let kind = self.limit.kind;
+                self.state = BodyState::Waiting(Box::pin(async move {
+                    match kind {
+                        BodyKind::Unary => budget.acquire_unread(bytes, until).await.map(Some),
+                        BodyKind::Stream => Ok(budget.acquire_in_order(bytes).await),
+                        BodyKind::WriteResponse => {
                             let until = until.min(Instant::now() + budget.wait);
                             Ok(budget.acquire_by(bytes, until).await)
                         }
@@ -394,7 +394,7 @@ impl AdmittedBody {
     /// Delivers the received bytes of the admitted message, of which `left` bytes are missing.
     fn deliver(&mut self, left: u64) -> Result<Frame<Bytes>, Status> {
         let buffered = self.buffered.len() as u64;
-        if buffered > left && self.limit.messages == Messages::One {
+        if buffered > left && self.limit.kind == BodyKind::Unary {
             return Err(errors::invalid_request(
                 "message",
                 "longer than the length in its prefix",
@@ -404,14 +404,14 @@ impl AdmittedBody {
         let data = self
             .buffered
             .split_to(usize::try_from(bytes).unwrap_or(usize::MAX));
-        self.state = match self.limit.messages {
-            Messages::Many if bytes == left => {
+        self.state = match self.limit.kind {
+            BodyKind::Stream if bytes == left => {
                 if let Some(upload) = &mut self.upload {
                     upload.start(0, 0);
                 }
-                State::Prefix
+                BodyState::Prefix
             }
-            _ => State::Open(left - bytes),
+            _ => BodyState::Open(left - bytes),
         };
         Ok(Frame::data(data))
     }
@@ -434,21 +434,21 @@ impl HttpBody for AdmittedBody {
         let this = self.get_mut();
         loop {
             match &mut this.state {
-                State::Waiting(acquire) => match ready!(acquire.as_mut().poll(cx)) {
+                BodyState::Waiting(acquire) => match ready!(acquire.as_mut().poll(cx)) {
                     Ok(permit) => this.open(permit),
                     Err(status) => return Poll::Ready(Some(Err(status))),
                 },
-                State::Open(left) if !this.buffered.is_empty() => {
+                BodyState::Open(left) if !this.buffered.is_empty() => {
                     let left = *left;
                     return Poll::Ready(Some(this.deliver(left)));
                 }
-                State::Prefix if this.buffered.len() >= PREFIX_BYTES => {
+                BodyState::Prefix if this.buffered.len() >= PREFIX_BYTES => {
                     let bytes = this.message_bytes().unwrap_or(0);
                     if let Err(status) = this.admit(bytes) {
                         return Poll::Ready(Some(Err(status)));
                     }
                 }
-                State::Prefix | State::Open(_) => match ready!(this.poll_sender(cx)) {
+                BodyState::Prefix | BodyState::Open(_) => match ready!(this.poll_sender(cx)) {
                     Some(Ok(frame)) => match frame.into_data() {
                         Ok(data) => this.buffer(data),
                         // Trailers before the prefix is complete: the decoder returns the right error.

@@ -65,7 +65,7 @@ fn budget(total: u64) -> Budget {
 
 fn limit(budget: &Budget, message_bytes_max: u64) -> MessageLimit {
     MessageLimit {
-        messages: Messages::One,
+        kind: BodyKind::Unary,
         message_bytes_max,
         too_large: |actual, limit| errors::value_too_large(actual as usize, limit as usize),
         is_upload: true,
@@ -119,15 +119,15 @@ async fn a_message_passes_unchanged_in_frames_of_any_size() {
 #[tokio::test]
 async fn a_small_message_is_not_counted_where_the_limit_says_so() {
     let counted = 300 + MESSAGE_OVERHEAD_BYTES;
-    for (messages, uncounted_bytes_max, counted) in [
-        (Messages::One, 299, counted),
-        (Messages::One, 300, 0),
+    for (kind, uncounted_bytes_max, counted) in [
+        (BodyKind::Unary, 299, counted),
+        (BodyKind::Unary, 300, 0),
         // Regression: keep-alives of leases took the budget for as long as their stream was open.
-        (Messages::Many, 300, 0),
+        (BodyKind::Stream, 300, 0),
     ] {
         let (budget, slot, sent) = (budget(10_000), PermitSlot::default(), message(300));
         let limit = MessageLimit {
-            messages,
+            kind,
             uncounted_bytes_max,
             ..limit(&budget, 1000)
         };
@@ -373,7 +373,7 @@ async fn wait_idle_returns_when_nothing_is_acquired() {
 
 fn many(budget: &Budget) -> MessageLimit {
     MessageLimit {
-        messages: Messages::Many,
+        kind: BodyKind::Stream,
         ..limit(budget, 1000)
     }
 }
@@ -429,7 +429,7 @@ async fn the_response_to_a_write_arrives_even_if_the_budget_is_exhausted() {
     let budget = Budget::new("responses", "n1", 2000, Duration::from_millis(20));
     let _others = budget.try_acquire(2000).unwrap();
     let limit = MessageLimit {
-        messages: Messages::WriteResponse,
+        kind: BodyKind::WriteResponse,
         ..limit(&budget, 1000)
     };
     let sent = message(500);

@@ -101,8 +101,8 @@ impl CallContext {
         Self::from_metadata(request.metadata(), Instant::now())
     }
 
-    /// Returns the metadata of an operation that just arrived on the stream of this call. `timeout` is that of the
-    /// caller, or zero. `path`: the unary method with the same messages.
+    /// Returns the metadata of an operation that just arrived on the stream of this call. `timeout` comes from the
+    /// caller; zero: none. `path`: the unary method with the same messages.
     pub fn operation(&self, path: &'static str, timeout: Duration, permit: Option<Permit>) -> CallContext {
         let stated = !timeout.is_zero();
         let arrived = Instant::now();

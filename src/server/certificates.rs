@@ -14,7 +14,7 @@ const WARNED_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A port with TLS.
-struct Port {
+struct TlsPort {
     name: &'static str,
     /// Options with the certificate, or to create one at each start.
     options: [&'static str; 2],
@@ -22,13 +22,13 @@ struct Port {
 }
 
 /// The certificates of this member.
-pub struct Certificates(Vec<Port>);
+pub struct Certificates(Vec<TlsPort>);
 
 impl Certificates {
     /// Watches the certificates of both ports, if they have any.
     pub fn new(client: Option<TlsAcceptor>, peer: Option<TlsAcceptor>) -> Self {
         let port = |name, options, acceptor: Option<_>| {
-            acceptor.map(|acceptor| Port {
+            acceptor.map(|acceptor| TlsPort {
                 name,
                 options,
                 acceptor,

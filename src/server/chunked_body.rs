@@ -11,7 +11,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::admission::Permit;
-use super::calls::Call;
+use super::call_metrics::CallMetrics;
 
 /// Size of the chunks of a large response.
 pub(super) const CHUNK_BYTES: usize = 128 << 10;
@@ -38,12 +38,12 @@ pub struct ChunkedBody {
     _permit: Option<Permit>,
     sent: SentChunks,
     /// The call that ends with the response.
-    call: Option<Call>,
+    call: Option<CallMetrics>,
 }
 
 impl ChunkedBody {
     /// Wraps `inner`. `call` ends with the trailers.
-    pub fn new(inner: Body, permit: Option<Permit>, call: Option<Call>) -> Self {
+    pub fn new(inner: Body, permit: Option<Permit>, call: Option<CallMetrics>) -> Self {
         Self {
             inner,
             rest: Bytes::new(),

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 use tower::util::MapResponse;
 
 use super::admission::{
-    Admitted, AdmittedBody, Budget, MessageLimit, Messages, PermitSlot, Reply, UNCOUNTED_BYTES_MAX,
+    Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, PermitSlot, Reply, UNCOUNTED_BYTES_MAX,
 };
 use super::call_context::CallContext;
 use super::leader_connection::LeaderConnection;
@@ -117,7 +117,7 @@ impl Forwarder {
     /// Serves a unary call with `handler`, or forwards it. Repeats a call of the etcd API for up to [`LEADER_WAIT`] while there is no
     /// leader and nothing was changed.
     ///
-    /// Errors: those of `handler`, [`Forwarder::route`] and [`Forwarder::forward`].
+    /// Errors: from `handler`, [`Forwarder::route`] and [`Forwarder::forward`].
     pub async fn serve<Q, A, F>(
         &self,
         access: Access,
@@ -184,7 +184,7 @@ impl Forwarder {
 
     /// Sends a unary call to the peer port of `leader`.
     ///
-    /// Errors: those of the leader, unchanged. NOT_LEADER (proposed=false) if the leader is unreachable, or if the
+    /// Errors: from the leader, unchanged. NOT_LEADER (proposed=false) if the leader is unreachable, or if the
     /// connection broke or the leader changed during a read. TIMED_OUT if a read timed out. OUTCOME_UNKNOWN if the connection broke
     /// or the deadline expired after a write may have been sent.
     pub async fn forward<Q, A>(
@@ -254,9 +254,9 @@ impl Forwarder {
         until: Instant,
     ) -> impl FnOnce(http::Response<Body>) -> http::Response<Body> + Clone + use<> {
         let limit = MessageLimit {
-            messages: match access {
-                Access::LeaderWrite => Messages::WriteResponse,
-                Access::Local | Access::LeaderRead => Messages::One,
+            kind: match access {
+                Access::LeaderWrite => BodyKind::WriteResponse,
+                Access::Local | Access::LeaderRead => BodyKind::Unary,
             },
             message_bytes_max: u64::from(u32::MAX),
             too_large: |_, _| unreachable!("the length of a message has 32 bits"),

@@ -10,7 +10,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::Health;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::maintenance::{Affects, Check, MaintenanceServer};
+use super::maintenance::{Affects, HealthCheck, MaintenanceHandler};
 
 /// Interval between the checks of a watch.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,11 +18,11 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Implements `Health`. The services that the cluster provides are healthy while this member serves linearizable reads and
 /// has no known corruption.
 #[derive(Clone)]
-pub struct HealthChecks(MaintenanceServer);
+pub struct HealthHandler(MaintenanceHandler);
 
-impl HealthChecks {
+impl HealthHandler {
     /// Reports the state of `member`.
-    pub fn new(member: MaintenanceServer) -> Self {
+    pub fn new(member: MaintenanceHandler) -> Self {
         Self(member)
     }
 
@@ -31,7 +31,8 @@ impl HealthChecks {
             "nezha.v1.MaintenanceService" => ServingStatus::Serving,
             "" | "nezha.v1.KvService" | "nezha.v1.PipelineService" | "nezha.v1.ClusterService" => {
                 let checks = self.0.checks().await;
-                let is_ready = |check: &Check| check.affects != Affects::Reads || check.problem.is_empty();
+                let is_ready =
+                    |check: &HealthCheck| check.affects != Affects::Reads || check.problem.is_empty();
                 if checks.iter().all(is_ready) {
                     ServingStatus::Serving
                 } else {
@@ -50,7 +51,7 @@ fn response(status: ServingStatus) -> HealthCheckResponse {
 }
 
 #[tonic::async_trait]
-impl Health for HealthChecks {
+impl Health for HealthHandler {
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
     async fn check(

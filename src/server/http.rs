@@ -13,7 +13,7 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
 use super::etcd;
-use super::maintenance::{Affects, Check, MaintenanceServer};
+use super::maintenance::{Affects, HealthCheck, MaintenanceHandler};
 use super::refusal::CORRUPT_ALARM;
 
 /// Why all checks fail until [`HttpEndpoints::open`] is called.
@@ -33,7 +33,7 @@ const REQUESTS_MAX: usize = 16;
 /// Serves the endpoints. Cheap to clone.
 #[derive(Clone)]
 pub struct HttpEndpoints {
-    member: Arc<OnceLock<MaintenanceServer>>,
+    member: Arc<OnceLock<MaintenanceHandler>>,
     free: Arc<Semaphore>,
 }
 
@@ -48,7 +48,7 @@ impl Default for HttpEndpoints {
 
 impl HttpEndpoints {
     /// Returns the state of `member` from now on. Later calls change nothing.
-    pub fn open(&self, member: MaintenanceServer) {
+    pub fn open(&self, member: MaintenanceHandler) {
         let _ = self.member.set(member);
     }
 }
@@ -67,14 +67,14 @@ fn is_local(path: &str, query: &str) -> bool {
     }
 }
 
-async fn respond(member: Option<&MaintenanceServer>, path: &str, query: &str) -> Response<Body> {
+async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -> Response<Body> {
     let is_included = |name: &str| !has_parameter(query, &format!("exclude={name}"));
     let is_local = is_local(path, query);
     match path {
         "/" => text(StatusCode::OK, INDEX.to_owned()),
         // Orchestrators restart members that fail this check, so it must fail only if a restart helps.
         "/livez" | "/livez/serializable_read" => {
-            let check = Check::new("serializable_read", Affects::Reads, String::new());
+            let check = HealthCheck::new("serializable_read", Affects::Reads, String::new());
             readiness(&[check], query.contains("verbose"))
         }
         "/readyz" => {
@@ -94,7 +94,7 @@ async fn respond(member: Option<&MaintenanceServer>, path: &str, query: &str) ->
                 Some(_) => "this member is a learner",
                 None => STARTING,
             };
-            let check = Check::new("non_learner", Affects::Reads, problem.to_owned());
+            let check = HealthCheck::new("non_learner", Affects::Reads, problem.to_owned());
             readiness(&[check], query.contains("verbose"))
         }
         "/health" => {
@@ -133,11 +133,11 @@ async fn respond(member: Option<&MaintenanceServer>, path: &str, query: &str) ->
 }
 
 /// Runs the checks of a member. With `is_local`, runs only those that need no majority.
-async fn checks(member: Option<&MaintenanceServer>, is_local: bool) -> Vec<Check> {
+async fn checks(member: Option<&MaintenanceHandler>, is_local: bool) -> Vec<HealthCheck> {
     match member {
         Some(member) if is_local => member.local_checks(),
         Some(member) => member.checks().await,
-        None => vec![Check::new(
+        None => vec![HealthCheck::new(
             "serializable_read",
             Affects::Reads,
             STARTING.to_owned(),
@@ -146,8 +146,8 @@ async fn checks(member: Option<&MaintenanceServer>, is_local: bool) -> Vec<Check
 }
 
 /// Returns whether a member is ready, in etcd's form. Lists the checks if one has failed, or if the caller wants it.
-fn readiness(checks: &[Check], is_verbose: bool) -> Response<Body> {
-    let has_failed = |check: &Check| check.affects == Affects::Reads && !check.problem.is_empty();
+fn readiness(checks: &[HealthCheck], is_verbose: bool) -> Response<Body> {
+    let has_failed = |check: &HealthCheck| check.affects == Affects::Reads && !check.problem.is_empty();
     let is_ready = !checks.iter().any(has_failed);
     let lines = checks.iter().filter(|_| is_verbose || !is_ready);
     let mut lines: String = lines

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
-use crate::env::{Io, Listener};
+use crate::platform::{Io, Listener};
 
 /// Maximum time until a client has sent the start of HTTP/1.1 or HTTP/2, including the TLS handshake.
 const PREFACE_WAIT: Duration = Duration::from_secs(10);
@@ -159,7 +159,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::env::Transport;
+    use crate::platform::Transport;
 
     /// Without free descriptors, accepting fails immediately and repeatedly: this must neither close the port nor loop
     /// without a pause.

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::admission::{Admitted, Reply};
 use super::call_context::CallContext;
-use super::kv::KvStore;
+use super::kv::KvHandler;
 use super::refusal::refusal_status;
 use crate::lease::{Lessor, TTL_MAX, TTL_MIN};
 use crate::raft::ReadError;
@@ -28,13 +28,13 @@ const ITEM_BYTES: u64 = 64;
 
 /// Grants, renews and revokes leases.
 pub struct LeaseHandler {
-    kv: Arc<KvStore>,
+    kv: Arc<KvHandler>,
     lessor: Arc<Lessor>,
 }
 
 impl LeaseHandler {
     /// Serves the leases of `kv`. `lessor` has their timers.
-    pub fn new(kv: Arc<KvStore>, lessor: Arc<Lessor>) -> Self {
+    pub fn new(kv: Arc<KvHandler>, lessor: Arc<Lessor>) -> Self {
         Self { kv, lessor }
     }
 

@@ -18,8 +18,8 @@ use tower::ServiceExt;
 
 use super::authority_filter::AuthorityFilter;
 use super::incoming::{Incoming, Pending, PendingConnection};
-use crate::env::{Io, Listener};
 use crate::metrics::{CLIENT_RECEIVED_BYTES, CLIENT_SENT_BYTES, CONNECTIONS, TLS_HANDSHAKE_FAILURES};
+use crate::platform::{Io, Listener};
 
 /// Length of the HTTP/2 connection preface. Each HTTP/1.1 request with a Host header is longer.
 const PREFACE_BYTES: usize = 24;

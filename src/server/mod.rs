@@ -7,7 +7,7 @@
 mod admission;
 mod authority_filter;
 mod call_context;
-mod calls;
+mod call_metrics;
 mod certificates;
 mod chunked_body;
 mod cluster;
@@ -41,9 +41,9 @@ use admission::Budget;
 use cluster::ClusterHandler;
 use etcd::{EtcdCluster, EtcdMaintenance};
 use forward::Forwarder;
-use kv::KvStore;
+use kv::KvHandler;
 use lease::LeaseHandler;
-use maintenance::{Hasher, MaintenanceServer};
+use maintenance::{Hasher, MaintenanceHandler};
 use txn::TxnHandler;
 
 pub use certificates::Certificates;
@@ -56,12 +56,12 @@ pub use router::{PeerRouter, Router};
 /// The services of the client port.
 pub struct Services {
     forwarder: Arc<Forwarder>,
-    kv: Arc<KvStore>,
+    kv: Arc<KvHandler>,
     txn: Arc<TxnHandler>,
     leases: LeaseHandler,
     cluster: ClusterHandler,
     /// Status and maintenance of this member.
-    pub maintenance: MaintenanceServer,
+    pub maintenance: MaintenanceHandler,
     etcd_cluster: EtcdCluster,
     etcd_maintenance: EtcdMaintenance,
     /// Bytes of requests in flight.
@@ -78,11 +78,15 @@ impl Services {
         lessor: Arc<Lessor>,
         dialer: Dialer,
     ) -> Self {
-        let kv = Arc::new(KvStore::new(config, node.clone(), gc.write_controller().clone()));
+        let kv = Arc::new(KvHandler::new(
+            config,
+            node.clone(),
+            gc.write_controller().clone(),
+        ));
         let hasher = Hasher::new(node.clone(), config.admission_timeout);
         let txn = Arc::new(TxnHandler::new(config, kv.clone()));
         let forwarder = Arc::new(Forwarder::new(node.clone(), dialer, txn.forwarded_responses()));
-        let maintenance = MaintenanceServer::new(version, kv.clone(), gc, hasher, forwarder.clone());
+        let maintenance = MaintenanceHandler::new(version, kv.clone(), gc, hasher, forwarder.clone());
         let [client_tls, peer_tls] =
             [&config.client_tls, &config.peer_tls].map(|tls| *tls != PortTls::Disabled);
         Self {

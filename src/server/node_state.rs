@@ -14,7 +14,7 @@ use super::certificates::Certificates;
 use crate::config::Config;
 use crate::data_dir::Identity;
 use crate::metrics::LEADER_CHANGES;
-use crate::raft::{Metrics, Node, NodeId, RaftHandle, ReadError};
+use crate::raft::{MemberAddrs, Metrics, NodeId, RaftHandle, ReadError};
 use crate::storage::{Store, StoreError};
 
 /// Minimum interval between updates of the leader, because the metrics of Raft change with each write.
@@ -69,7 +69,7 @@ impl From<&Metrics> for LeaderInfo {
 
 /// Returns the leader to which node `me` redirects clients. Never `me` itself, which Raft may still name while it steps
 /// down or transfers leadership.
-fn other_leader(me: NodeId, leader: Option<(NodeId, Node)>) -> Option<LeaderHint> {
+fn other_leader(me: NodeId, leader: Option<(NodeId, MemberAddrs)>) -> Option<LeaderHint> {
     leader.filter(|(id, _)| *id != me).map(|(id, node)| LeaderHint {
         id,
         endpoint: node.client_addr,
@@ -236,7 +236,7 @@ impl NodeState {
     }
 
     /// Like [`NodeState::not_leader`], with the leader that Raft returned in its error.
-    pub fn redirect(&self, leader: Option<(NodeId, Node)>) -> Status {
+    pub fn redirect(&self, leader: Option<(NodeId, MemberAddrs)>) -> Status {
         errors::not_leader(
             &self.name,
             self.leader_info().term,
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn a_follower_never_redirects_to_itself() {
-        let node = Node {
+        let node = MemberAddrs {
             name: "n1".into(),
             peer_addr: "h1:7380".into(),
             client_addr: "h1:7379".into(),

@@ -16,11 +16,11 @@ use crate::raft::PeerServer;
 /// Implements `PeerService`, and forwards calls to [`PeerServer`] when it is available.
 #[derive(Clone)]
 pub struct PeerPort {
-    me: Arc<Me>,
+    own: Arc<OwnIdentity>,
     server: Arc<OnceLock<PeerServer>>,
 }
 
-struct Me {
+struct OwnIdentity {
     name: String,
     client_addr: String,
     incarnation: u64,
@@ -32,14 +32,14 @@ impl PeerPort {
     /// Creates the service of a node that is starting. `has_identity`: it has run before. `incarnation`: the existing
     /// or future one.
     pub fn new(name: &str, client_addr: &str, incarnation: u64, has_identity: bool) -> Self {
-        let me = Me {
+        let own = OwnIdentity {
             name: name.to_owned(),
             client_addr: client_addr.to_owned(),
             incarnation,
             has_identity,
         };
         Self {
-            me: Arc::new(me),
+            own: Arc::new(own),
             server: Arc::default(),
         }
     }
@@ -57,7 +57,7 @@ impl PeerPort {
     }
 
     fn starting(&self) -> Status {
-        Status::unavailable(format!("{} is still starting", self.me.name))
+        Status::unavailable(format!("{} is still starting", self.own.name))
     }
 
     fn server(&self) -> Result<&PeerServer, Status> {
@@ -77,17 +77,17 @@ impl PeerService for PeerPort {
         let mut response = match self.server.get() {
             Some(server) => server.identify(request).await?,
             // The response "no record of this member" would be wrong, and could accept a member whose disk was wiped.
-            None if self.me.has_identity => {
+            None if self.own.has_identity => {
                 return Err(self.starting());
             }
             None => Response::new(peer::IdentifyResponse {
-                incarnation: self.me.incarnation,
+                incarnation: self.own.incarnation,
                 ..Default::default()
             }),
         };
         let message = response.get_mut();
-        message.name.clone_from(&self.me.name);
-        message.client_addr.clone_from(&self.me.client_addr);
+        message.name.clone_from(&self.own.name);
+        message.client_addr.clone_from(&self.own.client_addr);
         Ok(response)
     }
 

@@ -46,14 +46,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use nezha_gc::ValueSegments;
+use nezha_values::ValueSegments;
 use nezha_vlog::fs::DiskSpace;
 use nezha_vlog::{Log, LogId, RecoveryReport, SegmentId, Writer};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::data_dir::{DataDir, io_error};
-use crate::env::Executor;
+use crate::platform::Executor;
 use crate::storage::index::{Engine, Index, IndexEntry};
 
 #[cfg(any(test, debug_assertions))]
@@ -126,7 +126,7 @@ pub struct Store {
     apply_barrier: ApplyBarrier,
     obsolete_files: Mutex<ObsoleteFiles>,
     /// Lowest unused id of a value segment.
-    next_value: AtomicU64,
+    next_value_segment: AtomicU64,
     /// Upper bound of the bytes that the running gc job still has to write. They count as used space.
     gc_output: AtomicU64,
     snapshot_pins: SnapshotPins,
@@ -179,7 +179,7 @@ impl Store {
             engine,
             options,
             log,
-            next_value: AtomicU64::new(first_free_value_segment(&super_version)),
+            next_value_segment: AtomicU64::new(first_free_value_segment(&super_version)),
             super_version: ArcSwap::from_pointee(super_version),
             corrupt_files,
             commits: Mutex::default(),
@@ -309,7 +309,7 @@ impl Store {
         // it: the new store is live, and its `installed_at` allows a log that ends before `applied`.
         self.data.write_current(super_version.number)?;
         staged.keep();
-        self.next_value
+        self.next_value_segment
             .fetch_max(first_free_value_segment(&super_version), Ordering::Relaxed);
         let old = self.super_version.swap(super_version);
         self.obsolete_files().push(old, Vec::new());
@@ -324,7 +324,7 @@ impl Store {
 
     /// Returns an unused id for a new value segment.
     pub fn next_value_segment(&self) -> SegmentId {
-        SegmentId::new(self.next_value.fetch_add(1, Ordering::Relaxed))
+        SegmentId::new(self.next_value_segment.fetch_add(1, Ordering::Relaxed))
     }
 
     fn next_store_number(&self) -> u64 {

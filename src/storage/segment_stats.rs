@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use nezha_gc::plan::{KeyRange, LEVEL_LOG, SegmentStat, Usage};
+use nezha_values::gc_plan::{KeyRange, LEVEL_LOG, SegmentStat, Usage};
 use nezha_vlog::SegmentId;
 
 use super::Store;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use nezha_gc::SegmentWriter;
+use nezha_values::SegmentWriter;
 use nezha_vlog::{Log, LogId, SegmentId, decode_record};
 use parking_lot::Mutex;
 
@@ -272,7 +272,7 @@ impl SnapshotStager {
         self.data.values_dir(self.dir_guard.number)
     }
 
-    fn values_error(&self, error: nezha_gc::Error) -> StoreError {
+    fn values_error(&self, error: nezha_values::Error) -> StoreError {
         StoreError::values(&self.values_dir(), error)
     }
 }

@@ -230,7 +230,7 @@ fn small_values_are_inline_and_segment_ids_continue() {
             .iter()
             .map(|segment| segment.summary().id)
             .collect();
-        assert_eq!(ids, vec![SegmentId::sorted(1 + round)]);
+        assert_eq!(ids, vec![SegmentId::value_segment(1 + round)]);
         for (key, (value, _)) in &snapshot(round, 30) {
             let entry = super_version.index().get(key).unwrap().unwrap();
             let inline = matches!(entry.location, ValueLocation::Inline(_));

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_gc::plan::KeyRange;
-use nezha_gc::{ValueSegment, ValueSegments};
+use nezha_values::gc_plan::KeyRange;
+use nezha_values::{ValueSegment, ValueSegments};
 use nezha_vlog::{Log, SegmentBytes, SegmentId};
 
 use super::corruption::CorruptFiles;
@@ -122,7 +122,7 @@ impl SuperVersion {
         read.map_err(|e| StoreError::log(&self.log_dir, e))
     }
 
-    fn values_result<T>(&self, read: Result<T, nezha_gc::Error>) -> Result<T, StoreError> {
+    fn values_result<T>(&self, read: Result<T, nezha_values::Error>) -> Result<T, StoreError> {
         read.map_err(|e| StoreError::values(self.values.dir(), e))
     }
 

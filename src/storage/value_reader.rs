@@ -38,7 +38,7 @@ const GAP_BYTES: u64 = 4 << 10;
 pub struct ValueReader {
     super_version: Arc<SuperVersion>,
     /// Rows of the current batch, and the bytes of their records.
-    current: Vec<Slot>,
+    current: Vec<PendingRow>,
     current_bytes: u64,
     /// Submitted batches, oldest first.
     submitted: VecDeque<ReadBatch>,
@@ -90,7 +90,7 @@ impl ValueReader {
             self.submit_batch();
         }
         self.current_bytes += bytes;
-        self.current.push(Slot {
+        self.current.push(PendingRow {
             key,
             entry,
             source: Source::Single,
@@ -136,7 +136,7 @@ impl ValueReader {
 }
 
 /// A row that was not popped yet.
-struct Slot {
+struct PendingRow {
     key: Bytes,
     entry: IndexEntry,
     source: Source,
@@ -154,7 +154,7 @@ enum Source {
 
 /// Rows whose records are read together.
 struct ReadBatch {
-    slots: VecDeque<Slot>,
+    slots: VecDeque<PendingRow>,
     popped: usize,
     /// Numbers of the slots whose records coalesced reads return, in the order of the records on disk.
     order: Vec<usize>,
@@ -175,8 +175,8 @@ struct CoalescedRead {
 }
 
 impl ReadBatch {
-    /// Plans the reads. Executes those of records in memory if `may_read`, and prefetches the others.
-    fn submit(super_version: &SuperVersion, slots: Vec<Slot>, may_read: bool) -> ReadBatch {
+    /// Plans the reads. Reads the records that are in memory if `may_read`, and prefetches the others.
+    fn submit(super_version: &SuperVersion, slots: Vec<PendingRow>, may_read: bool) -> ReadBatch {
         let mut order: Vec<usize> = (0..slots.len())
             .filter(|&i| {
                 slots[i]
@@ -233,7 +233,7 @@ impl ReadBatch {
     }
 
     fn pop(&mut self, super_version: &SuperVersion) -> Result<Option<ValueRow>, StoreError> {
-        if let Some(Slot {
+        if let Some(PendingRow {
             source: Source::Coalesced(number),
             ..
         }) = self.slots.front()
@@ -248,7 +248,7 @@ impl ReadBatch {
                 None => self.split_read(number),
             }
         }
-        let Some(Slot { key, entry, source }) = self.slots.pop_front() else {
+        let Some(PendingRow { key, entry, source }) = self.slots.pop_front() else {
             return Ok(None);
         };
         self.popped += 1;
@@ -269,7 +269,7 @@ impl ReadBatch {
     }
 }
 
-impl Slot {
+impl PendingRow {
     /// Returns segment and byte range of the record; `None` if the value is inline.
     fn span(&self) -> Option<(SegmentId, Range<u64>)> {
         match &self.entry.location {

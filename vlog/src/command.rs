@@ -264,7 +264,7 @@ impl RecordLayout {
     pub(crate) fn verify(&self, command: &[u8]) -> Result<(), DecodeError> {
         let record = command.get(self.offset as usize..self.value_range().end);
         self.header
-            .verify(record.expect("the layout is that of the command"))
+            .verify(record.expect("the layout belongs to the command"))
     }
 }
 

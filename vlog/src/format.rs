@@ -130,8 +130,8 @@ pub const COMMAND_HEADER_LEN: u64 = 6;
 pub const RECORD_HEADER_LEN: u64 = 24;
 /// Length of a footer before its offset table, in bytes.
 pub const FOOTER_HEADER_LEN: u64 = 24;
-/// Length of one key log id in a footer, in bytes.
-pub const KEY_LOG_ID_LEN: u64 = 24;
+/// Length of the log id at which a leader's entries start, in a footer, in bytes.
+pub const LEADER_START_LEN: u64 = 24;
 /// Length of a footer's summary in bytes.
 pub const SUMMARY_LEN: u64 = 216;
 /// Limit of a frame's body in bytes: a value of 64 MiB with its key and headers.

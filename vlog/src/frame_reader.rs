@@ -24,23 +24,23 @@ const BUFFER_MAX: u64 = 1 << 20;
 
 /// Why a frame could not be read.
 #[derive(Debug)]
-pub(crate) enum ReadError {
+pub(crate) enum FrameError {
     Io(io::Error),
     Corrupt(DecodeError),
 }
 
-impl From<DecodeError> for ReadError {
-    fn from(reason: DecodeError) -> ReadError {
-        ReadError::Corrupt(reason)
+impl From<DecodeError> for FrameError {
+    fn from(reason: DecodeError) -> FrameError {
+        FrameError::Corrupt(reason)
     }
 }
 
-impl ReadError {
+impl FrameError {
     /// Adds the location in the log.
     pub(crate) fn at(self, dir: &std::path::Path, segment: SegmentId, offset: u64) -> Error {
         match self {
-            ReadError::Io(e) => Error::io("read", &segment_path(dir, segment))(e),
-            ReadError::Corrupt(reason) => Error::corruption(segment, offset)(reason),
+            FrameError::Io(e) => Error::io("read", &segment_path(dir, segment))(e),
+            FrameError::Corrupt(reason) => Error::corruption(segment, offset)(reason),
         }
     }
 }
@@ -99,7 +99,7 @@ impl FrameReader {
     }
 
     /// Returns `len` bytes from offset `at` on.
-    pub(crate) fn bytes(&mut self, at: u64, len: u64) -> Result<Bytes, ReadError> {
+    pub(crate) fn bytes(&mut self, at: u64, len: u64) -> Result<Bytes, FrameError> {
         let end = at.checked_add(len).filter(|&end| end <= self.end);
         let end = end.ok_or(DecodeError::TooShort {
             needed: len,
@@ -120,7 +120,7 @@ impl FrameReader {
     }
 
     /// Fills the buffer with up to `len` bytes from offset `at` on, so that the next reads need no system call.
-    pub(crate) fn read_ahead(&mut self, at: u64, len: u64) -> Result<(), ReadError> {
+    pub(crate) fn read_ahead(&mut self, at: u64, len: u64) -> Result<(), FrameError> {
         let len = len.min(BUFFER_MAX).min(self.end.saturating_sub(at));
         self.fill(at, len)?;
         // The next call probably continues here.
@@ -129,15 +129,15 @@ impl FrameReader {
         Ok(())
     }
 
-    fn fill(&mut self, at: u64, len: u64) -> Result<(), ReadError> {
+    fn fill(&mut self, at: u64, len: u64) -> Result<(), FrameError> {
         let buf = self
             .file
             .read_vec_at(len as usize, at)
             .map_err(|e| match e.kind() {
                 io::ErrorKind::UnexpectedEof => {
-                    ReadError::Corrupt(DecodeError::TooShort { needed: len, got: 0 })
+                    FrameError::Corrupt(DecodeError::TooShort { needed: len, got: 0 })
                 }
-                _ => ReadError::Io(e),
+                _ => FrameError::Io(e),
             })?;
         self.bytes_read += len;
         self.buffer = buf.into();
@@ -146,7 +146,7 @@ impl FrameReader {
     }
 
     /// Reads the frame at `offset` without its values, and verifies its checksum.
-    pub(crate) fn frame(&mut self, offset: u64) -> Result<Frame, ReadError> {
+    pub(crate) fn frame(&mut self, offset: u64) -> Result<Frame, FrameError> {
         let bytes = self.bytes(offset, FRAME_HEADER_LEN)?;
         let (header, mut crc) = FrameHeader::decode(&bytes, self.segment, offset)?;
         let mut frame = Frame {
@@ -179,11 +179,11 @@ impl FrameReader {
         body_offset: u64,
         body_len: u64,
         crc: &mut FrameCrc,
-    ) -> Result<CommandLayout, ReadError> {
+    ) -> Result<CommandLayout, FrameError> {
         struct Body<'a>(&'a mut FrameReader, u64);
         impl CommandSource for Body<'_> {
-            type Error = ReadError;
-            fn bytes(&mut self, offset: u64, len: u64) -> Result<Bytes, ReadError> {
+            type Error = FrameError;
+            fn bytes(&mut self, offset: u64, len: u64) -> Result<Bytes, FrameError> {
                 self.0.bytes(self.1 + offset, len)
             }
         }
@@ -192,8 +192,8 @@ impl FrameReader {
         })
     }
 
-    /// Reads the header of the group at `offset`. `salt` is that of the segment.
-    pub(crate) fn group_header(&mut self, salt: u32, offset: u64) -> Result<GroupHeader, ReadError> {
+    /// Reads the header of the group at `offset`. `salt` comes from the segment header.
+    pub(crate) fn group_header(&mut self, salt: u32, offset: u64) -> Result<GroupHeader, FrameError> {
         let bytes = self.bytes(offset, GROUP_HEADER_LEN)?;
         Ok(GroupHeader::decode(&bytes, self.segment, salt, offset)?)
     }
@@ -206,7 +206,7 @@ impl FrameReader {
         &mut self,
         group: &GroupHeader,
         verify_values: bool,
-    ) -> Result<Vec<Frame>, (u64, ReadError)> {
+    ) -> Result<Vec<Frame>, (u64, FrameError)> {
         let mut frames = Vec::new();
         let mut at = group.offset + GROUP_HEADER_LEN;
         for _ in 0..group.frames {
@@ -222,7 +222,7 @@ impl FrameReader {
     }
 
     /// Reads and verifies the trailer of a group whose last frame ends at `end`.
-    pub(crate) fn group_trailer(&mut self, group: &GroupHeader, end: u64) -> Result<(), ReadError> {
+    pub(crate) fn group_trailer(&mut self, group: &GroupHeader, end: u64) -> Result<(), FrameError> {
         if end != group.trailer() {
             let reason = DecodeError::Mismatch {
                 field: "end of the last frame",
@@ -238,13 +238,13 @@ impl FrameReader {
     }
 
     /// Reads the value records of `frame` and verifies their checksums. The error contains the offset of the record.
-    pub(crate) fn verify_records(&mut self, frame: &Frame) -> Result<(), (u64, ReadError)> {
+    pub(crate) fn verify_records(&mut self, frame: &Frame) -> Result<(), (u64, FrameError)> {
         let mut records = frame.command.records.iter();
         records.try_for_each(|record| self.value(frame, record).map(drop))
     }
 
     /// Reads and verifies a record of `frame`, and returns its value.
-    fn value(&mut self, frame: &Frame, record: &RecordLayout) -> Result<Bytes, (u64, ReadError)> {
+    fn value(&mut self, frame: &Frame, record: &RecordLayout) -> Result<Bytes, (u64, FrameError)> {
         let at = frame.body_offset() + record.offset;
         let bytes = self.bytes(at, record.header.record_len()).map_err(|e| (at, e))?;
         record
@@ -255,7 +255,7 @@ impl FrameReader {
     }
 
     /// Reads the entry in the frame at `offset`, and verifies all checksums.
-    pub(crate) fn entry(&mut self, offset: u64) -> Result<Entry, (u64, ReadError)> {
+    pub(crate) fn entry(&mut self, offset: u64) -> Result<Entry, (u64, FrameError)> {
         let here = |e| (offset, e);
         let frame = self.frame(offset).map_err(here)?;
         let payload = match frame.header.kind {
@@ -284,7 +284,7 @@ impl FrameReader {
         &mut self,
         offset: u64,
         inline_max: u32,
-    ) -> Result<Entry, (u64, ReadError)> {
+    ) -> Result<Entry, (u64, FrameError)> {
         let here = |e| (offset, e);
         let frame = self.frame(offset).map_err(here)?;
         let payload = match frame.header.kind {
@@ -304,8 +304,8 @@ impl FrameReader {
     }
 }
 
-fn not_an_entry(kind: FrameKind) -> ReadError {
-    ReadError::Corrupt(DecodeError::InvalidField {
+fn not_an_entry(kind: FrameKind) -> FrameError {
+    FrameError::Corrupt(DecodeError::InvalidField {
         field: "frame kind of an entry",
         value: kind as u64,
     })

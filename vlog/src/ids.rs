@@ -57,7 +57,7 @@ impl fmt::Display for Vote {
     }
 }
 
-/// Id of a log segment or of a sorted value segment (crate nezha-gc). Never reused.
+/// Id of a log segment or of a sorted value segment (crate nezha-values). Never reused.
 ///
 /// The high bit is set for sorted value segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -72,7 +72,7 @@ impl SegmentId {
     }
 
     /// Creates the id of sorted value segment `number`.
-    pub const fn sorted(number: u64) -> SegmentId {
+    pub const fn value_segment(number: u64) -> SegmentId {
         SegmentId(number | SegmentId::SORTED)
     }
 

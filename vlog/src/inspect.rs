@@ -11,7 +11,7 @@ use crate::format::{
     FooterSummary, FrameHeader, GROUP_HEADER_LEN, GroupHeader, SEGMENT_HEADER_LEN, SUMMARY_LEN,
     SegmentHeader, VERSION, segment_path,
 };
-use crate::frame_reader::{Frame, FrameReader, ReadError};
+use crate::frame_reader::{Frame, FrameError, FrameReader};
 use crate::fs::{File, Fs};
 use crate::ids::{LogId, SegmentId, ValueRef};
 use crate::record::{Record, decode_record};
@@ -160,9 +160,9 @@ impl Inspector<'_> {
     }
 
     /// Reports corrupt bytes, and returns other errors.
-    fn read_failed(&mut self, segment: SegmentId, offset: u64, error: ReadError) -> Result<(), Error> {
+    fn read_failed(&mut self, segment: SegmentId, offset: u64, error: FrameError) -> Result<(), Error> {
         match error {
-            ReadError::Corrupt(reason) => {
+            FrameError::Corrupt(reason) => {
                 self.report_corruption(segment, offset, reason);
                 Ok(())
             }

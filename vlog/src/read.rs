@@ -8,7 +8,7 @@ use crate::entry::{Entry, Payload};
 use crate::entry_cache::FrameRef;
 use crate::error::{DecodeError, Error};
 use crate::format::{FRAME_HEADER_LEN, segment_path};
-use crate::frame_reader::{FrameReader, ReadError};
+use crate::frame_reader::{FrameError, FrameReader};
 use crate::ids::{LogId, SegmentId, ValueRef};
 use crate::log::Log;
 use crate::record::{record_len, verify_record};
@@ -21,7 +21,7 @@ const CHUNK_ENTRIES: u64 = 2048;
 const METADATA_BYTES: u64 = 4 << 20;
 
 /// Locations of consecutive entries: first those that must be read from disk, then those in the entry cache.
-struct Chunk {
+struct LocatedEntries {
     on_disk: Vec<OnDisk>,
     cached: Vec<(Entry, Option<FrameRef>)>,
     /// Index after the last entry of the chunk.
@@ -40,7 +40,7 @@ struct OnDisk {
 impl Log {
     /// Reads entries.
     ///
-    /// Shape: consecutive entries of `range`: at least one if there is any, then about as many as fit into `max_bytes`.
+    /// Returns consecutive entries of `range`: at least one if there is any, then about as many as fit into `max_bytes`.
     /// Entries that are purged, truncated or not appended yet are missing at the start or the end; that is no error.
     /// Errors: `Corruption`, `Io`. Blocking: not for cached entries; otherwise positioned reads.
     pub fn entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, Error> {
@@ -54,7 +54,7 @@ impl Log {
             };
             for part in &chunk.on_disk {
                 let located =
-                    |(at, e): (u64, ReadError)| e.at(&self.shared.files.dir, part.entries.segment, at);
+                    |(at, e): (u64, FrameError)| e.at(&self.shared.files.dir, part.entries.segment, at);
                 let mut reader = self.frame_reader(part)?;
                 let offsets = self.frame_offsets(part)?;
                 if let [first, second, ..] = offsets[..]
@@ -93,7 +93,7 @@ impl Log {
 
     /// Reads entries for apply: log ids, keys, value pointers, and the values of up to `inline_max` bytes.
     ///
-    /// Shape: consecutive entries of `range`, as in [`Log::entries`]. The result ends early when it uses 4 MiB
+    /// Returns consecutive entries of `range`, as in [`Log::entries`]. The result ends early when it uses 4 MiB
     /// of memory: call again for the rest.
     /// Errors: `NotDurable` if one of the entries is not durable yet; `Corruption`, `Io`.
     /// Blocking: not for cached entries; otherwise positioned reads, which skip longer values.
@@ -153,7 +153,7 @@ impl Log {
 
     /// Locates the first entries of `range`. Returns `None` if there are none, or if entry `previous` is no longer in the
     /// log.
-    fn locate(&self, range: Range<u64>, previous: Option<LogId>, max_bytes: u64) -> Option<Chunk> {
+    fn locate(&self, range: Range<u64>, previous: Option<LogId>, max_bytes: u64) -> Option<LocatedEntries> {
         let state = self.shared.state();
         // Two logs that share an entry share all entries before it. So the result never mixes entries from before and after
         // a truncation.
@@ -179,7 +179,7 @@ impl Log {
                 (offsets.map(u64::from).collect(), state.active_bytes)
             }),
         });
-        let mut chunk = Chunk {
+        let mut chunk = LocatedEntries {
             on_disk: on_disk.collect(),
             cached: Vec::new(),
             end: first_cached,
@@ -226,7 +226,7 @@ impl Log {
 
     /// Reads the value at `at`, and verifies that it is the value of `key` with `log_index`.
     ///
-    /// Shape: exactly `at.value_len` bytes.
+    /// Returns exactly `at.value_len` bytes.
     /// Errors: `Corruption` if the checksum, the key or the log index differs; `NoSuchSegment`; `Io`.
     /// Blocking: not if the entry is cached; otherwise one positioned read.
     pub fn read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Bytes, Error> {

@@ -93,7 +93,7 @@ pub(crate) fn open(fs: &dyn Fs, dir: &Path) -> Result<RecoveredLog, Error> {
     if !fs.exists(dir).map_err(Error::io("look for", dir))? {
         fs.create_dir_all(dir).map_err(Error::io("create", dir))?;
     }
-    // Also if the directory exists: the process that created it may have crashed before this sync.
+    // Even if the directory exists: the process that created it may have crashed before this sync.
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         fs.sync_dir(parent).map_err(Error::io("sync", parent))?;
     }

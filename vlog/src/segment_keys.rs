@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::error::Error;
 use crate::format::SEGMENT_HEADER_LEN;
-use crate::frame_reader::{FrameReader, ReadError};
+use crate::frame_reader::{FrameError, FrameReader};
 use crate::ids::SegmentId;
 use crate::log::Log;
 
@@ -33,7 +33,7 @@ pub struct GroupKeys {
 }
 
 impl Log {
-    /// Opens a sealed segment for reading its keys, those of purged and truncated entries included.
+    /// Opens a sealed segment for reading its keys, purged and truncated entries included.
     ///
     /// Errors: `NoSuchSegment`; `Corruption` if the footer is corrupt; `Io`. Blocking: may read the footer.
     pub fn segment_keys(&self, segment: SegmentId) -> Result<SegmentKeyReader, Error> {
@@ -53,13 +53,13 @@ impl Log {
 impl SegmentKeyReader {
     /// Reads the keys of the next group; `None` after the last one.
     ///
-    /// Errors: `Corruption` if a checksum is wrong, except those of values; `Io`.
+    /// Errors: `Corruption` if a checksum of a frame or a group is wrong; `Io`.
     /// Blocking: reads the group, but skips long values.
     pub fn next_group(&mut self) -> Result<Option<GroupKeys>, Error> {
         if self.next >= self.end {
             return Ok(None);
         }
-        let at = |(offset, error): (u64, ReadError)| error.at(&self.dir, self.segment, offset);
+        let at = |(offset, error): (u64, FrameError)| error.at(&self.dir, self.segment, offset);
         let read_before = self.reader.bytes_read;
         let group = self
             .reader

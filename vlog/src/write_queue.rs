@@ -217,8 +217,8 @@ impl WriteQueue {
     /// Whether the writer should write the next group now, instead of waiting for more entries.
     ///
     /// `in_flight` is the number of entries that are submitted and not known to be committed. A group waits until it has
-    /// its share of them: besides its bytes, a group of one entry costs as much, here and on the followers, as a group of a
-    /// hundred. Votes, truncations, purges and barriers never wait.
+    /// its share of them, because a small group costs as many syncs as a large one, here and on the followers.
+    /// Votes, truncations, purges and barriers never wait.
     pub(crate) fn is_group_ready(&self, in_flight: u64, bytes_max: u64) -> bool {
         let Totals {
             urgent,

@@ -41,7 +41,7 @@ pub struct Writer {
 const NO_SPACE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Why a group is not durable.
-enum WriteError {
+enum GroupError {
     /// There is no space. The durable part of the segment is intact, so the same group can be written again.
     NoSpace(Poison),
     /// It is unknown what the disk contains. (I7)
@@ -84,7 +84,7 @@ impl Writer {
     /// Writes one group: takes the queued submissions (up to `group_bytes`), writes and syncs them once, then runs the
     /// callbacks.
     ///
-    /// Shape: the highest submission that is durable now; `None` if no submission needs a sync, or if there is no space. The
+    /// Returns the highest submission that is durable now; `None` if no submission needs a sync, or if there is no space. The
     /// next call then tries the same group again.
     /// Errors: `Poisoned` after a failed write or sync, now or earlier. All queued callbacks have been called then.
     /// Blocking: waits for the disk, but never for a submission.
@@ -117,14 +117,14 @@ impl Writer {
         let seq = last.seq;
         match self.write_group(&mut group) {
             Ok(()) => self.space_wait.end(&self.shared),
-            Err(WriteError::NoSpace(mut poison)) => {
+            Err(GroupError::NoSpace(mut poison)) => {
                 if self.space_wait.must_wait(&self.shared, &group, &mut poison) {
                     self.postponed = Some(group);
                     return Ok(None);
                 }
                 return Err(self.shared.poison(poison, group));
             }
-            Err(WriteError::Fatal(poison)) => return Err(self.shared.poison(poison, group)),
+            Err(GroupError::Fatal(poison)) => return Err(self.shared.poison(poison, group)),
         }
         self.shared.set_durable_seq(seq);
         run_callbacks(&mut group, || Ok(()));
@@ -158,7 +158,7 @@ impl Writer {
     }
 
     /// Writes and syncs `group`, and updates the log's state.
-    fn write_group(&mut self, group: &mut [Submission]) -> Result<(), WriteError> {
+    fn write_group(&mut self, group: &mut [Submission]) -> Result<(), GroupError> {
         if self.end >= self.shared.options.segment_bytes {
             self.rotate()?;
         }
@@ -219,7 +219,7 @@ impl Writer {
     }
 
     /// Seals the active segment and creates the next one.
-    fn rotate(&mut self) -> Result<(), WriteError> {
+    fn rotate(&mut self) -> Result<(), GroupError> {
         let (footer, hard_state) = {
             let state = self.shared.state();
             (state.active.footer(self.end), state.active.hard_state.clone())
@@ -264,11 +264,11 @@ impl Writer {
         Ok(())
     }
 
-    fn write_error(&self, action: &str, error: &io::Error) -> WriteError {
+    fn write_error(&self, action: &str, error: &io::Error) -> GroupError {
         self.write_error_in(self.segment, action, error)
     }
 
-    fn write_error_in(&self, segment: SegmentId, action: &str, error: &io::Error) -> WriteError {
+    fn write_error_in(&self, segment: SegmentId, action: &str, error: &io::Error) -> GroupError {
         let path = segment_path(&self.shared.files.dir, segment);
         let poison = Poison {
             kind: error.kind(),
@@ -277,9 +277,9 @@ impl Writer {
         let no_space = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
         // A failed sync is always fatal: the page cache may have dropped the unwritten pages.
         if no_space.contains(&error.kind()) && !action.starts_with("sync") {
-            WriteError::NoSpace(poison)
+            GroupError::NoSpace(poison)
         } else {
-            WriteError::Fatal(poison)
+            GroupError::Fatal(poison)
         }
     }
 }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use nezha::Parts;
+use nezha::NodeParts;
 use nezha::internals::{
     ApplyContext, DataDir, ScanItem, ScanRange, Store, StoreError, StoreOptions, ValueReader, rewrite,
 };
-use nezha_gc::plan::{Limits, plan};
+use nezha_values::gc_plan::{Limits, plan};
 use nezha_vlog::{Command, Entry, LogId, Payload, Writer};
 use std::ops::{Bound, ControlFlow};
 
@@ -35,13 +35,13 @@ impl NodeStore {
     pub fn open(dir: &Path, cache_bytes: usize) -> anyhow::Result<NodeStore> {
         NodeStore::with(
             dir,
-            Parts::new(cache_bytes as u64),
+            NodeParts::new(cache_bytes as u64),
             nezha_vlog::Options::default(),
         )
     }
 
     /// Opens or creates the store in `dir` with other parts, and replays the log.
-    pub fn with(dir: &Path, parts: Parts, log: nezha_vlog::Options) -> anyhow::Result<NodeStore> {
+    pub fn with(dir: &Path, parts: NodeParts, log: nezha_vlog::Options) -> anyhow::Result<NodeStore> {
         fs::create_dir_all(dir)?;
         let data = DataDir::open_on(parts.fs, dir)?;
         let options = StoreOptions {

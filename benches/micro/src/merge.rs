@@ -7,8 +7,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, SamplingMode};
-use nezha_gc::SegmentWriter;
-use nezha_gc::plan::{KeyRange, LEVEL_BOTTOM, LEVEL_LOG, LEVEL_RUNS, Limits, SegmentStat, Usage, plan};
+use nezha_values::SegmentWriter;
+use nezha_values::gc_plan::{
+    KeyRange, LEVEL_BOTTOM, LEVEL_LOG, LEVEL_RUNS, Limits, SegmentStat, Usage, plan,
+};
 use nezha_vlog::{Command, Log, Options, Payload, SegmentId, ValueRef};
 
 use crate::group::{of_bytes, of_elements};
@@ -69,7 +71,7 @@ fn live_refs(log: &Log, count: u64) -> LiveRefs {
 }
 
 fn copy(log: &Log, live: &LiveRefs, out: &Path) {
-    let id = SegmentId::sorted(1);
+    let id = SegmentId::value_segment(1);
     let mut segment = SegmentWriter::create(os(), out, LEVEL_RUNS, id).expect("the directory is empty");
     for (key, (place, log_index)) in live {
         let record = log.read_record(*place, key, *log_index).expect("it was written");
@@ -108,7 +110,7 @@ fn segment(number: u64) -> SegmentStat {
     SegmentStat {
         id: match level {
             LEVEL_LOG => SegmentId::new(number + 1),
-            _ => SegmentId::sorted(number),
+            _ => SegmentId::value_segment(number),
         },
         level,
         bytes: BYTES,

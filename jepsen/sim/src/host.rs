@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha::internals::{Env, GcMode, MapEngine, Node, RaftHandle, Store};
-use nezha::{Config, Options, Parts};
+use nezha::internals::{GcMode, MapEngine, Node, Platform, RaftHandle, Store};
+use nezha::{Config, NodeParts, Options};
 use nezha_vlog::format::segment_path;
 use nezha_vlog::fs::{CrashFs, FsOperation};
 use nezha_vlog::inspect::{self, Item};
@@ -187,15 +187,15 @@ impl Host {
             state.ended = None;
             let executor = Executor::new(state.rng.random());
             state.executor = Some(executor.clone());
-            let parts = Parts {
+            let parts = NodeParts {
                 engine: state.engine.clone(),
                 fs: Arc::new(state.fs.clone()),
-                env: Env {
+                platform: Platform {
                     executor: nezha::internals::Executor::simulated(executor),
                     transport: net::net(),
                 },
                 lock: false,
-                ..Parts::new(0)
+                ..NodeParts::new(0)
             };
             let fast = if state.rng.random_ratio(1, FAST_ONE_IN) {
                 state.rng.random_range(FAST_PER_MILLE)

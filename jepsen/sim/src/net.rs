@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
-use nezha::internals::{Accept, Accepted, Io, Ports, Transport};
+use nezha::internals::{Accept, Accepted, Io, SimulatedNetwork, Transport};
 use nezha_api::client::{Dial, Dialer};
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint, Error, Uri};
@@ -56,7 +56,7 @@ impl Accept for Accepting {
     }
 }
 
-impl Ports for Turmoil {
+impl SimulatedNetwork for Turmoil {
     fn bind(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Accept>>> {
         async move {
             let listener = TcpListener::bind(addr).await?;

@@ -58,7 +58,7 @@ impl Client {
     /// Creates a client for `endpoints` (`host:port` each), which connects on first use. If one of them starts with
     /// `https://`, all connections use TLS, by default with the CAs of the operating system.
     ///
-    /// Errors: [`ClientError::InvalidEndpoint`], also if the list is empty; [`ClientError::Tls`].
+    /// Errors: [`ClientError::InvalidEndpoint`] if an endpoint is invalid or the list is empty; [`ClientError::Tls`].
     pub fn connect<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
         mut options: ClientOptions,

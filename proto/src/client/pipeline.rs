@@ -25,7 +25,7 @@ const REOPEN_DELAY: Duration = Duration::from_secs(1);
 /// Capacity of the send queue, in operations. Callers block while it is full.
 const QUEUE_CAPACITY: usize = 256;
 
-type OperationResult = Result<(ResponseHeader, pipeline_response::Result), PipelineError>;
+type PipelineResult = Result<(ResponseHeader, pipeline_response::Result), PipelineError>;
 
 /// Why an operation has no response.
 pub(crate) enum PipelineError {
@@ -45,7 +45,7 @@ pub(crate) struct Pipeline {
 /// Callers that wait for a response, by request id.
 #[derive(Default)]
 struct PendingRequests {
-    callers: Slab<oneshot::Sender<OperationResult>>,
+    callers: Slab<oneshot::Sender<PipelineResult>>,
     /// Set when the stream has closed: no request may be added.
     closed: Option<CloseReason>,
 }
@@ -89,7 +89,7 @@ impl Pipeline {
 
     /// Sends one operation and waits for its response. `timeout` is for the server: the caller has to stop waiting
     /// itself.
-    pub(crate) async fn call(&self, operation: Operation, timeout: Duration) -> OperationResult {
+    pub(crate) async fn call(&self, operation: Operation, timeout: Duration) -> PipelineResult {
         // Reserve first: a caller that times out while the queue is full has sent nothing.
         let Ok(permit) = self.queue.reserve().await else {
             return Err(PipelineError::NotSent);

@@ -36,7 +36,7 @@ use crate::raft::codec::{
 use crate::raft::purge_limit::PurgeLimit;
 use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotTransport};
 use crate::raft::snapshot::{SnapshotSender, TransferLimits};
-use crate::raft::types::{Node, NodeId, TypeConfig, Vote};
+use crate::raft::types::{MemberAddrs, NodeId, TypeConfig, Vote};
 
 /// Maximum bytes in flight to one follower. One request is always allowed.
 const WINDOW_BYTES: u64 = 8 << 20;
@@ -139,7 +139,7 @@ impl NetworkFactory {
     }
 
     /// Returns whether a member responds and belongs to an initialized cluster.
-    pub(in crate::raft) async fn is_reachable(&self, target: NodeId, node: &Node) -> bool {
+    pub(in crate::raft) async fn is_reachable(&self, target: NodeId, node: &MemberAddrs) -> bool {
         let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
         self.is_reachable_at(target, &addr).await
     }
@@ -152,7 +152,7 @@ impl NetworkFactory {
     }
 
     /// Returns the highest feature level that a member supports; 0 if it does not respond.
-    pub(in crate::raft) async fn feature_level(&self, target: NodeId, node: &Node) -> u32 {
+    pub(in crate::raft) async fn feature_level(&self, target: NodeId, node: &MemberAddrs) -> u32 {
         let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
         let member = self.identify(target, &addr).await;
         member.map_or(0, |member| member.feature_level)
@@ -165,7 +165,7 @@ impl NetworkFactory {
         ((member.cluster_id, member.node_id) == (self.identity.cluster_id, target)).then_some(member)
     }
 
-    fn client(&self, target: NodeId, node: &Node, class: ConnectionClass) -> PeerClient {
+    fn client(&self, target: NodeId, node: &MemberAddrs, class: ConnectionClass) -> PeerClient {
         self.identity.set_member_addr(target, &node.peer_addr);
         PeerClient {
             network: self.clone(),
@@ -187,15 +187,15 @@ struct Outage {
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = PeerClient;
 
-    async fn new_client(&mut self, target: NodeId, node: &Node) -> PeerClient {
+    async fn new_client(&mut self, target: NodeId, node: &MemberAddrs) -> PeerClient {
         self.client(target, node, ConnectionClass::Bulk)
     }
 
-    async fn new_heartbeat_client(&mut self, target: NodeId, node: &Node) -> PeerClient {
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &MemberAddrs) -> PeerClient {
         self.client(target, node, ConnectionClass::Control)
     }
 
-    async fn new_snapshot_client(&mut self, target: NodeId, node: &Node) -> PeerClient {
+    async fn new_snapshot_client(&mut self, target: NodeId, node: &MemberAddrs) -> PeerClient {
         self.client(target, node, ConnectionClass::Snapshot)
     }
 }

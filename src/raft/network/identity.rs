@@ -9,7 +9,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
 use crate::data_dir::{Identity, PeerError, Peers};
-use crate::env::Executor;
+use crate::platform::Executor;
 use crate::raft::types::NodeId;
 
 /// Exit code if the cluster rejects the data directory.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use nezha_api::peer;
 
 use super::{chunk_checksum, stage_item};
-use crate::env::Executor;
+use crate::platform::Executor;
 use crate::raft::drop_on_blocking::DropOnBlocking;
 use crate::raft::snapshot::stream::{Snapshot, SnapshotData, snapshot_meta};
 use crate::storage::index::AppliedState;
@@ -102,7 +102,7 @@ impl ChunkStager {
 
     /// Completes the staged store and makes it durable.
     ///
-    /// Errors: `Failed`, also if `end` does not match the staged chunks. Blocking: syncs all files.
+    /// Errors: `Failed` if a write fails, or if `end` does not match the staged chunks. Blocking: syncs all files.
     pub(super) fn finish(self, end: &peer::SnapshotEnd) -> Result<Snapshot, StageError> {
         let received = peer::SnapshotEnd {
             chunks: self.chunks,

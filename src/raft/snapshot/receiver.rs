@@ -20,7 +20,7 @@ use tonic::Status;
 
 use super::chunk_stager::{ChunkStager, StageError};
 use super::{TransferTimeouts, response};
-use crate::env::JoinError;
+use crate::platform::JoinError;
 use crate::raft::codec::{check_sequence, log_id_from_peer, vote_from_peer, vote_to_peer};
 use crate::raft::drop_on_blocking::DropOnBlocking;
 use crate::raft::errors::stop_unsupported;
@@ -83,16 +83,16 @@ struct ActiveTransfer {
     from: NodeId,
     transfer_id: u64,
     vote: Vote,
-    connections: mpsc::Sender<Connection>,
+    connections: mpsc::Sender<IncomingStream>,
 }
 
-struct Connection {
+struct IncomingStream {
     parts: SnapshotParts,
     /// Only the last response: responses are cumulative, so a sender that does not read them costs no memory.
     responses: watch::Sender<Result<peer::SnapshotResponse, Status>>,
 }
 
-impl Connection {
+impl IncomingStream {
     fn respond(&self, progress: Progress) {
         let _ = self.responses.send_replace(Ok(response(progress)));
     }
@@ -140,7 +140,7 @@ impl SnapshotReceiver {
         }
         let (responses, stream) = watch::channel(Ok(peer::SnapshotResponse::default()));
         let stream = WatchStream::from_changes(stream);
-        let connection = Connection {
+        let connection = IncomingStream {
             parts: receive_ahead(parts),
             responses,
         };
@@ -158,7 +158,7 @@ impl SnapshotReceiver {
         from: NodeId,
         vote: Vote,
         header: peer::SnapshotHeader,
-        mut connection: Connection,
+        mut connection: IncomingStream,
     ) -> Result<(), Status> {
         let mut active = self.shared.active.lock();
         if let Some(active) = active.as_ref().filter(|active| !active.connections.is_closed()) {
@@ -218,7 +218,7 @@ fn to_status<T>(result: Result<Result<T, StageError>, JoinError>) -> Result<T, S
     result.map_err(failed)?.map_err(failed)
 }
 
-async fn next_part(connection: &mut Option<Connection>) -> Option<Result<peer::SnapshotPart, Status>> {
+async fn next_part(connection: &mut Option<IncomingStream>) -> Option<Result<peer::SnapshotPart, Status>> {
     match connection {
         Some(connection) => connection.parts.next().await,
         None => std::future::pending().await,
@@ -241,8 +241,8 @@ struct Transfer {
     transfer_id: u64,
     vote: Vote,
     shared: Arc<Shared>,
-    new_connections: mpsc::Receiver<Connection>,
-    connection: Option<Connection>,
+    new_connections: mpsc::Receiver<IncomingStream>,
+    connection: Option<IncomingStream>,
     /// Last response; the first one on a new connection.
     progress: Progress,
     /// When the last connection was lost.
@@ -402,7 +402,7 @@ impl Transfer {
         }
     }
 
-    fn reconnect(&mut self, connection: Connection) {
+    fn reconnect(&mut self, connection: IncomingStream) {
         self.connection = Some(connection);
         self.reconnects += 1;
         tracing::info!(

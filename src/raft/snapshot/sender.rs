@@ -67,7 +67,7 @@ enum ConnectionError {
     Abort(StreamingError<TypeConfig>),
 }
 
-struct Connection {
+struct OutgoingStream {
     parts: mpsc::Sender<peer::SnapshotPart>,
     /// Nothing more can be sent, but the last response has not arrived yet.
     is_send_closed: bool,
@@ -159,7 +159,7 @@ impl<'a> SnapshotSender<'a> {
             .open_snapshot_stream(outbound)
             .await
             .map_err(|status| self.classify(status))?;
-        let mut connection = Connection {
+        let mut connection = OutgoingStream {
             parts,
             is_send_closed: false,
             responses,
@@ -207,7 +207,7 @@ impl<'a> SnapshotSender<'a> {
         }
     }
 
-    fn has_part(&self, connection: &Connection) -> bool {
+    fn has_part(&self, connection: &OutgoingStream) -> bool {
         let has_end = self.end.is_some() && !connection.end_sent;
         connection
             .next_chunk
@@ -215,7 +215,7 @@ impl<'a> SnapshotSender<'a> {
     }
 
     /// Returns the next message for this connection: a chunk that the receiver does not have, or the end.
-    fn next_part(&self, connection: &Connection) -> Option<Part> {
+    fn next_part(&self, connection: &OutgoingStream) -> Option<Part> {
         let next = connection.next_chunk?;
         if let Some(chunk) = self.window.chunk(next) {
             return Some(Part::Chunk(chunk.clone()));
@@ -260,7 +260,7 @@ impl<'a> SnapshotSender<'a> {
     fn on_progress(
         &mut self,
         progress: Progress,
-        connection: &mut Connection,
+        connection: &mut OutgoingStream,
     ) -> Result<Option<Vote>, ConnectionError> {
         let malformed = |reason: String| {
             ConnectionError::Abort(StreamingError::Network(NetworkError::new(&invalid_data(reason))))

@@ -9,7 +9,7 @@ use nezha_api::peer;
 use nezha_vlog::encode_record;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::env::Executor;
+use crate::platform::Executor;
 use crate::raft::codec::{log_id_from_vlog, stored_membership};
 use crate::raft::drop_on_blocking::DropOnBlocking;
 use crate::raft::snapshot::stage_item;

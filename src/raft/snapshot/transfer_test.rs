@@ -26,7 +26,7 @@ use super::{SnapshotResponses, TransferLimits, TransferTimeouts, response};
 use crate::raft::catch_up_limiter::CatchUpLimiter;
 use crate::raft::network::NetworkFactory;
 use crate::raft::purge_limit::PurgeLimit;
-use crate::raft::raft_test::{Node, put, run};
+use crate::raft::raft_test::{MemberAddrs, put, run};
 use crate::raft::types::{self, Vote};
 
 use member::{Accept, CorruptField, Fault, Member, identity, serve, serve_member, vote};
@@ -43,8 +43,8 @@ const TIMEOUTS: TransferTimeouts = TransferTimeouts {
     idle: Duration::from_secs(150),
 };
 
-async fn sender() -> Node {
-    let mut node = Node::open(CrashFs::new(), Arc::default());
+async fn sender() -> MemberAddrs {
+    let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
     let entries = (0..VALUES)
         .map(|index| {
             let key = format!("key{index:05}");
@@ -56,12 +56,12 @@ async fn sender() -> Node {
     node
 }
 
-fn receiver() -> Node {
-    Node::open(CrashFs::new(), Arc::default())
+fn receiver() -> MemberAddrs {
+    MemberAddrs::open(CrashFs::new(), Arc::default())
 }
 
 /// Sends a new snapshot in one call, as openraft does.
-async fn send(node: &mut Node, addr: &str, limits: TransferLimits) -> Result<Vote, String> {
+async fn send(node: &mut MemberAddrs, addr: &str, limits: TransferLimits) -> Result<Vote, String> {
     let snapshot = node.machine.get_current_snapshot().await.unwrap().unwrap();
     let mut network = NetworkFactory::new(
         identity(1),
@@ -70,9 +70,9 @@ async fn send(node: &mut Node, addr: &str, limits: TransferLimits) -> Result<Vot
         nezha_api::client::Dialer::default(),
         PurgeLimit::new(0),
     );
-    let peer = types::Node {
+    let peer = types::MemberAddrs {
         peer_addr: addr.to_owned(),
-        ..types::Node::default()
+        ..types::MemberAddrs::default()
     };
     let mut client = network.new_snapshot_client(2, &peer).await;
     let option = RPCOption::new(Duration::from_secs(1));
@@ -220,7 +220,7 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 /// Starts a transfer, and cancels it after some chunks.
-async fn abandon(node: &mut Node, member: &Arc<Member>, addr: &str) {
+async fn abandon(node: &mut MemberAddrs, member: &Arc<Member>, addr: &str) {
     let begun = member.connections.load(Ordering::Relaxed);
     let some_arrived = || matches!(member.arrived.lock().get(&begun), Some(chunks) if chunks.len() > 3);
     tokio::select! {

@@ -13,7 +13,7 @@ use nezha_api::v1::{
 use tonic::Status;
 
 use crate::config::{addr_problem, name_problem};
-use crate::raft::{AdminError, MemberInfo, Metrics, Node, NodeId, RaftHandle};
+use crate::raft::{AdminError, MemberAddrs, MemberInfo, Metrics, NodeId, RaftHandle};
 use crate::server::admission::{Admitted, Reply};
 use crate::server::call_context::CallContext;
 use crate::server::node_state::NodeState;
@@ -27,7 +27,7 @@ pub struct ClusterHandler {
     adding: tokio::sync::Mutex<()>,
 }
 
-fn wire(member: &MemberInfo, leader: Option<NodeId>) -> Member {
+fn to_proto(member: &MemberInfo, leader: Option<NodeId>) -> Member {
     Member {
         id: member.id,
         name: member.node.name.clone(),
@@ -55,7 +55,7 @@ fn find<'m>(members: &'m [MemberInfo], id: u64, name: &str) -> Result<&'m Member
 }
 
 /// Checks that name and addresses are valid and not used by another member.
-fn check_node<'m>(others: impl IntoIterator<Item = &'m MemberInfo>, new: &Node) -> Result<(), Status> {
+fn check_node<'m>(others: impl IntoIterator<Item = &'m MemberInfo>, new: &MemberAddrs) -> Result<(), Status> {
     if let Some(problem) = name_problem(&new.name) {
         return Err(errors::invalid_request("name", &problem));
     }
@@ -75,7 +75,7 @@ fn check_node<'m>(others: impl IntoIterator<Item = &'m MemberInfo>, new: &Node) 
         return Err(errors::invalid_request("client_endpoint", &problem));
     }
     for member in others {
-        let Node {
+        let MemberAddrs {
             name,
             peer_addr,
             client_addr,
@@ -118,7 +118,7 @@ impl ClusterHandler {
         Some(self.node.local_header())
     }
 
-    fn failed(&self, subject: &str, error: AdminError) -> Status {
+    fn failure_status(&self, subject: &str, error: AdminError) -> Status {
         match error {
             AdminError::NotLeader { leader } => self.node.redirect(leader),
             AdminError::Refused { reason, lag } => errors::invalid_state(subject, &reason, lag),
@@ -138,7 +138,7 @@ impl ClusterHandler {
     {
         let task = tokio::spawn(work(self.node.raft.clone()));
         match tokio::time::timeout_at(call.deadline, task).await {
-            Ok(Ok(result)) => result.map_err(|error| self.failed(subject, error)),
+            Ok(Ok(result)) => result.map_err(|error| self.failure_status(subject, error)),
             Ok(Err(e)) => Err(errors::internal(
                 &self.node.name,
                 &format!("the task of the change failed: {e}"),
@@ -168,7 +168,7 @@ impl ClusterHandler {
     fn list(&self, members: &[MemberInfo], leader: Option<NodeId>) -> Admitted<MemberListResponse> {
         Admitted::from(MemberListResponse {
             header: self.header(),
-            members: members.iter().map(|member| wire(member, leader)).collect(),
+            members: members.iter().map(|member| to_proto(member, leader)).collect(),
         })
     }
 
@@ -193,7 +193,7 @@ impl ClusterHandler {
         };
         // The id must be above all ids that were ever used. After the read barrier, this node has applied all of them.
         let members = self.agreed_members(&call).await?;
-        let node = Node {
+        let node = MemberAddrs {
             name: request.name,
             peer_addr: request.peer_endpoint,
             client_addr: request.client_endpoint,
@@ -207,7 +207,7 @@ impl ClusterHandler {
         })
         .await?;
         tracing::info!(id, member = %node, "member added as learner");
-        let member = wire(
+        let member = to_proto(
             &MemberInfo {
                 id,
                 node,
@@ -277,7 +277,7 @@ impl ClusterHandler {
         tracing::info!(id, member = %member.node, "member updated");
         Ok(Admitted::from(MemberUpdateResponse {
             header: self.header(),
-            member: Some(wire(&member, Some(self.node.node_id))),
+            member: Some(to_proto(&member, Some(self.node.node_id))),
         }))
     }
 
@@ -335,7 +335,7 @@ mod tests {
     use super::*;
 
     fn member(id: u64, voter: bool) -> MemberInfo {
-        let node = Node {
+        let node = MemberAddrs {
             name: format!("n{id}"),
             peer_addr: format!("h{id}:7380"),
             client_addr: format!("h{id}:7379"),
@@ -369,7 +369,7 @@ mod tests {
     #[test]
     fn a_new_member_must_differ_from_all_others() {
         let members = [member(1, true)];
-        let new = |name: &str, peer: &str, client: &str| Node {
+        let new = |name: &str, peer: &str, client: &str| MemberAddrs {
             name: name.into(),
             peer_addr: peer.into(),
             client_addr: client.into(),

@@ -18,8 +18,8 @@ use super::errors::error;
 use crate::raft::{AdminError, ServerState};
 use crate::server::admission::{Admitted, Reply};
 use crate::server::call_context::CallContext;
-use crate::server::kv::KvStore;
-use crate::server::maintenance::MaintenanceServer;
+use crate::server::kv::KvHandler;
+use crate::server::maintenance::MaintenanceHandler;
 use crate::server::node_state::NodeState;
 use crate::server::refusal::refusal_status;
 use crate::storage::command;
@@ -27,13 +27,13 @@ use crate::storage::txn::check_revision;
 
 /// Implements `Maintenance`.
 pub struct EtcdMaintenance {
-    kv: Arc<KvStore>,
-    maintenance: MaintenanceServer,
+    kv: Arc<KvHandler>,
+    maintenance: MaintenanceHandler,
 }
 
 impl EtcdMaintenance {
     /// Translates the calls of `maintenance`. Alarms are written by `kv`.
-    pub fn new(kv: Arc<KvStore>, maintenance: MaintenanceServer) -> Self {
+    pub fn new(kv: Arc<KvHandler>, maintenance: MaintenanceHandler) -> Self {
         Self { kv, maintenance }
     }
 

@@ -35,7 +35,7 @@ const SPACE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Limits from the configuration, see [`Config`].
 #[derive(Debug, Clone)]
-struct Limits {
+struct KvLimits {
     value_bytes_max: u64,
     scan_lifetime: Duration,
     /// Approximate size of a message of a scan.
@@ -46,10 +46,10 @@ struct Limits {
 }
 
 /// Reads and writes the keys of this node. The caller has routed the call.
-pub struct KvStore {
+pub struct KvHandler {
     pub(super) node: Arc<NodeState>,
     write_controller: Arc<WriteController>,
-    limits: Limits,
+    limits: KvLimits,
     /// Limits the bytes of large responses in flight.
     pub(super) responses: Budget,
     /// Slots of open scans.
@@ -67,15 +67,15 @@ fn write_kind(command: &Command) -> WriteKind {
     }
 }
 
-impl KvStore {
-    /// Creates the store of a node whose writes `write_controller` admits.
+impl KvHandler {
+    /// Creates the handler of a node whose writes `write_controller` admits.
     pub fn new(config: &Config, node: Arc<NodeState>, write_controller: Arc<WriteController>) -> Self {
         Self {
             index_lookups: IndexLookups::spawn(node.store.clone()),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             node,
             write_controller,
-            limits: Limits {
+            limits: KvLimits {
                 value_bytes_max: config.value_bytes_max,
                 scan_lifetime: config.scan_lifetime,
                 scan_chunk_bytes: config.scan_chunk_bytes,

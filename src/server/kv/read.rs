@@ -8,7 +8,7 @@ use nezha_api::v1::{GetRequest, GetResponse, KeyMetadata};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{KvStore, validate};
+use super::{KvHandler, validate};
 use crate::server::admission::{Admitted, Permit, Reply, UNCOUNTED_BYTES_MAX};
 use crate::server::call_context::CallContext;
 use crate::storage::SuperVersion;
@@ -24,7 +24,7 @@ pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
     }
 }
 
-/// Result of [`KvStore::try_read`].
+/// Result of [`KvHandler::try_read`].
 pub enum TryRead {
     /// The read is complete.
     Done(KeyRead),
@@ -67,7 +67,7 @@ impl KeyRead {
     }
 }
 
-impl KvStore {
+impl KvHandler {
     /// Reads one key.
     ///
     /// Errors: DATA_CORRUPT with file and offset if the value is corrupt; OVERLOADED if too many bytes of responses are
@@ -123,7 +123,7 @@ impl KvStore {
         })
     }
 
-    /// Completes a read for which [`KvStore::try_read`] returned [`TryRead::Blocked`]. `found` is the index entry, if it was in
+    /// Completes a read for which [`KvHandler::try_read`] returned [`TryRead::Blocked`]. `found` is the index entry, if it was in
     /// memory, and the SuperVersion from which it comes.
     pub async fn read_blocked(
         &self,
@@ -174,7 +174,7 @@ impl KvStore {
         }
     }
 
-    /// Like [`KvStore::on_reader`], but ends at the deadline. `read` receives a function that returns true when the caller no longer
+    /// Like [`KvHandler::on_reader`], but ends at the deadline. `read` receives a function that returns true when the caller no longer
     /// waits.
     pub async fn on_cancelable_reader<T: Send + 'static>(
         &self,

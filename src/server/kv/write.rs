@@ -8,7 +8,7 @@ use nezha_vlog::Command;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::{KvStore, validate};
+use super::{KvHandler, validate};
 use crate::metrics::{PROPOSALS_FAILED, PROPOSALS_PENDING};
 use crate::raft::WriteError;
 use crate::server::admission::Reply;
@@ -39,7 +39,7 @@ pub fn delete_response(header: Option<ResponseHeader>, result: &CommandResult) -
     }
 }
 
-impl KvStore {
+impl KvHandler {
     /// Validates a put and returns its command. Drops the request: two copies of a large value would exceed the budget.
     pub fn put_command(&self, put: PutRequest) -> Result<Command, Status> {
         validate::key(&put.key)?;
@@ -103,7 +103,7 @@ impl KvStore {
         self.write_then(command, call, |_| {}).await
     }
 
-    /// Like [`KvStore::write`]. If the command takes effect, calls `applied`, even if the caller has stopped waiting.
+    /// Like [`KvHandler::write`]. If the command takes effect, calls `applied`, even if the caller has stopped waiting.
     pub async fn write_then(
         self: &Arc<Self>,
         command: Command,

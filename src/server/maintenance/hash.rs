@@ -47,7 +47,7 @@ impl Hasher {
     pub async fn hash(&self, request: HashRequest, call: &CallContext) -> Result<HashResponse, Status> {
         let node = &self.node;
         let asked = request.applied_index;
-        let order = order(request, call)?;
+        let hash_options = hash_options(request, call)?;
         let wait = call.deadline.min(Instant::now() + self.admission_timeout);
         let slot = tokio::time::timeout_at(wait, self.slots.clone().acquire_owned()).await;
         let Ok(Ok(slot)) = slot else {
@@ -58,7 +58,9 @@ impl Hasher {
         let (store, deadline) = (node.store.clone(), call.deadline);
         node.store.executor().spawn_detached(move || {
             let _slot = slot;
-            let result = store.hash(&order, &mut || !sender.is_closed() && Instant::now() < deadline);
+            let result = store.hash(&hash_options, &mut || {
+                !sender.is_closed() && Instant::now() < deadline
+            });
             // The client may have disconnected.
             let _ = sender.send(result);
         });
@@ -89,7 +91,7 @@ impl Hasher {
     }
 }
 
-fn order(request: HashRequest, call: &CallContext) -> Result<HashOptions, Status> {
+fn hash_options(request: HashRequest, call: &CallContext) -> Result<HashOptions, Status> {
     let deadline = call.deadline.into_std();
     let wait_until = match request.wait_ms {
         0 => deadline,

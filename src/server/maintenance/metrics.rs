@@ -4,7 +4,7 @@ use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec, Opts, TextEncoder};
 
-use super::MaintenanceServer;
+use super::MaintenanceHandler;
 use crate::gc;
 use crate::raft::ServerState;
 use crate::storage::StoreError;
@@ -69,7 +69,7 @@ impl From<bool> for Number {
     }
 }
 
-impl MaintenanceServer {
+impl MaintenanceHandler {
     /// Returns all metrics in Prometheus's text format. Errors: files or disk space cannot be read.
     pub async fn metrics(&self) -> Result<String, String> {
         let this = self.clone();

@@ -25,7 +25,7 @@ use crate::logging;
 use crate::raft::{AdminError, ServerState};
 use crate::server::call_context::CallContext;
 use crate::server::forward::{Access, Forwarder};
-use crate::server::kv::KvStore;
+use crate::server::kv::KvHandler;
 use crate::server::node_state::NodeState;
 use crate::server::refusal::CORRUPT_ALARM;
 use crate::storage;
@@ -42,9 +42,9 @@ const SLOW_COMMIT: Duration = Duration::from_secs(5);
 
 /// Implements `MaintenanceService`.
 #[derive(Clone)]
-pub struct MaintenanceServer {
+pub struct MaintenanceHandler {
     node: Arc<NodeState>,
-    kv: Arc<KvStore>,
+    kv: Arc<KvHandler>,
     gc: Arc<GcWorker>,
     forwarder: Arc<Forwarder>,
     pub(super) hasher: Hasher,
@@ -55,11 +55,11 @@ pub struct MaintenanceServer {
     started: StdInstant,
 }
 
-impl MaintenanceServer {
+impl MaintenanceHandler {
     /// Creates the service for the node of `kv`. The uptime starts now.
     pub fn new(
         version: &str,
-        kv: Arc<KvStore>,
+        kv: Arc<KvHandler>,
         gc: Arc<GcWorker>,
         hasher: Hasher,
         forwarder: Arc<Forwarder>,
@@ -81,20 +81,20 @@ impl MaintenanceServer {
     }
 
     /// Checks whether this member serves requests. Takes at most two seconds.
-    pub async fn checks(&self) -> Vec<Check> {
+    pub async fn checks(&self) -> Vec<HealthCheck> {
         let service = self.check_service(CallContext::of(&Request::new(()))).await;
         let mut checks = self.local_checks();
         checks.retain(|check| check.affects != Affects::Writes);
         checks.extend([
-            Check::new("linearizable_read", Affects::Reads, service.read_error),
-            Check::new("write", Affects::Writes, service.write_error),
-            Check::new("commit", Affects::Latency, service.slow_commit),
+            HealthCheck::new("linearizable_read", Affects::Reads, service.read_error),
+            HealthCheck::new("write", Affects::Writes, service.write_error),
+            HealthCheck::new("commit", Affects::Latency, service.slow_commit),
         ]);
         checks
     }
 
     /// Checks this member without the others. Does not wait.
-    pub fn local_checks(&self) -> Vec<Check> {
+    pub fn local_checks(&self) -> Vec<HealthCheck> {
         let replay = if self.node.is_ready() {
             ""
         } else {
@@ -113,9 +113,9 @@ impl MaintenanceServer {
         let write_error = self.kv.write_error();
         let write_error = write_error.map_or_else(String::new, |status| status.message().to_owned());
         vec![
-            Check::new("serializable_read", Affects::Reads, replay.to_owned()),
-            Check::new("data_corruption", Affects::Reads, corruption.to_owned()),
-            Check::new("write", Affects::Writes, write_error),
+            HealthCheck::new("serializable_read", Affects::Reads, replay.to_owned()),
+            HealthCheck::new("data_corruption", Affects::Reads, corruption.to_owned()),
+            HealthCheck::new("write", Affects::Writes, write_error),
         ]
     }
 
@@ -181,7 +181,7 @@ impl MaintenanceServer {
 }
 
 /// A check of this member.
-pub struct Check {
+pub struct HealthCheck {
     /// Name in `/readyz?verbose`.
     pub name: &'static str,
     /// What the problem affects.
@@ -190,7 +190,7 @@ pub struct Check {
     pub problem: String,
 }
 
-impl Check {
+impl HealthCheck {
     /// Creates a check; `problem` is empty if there is none.
     pub fn new(name: &'static str, affects: Affects, problem: String) -> Self {
         Self {
@@ -294,7 +294,7 @@ fn gc_response(node: &NodeState, status: gc::Status) -> GcStatusResponse {
 }
 
 #[tonic::async_trait]
-impl MaintenanceService for MaintenanceServer {
+impl MaintenanceService for MaintenanceHandler {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let node = &self.node;
         let service = if request.get_ref().check_service {

@@ -1,4 +1,4 @@
-//! Compares the keys of this member with those of the leader, slowly and in the background, so that inconsistent
+//! Compares the keys of this member with the leader's keys, slowly and in the background, so that inconsistent
 //! replicas are found while others still have the right data.
 
 use std::sync::Arc;

@@ -7,10 +7,10 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::responses::{OperationResponse, ResponseSender, Slot};
+use super::responses::{OperationResponse, OperationSlot, ResponseSender};
 use crate::server::admission::Admitted;
 use crate::server::call_context::CallContext;
-use crate::server::kv::{KeyRead, KvStore, TryRead};
+use crate::server::kv::{KeyRead, KvHandler, TryRead};
 
 /// Maximum number of gets that share a read index.
 const ROUND_MAX: usize = 256;
@@ -23,11 +23,11 @@ pub struct Get {
     /// Stale read, which needs no read index.
     pub stale: bool,
     pub call: CallContext,
-    pub slot: Slot,
+    pub slot: OperationSlot,
 }
 
 /// Serves the gets in `queue` in batches, until its sender is dropped.
-pub async fn serve(kv: Arc<KvStore>, responses: ResponseSender, mut queue: mpsc::UnboundedReceiver<Get>) {
+pub async fn serve(kv: Arc<KvHandler>, responses: ResponseSender, mut queue: mpsc::UnboundedReceiver<Get>) {
     let mut round = Vec::new();
     while queue.recv_many(&mut round, ROUND_MAX).await > 0 {
         let (stale, fresh): (Vec<Get>, Vec<Get>) = round.drain(..).partition(|get| get.stale);
@@ -49,7 +49,7 @@ pub async fn serve(kv: Arc<KvStore>, responses: ResponseSender, mut queue: mpsc:
 }
 
 /// Reads values that are in memory directly, and others in separate tasks.
-async fn read(kv: Arc<KvStore>, responses: ResponseSender, gets: Vec<Get>, revision: u64) {
+async fn read(kv: Arc<KvHandler>, responses: ResponseSender, gets: Vec<Get>, revision: u64) {
     let confirmed = Instant::now();
     let super_version = kv.node.store.super_version();
     for get in gets {
@@ -73,7 +73,7 @@ async fn read(kv: Arc<KvStore>, responses: ResponseSender, gets: Vec<Get>, revis
     }
 }
 
-fn get_response(slot: Slot, read: Result<KeyRead, Status>) -> OperationResponse {
+fn get_response(slot: OperationSlot, read: Result<KeyRead, Status>) -> OperationResponse {
     let reply = read.map(|read| {
         let response = pipeline_response::Result::Get(read.response);
         Admitted((read.revision, response), read.permit)

@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{Admitted, PermitSlot, Reply};
 use super::call_context::CallContext;
-use super::calls::Call;
+use super::call_metrics::CallMetrics;
 use super::forward::{Access, Route};
 use super::kv::{delete_response, put_response, validate};
 use super::refusal::refusal_status;
@@ -36,7 +36,7 @@ use super::{Services, txn};
 use crate::storage::txn::CommandResult;
 use gets::Get;
 pub use responses::VALUE_BYTES_MAX;
-use responses::{OperationResponse, ResponseSender, ResponseStream, Slot};
+use responses::{OperationResponse, OperationSlot, ResponseSender, ResponseStream};
 
 /// Maximum number of operations in flight on one stream, including unread responses.
 const OPERATIONS_MAX: usize = 1024;
@@ -49,13 +49,13 @@ const UNREAD_WAIT: Duration = PROGRESS_TIMEOUT;
 
 /// Implements `PipelineService`.
 #[derive(Clone)]
-pub struct PipelineServer {
+pub struct PipelineHandler {
     services: Arc<Services>,
     /// Slots of open pipelines.
     slots: Arc<Semaphore>,
 }
 
-impl PipelineServer {
+impl PipelineHandler {
     /// Serves operations with the handlers in `services`.
     pub fn new(services: Arc<Services>) -> Self {
         Self {
@@ -66,7 +66,7 @@ impl PipelineServer {
 }
 
 #[tonic::async_trait]
-impl PipelineService for PipelineServer {
+impl PipelineService for PipelineHandler {
     type PipelineStream = ResponseStream;
 
     async fn pipeline(
@@ -171,9 +171,9 @@ impl Reader {
         };
         let timeout = Duration::from_millis(request.timeout_ms.into());
         let call = self.call.operation(path, timeout, self.permits.take());
-        let slot = Slot {
+        let slot = OperationSlot {
             id: request.id,
-            call: Call::start(path, call.arrived),
+            call: CallMetrics::start(path, call.arrived),
             permit,
         };
         let kv = &self.services.kv;
@@ -215,7 +215,7 @@ impl Reader {
         command: Result<Command, Status>,
         outcome: fn(&CommandResult) -> Outcome,
         call: CallContext,
-        slot: Slot,
+        slot: OperationSlot,
     ) {
         let (kv, responses) = (self.services.kv.clone(), self.responses.clone());
         let command = match command {

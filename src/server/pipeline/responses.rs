@@ -12,19 +12,19 @@ use tokio_stream::Stream;
 use tonic::{Code, Status};
 
 use crate::server::admission::{Admitted, Permit, Reply};
-use crate::server::calls::Call;
+use crate::server::call_metrics::CallMetrics;
 use crate::server::chunked_body::SentChunks;
-use crate::server::kv::KvStore;
+use crate::server::kv::KvHandler;
 
 /// Maximum value size on a pipeline: larger values would delay the operations after them.
 pub const VALUE_BYTES_MAX: u64 = 1 << 20;
 
 /// Slot of an operation in flight, and its call.
-pub struct Slot {
+pub struct OperationSlot {
     /// Id of the operation on its stream.
     pub id: u64,
     /// Ends when the response is queued.
-    pub call: Call,
+    pub call: CallMetrics,
     /// Held until the response was sent.
     pub permit: OwnedSemaphorePermit,
 }
@@ -41,7 +41,7 @@ pub struct OperationResponse {
 
 impl OperationResponse {
     /// Creates the response to an operation from its revision and result, or from its error.
-    pub fn new(slot: Slot, reply: Reply<(u64, pipeline_response::Result)>) -> Self {
+    pub fn new(slot: OperationSlot, reply: Reply<(u64, pipeline_response::Result)>) -> Self {
         let reply = reply.and_then(|reply| match &reply.0 {
             (_, pipeline_response::Result::Get(get)) if get.value.len() as u64 > VALUE_BYTES_MAX => {
                 Err(Status::out_of_range(format!(
@@ -165,7 +165,7 @@ fn queue() -> (ResponseSender, Arc<ResponseQueue>) {
 }
 
 /// Creates the sender and the stream.
-pub fn channel(kv: Arc<KvStore>) -> (ResponseSender, ResponseStream) {
+pub fn channel(kv: Arc<KvHandler>) -> (ResponseSender, ResponseStream) {
     let (sender, shared) = queue();
     let stream = ResponseStream {
         kv,
@@ -179,7 +179,7 @@ pub fn channel(kv: Arc<KvStore>) -> (ResponseSender, ResponseStream) {
 
 /// The response stream.
 pub struct ResponseStream {
-    kv: Arc<KvStore>,
+    kv: Arc<KvHandler>,
     shared: Arc<ResponseQueue>,
     /// The last sent header.
     header: Option<ResponseHeader>,
@@ -259,9 +259,9 @@ mod tests {
     use crate::server::admission::Budget;
 
     fn response(budget: &Budget, slots: &Arc<Semaphore>) -> OperationResponse {
-        let slot = Slot {
+        let slot = OperationSlot {
             id: 1,
-            call: Call::start("", Instant::now()),
+            call: CallMetrics::start("", Instant::now()),
             permit: slots.clone().try_acquire_owned().unwrap(),
         };
         let done = pipeline_response::Result::Put(PutResponse::default());

@@ -18,10 +18,10 @@ use tower::service_fn;
 
 use crate::config::KEY_BYTES_MAX;
 use crate::server::admission::{
-    Admitted, AdmittedBody, Budget, MessageLimit, Messages, Permit, PermitSlot, Reply,
+    Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, Permit, PermitSlot, Reply,
 };
 use crate::server::call_context::{Arrival, CallContext, is_etcd, upload_deadline};
-use crate::server::calls::Call;
+use crate::server::call_metrics::CallMetrics;
 use crate::server::chunked_body::{ChunkedBody, SentChunks};
 use crate::server::pipeline;
 
@@ -48,25 +48,25 @@ pub(super) struct RequestLimits {
 
 impl RequestLimits {
     pub(super) fn new(requests: &Budget, value_bytes_max: u64) -> Self {
-        let counted = |messages, message_bytes_max, too_large| MessageLimit {
-            messages,
+        let counted = |kind, message_bytes_max, too_large| MessageLimit {
+            kind,
             message_bytes_max,
             too_large,
             is_upload: true,
             uncounted_bytes_max: 0,
             budget: requests.clone(),
         };
-        let uncounted = |messages, bytes_max| MessageLimit {
+        let uncounted = |kind, bytes_max| MessageLimit {
             uncounted_bytes_max: bytes_max,
-            ..counted(messages, bytes_max, message_too_large)
+            ..counted(kind, bytes_max, message_too_large)
         };
         let [value, pipeline] = [value_bytes_max, pipeline::VALUE_BYTES_MAX].map(|max| max + ENVELOPE_BYTES);
         Self {
-            small: uncounted(Messages::One, SMALL_MESSAGE_BYTES_MAX),
-            value: counted(Messages::One, value, value_request_too_large),
-            txn: counted(Messages::One, MESSAGE_BYTES_MAX as u64, message_too_large),
-            small_stream: uncounted(Messages::Many, STREAM_MESSAGE_BYTES_MAX),
-            pipeline: counted(Messages::Many, pipeline, pipeline_request_too_large),
+            small: uncounted(BodyKind::Unary, SMALL_MESSAGE_BYTES_MAX),
+            value: counted(BodyKind::Unary, value, value_request_too_large),
+            txn: counted(BodyKind::Unary, MESSAGE_BYTES_MAX as u64, message_too_large),
+            small_stream: uncounted(BodyKind::Stream, STREAM_MESSAGE_BYTES_MAX),
+            pipeline: counted(BodyKind::Stream, pipeline, pipeline_request_too_large),
         }
     }
 }
@@ -90,7 +90,7 @@ fn message_too_large(actual: u64, limit: u64) -> Status {
 /// A call whose request has not been read yet.
 pub(super) struct GrpcCall {
     pub(super) request: Request<Body>,
-    pub(super) metrics: Call,
+    pub(super) metrics: CallMetrics,
     /// Counts the call until its response starts. Streams have their own slots.
     pub(super) slot: OwnedSemaphorePermit,
 }
@@ -208,10 +208,10 @@ fn admitted(request: Request<Body>, limit: &MessageLimit) -> (Request<Body>, Per
     let (mut parts, body) = request.into_parts();
     parts.extensions.insert(permit.clone());
     parts.extensions.insert(Arrival(arrived));
-    let until = match limit.messages {
-        Messages::One | Messages::WriteResponse => upload_deadline(&parts.headers, arrived),
+    let until = match limit.kind {
+        BodyKind::Unary | BodyKind::WriteResponse => upload_deadline(&parts.headers, arrived),
         // Each message of a stream has its own deadline.
-        Messages::Many => upload_deadline(&HeaderMap::new(), arrived),
+        BodyKind::Stream => upload_deadline(&HeaderMap::new(), arrived),
     };
     let mut limit = limit.clone();
     if let Some(counted) = parts.extensions.remove::<Permit>() {
@@ -226,7 +226,7 @@ fn admitted(request: Request<Body>, limit: &MessageLimit) -> (Request<Body>, Per
 /// Waits for the response, and releases the slot of the call. `is_gateway`: the JSON gateway splits the response into chunks itself.
 async fn respond(
     response: ResponseFuture,
-    call: Call,
+    call: CallMetrics,
     slot: OwnedSemaphorePermit,
     permit: PermitSlot,
     is_gateway: bool,

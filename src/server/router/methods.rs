@@ -20,17 +20,17 @@ use crate::server::admission::Reply;
 use crate::server::call_context::CallContext;
 use crate::server::forward::Access::{self, LeaderRead, LeaderWrite, Local};
 use crate::server::forward::StreamReply;
-use crate::server::health::HealthChecks;
-use crate::server::maintenance::MaintenanceServer;
-use crate::server::pipeline::PipelineServer;
+use crate::server::health::HealthHandler;
+use crate::server::maintenance::MaintenanceHandler;
+use crate::server::pipeline::PipelineHandler;
 use crate::server::{self, Services, txn};
 
 /// Serves the methods of the client port.
 pub(super) struct Methods {
     pub(super) services: Arc<Services>,
     limits: RequestLimits,
-    pipeline: PipelineServiceServer<PipelineServer>,
-    maintenance: MaintenanceServiceServer<MaintenanceServer>,
+    pipeline: PipelineServiceServer<PipelineHandler>,
+    maintenance: MaintenanceServiceServer<MaintenanceHandler>,
     /// Health checks and reflection.
     standard: tonic::service::Routes,
 }
@@ -97,7 +97,7 @@ impl Methods {
     pub(super) fn new(services: Arc<Services>) -> Self {
         Self {
             limits: RequestLimits::new(&services.requests, services.kv.value_bytes_max()),
-            pipeline: PipelineServiceServer::new(PipelineServer::new(services.clone())),
+            pipeline: PipelineServiceServer::new(PipelineHandler::new(services.clone())),
             maintenance: MaintenanceServiceServer::new(services.maintenance.clone()),
             standard: standard_services(&services),
             services,
@@ -173,7 +173,7 @@ async fn keep_alive(
 
 /// Returns the services that all gRPC servers have: `grpc.health.v1` and `grpc.reflection`.
 fn standard_services(services: &Services) -> tonic::service::Routes {
-    let health = HealthChecks::new(services.maintenance.clone());
+    let health = HealthHandler::new(services.maintenance.clone());
     let routes = tonic::service::Routes::new(HealthServer::new(health));
     let reflection = || {
         tonic_reflection::server::Builder::configure()

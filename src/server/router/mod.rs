@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 
 use super::Services;
 use super::call_context::{ENCODING, FORWARDED, is_etcd};
-use super::calls::Call;
+use super::call_metrics::CallMetrics;
 use super::etcd::{self, Gateway};
 use super::forward::LEADER_WAIT;
 use super::http::HttpEndpoints;
@@ -143,7 +143,7 @@ impl Router {
                 _ => self.http.call(request),
             };
         }
-        let metrics = Call::start(request.uri().path(), Instant::now());
+        let metrics = CallMetrics::start(request.uri().path(), Instant::now());
         let Some(methods) = self.methods.get() else {
             metrics.finish(Code::Unavailable);
             return reject(self.starting());

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use super::{ResponseFuture, Router, is_grpc, reject};
 use crate::server::peer_port::PeerPort;
 
-/// Routes the calls of the peer port: those of Raft, and calls of clients that other members forward.
+/// Routes the calls of the peer port: Raft messages, and calls of clients that other members forward.
 #[derive(Clone)]
 pub struct PeerRouter {
     raft: PeerServiceServer<PeerPort>,

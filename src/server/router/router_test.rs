@@ -26,7 +26,7 @@ async fn put(body: &'static str) -> Status {
     let limits = RequestLimits::new(&Budget::new("requests", "n1", 1 << 20, Duration::ZERO), 100);
     let call = GrpcCall {
         request: Request::new(Body::new(body.to_owned())),
-        metrics: Call::start("", Instant::now()),
+        metrics: CallMetrics::start("", Instant::now()),
         slot: Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap(),
     };
     let handler = |_: PutRequest, _| async { Reply::<PutResponse>::Err(Status::internal("handler")) };

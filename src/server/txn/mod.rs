@@ -22,7 +22,7 @@ use tonic::Status;
 use super::admission::{Admitted, Budget, Permit, Reply, UNCOUNTED_BYTES_MAX};
 use super::call_context::CallContext;
 use super::forward::Access;
-use super::kv::KvStore;
+use super::kv::KvHandler;
 use super::node_state::NodeState;
 use super::refusal::refusal_status;
 use crate::config::Config;
@@ -40,7 +40,7 @@ const ATTEMPTS_MAX: usize = 64;
 /// Serves the transactions of this member. The caller has routed them by their [`access`].
 pub struct TxnHandler {
     node: Arc<NodeState>,
-    kv: Arc<KvStore>,
+    kv: Arc<KvHandler>,
     range_budget: RangeBudget,
     /// See [`Config`].
     max_txn_ops: usize,
@@ -82,7 +82,7 @@ fn is_too_large(read: &Result<CommandResult, Failure>) -> bool {
 
 impl TxnHandler {
     /// Serves the keys of `kv`.
-    pub fn new(config: &Config, kv: Arc<KvStore>) -> Self {
+    pub fn new(config: &Config, kv: Arc<KvHandler>) -> Self {
         Self {
             node: kv.node.clone(),
             kv,

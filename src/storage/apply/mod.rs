@@ -136,7 +136,7 @@ impl Store {
             }
         };
         // Without the thread, the results are dropped, and the client receives an error.
-        if let Err(error) = self.executor().spawn_reader("range-reader", read) {
+        if let Err(error) = self.executor().spawn_short_thread("range-reader", read) {
             tracing::error!(%error, "cannot start a thread to read a range of a transaction");
         }
         // Nothing is sent: the channel closes when the state is pinned.

@@ -1,5 +1,5 @@
 //! Byte format of the index in RocksDB. All records are in one column family, and the first byte of a key is its type.
-//! Integers are little-endian. Varints are those of protobuf.
+//! Integers are little-endian. Varints are encoded as in protobuf.
 //!
 //! ```text
 //! key                     value

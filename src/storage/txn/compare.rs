@@ -51,7 +51,7 @@ pub enum Step<'a> {
 }
 
 impl<'a> Branch<'a> {
-    /// Evaluates all comparisons on `state`, those of nested transactions included.
+    /// Evaluates all comparisons on `state`, nested transactions included.
     ///
     /// Refuses with `Conflict` if a key has changed whose value the leader has compared, and with `TooManyKeys` above
     /// [`COMPARED_KEYS_MAX`].
@@ -60,7 +60,7 @@ impl<'a> Branch<'a> {
         Chooser { state, keys_left }.branch(txn)
     }
 
-    /// Visits all operations in order, those of nested transactions included.
+    /// Visits all operations in order, nested transactions included.
     pub fn try_visit<E>(&self, visit: &mut dyn FnMut(&Step<'a>) -> Result<(), E>) -> Result<(), E> {
         for step in &self.steps {
             match step {

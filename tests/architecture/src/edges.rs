@@ -4,15 +4,15 @@ use crate::graph::{Graph, metadata};
 
 /// Allowed dependencies of each workspace crate. Any other dependency is a violation, and so is a crate without a row.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    ("nezha", &["nezha-gc", "nezha-vlog", "nezha-api", "nezha-tls"]),
-    ("nezha-gc", &["nezha-vlog"]),
+    ("nezha", &["nezha-values", "nezha-vlog", "nezha-api", "nezha-tls"]),
+    ("nezha-values", &["nezha-vlog"]),
     ("nezha-vlog", &[]),
     ("nezha-api", &["nezha-tls"]),
     ("nezha-tls", &[]),
     ("nezha-ycsb", &["nezha-api"]),
     ("kvctl", &["nezha-api", "nezha-ycsb"]),
-    ("nezha-baselines", &["nezha", "nezha-gc", "nezha-vlog"]),
-    ("nezha-micro", &["nezha-gc", "nezha-vlog", "nezha-api"]),
+    ("nezha-baselines", &["nezha", "nezha-values", "nezha-vlog"]),
+    ("nezha-micro", &["nezha-values", "nezha-vlog", "nezha-api"]),
     ("nezha-checker", &[]),
     ("nezha-jepsen", &["nezha-api", "nezha-checker", "nezha-tls"]),
     (
@@ -34,7 +34,7 @@ const ALLOWED_DEV_DEPENDENCIES: &[(&str, &str)] = &[("nezha", "nezha-jepsen")];
 /// Crates that a workspace crate must not depend on, directly or indirectly.
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("nezha-vlog", STORAGE_CORE),
-    ("nezha-gc", STORAGE_CORE),
+    ("nezha-values", STORAGE_CORE),
     ("nezha-api", &["openraft", "rocksdb", "librocksdb-sys"]),
     ("nezha-tls", &["openraft", "rocksdb", "librocksdb-sys", "tonic"]),
     ("nezha-ycsb", &["openraft", "rocksdb", "librocksdb-sys"]),
@@ -104,8 +104,8 @@ fn a_planted_wrong_edge_is_refused() {
     let planted = [
         (
             "nezha-vlog",
-            "nezha-gc",
-            "nezha-vlog -> nezha-gc is not an allowed dependency",
+            "nezha-values",
+            "nezha-vlog -> nezha-values is not an allowed dependency",
         ),
         (
             "nezha-vlog",
@@ -119,8 +119,8 @@ fn a_planted_wrong_edge_is_refused() {
         ),
         (
             "kvctl",
-            "nezha-gc",
-            "kvctl -> nezha-gc is not an allowed dependency",
+            "nezha-values",
+            "kvctl -> nezha-values is not an allowed dependency",
         ),
         (
             "nezha",
@@ -149,12 +149,12 @@ fn a_planted_wrong_development_edge_is_refused() {
     let mut graph = Graph::of(&metadata());
     graph
         .dev
-        .entry("nezha-gc".into())
+        .entry("nezha-values".into())
         .or_default()
         .insert("nezha".into());
     assert_eq!(
         violations(&graph),
-        ["nezha-gc -> nezha is not an allowed dependency"]
+        ["nezha-values -> nezha is not an allowed dependency"]
     );
 }
 

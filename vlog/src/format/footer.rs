@@ -3,7 +3,7 @@
 use bytes::BufMut;
 
 use super::fields::{Fields, check_crc, expect_equal, forbid, put_hard_state, put_log_id, salted_crc};
-use super::{END_MAGIC, FOOTER_HEADER_LEN, FOOTER_MAGIC, KEY_LOG_ID_LEN, SUMMARY_LEN};
+use super::{END_MAGIC, FOOTER_HEADER_LEN, FOOTER_MAGIC, LEADER_START_LEN, SUMMARY_LEN};
 use crate::error::DecodeError;
 use crate::hard_state::HardState;
 use crate::ids::{LogId, SegmentId};
@@ -80,7 +80,7 @@ impl Footer {
         }
     }
 
-    /// Encodes the footer. `salt` is that of the segment.
+    /// Encodes the footer. `salt` comes from the segment header.
     pub fn encode(&self, salt: u32) -> Vec<u8> {
         let s = &self.summary;
         let mut out = encode_table(s.segment, s.offset, &self.offsets);
@@ -111,7 +111,7 @@ impl FooterSummary {
         out
     }
 
-    /// Decodes and verifies the last `SUMMARY_LEN` bytes of a sealed segment of `file_len` bytes. `salt` is that of the segment.
+    /// Decodes and verifies the last `SUMMARY_LEN` bytes of a sealed segment of `file_len` bytes. `salt` comes from the segment header.
     pub fn decode(
         bytes: &[u8],
         segment: SegmentId,
@@ -167,7 +167,7 @@ impl FooterSummary {
 
     /// Length of the key log ids in bytes.
     pub fn key_log_ids_len(&self) -> u64 {
-        KEY_LOG_ID_LEN * u64::from(self.key_log_id_count)
+        LEADER_START_LEN * u64::from(self.key_log_id_count)
     }
 
     /// Decodes and verifies the offset table: the first `table_len` bytes of the footer.

@@ -25,7 +25,7 @@ pub struct GroupHeader {
 }
 
 impl GroupHeader {
-    /// Encodes the header. `salt` is that of the segment.
+    /// Encodes the header. `salt` comes from the segment header.
     pub fn encode(&self, salt: u32) -> Vec<u8> {
         let mut out = Vec::with_capacity(GROUP_HEADER_LEN as usize);
         out.put_slice(&GROUP_MAGIC);
@@ -39,7 +39,7 @@ impl GroupHeader {
         out
     }
 
-    /// Decodes and verifies the header of the group at `offset` in `segment`. `salt` is that of the segment.
+    /// Decodes and verifies the header of the group at `offset` in `segment`. `salt` comes from the segment header.
     pub fn decode(
         bytes: &[u8],
         segment: SegmentId,

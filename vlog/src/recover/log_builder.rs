@@ -209,7 +209,7 @@ impl LogBuilder {
 
     /// Adds the active segment, whose last group ends at `end`, and checks the complete log.
     ///
-    /// Shape: the log's state, and the recovery cases that applied besides that of the newest segment.
+    /// Returns the log's state, and the recovery cases that applied besides that of the newest segment.
     pub(super) fn finish(
         mut self,
         active: SegmentContent,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::log_builder::{LogBuilder, recovery_failed};
 use crate::error::Error;
 use crate::format::{GROUP_HEADER_LEN, GroupHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
-use crate::frame_reader::{Frame, FrameReader, ReadError};
+use crate::frame_reader::{Frame, FrameError, FrameReader};
 use crate::fs::{File, Fs};
 use crate::ids::SegmentId;
 use crate::recovery_case::RecoveryCase;
@@ -38,7 +38,7 @@ pub(super) struct NewestSegment {
 }
 
 /// Scans the newest segment without changing it. The methods in `unfinished_write.rs` classify an invalid end.
-pub(super) struct Scan<'a> {
+pub(super) struct NewestSegmentScan<'a> {
     pub(super) log: &'a LogBuilder,
     pub(super) file: Arc<dyn File>,
     pub(super) id: SegmentId,
@@ -60,7 +60,7 @@ struct ValidEnd {
 enum Scanned<'a> {
     /// The file has no valid header, and nothing after it.
     NoHeader,
-    Valid(Box<Scan<'a>>, ValidEnd),
+    Valid(Box<NewestSegmentScan<'a>>, ValidEnd),
 }
 
 fn scan(log: &mut LogBuilder, file: Arc<dyn File>, id: SegmentId, len: u64) -> Result<Scanned<'_>, Error> {
@@ -80,7 +80,7 @@ fn scan(log: &mut LogBuilder, file: Arc<dyn File>, id: SegmentId, len: u64) -> R
         Err(reason) => return Err(recovery_failed(RecoveryCase::SegmentHeaderCorrupt, id, 0)(reason)),
     };
     log.check_successor(&header)?;
-    let mut scan = Scan {
+    let mut scan = NewestSegmentScan {
         log,
         file,
         id,
@@ -216,10 +216,10 @@ fn empty_segment(file: Arc<dyn File>, header: SegmentHeader, case: RecoveryCase)
     }
 }
 
-impl Scan<'_> {
-    pub(super) fn fail<T>(&self, case: RecoveryCase, offset: u64, error: ReadError) -> Result<T, Error> {
+impl NewestSegmentScan<'_> {
+    pub(super) fn fail<T>(&self, case: RecoveryCase, offset: u64, error: FrameError) -> Result<T, Error> {
         match error {
-            ReadError::Corrupt(reason) => Err(recovery_failed(case, self.id, offset)(reason)),
+            FrameError::Corrupt(reason) => Err(recovery_failed(case, self.id, offset)(reason)),
             io => Err(io.at(&self.log.dir, self.id, offset)),
         }
     }
@@ -254,7 +254,7 @@ impl Scan<'_> {
             let is_last = group.end() == self.len;
             let frames = match reader.group(&group, is_last) {
                 Ok(frames) => frames,
-                Err((_, ReadError::Corrupt(_))) if is_last && self.has_lost_sector(&group)? => {
+                Err((_, FrameError::Corrupt(_))) if is_last && self.has_lost_sector(&group)? => {
                     return Ok(end_with(RecoveryCase::GroupTorn));
                 }
                 Err((at, e)) if is_last => return self.fail(RecoveryCase::LastGroupCorrupt, at, e),

@@ -5,7 +5,7 @@
 //! an acknowledged write. One kind of corruption is not detected: if the only set bit of a sector flips, the sector looks lost.
 
 use super::log_builder::recovery_failed;
-use super::newest_segment::{CHUNK_LEN, Scan};
+use super::newest_segment::{CHUNK_LEN, NewestSegmentScan};
 use crate::error::{DecodeError, Error};
 use crate::format::{FOOTER_MAGIC, FooterSummary, GROUP_HEADER_LEN, GROUP_MAGIC, GroupHeader, SUMMARY_LEN};
 use crate::planted_bugs::{Bug, planted};
@@ -21,7 +21,7 @@ enum Tail {
     Other,
 }
 
-impl Scan<'_> {
+impl NewestSegmentScan<'_> {
     /// Whether a sector of the group is lost: it has more zero sectors than its header states.
     pub(super) fn has_lost_sector(&self, group: &GroupHeader) -> Result<bool, Error> {
         let zero_sectors = self.zero_sectors(group.offset, group.end())?;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use clap::ValueEnum;
 use nezha::internals::{Engine, GcMode, RocksEngine};
-use nezha::{Options, Parts};
+use nezha::{NodeParts, Options};
 
 pub use nosync::NoSyncFs;
 pub use settings::Settings;
@@ -111,10 +111,10 @@ impl Baseline {
     }
 
     /// Returns the parts of a node of this system, with a block cache of `cache_bytes`.
-    pub fn parts(self, cache_bytes: u64) -> Parts {
-        let mut parts = Parts {
+    pub fn parts(self, cache_bytes: u64) -> NodeParts {
+        let mut parts = NodeParts {
             version: self.to_string(),
-            ..Parts::new(cache_bytes)
+            ..NodeParts::new(cache_bytes)
         };
         if !self.fsync {
             parts.fs = Arc::new(NoSyncFs::default());

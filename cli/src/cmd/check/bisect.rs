@@ -1,9 +1,9 @@
 use nezha_api::v1::HashRequest;
 
-use super::compare::{Comparer, Comparison, HashResult, compare_hashes};
+use super::compare::{Comparer, HashComparison, HashResult, compare_hashes};
 
 /// A key that differs between members.
-pub struct Inconsistency {
+pub struct DifferingKey {
     pub key: Vec<u8>,
     /// Names of the members that have the key.
     pub present_on: Vec<String>,
@@ -20,23 +20,23 @@ pub async fn first_inconsistency(
     comparer: &Comparer,
     range: &HashRequest,
     keys: u64,
-) -> Option<Inconsistency> {
+) -> Option<DifferingKey> {
     let (mut range, mut keys) = (range.clone(), keys);
     while keys > 1 {
         range.limit_keys = keys / 2;
         let results = comparer.hashes(&range).await;
         match compare_hashes(&results) {
-            Comparison::Inconsistent => keys = range.limit_keys,
-            Comparison::Equal => {
+            HashComparison::Inconsistent => keys = range.limit_keys,
+            HashComparison::Equal => {
                 range.start = next_start(&results)?.into();
                 keys -= range.limit_keys;
             }
-            Comparison::Inconclusive => return None,
+            HashComparison::Inconclusive => return None,
         }
     }
     range.limit_keys = 1;
     let results = comparer.hashes(&range).await;
-    if compare_hashes(&results) != Comparison::Inconsistent {
+    if compare_hashes(&results) != HashComparison::Inconsistent {
         return None;
     }
     // Members without the key have hashed a later one, or none.
@@ -47,7 +47,7 @@ pub async fn first_inconsistency(
         let found = replicas.filter(|(_, hash)| (hash.keys > 0 && hash.last_key == key) == present);
         found.map(|(replica, _)| replica.name.clone()).collect()
     };
-    Some(Inconsistency {
+    Some(DifferingKey {
         present_on: names(true),
         missing_on: names(false),
         key: key.to_vec(),

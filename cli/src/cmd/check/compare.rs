@@ -36,7 +36,7 @@ pub struct Comparer {
 
 /// Result of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Comparison {
+pub enum HashComparison {
     /// All members have the same hash.
     Equal,
     /// Two members have different hashes.
@@ -125,17 +125,17 @@ fn is_retryable(result: &HashResult) -> bool {
 }
 
 /// Compares the hashes of all members.
-pub fn compare_hashes(results: &[HashResult]) -> Comparison {
+pub fn compare_hashes(results: &[HashResult]) -> HashComparison {
     let mut hashes = results.iter().flatten();
     let Some(first) = hashes.next() else {
-        return Comparison::Inconclusive;
+        return HashComparison::Inconclusive;
     };
     if hashes.any(|other| other.hash != first.hash) {
-        Comparison::Inconsistent
+        HashComparison::Inconsistent
     } else if results.iter().any(Result::is_err) {
-        Comparison::Inconclusive
+        HashComparison::Inconclusive
     } else {
-        Comparison::Equal
+        HashComparison::Equal
     }
 }
 

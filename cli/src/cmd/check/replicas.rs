@@ -6,8 +6,8 @@ use nezha_api::v1::{HashRequest, HashResponse};
 use serde::Serialize;
 use tonic::Code;
 
-use super::bisect::{Inconsistency, first_inconsistency};
-use super::compare::{Comparer, Comparison, HashResult, Replica, compare_hashes, members};
+use super::bisect::{DifferingKey, first_inconsistency};
+use super::compare::{Comparer, HashComparison, HashResult, Replica, compare_hashes, members};
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, Exit, cause};
@@ -78,7 +78,11 @@ pub async fn run(context: &Context, args: ReplicasArgs) -> Result<(), CliError> 
     }
 }
 
-async fn compare(context: &Context, range: &HashRequest, timeout: Duration) -> Result<Report, CliError> {
+async fn compare(
+    context: &Context,
+    range: &HashRequest,
+    timeout: Duration,
+) -> Result<ReplicasReport, CliError> {
     let client = context.client_with_timeout(context.timeout.min(QUICK_TIMEOUT))?;
     let replicas = members(&client, &context.endpoints).await?;
     let mut comparer = Comparer {
@@ -89,13 +93,13 @@ async fn compare(context: &Context, range: &HashRequest, timeout: Duration) -> R
     let results = comparer.hashes(range).await;
     let comparison = compare_hashes(&results);
     let mut inconsistency = None;
-    if comparison == Comparison::Inconsistent {
+    if comparison == HashComparison::Inconsistent {
         let available = replicas.iter().zip(&results).filter(|(_, result)| result.is_ok());
         comparer.replicas = available.map(|(replica, _)| replica.clone()).collect();
         let keys = results.iter().flatten().map(|hash| hash.keys).max();
         inconsistency = first_inconsistency(&comparer, range, keys.unwrap_or(0)).await;
     }
-    Ok(Report {
+    Ok(ReplicasReport {
         replicas: replicas.into_iter().zip(results).collect(),
         keys_only: range.keys_only,
         comparison,
@@ -103,11 +107,11 @@ async fn compare(context: &Context, range: &HashRequest, timeout: Duration) -> R
     })
 }
 
-struct Report {
+struct ReplicasReport {
     replicas: Vec<(Replica, HashResult)>,
     keys_only: bool,
-    comparison: Comparison,
-    inconsistency: Option<Inconsistency>,
+    comparison: HashComparison,
+    inconsistency: Option<DifferingKey>,
 }
 
 #[derive(Serialize)]
@@ -140,15 +144,15 @@ struct DifferenceJson<'a> {
     missing_on: &'a [String],
 }
 
-impl Report {
+impl ReplicasReport {
     fn exit(&self) -> Exit {
         match self.comparison {
-            Comparison::Equal => Exit::Ok,
-            Comparison::Inconsistent => Exit::Inconsistent,
-            Comparison::Inconclusive if self.replicas.iter().any(|(_, result)| is_corruption(result)) => {
+            HashComparison::Equal => Exit::Ok,
+            HashComparison::Inconsistent => Exit::Inconsistent,
+            HashComparison::Inconclusive if self.replicas.iter().any(|(_, result)| is_corruption(result)) => {
                 Exit::Corruption
             }
-            Comparison::Inconclusive => Exit::Inconclusive,
+            HashComparison::Inconclusive => Exit::Inconclusive,
         }
     }
 
@@ -167,7 +171,7 @@ impl Report {
 
     fn replica_result(&self, result: &HashResult) -> &'static str {
         match result {
-            Ok(_) if self.comparison != Comparison::Inconsistent => "equal",
+            Ok(_) if self.comparison != HashComparison::Inconsistent => "equal",
             Ok(hash) if self.majority() == Some(&hash.hash) => "majority",
             Ok(_) => "differs",
             Err(_) if is_corruption(result) => "corrupt",
@@ -194,18 +198,18 @@ impl Report {
             format_bytes(first.bytes)
         );
         match self.comparison {
-            Comparison::Equal => {
+            HashComparison::Equal => {
                 format!(
                     "All {} replicas have the same {data} at {state}.",
                     self.replicas.len()
                 )
             }
-            Comparison::Inconclusive => format!(
+            HashComparison::Inconclusive => format!(
                 "Not all replicas could be compared: no hash from {}. Equal: {} ({data} at {state}).",
                 self.names(Result::is_err),
                 self.names(Result::is_ok)
             ),
-            Comparison::Inconsistent => match self.majority() {
+            HashComparison::Inconsistent => match self.majority() {
                 Some(majority) => {
                     let others = self.names(|result| result.as_ref().is_ok_and(|hash| hash.hash != majority));
                     format!("The replicas are inconsistent: {data} of {others} differ from the majority.")
@@ -248,7 +252,7 @@ impl Report {
             };
             let key = context.encoding.encode(&found.key);
             text.push_str(&format!("First key that differs: {key} ({difference})\n"));
-        } else if self.comparison == Comparison::Inconsistent {
+        } else if self.comparison == HashComparison::Inconsistent {
             text.push_str("The first key that differs was not found, because the data has changed since.\n");
         }
         text
@@ -271,9 +275,9 @@ impl Report {
         });
         ReportJson {
             result: match self.comparison {
-                Comparison::Equal => "equal",
-                Comparison::Inconsistent => "inconsistent",
-                Comparison::Inconclusive => "inconclusive",
+                HashComparison::Equal => "equal",
+                HashComparison::Inconsistent => "inconsistent",
+                HashComparison::Inconclusive => "inconclusive",
             },
             summary: self.summary(),
             keys_only: self.keys_only,

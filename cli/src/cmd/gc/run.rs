@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::format;
 use super::pause::first_error;
-use super::wait::{GcRunOutcome, Progress, Waiter};
+use super::wait::{GcProgress, GcRunOutcome, Waiter};
 use crate::args::Format;
 use crate::context::{Context, TIMEOUT};
 use crate::error::{CliError, Exit, cause};
@@ -77,7 +77,7 @@ pub async fn run(context: &Context, args: RunArgs) -> Result<(), CliError> {
         ProgressDrawTarget::hidden()
     });
     let run_gc = |endpoint: String| {
-        let progress = Progress::new(&bars, &endpoint, context.stderr_is_terminal);
+        let progress = GcProgress::new(&bars, &endpoint, context.stderr_is_terminal);
         let client = client.clone();
         async move {
             if args.wait {
@@ -111,7 +111,7 @@ async fn run_and_wait(
     client: &Client,
     endpoint: String,
     until: Option<Instant>,
-    progress: Progress,
+    progress: GcProgress,
 ) -> EndpointOutcome {
     let before = async {
         let (_, before) = client.gc_status(&endpoint).await?;

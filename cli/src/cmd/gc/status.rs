@@ -37,13 +37,13 @@ jsonl prints one member per line.";
 const PINS_SHOWN_MAX: usize = 10;
 
 /// Gc status of one endpoint.
-struct EndpointStatus {
+struct EndpointGcStatus {
     endpoint: String,
     result: Result<(ResponseHeader, GcStatusResponse), ClientError>,
 }
 
 #[derive(Serialize)]
-struct MemberJson<'a> {
+struct GcStatusJson<'a> {
     endpoint: &'a str,
     error: Option<String>,
     #[serde(flatten)]
@@ -122,7 +122,7 @@ struct PinJson<'a> {
 
 /// Prints the gc status of all endpoints.
 pub async fn run(context: &Context) -> Result<(), CliError> {
-    let fetch = async |endpoint: &String| EndpointStatus {
+    let fetch = async |endpoint: &String| EndpointGcStatus {
         endpoint: endpoint.clone(),
         result: context.client.gc_status(endpoint).await,
     };
@@ -130,7 +130,7 @@ pub async fn run(context: &Context) -> Result<(), CliError> {
     let format = context.table_format();
     match format {
         Format::Json | Format::Jsonl => {
-            let members: Vec<MemberJson> = endpoints.iter().map(MemberJson::from).collect();
+            let members: Vec<GcStatusJson> = endpoints.iter().map(GcStatusJson::from).collect();
             print_json_list(format, &members)?;
         }
         Format::Simple | Format::Table => print(text(format, &endpoints).as_bytes())?,
@@ -142,7 +142,7 @@ pub async fn run(context: &Context) -> Result<(), CliError> {
 }
 
 /// Formats the levels, a line per member, and the pinned files.
-fn text(format: Format, endpoints: &[EndpointStatus]) -> String {
+fn text(format: Format, endpoints: &[EndpointGcStatus]) -> String {
     const LEVELS: [&str; 8] = [
         "NODE", "ENDPOINT", "LEVEL", "FILES", "BYTES", "LIVE", "GARBAGE", "ERROR",
     ];
@@ -166,7 +166,7 @@ fn text(format: Format, endpoints: &[EndpointStatus]) -> String {
     text
 }
 
-fn level_rows(endpoint: &EndpointStatus) -> Vec<Vec<String>> {
+fn level_rows(endpoint: &EndpointGcStatus) -> Vec<Vec<String>> {
     let dashes = |count| vec!["-".to_owned(); count];
     match &endpoint.result {
         Err(error) => {
@@ -214,10 +214,10 @@ fn pin_rows(status: &GcStatusResponse) -> Vec<Vec<String>> {
     rows
 }
 
-impl<'a> From<&'a EndpointStatus> for MemberJson<'a> {
-    fn from(endpoint: &'a EndpointStatus) -> MemberJson<'a> {
+impl<'a> From<&'a EndpointGcStatus> for GcStatusJson<'a> {
+    fn from(endpoint: &'a EndpointGcStatus) -> GcStatusJson<'a> {
         let result = endpoint.result.as_ref();
-        MemberJson {
+        GcStatusJson {
             endpoint: &endpoint.endpoint,
             error: result.err().map(cause),
             status: result.ok().map(|(_, status)| status.into()),

@@ -38,7 +38,7 @@ pub enum GcRunOutcome {
 pub struct Waiter<'a> {
     client: &'a Client,
     endpoint: &'a str,
-    progress: Progress,
+    progress: GcProgress,
     /// Time of the request, when the member was up.
     requested_at: Instant,
     status: Option<GcStatusResponse>,
@@ -48,7 +48,7 @@ pub struct Waiter<'a> {
 
 impl<'a> Waiter<'a> {
     /// Creates a waiter, right after the request.
-    pub fn new(client: &'a Client, endpoint: &'a str, progress: Progress) -> Waiter<'a> {
+    pub fn new(client: &'a Client, endpoint: &'a str, progress: GcProgress) -> Waiter<'a> {
         Waiter {
             client,
             endpoint,
@@ -139,21 +139,21 @@ fn outcome_of(status: &GcStatusResponse) -> Option<GcRunOutcome> {
 }
 
 /// Shows the progress of gc: a bar on a terminal, otherwise one line per job.
-pub struct Progress {
+pub struct GcProgress {
     bar: ProgressBar,
     endpoint: String,
     terminal: bool,
     printed: String,
 }
 
-impl Progress {
-    pub fn new(bars: &MultiProgress, endpoint: &str, terminal: bool) -> Progress {
+impl GcProgress {
+    pub fn new(bars: &MultiProgress, endpoint: &str, terminal: bool) -> GcProgress {
         let bar = bars.add(ProgressBar::new(1));
         if let Ok(style) = ProgressStyle::with_template("{prefix}: {bar:15} {wide_msg}") {
             bar.set_style(style);
         }
         bar.set_prefix(endpoint.to_owned());
-        Progress {
+        GcProgress {
             bar,
             endpoint: endpoint.to_owned(),
             terminal,

@@ -19,9 +19,9 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::data_dir::{DataDir, Identity};
-use crate::env::Executor;
+use crate::platform::Executor;
 use crate::raft::network::PeerIdentity;
-use crate::raft::raft_test::Node;
+use crate::raft::raft_test::MemberAddrs;
 use crate::raft::snapshot::receiver::SnapshotParts;
 use crate::raft::snapshot::stream::Snapshot;
 use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
@@ -107,7 +107,12 @@ pub(super) fn vote(term: u64) -> Vote {
 }
 
 impl Member {
-    pub(super) fn new(node: Node, timeouts: TransferTimeouts, term: u64, faults: &[Fault]) -> Arc<Member> {
+    pub(super) fn new(
+        node: MemberAddrs,
+        timeouts: TransferTimeouts,
+        term: u64,
+        faults: &[Fault],
+    ) -> Arc<Member> {
         let installer = Arc::new(StateMachineInstaller {
             machine: Arc::new(tokio::sync::Mutex::new(node.machine)),
             vote: vote(term),

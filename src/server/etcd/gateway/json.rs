@@ -1,7 +1,7 @@
 //! Converts protobuf messages to JSON, chunk by chunk, so that a large response is never in memory twice. The JSON library
 //! would first decode the whole message, and needs several hundred bytes for each key.
 //!
-//! The JSON is that of etcd's gateway: fields have their names in the .proto files, 64-bit integers are strings, and fields with
+//! The JSON is the same as in etcd's gateway: fields have their names in the .proto files, 64-bit integers are strings, and fields with
 //! default values are missing. Supports the field types of the etcd API.
 
 use base64::Engine as _;

@@ -28,7 +28,7 @@ pub use errors::error_response;
 use errors::{http_status, json_response, response, stream_error_body};
 use request::{SMALL_BODY_BYTES, collect};
 
-/// Prefixes of the paths. `/v3beta/` and `/v3alpha/` are those of older clients.
+/// Prefixes of the paths. `/v3beta/` and `/v3alpha/` are for older clients.
 const PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 /// Path after the prefix, service and method.
 const METHODS: [(&str, &str, &str); 19] = [

@@ -14,7 +14,7 @@ use super::json::JsonEncoder;
 use crate::server::admission::{PREFIX_BYTES, Permit};
 use crate::server::chunked_body::ChunkedBody;
 
-/// Returns the body with the messages of `response`. Those of a stream are lines with a field `result`.
+/// Returns the body with the messages of `response`. Each message of a stream is a line with a field `result`.
 ///
 /// Waits for the first message. Errors: the call has failed before it. A later error is the last line of the body.
 pub async fn json_body(method: &MethodDescriptor, response: Response<Body>) -> Result<Body, Status> {
@@ -22,7 +22,7 @@ pub async fn json_body(method: &MethodDescriptor, response: Response<Body>) -> R
     let permit = response.extensions().get::<Permit>().cloned();
     let mut body = JsonBody {
         method: method.clone(),
-        messages: Messages {
+        messages: MessageReader {
             body: Some(response.into_body()),
             received: Bytes::new(),
         },
@@ -51,7 +51,7 @@ pub async fn json_body(method: &MethodDescriptor, response: Response<Body>) -> R
 
 struct JsonBody {
     method: MethodDescriptor,
-    messages: Messages,
+    messages: MessageReader,
     /// The message that is being sent.
     current: Option<JsonEncoder>,
 }
@@ -84,14 +84,14 @@ impl JsonBody {
 }
 
 /// The messages in the body of a gRPC response.
-struct Messages {
+struct MessageReader {
     /// `None` after its end.
     body: Option<Body>,
     /// Received bytes of the next messages.
     received: Bytes,
 }
 
-impl Messages {
+impl MessageReader {
     /// Waits for the next message. Returns `None` after the last one. Errors: the status of the call, once.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {

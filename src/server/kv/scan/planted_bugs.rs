@@ -3,7 +3,7 @@
 use std::ops::{Bound, ControlFlow};
 use std::sync::OnceLock;
 
-use super::{Scan, Stop};
+use super::{RunningScan, Stop};
 use crate::storage::ValueReader;
 use crate::storage::index::{IndexError, ScanItem, ScanRange};
 
@@ -13,7 +13,7 @@ pub(super) fn scan_two_revisions() -> bool {
     *CHOSEN.get_or_init(|| std::env::var("NEZHA_PLANTED_BUG").as_deref() == Ok("scan-two-revisions"))
 }
 
-impl Scan {
+impl RunningScan {
     /// `scan-two-revisions`: uses a new SuperVersion for each chunk, but the header of the first.
     pub(super) fn visit_by_chunks(&mut self, range: &ScanRange) -> (Result<(), IndexError>, Option<Stop>) {
         let mut range = range.clone();

@@ -16,7 +16,7 @@ pub(super) const LONG_SCAN_ROWS: u64 = 10_000;
 const LONG_SCAN_READAHEAD_BYTES: usize = 256 << 10;
 
 /// A key without its prefix, and its value.
-type Record = (Bytes, Box<[u8]>);
+type RawPair = (Bytes, Box<[u8]>);
 
 /// A RocksDB snapshot. It borrows the index, because the crate rocksdb has no owned snapshots: a scan stays on one thread.
 pub(super) struct RocksView<'a> {
@@ -27,7 +27,7 @@ pub(super) struct RocksView<'a> {
 
 impl RocksView<'_> {
     /// Returns all records whose key starts with `prefix`, without the prefix.
-    fn records(&self, prefix: &[u8]) -> Result<Vec<Record>, IndexError> {
+    fn records(&self, prefix: &[u8]) -> Result<Vec<RawPair>, IndexError> {
         let mut options = ReadOptions::default();
         options.set_iterate_range(rocksdb::PrefixRange(prefix));
         let records = self.snapshot.iterator_opt(IteratorMode::Start, options);

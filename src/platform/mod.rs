@@ -1,0 +1,19 @@
+//! Interfaces for threads, network and process exit, which a simulation replaces.
+//!
+//! The default uses the operating system. A simulation runs everything on one thread, and decides when work runs, what
+//! the network does and what the end of a process means.
+
+mod executor;
+mod transport;
+
+pub use executor::{Executor, JoinError, SimulatedExecutor, Work};
+pub use transport::{Accept, Accepted, Io, Listener, SimulatedNetwork, Transport};
+
+/// Threads and network of a node. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Platform {
+    /// Runs blocking work.
+    pub executor: Executor,
+    /// Connects and listens.
+    pub transport: Transport,
+}

@@ -1,0 +1,119 @@
+use std::collections::HashSet;
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures::future::BoxFuture;
+use nezha_api::client::Dialer;
+use nezha_tls::set_socket_options;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, lookup_host};
+
+/// Ports of a simulated network.
+pub trait SimulatedNetwork: Send + Sync {
+    /// Listens at `addr`.
+    fn bind(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Accept>>>;
+}
+
+/// Accepts connections of a simulated network.
+pub trait Accept: Send + Unpin {
+    /// Polls for the next connection.
+    fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Accepted>>;
+}
+
+/// A connection and its remote address.
+pub type Accepted = (Box<dyn Io>, SocketAddr);
+
+/// A connection.
+pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// Connects and listens, by TCP or in a simulated network. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Transport {
+    /// Opens connections.
+    pub dialer: Dialer,
+    ports: Option<Arc<dyn SimulatedNetwork>>,
+}
+
+impl Transport {
+    /// Creates the transport of a simulation.
+    pub fn simulated(dialer: Dialer, ports: Arc<dyn SimulatedNetwork>) -> Transport {
+        let ports = Some(ports);
+        Transport { dialer, ports }
+    }
+
+    /// Listens on `addr` (`host:port`). If the host has several addresses, listens on each one that this machine has.
+    ///
+    /// Errors: from the operating system.
+    pub async fn bind(&self, addr: &str) -> io::Result<Listener> {
+        Ok(match &self.ports {
+            None => Listener::Tcp(bind_all(addr).await?),
+            Some(ports) => Listener::Simulated(ports.bind(addr.to_owned()).await?),
+        })
+    }
+}
+
+async fn bind_all(addr: &str) -> io::Result<Vec<TcpListener>> {
+    let mut listeners: Vec<TcpListener> = Vec::new();
+    let mut bound = HashSet::new();
+    let mut unavailable = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
+    for mut address in lookup_host(addr).await? {
+        if let Some(first) = listeners.first() {
+            // With port 0, the first listener gets a free port, and the others use the same one.
+            address.set_port(first.local_addr()?.port());
+        }
+        // The operating system may return an address twice.
+        if !bound.insert(address.ip()) {
+            continue;
+        }
+        match TcpListener::bind(address).await {
+            Ok(listener) => listeners.push(listener),
+            // For example, `localhost` may have an IPv6 address on a machine without IPv6.
+            Err(error) if error.kind() != io::ErrorKind::AddrInUse => unavailable = error,
+            Err(error) => return Err(error),
+        }
+    }
+    if listeners.is_empty() {
+        Err(unavailable)
+    } else {
+        Ok(listeners)
+    }
+}
+
+/// A listening port.
+pub enum Listener {
+    /// TCP, with a socket for each address.
+    Tcp(Vec<TcpListener>),
+    /// A simulated network.
+    Simulated(Box<dyn Accept>),
+}
+
+impl Listener {
+    /// Returns the local addresses; none in a simulation.
+    pub fn local_addrs(&self) -> Vec<SocketAddr> {
+        match self {
+            Listener::Tcp(listeners) => listeners.iter().filter_map(|one| one.local_addr().ok()).collect(),
+            Listener::Simulated(_) => Vec::new(),
+        }
+    }
+
+    /// Waits for the next connection.
+    pub async fn accept(&mut self) -> io::Result<Accepted> {
+        match self {
+            Listener::Tcp(listeners) => {
+                let accepted = poll_fn(|cx| {
+                    let mut accepted = listeners.iter().map(|listener| listener.poll_accept(cx));
+                    accepted.find(Poll::is_ready).unwrap_or(Poll::Pending)
+                });
+                let (stream, from) = accepted.await?;
+                set_socket_options(&stream)?;
+                Ok((Box::new(stream), from))
+            }
+            Listener::Simulated(listener) => poll_fn(|cx| listener.poll_accept(cx)).await,
+        }
+    }
+}

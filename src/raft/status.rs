@@ -1,0 +1,141 @@
+//! State of Raft on this member, and the members of the cluster.
+
+use std::collections::BTreeSet;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::type_config::alias::WatchReceiverOf;
+use openraft::{RaftMetrics, ServerState};
+
+use super::errors::AdminError;
+use super::handle::RaftHandle;
+use super::network::PeerFailure;
+use super::types::{LogId, MemberAddrs, NodeId, TypeConfig};
+
+/// A member of the cluster.
+#[derive(Debug, Clone)]
+pub struct MemberInfo {
+    /// Node id.
+    pub id: NodeId,
+    /// Name and addresses.
+    pub node: MemberAddrs,
+    /// True: voter; false: learner.
+    pub voter: bool,
+    /// Highest log index that the member has acknowledged; None if this member is not the leader.
+    pub matched: Option<u64>,
+}
+
+/// State of Raft on this member.
+#[derive(Debug, Clone)]
+pub struct Metrics {
+    /// Current term.
+    pub term: u64,
+    /// Role of this member.
+    pub role: ServerState,
+    /// Leader, if this member knows it.
+    pub leader: Option<(NodeId, MemberAddrs)>,
+    /// Last log index on this member. 0 if there is none, as in the fields below.
+    pub last_log_index: u64,
+    /// Committed log index, as far as this member knows.
+    pub committed: u64,
+    /// Applied log index.
+    pub applied: u64,
+    /// Applied log index that is flushed.
+    pub flushed: u64,
+    /// Purged log index.
+    pub purged: u64,
+    /// Log index of the last snapshot.
+    pub snapshot: u64,
+    /// Members, by id.
+    pub members: Vec<MemberInfo>,
+    /// Log id of this membership.
+    pub(super) membership_at: Option<LogId>,
+    /// Error that stopped Raft, if any.
+    pub stopped: Option<String>,
+}
+
+/// Notifies about changes of the metrics.
+pub struct MetricsWatcher(WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>);
+
+impl MetricsWatcher {
+    /// Waits for the next change. The first call may return an older one. Errors: Raft stopped.
+    pub async fn next(&mut self) -> Result<(), AdminError> {
+        self.0.changed().await.map_err(|e| AdminError::Unknown {
+            reason: e.to_string(),
+        })
+    }
+}
+
+impl RaftHandle {
+    /// Returns the current state.
+    pub fn metrics(&self) -> Metrics {
+        self.to_metrics(self.raft.metrics().borrow_watched().clone())
+    }
+
+    fn to_metrics(&self, m: RaftMetrics<TypeConfig>) -> Metrics {
+        let membership = m.membership_config.membership();
+        let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
+        let matched = |id: NodeId| {
+            m.replication
+                .as_ref()
+                .map(|r| r.get(&id).and_then(|l| l.as_ref()).map_or(0, |l| l.index))
+        };
+        let index = |id: &Option<LogId>| id.map_or(0, |id| id.index);
+        Metrics {
+            term: m.current_term,
+            role: m.state,
+            leader: m
+                .current_leader
+                .and_then(|id| membership.get_node(&id).map(|node| (id, node.clone()))),
+            last_log_index: m.last_log_index.unwrap_or(0),
+            committed: index(&m.local_committed),
+            applied: index(&m.last_applied),
+            flushed: self.store.index().flushed().map_or(0, |id| id.index),
+            purged: index(&m.purged),
+            snapshot: index(&m.snapshot),
+            membership_at: *m.membership_config.log_id(),
+            members: membership
+                .nodes()
+                .map(|(id, node)| MemberInfo {
+                    id: *id,
+                    node: node.clone(),
+                    voter: voters.contains(id),
+                    matched: matched(*id),
+                })
+                .collect(),
+            stopped: m.running_state.err().map(|e| e.to_string()),
+        }
+    }
+
+    /// Returns the members that have not responded to this leader or candidate for some seconds, and why.
+    pub fn unreachable_members(&self) -> Vec<(MemberAddrs, PeerFailure)> {
+        let mut failures = self.network.failures().reportable().into_iter().peekable();
+        if failures.peek().is_none() {
+            return Vec::new();
+        }
+        let members = self.metrics().members;
+        let with_node = |(id, failure)| {
+            // A removed member is missing.
+            let member = members.iter().find(|member| member.id == id)?;
+            Some((member.node.clone(), failure))
+        };
+        failures.filter_map(with_node).collect()
+    }
+
+    /// Returns a watcher of [`RaftHandle::metrics`].
+    pub fn changes(&self) -> MetricsWatcher {
+        MetricsWatcher(self.raft.metrics())
+    }
+
+    /// Waits until the last membership in this member's log is committed, because it could still be reverted, and
+    /// returns the members. Errors: Raft stopped.
+    pub async fn committed_members(&self) -> Result<Vec<MemberInfo>, AdminError> {
+        let mut changes = self.changes();
+        loop {
+            let now = changes.0.borrow_watched().clone();
+            if *now.membership_config.log_id() <= now.local_committed {
+                return Ok(self.to_metrics(now).members);
+            }
+            changes.next().await?;
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Counts calls and their durations, by method and result.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use prometheus::{Histogram, IntCounter};
+use prost::Message;
+use prost_types::FileDescriptorSet;
+use tokio::time::Instant;
+use tonic::Code;
+
+use crate::metrics::{CALL_SECONDS, CALLS_HANDLED, CALLS_STARTED};
+
+/// All methods of the client API by path, so that clients cannot create metrics.
+static METHODS: LazyLock<HashMap<String, Method>> = LazyLock::new(|| {
+    let files = FileDescriptorSet::decode(nezha_api::FILE_DESCRIPTOR_SET).unwrap_or_default();
+    let mut methods = HashMap::new();
+    for file in &files.file {
+        for service in &file.service {
+            let service_name = format!("{}.{}", file.package(), service.name());
+            for method in &service.method {
+                let kind = match (method.client_streaming(), method.server_streaming()) {
+                    (false, false) => "unary",
+                    (false, true) => "server_stream",
+                    (true, false) => "client_stream",
+                    (true, true) => "bidi_stream",
+                };
+                let path = format!("/{service_name}/{}", method.name());
+                methods.insert(path, Method::new([kind, &service_name, method.name()]));
+            }
+        }
+    }
+    methods
+});
+
+/// Metrics of one method.
+struct Method {
+    /// Type, service and name.
+    labels: [String; 3],
+    started: IntCounter,
+    ok: IntCounter,
+    seconds: Histogram,
+}
+
+impl Method {
+    fn new(labels: [&str; 3]) -> Self {
+        let [kind, service, name] = labels;
+        Self {
+            started: CALLS_STARTED.with_label_values(&labels),
+            ok: CALLS_HANDLED.with_label_values(&[kind, service, name, "OK"]),
+            seconds: CALL_SECONDS.with_label_values(&labels),
+            labels: labels.map(str::to_owned),
+        }
+    }
+}
+
+/// A call in progress. If it is dropped before [`CallMetrics::finish`], the client has cancelled it.
+pub struct CallMetrics {
+    /// `None` for an unknown method, and after the end of the call.
+    method: Option<&'static Method>,
+    arrived: Instant,
+}
+
+impl CallMetrics {
+    /// Starts the call of the method with this path.
+    pub fn start(path: &str, arrived: Instant) -> Self {
+        let method = METHODS.get(path);
+        if let Some(method) = method {
+            method.started.inc();
+        }
+        Self { method, arrived }
+    }
+
+    /// Whether the method returns a stream. The call then ends with the stream.
+    pub fn has_response_stream(&self) -> bool {
+        let kind = self.method.map(|method| method.labels[0].as_str());
+        matches!(kind, Some("server_stream" | "bidi_stream"))
+    }
+
+    /// Ends the call.
+    pub fn finish(mut self, code: Code) {
+        self.end(code);
+    }
+
+    fn end(&mut self, code: Code) {
+        let Some(method) = self.method.take() else { return };
+        method.seconds.observe(self.arrived.elapsed().as_secs_f64());
+        if code == Code::Ok {
+            return method.ok.inc();
+        }
+        let code = match code {
+            // The name in Go, which dashboards expect.
+            Code::Cancelled => "Canceled".to_owned(),
+            code => format!("{code:?}"),
+        };
+        let [kind, service, name] = &method.labels;
+        CALLS_HANDLED
+            .with_label_values(&[kind, service, name, &code])
+            .inc();
+    }
+}
+
+impl Drop for CallMetrics {
+    fn drop(&mut self) {
+        self.end(Code::Cancelled);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_are_counted_by_code_and_unknown_methods_are_not() {
+        let path = "/nezha.v1.ClusterService/MemberList";
+        let labels = ["unary", "nezha.v1.ClusterService", "MemberList"];
+        let handled = |code: &str| {
+            CALLS_HANDLED
+                .with_label_values(&[labels[0], labels[1], labels[2], code])
+                .get()
+        };
+        CallMetrics::start(path, Instant::now()).finish(Code::Ok);
+        CallMetrics::start(path, Instant::now()).finish(Code::NotFound);
+        drop(CallMetrics::start(path, Instant::now()));
+        assert_eq!(
+            [handled("OK"), handled("NotFound"), handled("Canceled")],
+            [1, 1, 1]
+        );
+        assert_eq!(CALLS_STARTED.with_label_values(&labels).get(), 3);
+        let count = METHODS.len();
+        CallMetrics::start("/nezha.v1.ClusterService/Unknown", Instant::now()).finish(Code::Unimplemented);
+        assert_eq!(METHODS.len(), count);
+    }
+}

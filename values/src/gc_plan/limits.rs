@@ -1,0 +1,95 @@
+//! Limits of the planner.
+
+use super::segment_stat::SegmentStat;
+
+/// Limits that decide when gc runs, and how much one job collects.
+///
+/// The defaults come from simulations, see the table in `plan/sim_test.rs`. A data set that is overwritten 5 times, uniform
+/// and zipfian, in stores of 32 to 1024 segments, takes less than 1.9 times its live bytes. Its write amplification is 1.8
+/// to 2.25, the log included.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Limits {
+    /// Gc collects a segment with at least this much garbage per 1000 bytes. Default 700, range 50 to 1000.
+    pub garbage_per_mille: u32,
+    /// Such a job must free at least this much per 1000 bytes of the garbage that the space limit allows: even a small job
+    /// costs syncs and a flush of the index. Default 30.
+    pub garbage_batch_per_mille: u32,
+    /// Gc sorts log segments with short records when the eligible ones exceed this many bytes per 1000 live bytes. See also
+    /// `unsorted_record_bytes_min`. Default 500.
+    pub l0_debt_per_mille: u32,
+    /// The log segments must also exceed this many bytes. Default 512 MiB.
+    pub l0_debt_bytes_min: u64,
+    /// Gc does not sort log segments whose mean record has at least this many bytes, because a disk reads such records at full
+    /// speed in any order. Their bytes do not count for `l0_debt_per_mille`, neither as debt nor as live bytes. Default 32 KiB.
+    pub unsorted_record_bytes_min: u64,
+    /// Largest number of value segments that may cover one key, including the segment of L2. Default 12, at least 1, which means
+    /// fully sorted.
+    pub overlap_max: u32,
+    /// Limit on space amplification: bytes of files per 1000 live bytes. Default 2000, at least 1100.
+    pub space_amplification_max_per_mille: u32,
+    /// This many bytes of garbage are always allowed. Default 1 GiB, at least eight log segments.
+    pub space_floor_bytes: u64,
+    /// Limit on the bytes that one job copies, per 1000 bytes of the garbage allowed: until the job ends, both inputs and
+    /// outputs take space. Default 125, range 20 to 500.
+    pub job_per_mille: u32,
+    /// Absolute limit on the bytes that one job copies. Default 8 GiB. Four segments are always allowed, so that two
+    /// segments can be merged.
+    pub job_bytes_max: u64,
+    /// Length of the output segments in bytes. Default 64 MiB.
+    pub segment_bytes: u64,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits {
+            garbage_per_mille: 700,
+            garbage_batch_per_mille: 30,
+            l0_debt_per_mille: 500,
+            l0_debt_bytes_min: 512 << 20,
+            unsorted_record_bytes_min: 32 << 10,
+            overlap_max: 12,
+            space_amplification_max_per_mille: 2000,
+            space_floor_bytes: 1 << 30,
+            job_per_mille: 125,
+            job_bytes_max: 8 << 30,
+            segment_bytes: 64 << 20,
+        }
+    }
+}
+
+impl Limits {
+    /// Whether gc should sort the log segment: its records are short.
+    pub(super) fn should_sort(&self, stat: &SegmentStat) -> bool {
+        stat.mean_record_bytes < self.unsorted_record_bytes_min
+    }
+
+    /// Limits for an almost full disk: the smallest jobs that free most per copied byte.
+    pub fn disk_almost_full(&self) -> Limits {
+        Limits {
+            space_amplification_max_per_mille: 1100,
+            space_floor_bytes: 0,
+            job_per_mille: 20,
+            // No jobs that only sort.
+            garbage_per_mille: 1000,
+            l0_debt_bytes_min: u64::MAX,
+            overlap_max: u32::MAX,
+            ..self.clone()
+        }
+    }
+
+    /// Limits for a manual gc run: afterwards all eligible segments are sorted, no two of them cover the same key, and none
+    /// has more than 10 % garbage. The space limits and sizes stay the same.
+    pub fn manual(&self) -> Limits {
+        Limits {
+            garbage_per_mille: self.garbage_per_mille.min(100),
+            garbage_batch_per_mille: 0,
+            l0_debt_per_mille: 0,
+            l0_debt_bytes_min: 0,
+            unsorted_record_bytes_min: u64::MAX,
+            overlap_max: 1,
+            // Larger jobs rewrite fewer segments of L2 twice.
+            job_per_mille: self.job_per_mille.max(500),
+            ..self.clone()
+        }
+    }
+}

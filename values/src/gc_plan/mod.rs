@@ -1,0 +1,112 @@
+//! The planner of gc: chooses the next job from the statistics of all segments. A pure function.
+//!
+//! ```text
+//! L0  sealed log segments, in the order of arrival: unsorted
+//! L1  sorted runs, one for each collected batch of L0; runs overlap each other
+//! L2  the bottom run: sorted, no two segments overlap
+//! ```
+//!
+//! [`plan`] tries these reasons in order:
+//! 1. `Empty`: segments without live bytes can be deleted without copying.
+//! 2. `SpaceBound`: close to the limit on space amplification, the job that frees most per copied byte.
+//! 3. `L0Debt` and `Overlap`. The larger excess goes first. A batch of the oldest log segments with short records becomes a
+//!    run of L1; where too many segments cover one key, they are merged into L2 with all segments of L2 that they overlap.
+//! 4. `Garbage`: segments with more garbage than the limit. Log segments are collected in batches. Segments of L1 and L2
+//!    are rewritten in their level or merged into L2, whichever frees more per copied byte.
+//!
+//! Most limits are relative to the live bytes, so that write amplification does not grow with the store: merging a batch of
+//! fixed size into the bottom run costs more per byte the larger the run is.
+//!
+//! A job that merges L1 into L2 includes every segment of L2 that intersects the key range of its inputs; otherwise its
+//! outputs could overlap a segment that stays. An ineligible segment of L2 blocks only the jobs that need it. The index
+//! decides which record is live, so jobs may collect their inputs in any order.
+
+mod candidates;
+mod debt;
+mod job;
+mod job_builder;
+mod levels;
+mod limits;
+mod pressure;
+mod segment_stat;
+
+#[cfg(test)]
+mod contract_test;
+#[cfg(test)]
+mod plan_test;
+#[cfg(test)]
+mod sim;
+#[cfg(test)]
+mod sim_test;
+
+use nezha_vlog::SegmentId;
+
+pub use debt::{Debt, debt};
+pub use job::{GcJob, GcReason};
+pub use limits::Limits;
+pub use pressure::{Pressure, SpaceState, pressure};
+pub use segment_stat::{KeyRange, LEVEL_BOTTOM, LEVEL_LOG, LEVEL_RUNS, SegmentStat, Usage};
+
+use candidates::Candidates;
+use levels::Levels;
+
+/// Chooses the next gc job; `None` if no limit is exceeded, or if no eligible segment would help.
+///
+/// The result does not depend on the order of `stats`, which contains each segment once. Only one job may run at a time:
+/// two jobs could write overlapping segments to L2.
+///
+/// All inputs of the job are eligible, and its outputs overlap no segment that stays in L2. The job copies at most
+/// [`Limits::job_per_mille`], and normally ends before writes are slowed. A job with a single segment may exceed these
+/// limits, so that gc always makes progress.
+/// Panics if a value segment has no key range, a log segment has one, or a level is above 2.
+pub fn plan(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Option<GcJob> {
+    if let Some(job) = empty(stats) {
+        return Some(job);
+    }
+    let pressure = pressure(stats, usage, limits);
+    let levels = Levels::new(stats);
+    let debt = Debt::of(&levels, usage.live_bytes, limits);
+    let candidates = Candidates::new(&levels, &debt, &pressure, limits);
+    if pressure.state >= SpaceState::Urgent
+        && let Some(job) = candidates.most_freed()
+    {
+        return Some(job.build(GcReason::SpaceBound, &levels, limits));
+    }
+    let l0_debt = || {
+        let job = debt.exceeds_l0().then(|| candidates.l0_debt_batch()).flatten();
+        job.map(|job| job.build(GcReason::L0Debt, &levels, limits))
+    };
+    let overlap = || {
+        let job = candidates.overlap();
+        job.map(|job| job.build(GcReason::Overlap, &levels, limits))
+    };
+    let garbage = || {
+        let job = candidates.garbage();
+        job.map(|job| job.build(GcReason::Garbage, &levels, limits))
+    };
+    // Garbage is last, because merges free garbage too: a segment rewritten before a merge would be copied twice.
+    let order = if debt.overlap_per_mille() > debt.l0_per_mille() {
+        overlap().or_else(l0_debt)
+    } else {
+        l0_debt().or_else(overlap)
+    };
+    order.or_else(garbage)
+}
+
+/// A job with all eligible segments without live bytes.
+fn empty(stats: &[SegmentStat]) -> Option<GcJob> {
+    let empty = || stats.iter().filter(|stat| stat.eligible && stat.live_bytes == 0);
+    let mut inputs: Vec<SegmentId> = empty().map(|stat| stat.id).collect();
+    inputs.sort_unstable();
+    let input_bytes = empty().map(|stat| stat.bytes).sum();
+    (!inputs.is_empty()).then_some(GcJob {
+        reason: GcReason::Empty,
+        inputs,
+        output_level: LEVEL_RUNS,
+        key_ranges: None,
+        split_keys: Vec::new(),
+        input_bytes,
+        copy_bytes: 0,
+        freed_bytes: input_bytes,
+    })
+}

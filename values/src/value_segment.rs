@@ -1,0 +1,394 @@
+//! Reads one value segment.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use bytes::{Bytes, BytesMut};
+use nezha_vlog::format::RECORD_HEADER_LEN;
+use nezha_vlog::fs::{File, Fs};
+use nezha_vlog::{
+    DecodeError, Record, SegmentBytes, SegmentId, ValueRef, decode_record, record_len, verify_record,
+};
+
+use crate::error::Error;
+use crate::format::{self, BlockIndex, HEADER_BYTES, Header, HeaderError, TRAILER_BYTES, Trailer};
+
+/// Bytes per read of [`ValueSegment::walk`]; a longer record is read at once.
+const BUFFER_BYTES: u64 = 1 << 20;
+
+/// Id, level and size of a value segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ValueSegmentSummary {
+    /// Id of the segment.
+    pub id: SegmentId,
+    /// Level of the segment: 1 or 2, see [`mod@crate::gc_plan`].
+    pub level: u8,
+    /// Number of records.
+    pub records: u64,
+    /// Total length of the records in bytes.
+    pub record_bytes: u64,
+    /// Length of the file in bytes.
+    pub file_bytes: u64,
+}
+
+/// A complete value segment, open for reading. It stays readable after its file is deleted.
+#[derive(Debug)]
+pub struct ValueSegment {
+    path: PathBuf,
+    file: Arc<dyn File>,
+    trailer: Trailer,
+    /// First and last key. Read on first use.
+    keys: OnceLock<(Bytes, Bytes)>,
+}
+
+impl ValueSegment {
+    /// Opens the segment at `path`. `level` and `id` are from the file name. Reads header and trailer only.
+    pub(crate) fn open(fs: &dyn Fs, path: PathBuf, level: u8, id: SegmentId) -> Result<ValueSegment, Error> {
+        let file = fs.open(&path).map_err(Error::io("open", &path))?;
+        let len = file.len().map_err(Error::io("read", &path))?;
+        let least = (HEADER_BYTES + TRAILER_BYTES) as u64;
+        if len < least {
+            return Err(Error::corruption(&path, len)(DecodeError::TooShort {
+                needed: least,
+                got: len,
+            }));
+        }
+        let mut header = [0; HEADER_BYTES];
+        file.read_exact_at(&mut header, 0)
+            .map_err(Error::io("read", &path))?;
+        let header = match format::decode_header(&header) {
+            Ok(header) => header,
+            Err(HeaderError::Corrupt(reason)) => return Err(Error::corruption(&path, 0)(reason)),
+            Err(HeaderError::UnknownVersion(found)) => {
+                return Err(Error::UnknownVersion {
+                    path,
+                    found,
+                    supported: format::VERSION,
+                });
+            }
+        };
+        expect_equal(&path, 0, "segment id", id.get(), header.id.get())?;
+        expect_equal(&path, 0, "level", level.into(), header.level.into())?;
+        let at = len - TRAILER_BYTES as u64;
+        let mut trailer = [0; TRAILER_BYTES];
+        file.read_exact_at(&mut trailer, at)
+            .map_err(Error::io("read", &path))?;
+        let trailer = format::decode_trailer(&trailer).map_err(Error::corruption(&path, at))?;
+        expect_equal(&path, at, "segment id", id.get(), trailer.header.id.get())?;
+        expect_equal(&path, at, "level", level.into(), trailer.header.level.into())?;
+        expect_equal(
+            &path,
+            at,
+            "end of the block index",
+            at,
+            trailer
+                .block_index_offset
+                .saturating_add(trailer.block_index_bytes),
+        )?;
+        if trailer.block_index_offset < HEADER_BYTES as u64 || trailer.records == 0 {
+            let reason = DecodeError::InvalidField {
+                field: "offset of the block index",
+                value: trailer.block_index_offset,
+            };
+            return Err(Error::corruption(&path, at)(reason));
+        }
+        // Gets read one record, and scans and `walk` call `prefetch`. Readahead would read megabytes more for each of them.
+        file.no_readahead();
+        Ok(ValueSegment {
+            path,
+            file,
+            trailer,
+            keys: OnceLock::new(),
+        })
+    }
+
+    /// Returns id, level and size of the segment.
+    pub fn summary(&self) -> ValueSegmentSummary {
+        let Header { id, level } = self.trailer.header;
+        ValueSegmentSummary {
+            id,
+            level,
+            records: self.trailer.records,
+            record_bytes: self.trailer.block_index_offset - HEADER_BYTES as u64,
+            file_bytes: self.trailer.block_index_offset
+                + self.trailer.block_index_bytes
+                + TRAILER_BYTES as u64,
+        }
+    }
+
+    /// Returns the path of the file.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the first and the last key.
+    ///
+    /// Errors: as [`ValueSegment::block_index`]. Blocking: the first call reads the block index.
+    pub fn key_range(&self) -> Result<(Bytes, Bytes), Error> {
+        if let Some(keys) = self.keys.get() {
+            return Ok(keys.clone());
+        }
+        let BlockIndex {
+            first_key, last_key, ..
+        } = self.block_index()?;
+        // Copies: the keys must not keep the whole block index in memory.
+        let copy = |key: Bytes| Bytes::copy_from_slice(&key);
+        Ok(self
+            .keys
+            .get_or_init(|| (copy(first_key), copy(last_key)))
+            .clone())
+    }
+
+    /// Reads the block index.
+    ///
+    /// Errors: `Corruption` if its checksum is wrong; `Io`. Blocking: one read of a few hundred bytes per MiB of records.
+    pub fn block_index(&self) -> Result<BlockIndex, Error> {
+        let offset = self.trailer.block_index_offset;
+        let bytes = self.read(offset, self.trailer.block_index_bytes)?;
+        let (stored, computed) = (self.trailer.block_index_crc, crc32fast::hash(&bytes));
+        if stored != computed {
+            return Err(self.corruption(
+                offset,
+                DecodeError::ChecksumMismatch {
+                    what: "block index",
+                    stored,
+                    computed,
+                },
+            ));
+        }
+        format::decode_block_index(bytes, self.trailer.blocks).map_err(Error::corruption(&self.path, offset))
+    }
+
+    /// Reads the value at `at`; see [`crate::ValueSegments::read_value`].
+    pub(crate) fn read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Bytes, Error> {
+        let len = self.record_len(at, key)?;
+        self.verified_value(self.read(at.offset, len)?, at, key, log_index)
+    }
+
+    /// Reads a value from memory; see [`crate::ValueSegments::try_read_value`].
+    pub(crate) fn try_read_value(
+        &self,
+        at: ValueRef,
+        key: &[u8],
+        log_index: u64,
+    ) -> Result<Option<Bytes>, Error> {
+        let mut bytes = self.zeroed(at.offset, self.record_len(at, key)?)?;
+        let read = self
+            .file
+            .try_read_at(&mut bytes, at.offset)
+            .map_err(Error::io("read", &self.path))?;
+        // After a short read, the rest is not in memory.
+        if read != Some(bytes.len()) {
+            return Ok(None);
+        }
+        self.verified_value(bytes.freeze(), at, key, log_index).map(Some)
+    }
+
+    /// Length of the record at `at`. Errors: `Corruption` if it does not lie within the records.
+    fn record_len(&self, at: ValueRef, key: &[u8]) -> Result<u64, Error> {
+        let len = record_len(key.len(), at.value_len as usize);
+        let end = at.offset.saturating_add(len);
+        if at.offset < HEADER_BYTES as u64 || end > self.trailer.block_index_offset {
+            return Err(self.corruption(
+                at.offset,
+                DecodeError::TooShort {
+                    needed: end,
+                    got: self.trailer.block_index_offset,
+                },
+            ));
+        }
+        Ok(len)
+    }
+
+    /// Reads the whole record at `at`; see [`crate::ValueSegments::read_record`].
+    pub(crate) fn read_record(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Bytes, Error> {
+        let bytes = self.read(at.offset, self.record_len(at, key)?)?;
+        self.verified_value(bytes.clone(), at, key, log_index)?;
+        Ok(bytes)
+    }
+
+    fn verified_value(&self, bytes: Bytes, at: ValueRef, key: &[u8], log_index: u64) -> Result<Bytes, Error> {
+        verify_record(&bytes, key, log_index).map_err(Error::corruption(&self.path, at.offset))?;
+        Ok(bytes.slice(bytes.len() - at.value_len as usize..))
+    }
+
+    /// Returns the open file for reading many records.
+    pub(crate) fn bytes(&self) -> SegmentBytes {
+        SegmentBytes::new(Arc::clone(&self.file))
+    }
+
+    /// Reads and verifies the whole segment, and calls `visit` with each record, in key order.
+    ///
+    /// Errors: `Corruption` at the first corrupt record or block index entry; `Io`.
+    /// Blocking: reads the whole file. Memory: 1 MiB or one record.
+    pub fn walk(&self, visit: &mut dyn FnMut(ValueRef, Record)) -> Result<(), Error> {
+        let block_index = self.block_index()?;
+        let mut blocks = block_index.blocks.iter().peekable();
+        let mut crc = crc32fast::Hasher::new();
+        let mut last_key: Option<Bytes> = None;
+        let mut records = 0;
+        let mut reader = RecordReader {
+            segment: self,
+            offset: HEADER_BYTES as u64,
+            buffer: Bytes::new(),
+        };
+        while reader.offset < self.trailer.block_index_offset {
+            let offset = reader.offset;
+            let bytes = reader.next_record()?;
+            crc.update(bytes.get(..4).unwrap_or_default());
+            let record = self.decode(bytes, offset)?;
+            if last_key.as_ref().is_some_and(|last| *last >= record.key) {
+                return Err(self.corruption(offset, DecodeError::KeyMismatch));
+            }
+            if let Some(block) = blocks.next_if(|block| block.offset <= offset)
+                && (block.offset != offset || block.first_key != record.key)
+            {
+                let reason = DecodeError::Mismatch {
+                    field: "block offset",
+                    expected: block.offset,
+                    got: offset,
+                };
+                return Err(self.corruption(offset, reason));
+            }
+            if records == 0 && block_index.first_key != record.key {
+                return Err(self.corruption(offset, DecodeError::KeyMismatch));
+            }
+            last_key = Some(Bytes::copy_from_slice(&record.key));
+            records += 1;
+            let value_len =
+                u32::try_from(record.value.len()).expect("a record states its value length in 32 bits");
+            visit(
+                ValueRef {
+                    segment: self.trailer.header.id,
+                    offset,
+                    value_len,
+                },
+                record,
+            );
+        }
+        let end = self.trailer.block_index_offset;
+        expect_equal(
+            &self.path,
+            end,
+            "number of records",
+            self.trailer.records,
+            records,
+        )?;
+        expect_equal(
+            &self.path,
+            end,
+            "checksum of the records",
+            self.trailer.records_crc.into(),
+            crc.finalize().into(),
+        )?;
+        expect_equal(
+            &self.path,
+            end,
+            "number of remaining blocks",
+            0,
+            blocks.count() as u64,
+        )?;
+        match last_key {
+            Some(key) if key == block_index.last_key => Ok(()),
+            _ => Err(self.corruption(end, DecodeError::KeyMismatch)),
+        }
+    }
+
+    fn read(&self, offset: u64, len: u64) -> Result<Bytes, Error> {
+        let mut bytes = self.zeroed(offset, len)?;
+        self.file
+            .read_exact_at(&mut bytes, offset)
+            .map_err(Error::io("read", &self.path))?;
+        Ok(bytes.freeze())
+    }
+
+    /// Allocates a buffer for `len` bytes of the file. A corrupt length is limited by the length of the file for a block
+    /// index, and to 4 GiB and 8 KiB for a record.
+    fn zeroed(&self, offset: u64, len: u64) -> Result<BytesMut, Error> {
+        let len = usize::try_from(len).map_err(|_| {
+            self.corruption(
+                offset,
+                DecodeError::InvalidField {
+                    field: "length",
+                    value: len,
+                },
+            )
+        })?;
+        Ok(BytesMut::zeroed(len))
+    }
+
+    fn decode(&self, bytes: Bytes, offset: u64) -> Result<Record, Error> {
+        let record = decode_record(bytes).map_err(|error| match error {
+            nezha_vlog::Error::Malformed(reason) => self.corruption(offset, reason),
+            other => panic!("decode_record returned another error than Malformed: {other}"),
+        })?;
+        if record.is_delete {
+            return Err(self.corruption(
+                offset,
+                DecodeError::InvalidField {
+                    field: "record kind",
+                    value: 1,
+                },
+            ));
+        }
+        Ok(record)
+    }
+
+    fn corruption(&self, offset: u64, reason: DecodeError) -> Error {
+        Error::corruption(&self.path, offset)(reason)
+    }
+}
+
+/// Reads the records of a segment in order, with readahead.
+struct RecordReader<'a> {
+    segment: &'a ValueSegment,
+    /// Offset of the next record.
+    offset: u64,
+    /// Bytes from `offset` on that are already read.
+    buffer: Bytes,
+}
+
+impl RecordReader<'_> {
+    fn next_record(&mut self) -> Result<Bytes, Error> {
+        self.fill(RECORD_HEADER_LEN)?;
+        let len = format::record_len_at(&self.buffer).expect("the buffer has a record header");
+        self.fill(len)?;
+        self.offset += len;
+        Ok(self
+            .buffer
+            .split_to(usize::try_from(len).expect("the buffer has the record")))
+    }
+
+    /// Fills the buffer with at least `len` bytes.
+    fn fill(&mut self, len: u64) -> Result<(), Error> {
+        if self.buffer.len() as u64 >= len {
+            return Ok(());
+        }
+        let left = self.segment.trailer.block_index_offset - self.offset;
+        if left < len {
+            return Err(self.segment.corruption(
+                self.offset,
+                DecodeError::TooShort {
+                    needed: len,
+                    got: left,
+                },
+            ));
+        }
+        self.buffer = self.segment.read(self.offset, left.min(BUFFER_BYTES.max(len)))?;
+        let rest = left - self.buffer.len() as u64;
+        let next = self.offset + self.buffer.len() as u64;
+        self.segment.file.prefetch(next, rest.min(BUFFER_BYTES));
+        Ok(())
+    }
+}
+
+fn expect_equal(path: &Path, offset: u64, field: &'static str, expected: u64, got: u64) -> Result<(), Error> {
+    if expected == got {
+        return Ok(());
+    }
+    Err(Error::corruption(path, offset)(DecodeError::Mismatch {
+        field,
+        expected,
+        got,
+    }))
+}
