@@ -11,8 +11,14 @@ mod edges;
 #[cfg(test)]
 mod graph;
 #[cfg(test)]
+mod imports;
+#[cfg(test)]
+mod modules;
+#[cfg(test)]
 mod rust_version;
 #[cfg(test)]
 mod supply;
+#[cfg(test)]
+mod tree;
 #[cfg(test)]
 mod words;
