@@ -1,4 +1,5 @@
-//! Checks the dependencies of the workspace, as reported by `cargo metadata`.
+//! Checks the dependencies of the workspace, as reported by `cargo metadata`, the imports in `src/`, and the references in
+//! documents and comments.
 //!
 //! Goal: the test fails if a workspace crate has a dependency that ARCHITECTURE.md does not show, or if a registry
 //! crate has a licence or a source that `deny.toml` does not allow.
@@ -14,6 +15,8 @@ mod graph;
 mod imports;
 #[cfg(test)]
 mod modules;
+#[cfg(test)]
+mod references;
 #[cfg(test)]
 mod rust_version;
 #[cfg(test)]
