@@ -37,7 +37,7 @@ of the TOML file given with --config (data-dir = \"...\"). Flags override the en
 the environment overrides the file.
 
 Exit codes: 0 stopped by a signal; 1 other error; 2 invalid options; 10 disk full; 11 a write or
-sync of the log failed; 12 corrupt data or unknown format; 13 removed from the cluster, or the data
+sync of the log failed; 12 corrupt or unsupported data; 13 removed from the cluster, or the data
 directory belongs to another node or cluster, was wiped, or is an older copy; 14 data directory in
 use; 15 port in use; 16 the leader's log contradicts a committed entry.";
 

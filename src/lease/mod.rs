@@ -1,4 +1,4 @@
-//! The lessor: revokes expired leases. Raft replicates the leases (`storage/apply/request.rs`), but only the leader tracks when they
+//! The lessor: revokes expired leases. Raft replicates the leases (`storage/apply/lease.rs`), but only the leader tracks when they
 //! expire. It revokes a lease by a request in the log.
 //!
 //! A lease lasts at least its TTL, counted from the time at which the client sent the last acknowledged keep-alive:

@@ -35,7 +35,7 @@ pub(super) struct Methods {
     standard: tonic::service::Routes,
 }
 
-/// Defines `Methods::serve` from rows of the form `paths => limit, access, handler;`. The limit is a field of [`RequestLimits`].
+/// Defines the method `serve` from rows of the form `paths => limit, access, handler;`. The limit is a field of [`RequestLimits`].
 /// The access is a function of the request. The handler is a method of a field of [`Services`].
 macro_rules! unary_methods {
     ($($($path:literal)|+ => $limit:ident, $access:expr, $service:ident.$handler:ident;)*) => {
