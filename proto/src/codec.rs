@@ -12,7 +12,13 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 use crate::etcd::TxnRequest;
+use crate::v1::PipelineRequest;
 use crate::{SUBMESSAGES_MAX, errors};
+
+// Numbers of the fields that lead to lists: `txn`, its `success` and `failure`, and `request_txn` of their operations.
+const OF_PIPELINE: &[u32] = &[6];
+const OF_TXN: &[u32] = &[2, 3];
+const OF_OPERATION: &[u32] = &[4];
 
 /// Codec that the generated clients and servers use. Encodes messages `T` and decodes messages `U`.
 pub struct SizedCodec<T, U>(PhantomData<(T, U)>);
@@ -69,9 +75,15 @@ impl<U: Message + Default + 'static> Decoder for LimitedDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        if TypeId::of::<U>() == TypeId::of::<TxnRequest>() && buffer.remaining() > SUBMESSAGES_MAX {
+        let with_lists = [
+            (TypeId::of::<TxnRequest>(), OF_TXN),
+            (TypeId::of::<PipelineRequest>(), OF_PIPELINE),
+        ];
+        if buffer.remaining() > SUBMESSAGES_MAX
+            && let Some((_, nested)) = with_lists.iter().find(|(id, _)| *id == TypeId::of::<U>())
+        {
             // The buffer of tonic is contiguous.
-            let count = count_submessages(buffer.chunk());
+            let count = count_submessages(buffer.chunk(), nested);
             check_submessages(
                 count.map_err(|error| errors::invalid_request("message", &error.to_string()))?,
             )?;
@@ -93,12 +105,9 @@ pub fn check_submessages(count: usize) -> Result<(), Status> {
     Ok(())
 }
 
-/// Counts the submessages in the lists of an encoded transaction. Stops above [`SUBMESSAGES_MAX`].
-fn count_submessages(txn: &[u8]) -> Result<usize, DecodeError> {
-    // Numbers of the fields that lead to further lists: `success` and `failure`, and `request_txn` of their operations.
-    const OF_TXN: &[u32] = &[2, 3];
-    const OF_OPERATION: &[u32] = &[4];
-    let (mut count, mut messages) = (0, vec![(txn, OF_TXN)]);
+/// Counts the submessages in an encoded message, whose fields `nested` lead to further lists. Stops above [`SUBMESSAGES_MAX`].
+fn count_submessages(message: &[u8], nested: &'static [u32]) -> Result<usize, DecodeError> {
+    let (mut count, mut messages) = (0, vec![(message, nested)]);
     while let Some((mut rest, nested)) = messages.pop() {
         while !rest.is_empty() && count <= SUBMESSAGES_MAX {
             let (number, wire_type) = decode_key(&mut rest)?;

@@ -137,13 +137,13 @@ impl Budget {
     /// Errors: OVERLOADED with a retry delay; nothing was proposed.
     pub async fn acquire(&self, bytes: u64, until: Instant) -> Result<Permit, Status> {
         let until = until.min(Instant::now() + self.wait);
-        self.acquire_by(bytes, until).await.ok_or_else(|| {
-            let what = format!(
-                "{} bytes of {} in flight, {} requested",
-                self.total, self.name, bytes
-            );
-            errors::overloaded(&self.node, &what, RETRY_AFTER)
-        })
+        self.acquire_by(bytes, until).await.ok_or_else(|| self.overloaded(bytes))
+    }
+
+    /// Returns the error for a request whose `bytes` are not free.
+    pub fn overloaded(&self, bytes: u64) -> Status {
+        let what = format!("{} bytes of {} in flight, {bytes} requested", self.total, self.name);
+        errors::overloaded(&self.node, &what, RETRY_AFTER)
     }
 
     /// Like [`Budget::acquire`], for a message that remains unread while it waits. Fails immediately if [`UNREAD_MAX`]

@@ -15,7 +15,7 @@ use tonic::body::Body;
 use tonic::client::Grpc;
 use tonic::codegen::http::{self, uri::PathAndQuery};
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 use tower::util::MapResponse;
 
 use super::admission::{
@@ -341,6 +341,10 @@ fn connection_error(node: &str, term: u64, leader: &LeaderHint, access: Access, 
     if errors::is_connect_error(status) {
         return errors::not_leader(node, term, Some(leader.clone()));
     }
+    if status.code() == Code::Unimplemented {
+        let text = format!("the leader at {} does not support this call; upgrade all members", leader.endpoint);
+        return errors::refused(Reason::InvalidState, &text);
+    }
     // The timeouts of the connection may expire before the deadline of the call.
     if errors::is_timeout(status) {
         return no_response(node, leader, access);
@@ -360,8 +364,6 @@ fn connection_error(node: &str, term: u64, leader: &LeaderHint, access: Access, 
 
 #[cfg(test)]
 mod tests {
-    use tonic::Code;
-
     use super::*;
 
     fn client_error(access: Access, status: &Status) -> ApiError {
@@ -391,6 +393,13 @@ mod tests {
                 "no response from the leader at h2:7379 in time"
             );
         }
+    }
+
+    /// Regression: during an upgrade, the outcome of a call that the leader had refused was unknown.
+    #[test]
+    fn an_older_leader_refuses_a_new_method() {
+        let write = client_error(Access::LeaderWrite, &Status::unimplemented(""));
+        assert_eq!((write.reason, write.proposed), (Some(Reason::InvalidState), Some(false)));
     }
 
     #[test]

@@ -18,6 +18,7 @@ use prost::Message;
 use super::feature_level;
 use super::index::IndexError;
 use super::txn::{CommandResult, OperationResult, RangeRead};
+use crate::config::KEY_BYTES_MAX;
 
 /// Length of the feature level at the start of a request.
 const LEVEL_BYTES: usize = size_of::<u32>();
@@ -43,7 +44,7 @@ pub fn txn(txn: Txn, values: &[(Bytes, Bytes)]) -> Command {
             (Some(Operation::Put(put)), [(key, value)]) if *put == Put::default() => {
                 return Command::put(key, value);
             }
-            (Some(only @ Operation::DeleteRange(delete)), []) if *only == delete_key(&delete.key) => {
+            (Some(only @ Operation::DeleteRange(delete)), []) if *only == delete_key(&delete.key) && delete.key.len() as u64 <= KEY_BYTES_MAX => {
                 return Command::delete(&delete.key);
             }
             _ => {}

@@ -9,8 +9,8 @@ use futures::future::join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
+use crate::harness::{block_on, eventually};
 
 /// Together 31 MB: more than the buffers of a connection.
 const KEYS: usize = 128 * 60;
@@ -110,5 +110,24 @@ fn a_transaction_with_too_many_submessages_is_not_decoded() {
         let txn = Txn::new().and_then(operations.clone()).or_else(operations);
         let error = connect(&cluster).await.txn(txn).await.unwrap_err().to_string();
         assert!(error.contains("more than 100000 submessages"), "{error}");
+    });
+}
+
+/// Regression: a follower kept the decoded lists of all transactions that waited for the leader, and did not count them.
+#[test]
+fn transactions_that_wait_for_a_leader_share_one_budget() {
+    let mut cluster = Cluster::new(3).plaintext().start_and_serve();
+    cluster.nodes[1].stop();
+    cluster.nodes[2].stop();
+    cluster.nodes[0].stop();
+    cluster.nodes[0].start();
+    block_on(async {
+        let txn = Txn::new().when(vec![Compare::version("", CompareOp::Equal, 0); 99_000]);
+        eventually("a refused transaction", SERVING_PATIENCE, || async {
+            let send = |_| async { connect(&cluster).await.txn(txn.clone()).await.unwrap_err().to_string() };
+            let errors = join_all((0..12).map(send)).await.concat();
+            errors.contains("too many requests").then_some(()).ok_or(errors)
+        })
+        .await;
     });
 }

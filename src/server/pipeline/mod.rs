@@ -262,6 +262,7 @@ async fn serve_unary(
             Admitted((revision(get.header.take()), Outcome::Get(get)), permit)
         }
         Some(Operation::Txn(txn)) => {
+            let _lists = services.txn.admit_lists(&txn)?;
             let handler = |txn, call| services.txn.txn(txn, call);
             let Admitted(mut txn, permit) = forwarder.serve(access, txn, call, handler).await?;
             let revision = txn.header.take().map_or(0, |header| header.revision);

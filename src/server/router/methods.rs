@@ -1,5 +1,6 @@
 //! The table of all gRPC methods: the limit of the request, the member that serves it, and its handler.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +47,8 @@ macro_rules! unary_methods {
                 $(if let Some(path) = [$($path),+].into_iter().find(|path| *path == called) {
                     let services = self.services.clone();
                     return call.unary(path, &self.limits.$limit, |request, call| async move {
+                        let txn = (&request as &dyn Any).downcast_ref();
+                        let _lists = txn.map(|txn| services.txn.admit_lists(txn)).transpose()?;
                         let access: fn(&_) -> Access = $access;
                         let handler = |request, call| services.$service.$handler(request, call);
                         services.forwarder.serve(access(&request), request, call, handler).await

@@ -7,6 +7,7 @@ mod response;
 pub(crate) mod validate;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::errors::{self, ApiError, Reason};
@@ -36,12 +37,15 @@ use response::key_value;
 
 /// Maximum number of attempts of a transaction whose compared values change while it is proposed.
 const ATTEMPTS_MAX: usize = 64;
+/// Maximum memory of the comparisons and operations of all transactions in flight, in bytes.
+const DECODED_BYTES_MAX: u64 = 128 << 20;
 
 /// Serves the transactions of this member. The caller has routed them by their [`access`].
 pub struct TxnHandler {
     node: Arc<NodeState>,
     kv: Arc<KvHandler>,
     range_budget: RangeBudget,
+    decoded_lists: Budget,
     /// See [`Config`].
     max_txn_ops: usize,
     read_bytes_max: u64,
@@ -69,6 +73,17 @@ fn unconditional_txn(operations: impl IntoIterator<Item = Operation>) -> TxnRequ
     }
 }
 
+/// Returns the memory of the lists of a transaction, without keys and values, in bytes.
+fn list_bytes(txn: &TxnRequest) -> usize {
+    let operations = txn.success.iter().chain(&txn.failure);
+    let nested = operations.map(|operation| match &operation.request {
+        Some(Operation::RequestTxn(nested)) => list_bytes(nested),
+        _ => 0,
+    });
+    let lists = size_of_val(&*txn.compare) + size_of_val(&*txn.success) + size_of_val(&*txn.failure);
+    lists + nested.sum::<usize>()
+}
+
 /// Why a transaction has failed.
 enum Failure {
     Refused(Refusal),
@@ -87,6 +102,7 @@ impl TxnHandler {
             node: kv.node.clone(),
             kv,
             range_budget: RangeBudget::new(&config.name, config.admission_timeout),
+            decoded_lists: Budget::new("decoded transactions", &config.name, DECODED_BYTES_MAX, Duration::ZERO),
             max_txn_ops: config.max_txn_ops,
             read_bytes_max: config.read_bytes_max,
         }
@@ -96,6 +112,16 @@ impl TxnHandler {
     pub fn forwarded_responses(&self) -> Budget {
         let lists = self.range_budget.large.clone();
         self.kv.responses.clone().with_overflow(lists)
+    }
+
+    /// Counts the lists of a transaction before it is routed: they may be 70 times as large as in the admitted message.
+    ///
+    /// Errors: OVERLOADED, without a wait, because the lists are already in memory.
+    pub fn admit_lists(&self, txn: &TxnRequest) -> Result<Permit, Status> {
+        // The forwarder may keep a copy.
+        let bytes = 2 * list_bytes(txn) as u64;
+        let permit = self.decoded_lists.try_acquire(bytes);
+        permit.ok_or_else(|| self.decoded_lists.overloaded(bytes))
     }
 
     /// Runs a transaction.

@@ -58,4 +58,6 @@ fn plain_writes_have_the_compact_form() {
         Command::put(b"k", b"v")
     );
     assert_eq!(command::delete(&"k".into(), None), Command::delete(b"k"));
+    // The etcd API accepts a delete of a longer key than a record may have.
+    assert!(!command::delete(&vec![0; 9000].into(), None).request().is_empty());
 }
