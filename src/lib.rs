@@ -41,7 +41,7 @@ pub mod internals {
     pub use crate::platform::{
         Accept, Accepted, Executor, Io, Platform, SimulatedExecutor, SimulatedNetwork, Transport, Work,
     };
-    pub use crate::raft::{Metrics, RaftHandle, ServerState};
+    pub use crate::raft::{RaftHandle, RaftStatus, ServerState};
 
     // Storage without Raft.
     pub use crate::data_dir::DataDir;

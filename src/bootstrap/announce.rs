@@ -18,7 +18,7 @@ use super::BootstrapError;
 use super::discovery::{RETRY_DELAY, WAIT_LOG_INTERVAL, identify, peer};
 use crate::config::Config;
 use crate::data_dir::{OlderCopy, PeerRecords, Peers, RecordError, StartRecord};
-use crate::raft::{MemberAddrs, Metrics, NodeId, PeerIdentity, RaftHandle, ServerState};
+use crate::raft::{MemberAddrs, NodeId, PeerIdentity, RaftHandle, RaftStatus, ServerState};
 
 /// Interval at which this member looks for members that have not recorded its start.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -259,7 +259,7 @@ impl Announcer {
 
     /// Connects to members at the addresses that they have announced. The leader also records these addresses in the
     /// membership.
-    async fn record_addrs(&self, raft: &RaftHandle, metrics: &Metrics) {
+    async fn record_addrs(&self, raft: &RaftHandle, metrics: &RaftStatus) {
         let known: BTreeMap<NodeId, &MemberAddrs> = metrics.members.iter().map(|m| (m.id, &m.node)).collect();
         for (id, peer_addr, client_addr) in self.identity.advertised_addrs() {
             let Some(node) = known.get(&id) else { continue };

@@ -9,7 +9,7 @@ use openraft::raft::Precondition;
 use super::errors::{AdminError, admin_error};
 use super::handle::RaftHandle;
 use super::state_machine::was_removed;
-use super::status::{MemberInfo, Metrics};
+use super::status::{MemberInfo, RaftStatus};
 use super::types::{MemberAddrs, NodeId};
 
 /// Maximum lag of a learner that is promoted, in log entries.
@@ -100,7 +100,7 @@ impl RaftHandle {
     /// Changes the membership, unless it has changed since `metrics`, for which the change was checked.
     async fn change(
         &self,
-        metrics: &Metrics,
+        metrics: &RaftStatus,
         change: ChangeMembers<NodeId, MemberAddrs>,
         retain: bool,
     ) -> Result<(), AdminError> {
@@ -115,7 +115,7 @@ impl RaftHandle {
     /// membership change could be committed. Waits at most one second.
     async fn check_majority(
         &self,
-        metrics: &Metrics,
+        metrics: &RaftStatus,
         added: &[NodeId],
         removed: &[NodeId],
     ) -> Result<(), AdminError> {

@@ -47,5 +47,5 @@ pub use log_writer::EXIT_LOG_FAILED;
 pub use network::{EXIT_REFUSED, PeerIdentity, PeerServer};
 pub use openraft::ServerState;
 pub use settings::RaftSettings;
-pub use status::{MemberInfo, Metrics};
+pub use status::{MemberInfo, RaftStatus};
 pub use types::{MemberAddrs, NodeId};

@@ -26,7 +26,7 @@ pub struct MemberInfo {
 
 /// State of Raft on this member.
 #[derive(Debug, Clone)]
-pub struct Metrics {
+pub struct RaftStatus {
     /// Current term.
     pub term: u64,
     /// Role of this member.
@@ -67,11 +67,11 @@ impl MetricsWatcher {
 
 impl RaftHandle {
     /// Returns the current state.
-    pub fn metrics(&self) -> Metrics {
+    pub fn metrics(&self) -> RaftStatus {
         self.to_metrics(self.raft.metrics().borrow_watched().clone())
     }
 
-    fn to_metrics(&self, m: RaftMetrics<TypeConfig>) -> Metrics {
+    fn to_metrics(&self, m: RaftMetrics<TypeConfig>) -> RaftStatus {
         let membership = m.membership_config.membership();
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
         let matched = |id: NodeId| {
@@ -80,7 +80,7 @@ impl RaftHandle {
                 .map(|r| r.get(&id).and_then(|l| l.as_ref()).map_or(0, |l| l.index))
         };
         let index = |id: &Option<LogId>| id.map_or(0, |id| id.index);
-        Metrics {
+        RaftStatus {
             term: m.current_term,
             role: m.state,
             leader: m

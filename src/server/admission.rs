@@ -137,12 +137,17 @@ impl Budget {
     /// Errors: OVERLOADED with a retry delay; nothing was proposed.
     pub async fn acquire(&self, bytes: u64, until: Instant) -> Result<Permit, Status> {
         let until = until.min(Instant::now() + self.wait);
-        self.acquire_by(bytes, until).await.ok_or_else(|| self.overloaded(bytes))
+        self.acquire_by(bytes, until)
+            .await
+            .ok_or_else(|| self.overloaded(bytes))
     }
 
     /// Returns the error for a request whose `bytes` are not free.
     pub fn overloaded(&self, bytes: u64) -> Status {
-        let what = format!("{} bytes of {} in flight, {bytes} requested", self.total, self.name);
+        let what = format!(
+            "{} bytes of {} in flight, {bytes} requested",
+            self.total, self.name
+        );
         errors::overloaded(&self.node, &what, RETRY_AFTER)
     }
 

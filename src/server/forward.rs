@@ -96,7 +96,7 @@ impl Forwarder {
     /// Errors: STOPPING; NO_LEADER; NOT_LEADER if the call may not be forwarded; TIMED_OUT.
     pub fn route(&self, access: Access, call: &CallContext) -> Result<Route, Status> {
         let node = &self.node;
-        node.check_admission()?;
+        node.check_not_stopping()?;
         if access == Access::Local {
             return Ok(Route::Local);
         }
@@ -342,7 +342,10 @@ fn connection_error(node: &str, term: u64, leader: &LeaderHint, access: Access, 
         return errors::not_leader(node, term, Some(leader.clone()));
     }
     if status.code() == Code::Unimplemented {
-        let text = format!("the leader at {} does not support this call; upgrade all members", leader.endpoint);
+        let text = format!(
+            "the leader at {} does not support this call; upgrade all members",
+            leader.endpoint
+        );
         return errors::refused(Reason::InvalidState, &text);
     }
     // The timeouts of the connection may expire before the deadline of the call.
@@ -399,7 +402,10 @@ mod tests {
     #[test]
     fn an_older_leader_refuses_a_new_method() {
         let write = client_error(Access::LeaderWrite, &Status::unimplemented(""));
-        assert_eq!((write.reason, write.proposed), (Some(Reason::InvalidState), Some(false)));
+        assert_eq!(
+            (write.reason, write.proposed),
+            (Some(Reason::InvalidState), Some(false))
+        );
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::certificates::Certificates;
 use crate::config::Config;
 use crate::data_dir::Identity;
 use crate::metrics::LEADER_CHANGES;
-use crate::raft::{MemberAddrs, Metrics, NodeId, RaftHandle, ReadError};
+use crate::raft::{MemberAddrs, NodeId, RaftHandle, RaftStatus, ReadError};
 use crate::storage::{Store, StoreError};
 
 /// Minimum interval between updates of the leader, because the metrics of Raft change with each write.
@@ -53,8 +53,8 @@ pub struct LeaderInfo {
     pub leader_peer_addr: Option<String>,
 }
 
-impl From<&Metrics> for LeaderInfo {
-    fn from(metrics: &Metrics) -> Self {
+impl From<&RaftStatus> for LeaderInfo {
+    fn from(metrics: &RaftStatus) -> Self {
         let leader = metrics.leader.as_ref();
         Self {
             term: metrics.term,
@@ -115,7 +115,7 @@ impl NodeState {
     }
 
     /// Checks that this node accepts requests. Errors: STOPPING (proposed=false).
-    pub fn check_admission(&self) -> Result<(), Status> {
+    pub fn check_not_stopping(&self) -> Result<(), Status> {
         if self.stopping.load(Ordering::Acquire) {
             Err(errors::stopping(&self.name))
         } else {
@@ -125,7 +125,7 @@ impl NodeState {
 
     /// Checks that this node accepts local reads. Errors: STOPPING; NOT_READY while it replays its log.
     pub fn check_local_read(&self) -> Result<(), Status> {
-        self.check_admission()?;
+        self.check_not_stopping()?;
         if self.ready.load(Ordering::Acquire) {
             Ok(())
         } else {

@@ -44,7 +44,9 @@ pub fn txn(txn: Txn, values: &[(Bytes, Bytes)]) -> Command {
             (Some(Operation::Put(put)), [(key, value)]) if *put == Put::default() => {
                 return Command::put(key, value);
             }
-            (Some(only @ Operation::DeleteRange(delete)), []) if *only == delete_key(&delete.key) && delete.key.len() as u64 <= KEY_BYTES_MAX => {
+            (Some(only @ Operation::DeleteRange(delete)), [])
+                if *only == delete_key(&delete.key) && delete.key.len() as u64 <= KEY_BYTES_MAX =>
+            {
                 return Command::delete(&delete.key);
             }
             _ => {}

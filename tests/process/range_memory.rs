@@ -124,7 +124,14 @@ fn transactions_that_wait_for_a_leader_share_one_budget() {
     block_on(async {
         let txn = Txn::new().when(vec![Compare::version("", CompareOp::Equal, 0); 99_000]);
         eventually("a refused transaction", SERVING_PATIENCE, || async {
-            let send = |_| async { connect(&cluster).await.txn(txn.clone()).await.unwrap_err().to_string() };
+            let send = |_| async {
+                connect(&cluster)
+                    .await
+                    .txn(txn.clone())
+                    .await
+                    .unwrap_err()
+                    .to_string()
+            };
             let errors = join_all((0..12).map(send)).await.concat();
             errors.contains("too many requests").then_some(()).ok_or(errors)
         })

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha::internals::{Index, IndexEntry, Metrics, ScanItem, ScanRange, ServerState, SuperVersion};
+use nezha::internals::{Index, IndexEntry, RaftStatus, ScanItem, ScanRange, ServerState, SuperVersion};
 use nezha_vlog::fs::CrashFs;
 use nezha_vlog::{Log, LogId, Payload, format};
 use rand::RngExt;
@@ -133,7 +133,7 @@ impl Invariants {
 
     /// R4, R8: a term never decreases, a log has no entry of a leader above its vote, and a new leader has all committed
     /// entries.
-    fn elections(&mut self, subject: &Subject<'_>, metrics: &Metrics, violations: &mut Violations<'_>) {
+    fn elections(&mut self, subject: &Subject<'_>, metrics: &RaftStatus, violations: &mut Violations<'_>) {
         let seen = self.seen.entry(subject.name.to_owned()).or_default();
         violations.unless(metrics.term >= seen.term, || {
             format!("R4: term decreased from {} to {}", seen.term, metrics.term)
@@ -407,7 +407,7 @@ fn files(subject: &Subject<'_>, violations: &mut Violations<'_>) {
 }
 
 /// I3, I4, I8, I12: the order of the counters of log and index, and the limit of the entry cache.
-fn order(subject: &Subject<'_>, metrics: &Metrics, violations: &mut Violations<'_>) -> Counters {
+fn order(subject: &Subject<'_>, metrics: &RaftStatus, violations: &mut Violations<'_>) -> Counters {
     // The counters grow while they are read. They are read in ascending order, so that growth never looks like a violation.
     let store = &subject.running.store;
     let log = store.log();

@@ -13,7 +13,7 @@ use nezha_api::v1::{
 use tonic::Status;
 
 use crate::config::{addr_problem, name_problem};
-use crate::raft::{AdminError, MemberAddrs, MemberInfo, Metrics, NodeId, RaftHandle};
+use crate::raft::{AdminError, MemberAddrs, MemberInfo, NodeId, RaftHandle, RaftStatus};
 use crate::server::admission::{Admitted, Reply};
 use crate::server::call_context::CallContext;
 use crate::server::node_state::NodeState;
@@ -179,7 +179,7 @@ impl ClusterHandler {
         call: CallContext,
     ) -> Reply<MemberListResponse> {
         if request.local {
-            let Metrics { members, leader, .. } = self.node.raft.metrics();
+            let RaftStatus { members, leader, .. } = self.node.raft.metrics();
             return Ok(self.list(&members, leader.map(|(id, _)| id)));
         }
         let members = self.agreed_members(&call).await?;

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::responses::{OperationResponse, OperationSlot, ResponseSender};
+use super::responses::{OperationSlot, QueuedResponse, ResponseSender};
 use crate::server::admission::Admitted;
 use crate::server::call_context::CallContext;
 use crate::server::kv::{KeyRead, KvHandler, TryRead};
@@ -73,10 +73,10 @@ async fn read(kv: Arc<KvHandler>, responses: ResponseSender, gets: Vec<Get>, rev
     }
 }
 
-fn get_response(slot: OperationSlot, read: Result<KeyRead, Status>) -> OperationResponse {
+fn get_response(slot: OperationSlot, read: Result<KeyRead, Status>) -> QueuedResponse {
     let reply = read.map(|read| {
         let response = pipeline_response::Result::Get(read.response);
         Admitted((read.revision, response), read.permit)
     });
-    OperationResponse::new(slot, reply)
+    QueuedResponse::new(slot, reply)
 }

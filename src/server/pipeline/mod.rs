@@ -36,7 +36,7 @@ use super::{Services, txn};
 use crate::storage::txn::CommandResult;
 use gets::Get;
 pub use responses::VALUE_BYTES_MAX;
-use responses::{OperationResponse, OperationSlot, ResponseSender, ResponseStream};
+use responses::{OperationSlot, QueuedResponse, ResponseSender, ResponseStream};
 
 /// Maximum number of operations in flight on one stream, including unread responses.
 const OPERATIONS_MAX: usize = 1024;
@@ -74,7 +74,7 @@ impl PipelineService for PipelineHandler {
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<ResponseStream>, Status> {
         let kv = &self.services.kv;
-        kv.node.check_admission()?;
+        kv.node.check_not_stopping()?;
         let Ok(open) = self.slots.clone().try_acquire_owned() else {
             let what = format!("{PIPELINES_MAX} pipelines are open");
             return Err(errors::overloaded(&kv.node.name, &what, RETRY_AFTER));
@@ -197,13 +197,13 @@ impl Reader {
                         slot,
                     });
                 }
-                Err(status) => self.responses.send(OperationResponse::new(slot, Err(status))),
+                Err(status) => self.responses.send(QueuedResponse::new(slot, Err(status))),
             },
             operation => {
                 let (services, responses) = (self.services.clone(), self.responses.clone());
                 tokio::spawn(async move {
                     let reply = serve_unary(&services, access, operation, call).await;
-                    responses.send(OperationResponse::new(slot, reply));
+                    responses.send(QueuedResponse::new(slot, reply));
                 });
             }
         }
@@ -220,13 +220,13 @@ impl Reader {
         let (kv, responses) = (self.services.kv.clone(), self.responses.clone());
         let command = match command {
             Ok(command) => command,
-            Err(status) => return responses.send(OperationResponse::new(slot, Err(status))),
+            Err(status) => return responses.send(QueuedResponse::new(slot, Err(status))),
         };
         let has_space = kv.has_space(&command);
         let proposing = kv.propose(command, call, move |result| {
             let result = result.and_then(|result| result.map_err(refusal_status));
             let reply = result.map(|result| (result.revision, outcome(&result)).into());
-            responses.send(OperationResponse::new(slot, reply));
+            responses.send(QueuedResponse::new(slot, reply));
         });
         if has_space {
             proposing.await;

@@ -30,7 +30,7 @@ pub struct OperationSlot {
 }
 
 /// Response to one operation.
-pub struct OperationResponse {
+pub struct QueuedResponse {
     id: u64,
     revision: u64,
     response: pipeline_response::Result,
@@ -39,7 +39,7 @@ pub struct OperationResponse {
     slot: OwnedSemaphorePermit,
 }
 
-impl OperationResponse {
+impl QueuedResponse {
     /// Creates the response to an operation from its revision and result, or from its error.
     pub fn new(slot: OperationSlot, reply: Reply<(u64, pipeline_response::Result)>) -> Self {
         let reply = reply.and_then(|reply| match &reply.0 {
@@ -73,7 +73,7 @@ impl OperationResponse {
 
 const QUEUE_EMPTY: u64 = u64::MAX;
 
-type Queued = Result<OperationResponse, Status>;
+type Queued = Result<QueuedResponse, Status>;
 
 /// Sender of the response stream, which ends when the last clone is dropped.
 #[derive(Clone)]
@@ -97,7 +97,7 @@ struct ResponseQueue {
 
 impl ResponseSender {
     /// Queues a response. Does not block; the slots of operations limit the length of the queue.
-    pub fn send(&self, response: OperationResponse) {
+    pub fn send(&self, response: QueuedResponse) {
         self.shared.sent.fetch_add(1, Ordering::Relaxed);
         // The client may have disconnected.
         let _ = self.queue.send(Ok(response));
@@ -258,14 +258,14 @@ mod tests {
     use super::*;
     use crate::server::admission::Budget;
 
-    fn response(budget: &Budget, slots: &Arc<Semaphore>) -> OperationResponse {
+    fn response(budget: &Budget, slots: &Arc<Semaphore>) -> QueuedResponse {
         let slot = OperationSlot {
             id: 1,
             call: CallMetrics::start("", Instant::now()),
             permit: slots.clone().try_acquire_owned().unwrap(),
         };
         let done = pipeline_response::Result::Put(PutResponse::default());
-        OperationResponse::new(slot, Ok(Admitted((1, done), budget.try_acquire(100))))
+        QueuedResponse::new(slot, Ok(Admitted((1, done), budget.try_acquire(100))))
     }
 
     /// Regression: the responses to a client that did not read them kept their bytes in the budget until it

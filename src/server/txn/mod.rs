@@ -102,7 +102,12 @@ impl TxnHandler {
             node: kv.node.clone(),
             kv,
             range_budget: RangeBudget::new(&config.name, config.admission_timeout),
-            decoded_lists: Budget::new("decoded transactions", &config.name, DECODED_BYTES_MAX, Duration::ZERO),
+            decoded_lists: Budget::new(
+                "decoded transactions",
+                &config.name,
+                DECODED_BYTES_MAX,
+                Duration::ZERO,
+            ),
             max_txn_ops: config.max_txn_ops,
             read_bytes_max: config.read_bytes_max,
         }
