@@ -102,8 +102,8 @@ class TestPrograms:
                 package = pathlib.Path(message["manifest_path"]).parent
                 self.found[package.relative_to(ROOT).as_posix(), message["target"]["name"]] = message["executable"]
 
-    def run(self, section, package, target, *words):
-        section.run(self.found[package, target], *words, cwd=ROOT / package, NEZHA_BIN_DIR=str(PROGRAMS))
+    def run(self, section, package, target, *words, **env):
+        section.run(self.found[package, target], *words, cwd=ROOT / package, NEZHA_BIN_DIR=str(PROGRAMS), **env)
 
 
 TESTS = TestPrograms()
@@ -156,18 +156,21 @@ def simulation(section, options):
 
 def process(section, options):
     for program in PROCESS:
-        TESTS.run(section, *program, "--test-threads=3")
+        TESTS.run(section, *program, "--test-threads=3", **({"NEZHA_TEST_ALL": "1"} if options.all else {}))
 
 
 def faults(section, options):
     part = ["--seconds", 300]
     if not options.all:
         part = ["--seconds", 75, "--pick", 5, "--also", "older-copy,remove-live,log-output"]
+    # The control run of the section `bugs` has no history.
+    part += ["--kvd-option=--history=on", "--kvd-option=--history-bytes-max=16MiB"]
     section.run(TOOLS / "nezha-jepsen", "run", "--quiet", "--tls", "--kvd", PROGRAMS / "kvd", "--dir", "target/jepsen", *part)
 
 
 def bugs(section, options):
-    part = [] if options.all else ["--pick", 1]
+    # On a loaded machine, read-index-reused and skip-crc have needed up to four of the default five minutes.
+    part = ["--minutes", 12] + ([] if options.all else ["--pick", 1])
     section.run(TOOLS / "nezha-jepsen", "bugs", "--dir", "target/jepsen-bugs", *part)
 
 

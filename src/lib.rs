@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 mod bootstrap;
+mod compactor;
 mod config;
 mod data_dir;
 mod gc;
@@ -33,7 +34,7 @@ pub use offline::{DumpFormat, OfflineError, Recovered, check, dump, recover};
 /// Parts of the node for `benches/baselines` and `jepsen/sim`. This interface is not stable.
 pub mod internals {
     // Configuration and console output.
-    pub use crate::config::{GcMode, parse_bytes};
+    pub use crate::config::{GcMode, HistoryConfig, HistoryMode, Retention, parse_bytes};
     pub use nezha_api::{errln, outln};
 
     // A node, its Raft, and the interfaces that a simulation replaces.
@@ -46,6 +47,7 @@ pub mod internals {
     // Storage without Raft.
     pub use crate::data_dir::DataDir;
     pub use crate::gc::rewrite;
+    pub use crate::storage::history::HistoryReader;
     pub use crate::storage::{
         ApplyContext, HashOptions, Store, StoreError, StoreOptions, SuperVersion, ValueReader, command,
     };

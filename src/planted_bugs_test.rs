@@ -91,3 +91,14 @@ fn snapshot_misses_last_is_caught() {
         "raft::raft_test::an_installed_snapshot_is_the_senders_state",
     );
 }
+
+#[test]
+fn bugs_of_the_history_are_caught() {
+    let model_test = "storage::metamorphic_test::replicas_with_different_settings_are_equal";
+    is_caught("snapshot-misses-history", model_test);
+    is_caught("history-bytes-kept", model_test);
+    is_caught(
+        "bucket-dropped-under-reader",
+        "storage::history::history_test::counterexamples::case_10_a_long_scan_survives_the_drop_of_its_bucket",
+    );
+}

@@ -136,6 +136,10 @@ pub enum Command {
     Del(cmd::del::DelArgs),
     /// List keys and values in key order
     Scan(cmd::scan::ScanArgs),
+    /// List the past versions of a key
+    History(cmd::history::HistoryArgs),
+    /// Drop the history before a revision
+    Compact(cmd::compact::CompactArgs),
     /// Compare keys, and run one of two lists of requests atomically
     Txn(cmd::txn::TxnArgs),
     /// Grant, renew, list and revoke leases, which delete their keys when they end

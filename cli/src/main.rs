@@ -7,6 +7,7 @@ mod context;
 mod encoding;
 mod error;
 mod output;
+mod past;
 mod tls;
 
 use std::process::ExitCode;
@@ -32,6 +33,7 @@ async fn main() -> ExitCode {
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let writes = match &cli.command {
         Command::Put(_)
+        | Command::Compact(_)
         | Command::Del(_)
         | Command::Txn(_)
         | Command::Member(_)
@@ -40,6 +42,7 @@ async fn main() -> ExitCode {
         Command::Lease(command) => command.writes(),
         Command::Gc(command) => command.writes(),
         Command::Get(_)
+        | Command::History(_)
         | Command::Scan(_)
         | Command::Health(_)
         | Command::Status(_)
@@ -89,6 +92,8 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Get(args) => cmd::get::run(context, args).await,
         Command::Del(args) => cmd::del::run(context, args).await,
         Command::Scan(args) => cmd::scan::run(context, args).await,
+        Command::History(args) => cmd::history::run(context, args).await,
+        Command::Compact(args) => cmd::compact::run(context, args).await,
         Command::Txn(args) => cmd::txn::run(context, args).await,
         Command::Lease(command) => cmd::lease::run(context, command).await,
         Command::Health(args) => cmd::health::run(context, args).await,

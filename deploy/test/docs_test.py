@@ -17,7 +17,7 @@ import time
 
 from engine import COMPOSE, EVERYTHING, ROOT, Failed, require, run
 
-FILES = ["docs/quickstart.md", "docs/failures.md", "docs/recovery.md"]
+FILES = ["docs/quickstart.md", "docs/history.md", "docs/failures.md", "docs/recovery.md"]
 # A separate project and subnet, so that the test does not affect a running cluster.
 PROJECT, SUBNET, IMAGE = "nezha-docs", "10.239.81.0/24", "nezha:dev"
 SERVES = "The cluster is ready"

@@ -121,6 +121,7 @@ impl Options {
             log_segment_bytes,
             log_cache_bytes,
             index_cache_bytes,
+            history: self.history.check()?,
             gc: self.gc.unwrap_or(GcMode::Auto),
             space_amplification_max_per_mille: per_mille(self.space_amplification_max.unwrap_or(2.0))?,
             space_floor_bytes,

@@ -5,6 +5,7 @@
 
 mod check;
 mod error;
+mod history;
 mod memory;
 mod options;
 mod tls;
@@ -19,6 +20,7 @@ use clap::ValueEnum;
 
 pub use check::{addr_problem, name_problem};
 pub use error::ConfigError;
+pub use history::{HISTORY_BYTES_MIN, HistoryConfig, HistoryMode, HistoryOptions, Retention};
 pub use options::{Options, parse_bytes};
 pub use tls::{PortTls, TlsOptions};
 
@@ -131,6 +133,8 @@ pub struct Config {
     pub log_cache_bytes: u64,
     /// Cache of index blocks, bytes; default a quarter of the memory, divided by the number of nodes that share it.
     pub index_cache_bytes: u64,
+    /// Which past revisions the cluster keeps while this node is the leader.
+    pub history: HistoryConfig,
     /// When gc runs; default auto.
     pub gc: GcMode,
     /// Limit on space amplification: bytes of log and values per 1000 live bytes; default 2000, range 1100 to 100,000.

@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
-use nezha_values::gc_plan::KeyRange;
+use nezha_values::gc_plan::{KeyRange, LEVEL_HISTORY};
 use nezha_vlog::SegmentId;
 
 use super::key_batch::KeyBatch;
+use crate::storage::history::HistoryReader;
 use crate::storage::index::{IndexEntry, ScanItem, ScanRange};
 use crate::storage::{StoreError, SuperVersion};
 
@@ -39,6 +40,8 @@ pub(super) enum SearchEvent {
         key: Bytes,
         /// Its entry, which refers to an input.
         entry: IndexEntry,
+        /// For a value of the history, the revision of the change that has replaced it.
+        replaced_at: Option<u64>,
     },
 }
 
@@ -55,10 +58,17 @@ pub(super) fn find_live(
     lookup_cost: u64,
     visit: &mut dyn FnMut(SearchEvent) -> ControlFlow<()>,
 ) -> Result<(), StoreError> {
+    // A segment of the history has no current values.
+    let is_history = |id: SegmentId| {
+        super_version
+            .values()
+            .get(id)
+            .is_some_and(|segment| segment.summary().level == LEVEL_HISTORY)
+    };
     let live = super_version.index().live_bytes();
     let inputs: BTreeSet<SegmentId> = inputs
         .iter()
-        .filter(|id| live.contains_key(id))
+        .filter(|id| live.contains_key(id) && !is_history(**id))
         .copied()
         .collect();
     if inputs.is_empty() {
@@ -82,6 +92,42 @@ pub(super) fn find_live(
         }
     }
     Ok(())
+}
+
+/// Calls `visit` with each old index entry in `bucket` that refers to one of `inputs`, in the order of the history, until it breaks.
+pub(super) fn find_in_bucket(
+    super_version: &SuperVersion,
+    inputs: &BTreeSet<SegmentId>,
+    bucket: u64,
+    visit: &mut dyn FnMut(SearchEvent) -> ControlFlow<()>,
+) -> Result<(), StoreError> {
+    super_version.index().with_view(|view| {
+        let mut buckets = view.state().history.buckets.iter().map(|bucket| bucket.first);
+        let end = buckets.find(|first| *first > bucket).unwrap_or(u64::MAX);
+        for (count, change) in (1..).zip(HistoryReader::new(view).changes(bucket..end)) {
+            let change = change?;
+            let progress = (count % SCAN_ENTRIES == 0)
+                .then_some(SearchEvent::Progress(SCAN_ENTRIES * SCANNED_ENTRY_BYTES));
+            let live = change
+                .old
+                .filter(|old| refers_to(old, inputs))
+                .map(|entry| SearchEvent::Live {
+                    // A copy: the key must not keep its whole block in memory.
+                    key: Bytes::copy_from_slice(&change.key),
+                    entry,
+                    replaced_at: Some(change.revision),
+                });
+            if progress
+                .into_iter()
+                .chain(live)
+                .try_for_each(&mut *visit)
+                .is_break()
+            {
+                break;
+            }
+        }
+        Ok(())
+    })?
 }
 
 /// Returns whether looking up each record of `inputs` is cheaper than a scan of the index.
@@ -164,7 +210,11 @@ fn look_up(
         let bytes = keys.iter().map(|key| key.len() as u64 + ENTRY_BYTES).sum();
         let live = keys.into_iter().zip(entries).filter_map(|(key, entry)| {
             let entry = entry.filter(|entry| refers_to(entry, inputs))?;
-            Some(SearchEvent::Live { key, entry })
+            Some(SearchEvent::Live {
+                key,
+                entry,
+                replaced_at: None,
+            })
         });
         if std::iter::once(SearchEvent::Progress(bytes))
             .chain(live)
@@ -193,7 +243,11 @@ fn scan(
             flow = visit(SearchEvent::Progress(SCAN_ENTRIES * SCANNED_ENTRY_BYTES));
         }
         if flow.is_continue() && refers_to(&entry, inputs) {
-            flow = visit(SearchEvent::Live { key, entry });
+            flow = visit(SearchEvent::Live {
+                key,
+                entry,
+                replaced_at: None,
+            });
         }
         flow
     };

@@ -1,6 +1,6 @@
 //! Garbage collection of one node, and the write stalls that keep its files below their space limit.
 //!
-//! [`GcWorker`] plans and runs one job at a time. A job copies the live records of some segments into sorted segments, so
+//! [`GcWorker`] plans and runs one job at a time. A job copies the live records of some segments into value segments, so
 //! that the old files can be deleted. Gc works on the files of this node only, and the planner is in the crate `nezha_values`.
 
 mod blocking_rate_limiter;

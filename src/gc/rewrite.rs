@@ -1,21 +1,21 @@
-//! Runs a gc job: copies the live records of its input segments to sorted segments, and relocates their keys.
+//! Runs a gc job: copies the live records of its input segments to value segments, and relocates their keys.
 //!
 //! The order of the steps makes it safe (I6):
 //! 1. Sync the copies.
-//! 2. Relocate each key whose index entry still points to the old record.
+//! 2. Relocate each key whose index entry still points to the old record. Repeat both steps for each bucket of the history.
 //! 3. Flush the index.
 //! 4. Mark the inputs as obsolete. They are deleted when no reader pins them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use nezha_values::SegmentWriter;
-use nezha_values::gc_plan::GcJob;
+use nezha_values::gc_plan::{GcJob, LEVEL_HISTORY};
 use nezha_vlog::SegmentId;
 
-use super::live_entries::{SearchEvent, find_live};
+use super::live_entries::{SearchEvent, find_in_bucket, find_live};
 use crate::storage::index::ValueLocation;
 use crate::storage::{Relocation, Store, StoreError, SuperVersion, ValueReader, ValueRow};
 
@@ -26,7 +26,7 @@ pub struct RewriteStats {
     pub records: u64,
     /// Bytes copied.
     pub bytes: u64,
-    /// Copied records that were garbage at once, because a client overwrote the key during the job.
+    /// Copied records that were garbage at once, because a client overwrote the key or compacted the history during the job.
     pub overtaken: u64,
     /// The job was not stopped early, and its inputs are obsolete now.
     pub finished: bool,
@@ -65,47 +65,33 @@ pub fn rewrite(
     store.set_gc_output(job.copy_bytes);
     let mut rewriter = Rewriter {
         store,
-        super_version: super_version.as_ref(),
+        super_version: &super_version,
         level: job.output_level,
         split_keys: &job.split_keys,
         output: None,
         output_bytes_left: job.copy_bytes,
+        replaced_at: VecDeque::new(),
         relocations: Vec::new(),
         stats: RewriteStats::default(),
         store_replaced: false,
     };
-    let mut records = ValueReader::new(Arc::clone(&super_version));
-    let mut flow = Ok(ControlFlow::Continue(()));
-    let mut visit = |found| {
-        flow = match found {
-            SearchEvent::Progress(bytes) => Ok(on_step(GcStep::Search(bytes))),
-            SearchEvent::Live { key, entry } => {
-                records.push(key, entry);
-                rewriter.copy_ready(&mut records, on_step)
-            }
-        };
-        if matches!(flow, Ok(ControlFlow::Continue(()))) {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
-    };
-    let lookup_cost = store.options().gc_lookup_cost;
-    find_live(
-        &super_version,
-        &inputs,
-        job.key_ranges.as_deref(),
-        lookup_cost,
-        &mut visit,
-    )?;
-    if matches!(flow, Ok(ControlFlow::Continue(()))) {
-        records.submit();
-        flow = rewriter.copy_ready(&mut records, on_step);
+    let (key_ranges, lookup_cost) = (job.key_ranges.as_deref(), store.options().gc_lookup_cost);
+    let mut flow = rewriter.copy_found(on_step, |visit| {
+        find_live(&super_version, &inputs, key_ranges, lookup_cost, visit)
+    })?;
+    // The history comes last, because it receives the index entries that clients have replaced in the meantime.
+    (rewriter.level, rewriter.split_keys) = (LEVEL_HISTORY, &[]);
+    let mut last_bucket = 0;
+    while flow.is_continue()
+        && let Some(bucket) = store.next_bucket_in(&super_version, &inputs, last_bucket)
+    {
+        flow = rewriter.copy_found(on_step, |visit| {
+            find_in_bucket(&super_version, &inputs, bucket, visit)
+        })?;
+        last_bucket = bucket;
     }
-    let flow = flow?;
-    rewriter.finish_output()?;
     let mut stats = rewriter.stats;
-    if flow.is_continue() && !rewriter.store_replaced {
+    if flow.is_continue() {
         stats.finished = store.mark_obsolete(&super_version, inputs)?;
     }
     Ok(stats)
@@ -114,13 +100,15 @@ pub fn rewrite(
 /// A running job.
 struct Rewriter<'a> {
     store: &'a Store,
-    super_version: &'a SuperVersion,
+    super_version: &'a Arc<SuperVersion>,
     level: u8,
     /// Keys at which a new output segment starts, ascending, without those already passed.
     split_keys: &'a [Bytes],
     output: Option<(SegmentId, SegmentWriter)>,
     /// Upper bound of the bytes that the job still has to write.
     output_bytes_left: u64,
+    /// For each record that is being read, as in [`Relocation`].
+    replaced_at: VecDeque<Option<u64>>,
     relocations: Vec<Relocation>,
     stats: RewriteStats,
     /// An installed snapshot has replaced the store.
@@ -134,6 +122,42 @@ impl Drop for Rewriter<'_> {
 }
 
 impl Rewriter<'_> {
+    /// Copies and relocates the records that `search` finds. Breaks if the job must stop.
+    fn copy_found(
+        &mut self,
+        on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
+        search: impl FnOnce(&mut dyn FnMut(SearchEvent) -> ControlFlow<()>) -> Result<(), StoreError>,
+    ) -> Result<ControlFlow<()>, StoreError> {
+        let mut records = ValueReader::new(Arc::clone(self.super_version));
+        let mut flow = Ok(ControlFlow::Continue(()));
+        search(&mut |found| {
+            flow = match found {
+                SearchEvent::Progress(bytes) => Ok(on_step(GcStep::Search(bytes))),
+                SearchEvent::Live {
+                    key,
+                    entry,
+                    replaced_at,
+                } => {
+                    records.push(key, entry);
+                    self.replaced_at.push_back(replaced_at);
+                    self.copy_ready(&mut records, on_step)
+                }
+            };
+            *flow.as_ref().unwrap_or(&ControlFlow::Break(()))
+        })?;
+        let mut flow = flow?;
+        if flow.is_continue() {
+            records.submit();
+            flow = self.copy_ready(&mut records, on_step)?;
+        }
+        self.finish_output()?;
+        Ok(if self.store_replaced {
+            ControlFlow::Break(())
+        } else {
+            flow
+        })
+    }
+
     /// Copies the records that the reader returns without further input.
     fn copy_ready(
         &mut self,
@@ -154,6 +178,7 @@ impl Rewriter<'_> {
 
     fn copy(&mut self, row: ValueRow) -> Result<(), StoreError> {
         let ValueRow { key, entry, record } = row;
+        let replaced_at = self.replaced_at.pop_front().flatten();
         let (ValueLocation::At(from), Some(record)) = (entry.location, record) else {
             return Ok(());
         };
@@ -167,7 +192,12 @@ impl Rewriter<'_> {
             writer.append(&record)
         };
         let to = to.map_err(|e| StoreError::values(self.super_version.values().dir(), e))?;
-        self.relocations.push(Relocation { key, from, to });
+        self.relocations.push(Relocation {
+            key,
+            replaced_at,
+            from,
+            to,
+        });
         self.stats.records += 1;
         self.stats.bytes += record.len() as u64;
         let segment_bytes = self.store.options().value_segment_bytes;

@@ -81,6 +81,9 @@ impl GcWorker {
                     Ok(space) => {
                         self.report_changes(&before, &space);
                         self.store.set_accepts_appends(space.disk.accepts_appends());
+                        self.store
+                            .available_bytes
+                            .store(space.disk.available_bytes(), Ordering::Relaxed);
                         self.write_controller.update(space);
                         needed = needed_rate(write_rate.per_second(), space.pressure);
                     }
@@ -138,7 +141,8 @@ impl GcWorker {
             let stats = store.segment_stats(purgeable)?;
             let full = store.log().disk_full().is_some();
             Ok(Space {
-                pressure: automatic.then(|| pressure(&stats.segments, stats.usage, &limits)),
+                pressure: automatic
+                    .then(|| pressure(&stats.segments, stats.usage, &stats.reserve_history(&limits))),
                 paused,
                 disk: Disk { full, ..disk }.with_free_bytes(store.disk_space()?.free),
                 unstalled_bytes_per_second,

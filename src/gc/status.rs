@@ -2,11 +2,13 @@
 
 use std::sync::atomic::Ordering;
 
+use nezha_api::v1::HistoryStatus;
 use nezha_values::gc_plan::{Debt, SegmentStat, debt};
 
 use super::worker::{GcWorker, Progress};
 use super::write_stall::{Space, WriteStalls};
 use crate::rate_limiter::UNBOUNDED;
+use crate::storage::history::HistoryReader;
 use crate::storage::{PinnedBy, StoreError, StoreStats};
 
 /// Sizes of all files in one level.
@@ -62,8 +64,10 @@ pub struct Status {
     pub paused: bool,
     /// A requested run ([`GcWorker::run_now`]) has not finished yet.
     pub requested: bool,
-    /// Sealed log segments, sorted runs, the bottom run.
-    pub levels: [LevelStats; 3],
+    /// Sealed log segments, sorted runs, the bottom run, segments of the history.
+    pub levels: [LevelStats; 4],
+    /// Revisions and size of the history.
+    pub history: HistoryStatus,
     /// Length of all log and value files in bytes.
     pub file_bytes: u64,
     /// Bytes of live records in them.
@@ -97,11 +101,23 @@ impl GcWorker {
         let StoreStats {
             segments: stats,
             usage,
+            history_value_bytes,
             ..
         } = self.store.segment_stats(purgeable.index)?;
+        let history = self.store.index().with_view(|view| {
+            let state = view.state();
+            HistoryReader::new(view).start_ms().map(|start_ms| HistoryStatus {
+                bytes_max: state.history.bytes_max,
+                bytes: state.history.bytes(),
+                value_bytes: history_value_bytes,
+                oldest_revision: state.compacted().max(1),
+                revision: state.revision,
+                start_ms: if state.history.is_on() { start_ms } else { 0 },
+            })
+        })??;
         let pinned = self.store.pinned_segments();
         let corrupt = self.store.corruption().quarantined();
-        let mut levels = [LevelStats::default(); 3];
+        let mut levels = [LevelStats::default(); 4];
         for stat in &stats {
             let level = &mut levels[usize::from(stat.level)];
             level.files += 1;
@@ -148,6 +164,7 @@ impl GcWorker {
             paused: state.paused,
             requested: state.requested,
             levels,
+            history,
             file_bytes: usage.file_bytes,
             live_bytes: usage.live_bytes,
             running,

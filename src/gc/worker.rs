@@ -177,27 +177,30 @@ impl GcWorker {
         state.last_error = Some(error.to_string());
     }
 
-    /// Returns the limits for planning the next job; `None` if no job may start.
-    fn job_limits(&self) -> Option<Limits> {
+    /// Returns the function that adapts the limits for the next job; `None` if no job may start.
+    fn job_limits(&self) -> Option<fn(&Limits) -> Limits> {
         let state = self.state();
         match (state.paused, state.requested, self.settings.automatic) {
             (true, _, _) | (false, false, false) => None,
-            (false, _, _) if self.write_controller.space().disk.low => {
-                Some(self.settings.limits.disk_almost_full())
-            }
-            (false, true, _) => Some(self.settings.limits.manual()),
-            (false, false, true) => Some(self.settings.limits.clone()),
+            (false, _, _) if self.write_controller.space().disk.low => Some(Limits::disk_almost_full),
+            (false, true, _) => Some(Limits::manual),
+            (false, false, true) => Some(Limits::clone),
         }
     }
 
     /// Plans and runs one job. Returns false if no limit is exceeded.
-    async fn run_next_job(self: &Arc<Self>, limits: Limits) -> Result<bool, JobError> {
+    async fn run_next_job(self: &Arc<Self>, adapt: fn(&Limits) -> Limits) -> Result<bool, JobError> {
+        let limits = self.settings.limits.clone();
         let purgeable = self.purgeable().index;
         let store = self.store.clone();
         let executor = store.executor().clone();
         let planned = executor.spawn_blocking(move || -> Result<Option<(GcJob, u64)>, StoreError> {
             let stats = store.segment_stats(purgeable)?;
-            let job = plan(&stats.segments, stats.usage, &limits);
+            let job = plan(
+                &stats.segments,
+                stats.usage,
+                &adapt(&stats.reserve_history(&limits)),
+            );
             Ok(job.map(|job| (job, stats.store)))
         });
         let Some((job, store_number)) = planned.await?? else {

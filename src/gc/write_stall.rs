@@ -46,6 +46,15 @@ impl Disk {
         }
     }
 
+    /// Returns the free bytes that puts may use.
+    pub fn available_bytes(&self) -> u64 {
+        if self.low {
+            0
+        } else {
+            self.free_bytes.saturating_sub(self.reserve_bytes)
+        }
+    }
+
     /// Whether deletes are admitted: they may use the first quarter of the reserve.
     fn accepts_deletes(&self) -> bool {
         !self.full && self.free_bytes >= self.reserve_bytes - self.reserve_bytes / 4

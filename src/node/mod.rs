@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use crate::bootstrap::BootstrapError;
 use crate::bootstrap::announce::Announcer;
 use crate::bootstrap::{self, Established};
+use crate::compactor::Compactor;
 use crate::config::{Config, PortTls};
 use crate::data_dir::{DataDir, Identity};
 use crate::gc::{GcWorker, WriteController};
@@ -256,12 +257,21 @@ impl Node {
         let lessor = Lessor::new(state.raft.clone(), state.store.clone(), config.election_timeout);
         let lessor = Arc::new(lessor);
         tokio::spawn(lessor.clone().run());
+        let compactor = Compactor::new(
+            config.history,
+            state.raft.clone(),
+            state.store.clone(),
+            gc.write_controller().clone(),
+        );
+        let compactor = Arc::new(compactor);
+        tokio::spawn(compactor.clone().run());
         let services = Services::new(
             &config,
             &parts.version,
             &state,
             gc.clone(),
             lessor,
+            compactor,
             net.dialer.clone(),
         );
         let services = Arc::new(services);

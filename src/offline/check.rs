@@ -8,15 +8,17 @@ use nezha_vlog::format::{FrameKind, segment_path};
 use nezha_vlog::inspect::{self, Item};
 use nezha_vlog::{LogId, SegmentId};
 
+use super::check_history::check_history;
 use super::records::Records;
-use super::{CheckReport, IndexReport, LogReport, OfflineError, StoppedNode, ValuesReport};
+use super::{CheckReport, HistoryReport, IndexReport, LogReport, OfflineError, StoppedNode, ValuesReport};
 use crate::storage::index::{AppliedState, IndexEntry, IndexError, ScanItem, ScanRange, ValueLocation};
 use crate::storage::{LogFacts, check_order, check_segments};
 
 /// Verifies all files in the data directory of a stopped node, without changing them.
 ///
-/// Checks all frames, records and checksums of the log and of the sorted value segments, the record of each index entry
-/// (same key and log index), and the totals that the index stores: keys, live bytes, and live bytes per segment.
+/// Checks all frames, records and checksums of the log and of the value segments, the record of each index entry
+/// (same key and log index), and the totals that the index stores: keys, live bytes, and live bytes per segment. Checks the
+/// history in the same way.
 /// Errors: the directory cannot be read at all. Corruption is in the report.
 /// Blocking: locks the directory and reads all files. Memory: constant.
 pub fn check(dir: &Path) -> Result<CheckReport, OfflineError> {
@@ -30,6 +32,7 @@ pub fn check(dir: &Path) -> Result<CheckReport, OfflineError> {
         log: LogReport::default(),
         values: ValuesReport::default(),
         index: IndexReport::default(),
+        history: HistoryReport::default(),
         problems: Vec::new(),
         problems_total: 0,
     };
@@ -212,7 +215,7 @@ fn check_index(
         }
         ControlFlow::Continue(())
     });
-    match scanned {
+    match scanned.and_then(|()| check_history(stopped.index.as_ref(), &mut records, &mut live, report)) {
         Ok(()) => compare_counts(&state, &found, &live, &stopped.index.live_bytes(), dir, report),
         // The totals of an incomplete scan are not comparable.
         Err(IndexError::Corruption { file, offset, reason }) => report.problem(&file, offset, reason),

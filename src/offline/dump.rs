@@ -11,7 +11,8 @@ use nezha_vlog::{Record, ValueRef};
 use serde::Serialize;
 
 use super::{OfflineError, StoppedNode};
-use crate::storage::index::{ScanItem, ScanRange, ValueLocation};
+use crate::storage::history::HistoryReader;
+use crate::storage::index::{IndexError, IndexView, ScanItem, ScanRange, ValueLocation};
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +23,7 @@ pub enum DumpFormat {
     JsonLines,
 }
 
-/// Writes all frames and records of the log, all records of the sorted value segments and all index entries to `out`.
+/// Writes all frames and records of the log, all records of the value segments, all index entries and the history to `out`.
 ///
 /// Keys are escaped. Values are printed as length and CRC-32. Corruption is printed where it occurs.
 /// Blocking: locks the directory and reads all files. Memory: constant.
@@ -71,10 +72,43 @@ pub fn dump(dir: &Path, format: DumpFormat, out: &mut dyn Write) -> Result<(), O
             ControlFlow::Continue(())
         }
     })?;
+    stopped
+        .index
+        .with_view(|view| print_history(view, &mut printer))??;
     match printer.failed {
         Some(error) => Err(error.into()),
         None => Ok(out.flush()?),
     }
+}
+
+fn print_history(view: &dyn IndexView, printer: &mut Printer<'_>) -> Result<(), IndexError> {
+    let history = &view.state().history;
+    if history.is_on() {
+        printer.line(&Line::History {
+            oldest_revision: history.compacted.max(1),
+            bytes: history.bytes(),
+            bytes_max: history.bytes_max,
+        });
+    }
+    for change in HistoryReader::new(view).changes(0..u64::MAX) {
+        let change = change?;
+        printer.line(&Line::Change {
+            revision: change.revision,
+            time_ms: change.time_ms,
+            op: if change.is_delete { "delete" } else { "put" },
+            key: change.key.escape_ascii().to_string(),
+            old: change.old.map(|entry| {
+                Box::new(index_line(ScanItem::Row {
+                    key: change.key,
+                    entry,
+                }))
+            }),
+        });
+        if printer.failed.is_some() {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// One line of the output.
@@ -142,6 +176,18 @@ enum Line {
         mod_revision: u64,
         version: u64,
         lease: i64,
+    },
+    History {
+        oldest_revision: u64,
+        bytes: u64,
+        bytes_max: u64,
+    },
+    Change {
+        revision: u64,
+        time_ms: u64,
+        op: &'static str,
+        key: String,
+        old: Option<Box<Line>>,
     },
 }
 
@@ -220,6 +266,28 @@ impl fmt::Display for Line {
                 write!(
                     f,
                     "index: applied {applied}, revision {revision}, {keys} keys, {live_bytes} live bytes, installed at {installed}"
+                )
+            }
+            Line::History {
+                oldest_revision,
+                bytes,
+                bytes_max,
+            } => write!(
+                f,
+                "history: from revision {oldest_revision}, {bytes} bytes, limit {bytes_max}"
+            ),
+            Line::Change {
+                revision,
+                time_ms,
+                op,
+                key,
+                old,
+            } => {
+                let old = old.as_ref().map_or_else(none, ToString::to_string);
+                write!(
+                    f,
+                    "{revision:>12} {op} \"{key}\" at {time_ms} ms, before: {}",
+                    old.trim_start()
                 )
             }
             Line::Entry {

@@ -2,6 +2,7 @@
 //! them; `kvd recover` turns them into a new cluster.
 
 mod check;
+mod check_history;
 mod dump;
 mod records;
 mod recover;
@@ -23,7 +24,7 @@ use crate::storage::index::{Index, IndexError, RocksIndex, RocksOptions};
 pub use check::check;
 pub use dump::{DumpFormat, dump};
 pub use recover::{Recovered, recover};
-pub use report::{CheckReport, IndexReport, LogReport, Problem, ValuesReport};
+pub use report::{CheckReport, HistoryReport, IndexReport, LogReport, Problem, ValuesReport};
 
 /// Error that prevents a command from reading a directory. Corruption in the files is not an error, but part of the
 /// report.

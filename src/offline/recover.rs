@@ -26,7 +26,7 @@ pub struct Recovered {
     pub last_index: u64,
 }
 
-/// Makes the member in `dir` the only member of a new cluster, with all its data and revisions.
+/// Makes the member in `dir` the only member of a new cluster, with all its data, revisions and history.
 ///
 /// After a crash at any point, kvd refuses to start until this has been run again.
 /// Errors: `NoNode` if `dir` contains no data of a member; errors of the store. Blocking: opens the store, some syncs.

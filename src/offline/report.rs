@@ -23,10 +23,12 @@ pub struct CheckReport {
     pub store: u64,
     /// The log.
     pub log: LogReport,
-    /// The sorted value segments.
+    /// The value segments.
     pub values: ValuesReport,
     /// The index.
     pub index: IndexReport,
+    /// The history.
+    pub history: HistoryReport,
     /// The first 1000 problems.
     pub problems: Vec<Problem>,
     /// Number of all problems.
@@ -56,7 +58,7 @@ pub struct LogReport {
     pub torn_bytes: u64,
 }
 
-/// Contents of the sorted value segments.
+/// Contents of the value segments.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct ValuesReport {
     /// Segments.
@@ -82,6 +84,17 @@ pub struct IndexReport {
     pub live_bytes_log: u64,
     /// Part of `live_bytes` in value segments.
     pub live_bytes_values: u64,
+}
+
+/// Contents of the history, counted change by change.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct HistoryReport {
+    /// Oldest revision that can be read.
+    pub oldest_revision: u64,
+    /// Number of puts and deletes.
+    pub changes: u64,
+    /// Their size with their old values, in bytes.
+    pub bytes: u64,
 }
 
 /// One corrupt file or inconsistency.
@@ -160,6 +173,15 @@ impl fmt::Display for CheckReport {
             index.live_bytes,
             index.live_bytes_log,
             index.live_bytes_values
+        )?;
+        let HistoryReport {
+            oldest_revision,
+            changes,
+            bytes,
+        } = self.history;
+        writeln!(
+            f,
+            "history  from revision {oldest_revision}, {changes} changes, {bytes} bytes"
         )?;
         for Problem { file, offset, reason } in &self.problems {
             writeln!(f, "PROBLEM  {} offset {offset}: {reason}", file.display())?;

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use tonic::metadata::MetadataMap;
 
 use super::catch_up_limiter::CatchUpLimiter;
+use super::clock::LogClock;
 use super::errors::{AdminError, ReadError, StartError, WriteError, leader_of};
 use super::log_reader::FirstCorruption;
 use super::log_storage::LogStore;
@@ -60,6 +61,7 @@ pub struct RaftHandle {
     pub(super) store: Arc<Store>,
     pub(super) network: NetworkFactory,
     reads: ReadIndex,
+    clock: Arc<LogClock>,
     durable_purge: watch::Receiver<Option<u64>>,
     purge_limit: PurgeLimit,
     corruption: FirstCorruption,
@@ -130,6 +132,7 @@ impl RaftHandle {
             store,
             network,
             reads,
+            clock: Arc::default(),
             durable_purge,
             purge_limit,
             corruption,
@@ -189,6 +192,10 @@ impl RaftHandle {
         let needed = command::needed_level(command.request());
         if needed > feature_level::FIRST && needed > self.store.index().state().feature_level {
             return done(Ok(Err(Refusal::FeatureLevel(needed))));
+        }
+        if self.clock.is_due() {
+            // Boxed, so that the future of other writes stays small.
+            Box::pin(self.clock.propose(&self.raft, &self.store)).await;
         }
         #[cfg(debug_assertions)]
         let store = self.store.clone();

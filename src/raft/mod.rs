@@ -6,6 +6,7 @@
 //! locations, once they are durable on this node) -> `state_machine` -> callback of the caller.
 
 mod catch_up_limiter;
+mod clock;
 mod codec;
 mod conflict;
 mod drop_on_blocking;
@@ -39,6 +40,7 @@ mod purge_test;
 #[cfg(test)]
 mod raft_test;
 
+pub use clock::{CLOCK_INTERVAL, clock_ms};
 pub use conflict::EXIT_CONFLICT;
 pub use errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
 pub use force_new_cluster::force_new_cluster;

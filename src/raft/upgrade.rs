@@ -29,12 +29,11 @@ impl RaftHandle {
                 .members
                 .iter()
                 .filter(|member| member.id != *self.raft.node_id());
-            let levels = join_all(
-                others
-                    .clone()
-                    .map(|member| self.network.feature_level(member.id, &member.node)),
-            )
-            .await;
+            let levels =
+                join_all(others.clone().map(|member| async {
+                    self.network.describe(member.id, &member.node).await.feature_level
+                }))
+                .await;
             let level = levels.iter().copied().fold(feature_level::supported(), u32::min);
             if level <= current() {
                 let older = others.zip(levels).filter(|(_, level)| *level <= current());

@@ -34,6 +34,7 @@ use std::sync::Arc;
 
 use nezha_api::client::Dialer;
 
+use crate::compactor::Compactor;
 use crate::config::{Config, PortTls};
 use crate::gc::GcWorker;
 use crate::lease::Lessor;
@@ -76,12 +77,14 @@ impl Services {
         node: &Arc<NodeState>,
         gc: Arc<GcWorker>,
         lessor: Arc<Lessor>,
+        compactor: Arc<Compactor>,
         dialer: Dialer,
     ) -> Self {
         let kv = Arc::new(KvHandler::new(
             config,
             node.clone(),
             gc.write_controller().clone(),
+            compactor,
         ));
         let hasher = Hasher::new(node.clone(), config.admission_timeout);
         let txn = Arc::new(TxnHandler::new(config, kv.clone()));

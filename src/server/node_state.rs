@@ -15,6 +15,7 @@ use crate::config::Config;
 use crate::data_dir::Identity;
 use crate::metrics::LEADER_CHANGES;
 use crate::raft::{MemberAddrs, NodeId, RaftHandle, RaftStatus, ReadError};
+use crate::storage::index::IndexError;
 use crate::storage::{Store, StoreError};
 
 /// Minimum interval between updates of the leader, because the metrics of Raft change with each write.
@@ -246,6 +247,9 @@ impl NodeState {
 
     /// Converts an error of the store to the error for the client, and marks corrupt files.
     pub fn store_error(&self, error: &StoreError) -> Status {
+        if let StoreError::Index(IndexError::Canceled) = error {
+            return errors::timed_out(&self.name, "the keys to be read");
+        }
         let StoreError::Corruption { file, offset, reason } = error else {
             tracing::error!(%error, "reading from the store failed");
             return errors::internal(

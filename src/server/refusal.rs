@@ -42,8 +42,17 @@ pub fn refusal_status(refusal: Refusal) -> Status {
             Reason::LimitExceeded,
             "response too large: limit 64 MiB of previous values; use smaller ranges, or do not request `prev_kv`",
         ),
-        Refusal::Compacted => (Reason::RevisionCompacted, "the store no longer has this revision"),
-        Refusal::FutureRevision => (Reason::RevisionInFuture, "this revision does not exist yet"),
+        Refusal::Compacted(oldest) => {
+            let text = format!(
+                "revision too old: the history starts at revision {}; to keep more, see --history of kvd",
+                oldest.max(1)
+            );
+            return errors::refused(Reason::RevisionCompacted, &text);
+        }
+        Refusal::FutureRevision(current) => {
+            let text = format!("this revision does not exist yet: the current one is {current}");
+            return errors::refused(Reason::RevisionInFuture, &text);
+        }
         Refusal::Alarm(AlarmType::Corrupt) => (Reason::CorruptCluster, CORRUPT_ALARM),
         Refusal::Alarm(_) => (
             Reason::NoSpace,

@@ -5,10 +5,10 @@
 
 use nezha_api::log::request::Request;
 
-/// Level of a new cluster, and of all entries without a request.
-pub const FIRST: u32 = 1;
+/// Level of a new cluster, and of all entries without a request. Level 1 had no history, and was never released.
+pub const FIRST: u32 = 2;
 /// Highest level that this build can apply.
-const LEVEL_MAX: u32 = 1;
+const LEVEL_MAX: u32 = 2;
 
 /// Data needs a newer build.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +43,9 @@ pub fn needed_by(request: &Request) -> u32 {
         | Request::LeaseRevoke(_)
         | Request::LeaseCheckpoint(_)
         | Request::Alarm(_)
+        | Request::ClockMs(_)
+        | Request::SetHistoryLimit(_)
+        | Request::Compact(_)
         | Request::RaiseFeatureLevel(_) => FIRST,
     }
 }

@@ -1,6 +1,7 @@
 //! Hashes the state of a key range, to compare replicas. Replicas with the same applied log have the same hash, wherever their
 //! values are stored.
 
+use std::cell::RefCell;
 use std::ops::ControlFlow;
 use std::time::Instant;
 
@@ -10,8 +11,10 @@ use sha2::{Digest, Sha256};
 use super::Store;
 use super::apply_barrier::PauseError;
 use super::error::StoreError;
+use super::history::HistoryReader;
 use super::super_version::SuperVersion;
-use crate::storage::index::{AppliedState, IndexEntry, ScanItem, ScanRange};
+use super::txn::{Refusal, check_revision};
+use crate::storage::index::{IndexEntry, IndexView, ScanRange};
 
 /// Key range and log index of a hash.
 #[derive(Debug, Clone)]
@@ -26,10 +29,14 @@ pub struct HashOptions {
     pub keys_only: bool,
     /// Maximum number of keys; 0: unlimited.
     pub keys_max: u64,
+    /// Revision at which the keys are read, and at which the hashed history ends; 0: the current one.
+    pub revision: u64,
+    /// Also hash the changes of all keys from this revision on, about `keys_max` of them; 0: none.
+    pub history_start: u64,
 }
 
 /// Hash of a key range, and the state that it covers.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RangeHash {
     /// Log index of the hashed state.
     pub applied_index: u64,
@@ -43,6 +50,10 @@ pub struct RangeHash {
     pub bytes: u64,
     /// Last hashed key; empty if there was none.
     pub last_key: Bytes,
+    /// Oldest revision that can be read.
+    pub compacted: u64,
+    /// First revision whose changes were not hashed because of the limit; 0: none.
+    pub history_next: u64,
 }
 
 /// Why a hash was not computed.
@@ -60,6 +71,9 @@ pub enum HashError {
         /// Applied log index.
         applied: u64,
     },
+    /// The store does not have the requested revision.
+    #[error("requested revision cannot be read: {0:?}")]
+    Refused(Refusal),
     /// The caller has canceled the hash.
     #[error("canceled")]
     Canceled,
@@ -134,83 +148,106 @@ impl Store {
             })?);
         }
         let super_version = self.super_version();
-        let mut hasher = RangeHasher {
-            super_version: &super_version,
-            options,
-            hash: StateHash::default(),
-            result: RangeHash {
-                applied_index: 0,
-                revision: 0,
-                digest: [0; 32],
-                keys: 0,
-                bytes: 0,
-                last_key: Bytes::new(),
-            },
-        };
-        let mut outcome = Ok(());
-        let mut visit = |item| {
-            let step = match item {
-                ScanItem::Applied(state) => {
-                    // The scan has pinned the state.
-                    pause.take();
-                    hasher.begin(&state)
-                }
-                ScanItem::Row { .. } if !keep_going() => Err(HashError::Canceled),
-                ScanItem::Row { key, entry } => hasher.add(key, &entry),
-            };
-            match step {
-                Ok(flow) => flow,
-                Err(error) => {
-                    outcome = Err(error);
-                    ControlFlow::Break(())
-                }
+        let hashed = super_version.index().with_view(|view| {
+            // The view has pinned the state.
+            drop(pause);
+            let applied = view.state().applied.map_or(0, |id| id.index);
+            if ![0, applied].contains(&options.applied_index) {
+                // Apply has resumed too early.
+                return Err(HashError::AlreadyApplied { applied });
             }
-        };
-        let scanned = super_version.index().scan(&options.range, &mut visit);
-        scanned.map_err(StoreError::from)?;
-        outcome?;
-        let digest = hasher.hash.finish();
-        Ok(RangeHash {
-            digest,
-            ..hasher.result
-        })
+            let result = RangeHash {
+                applied_index: applied,
+                revision: check_revision(options.revision, view.state()).map_err(HashError::Refused)?,
+                compacted: view.state().compacted(),
+                ..RangeHash::default()
+            };
+            let keep_going = RefCell::new(keep_going);
+            let mut hasher = RangeHasher {
+                super_version: &super_version,
+                options,
+                is_canceled: &|| !keep_going.borrow_mut()(),
+                hash: StateHash::default(),
+                result,
+            };
+            hasher.add_keys(view)?;
+            if options.history_start != 0 && view.state().history.is_on() {
+                hasher.add_history(view)?;
+            }
+            Ok(RangeHash {
+                digest: hasher.hash.finish(),
+                ..hasher.result
+            })
+        });
+        hashed.map_err(StoreError::from)?
     }
 }
 
 struct RangeHasher<'a> {
     super_version: &'a SuperVersion,
     options: &'a HashOptions,
+    is_canceled: &'a dyn Fn() -> bool,
     hash: StateHash,
     result: RangeHash,
 }
 
 impl RangeHasher<'_> {
-    fn begin(&mut self, state: &AppliedState) -> Result<ControlFlow<()>, HashError> {
-        let applied = state.applied.map_or(0, |id| id.index);
-        self.result.applied_index = applied;
-        self.result.revision = state.revision;
-        match self.options.applied_index {
-            0 => Ok(ControlFlow::Continue(())),
-            requested if requested == applied => Ok(ControlFlow::Continue(())),
-            // Apply has resumed before the scan pinned the state.
-            _ => Err(HashError::AlreadyApplied { applied }),
-        }
+    fn add_keys(&mut self, view: &dyn IndexView) -> Result<(), HashError> {
+        let (options, mut added) = (self.options, Ok(()));
+        let scanned = HistoryReader::new(view).cancelable(self.is_canceled).scan(
+            &options.range,
+            self.result.revision,
+            &mut |key, entry| {
+                added = self.add(&key, Some(&entry));
+                self.result.keys += 1;
+                self.result.bytes += (key.len() + entry.value_len()) as u64;
+                self.result.last_key = key;
+                if added.is_err() || self.result.keys == options.keys_max {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            },
+        );
+        scanned.map_err(StoreError::from)?;
+        added
     }
 
-    fn add(&mut self, key: Bytes, entry: &IndexEntry) -> Result<ControlFlow<()>, HashError> {
-        let value = if self.options.keys_only {
-            None
-        } else {
-            Some(self.super_version.read(entry, &key)?)
-        };
-        self.hash.add(&key, entry, value.as_deref());
-        self.result.keys += 1;
-        self.result.bytes += (key.len() + entry.value_len()) as u64;
-        self.result.last_key = key;
-        if self.result.keys == self.options.keys_max {
-            Ok(ControlFlow::Break(()))
-        } else {
-            Ok(ControlFlow::Continue(()))
+    fn add_history(&mut self, view: &dyn IndexView) -> Result<(), HashError> {
+        self.hash.sha.update(self.result.compacted.to_le_bytes());
+        let start = self.options.history_start.max(self.result.compacted);
+        let mut previous = 0;
+        for (count, change) in (0..).zip(HistoryReader::new(view).changes(start..self.result.revision + 1)) {
+            let change = change.map_err(StoreError::from)?;
+            if (1..=count).contains(&self.options.keys_max) && change.revision != previous {
+                self.result.history_next = change.revision;
+                break;
+            }
+            previous = change.revision;
+            let numbers = [
+                change.revision,
+                change.position.into(),
+                change.time_ms,
+                change.is_delete.into(),
+                change.key.len() as u64,
+            ];
+            self.hash.sha.update(numbers.map(u64::to_le_bytes).as_flattened());
+            self.hash.sha.update(&change.key);
+            self.add(&change.key, change.old.as_ref())?;
         }
+        Ok(())
+    }
+
+    fn add(&mut self, key: &[u8], entry: Option<&IndexEntry>) -> Result<(), HashError> {
+        if (self.is_canceled)() {
+            return Err(HashError::Canceled);
+        }
+        if let Some(entry) = entry {
+            let value = (!self.options.keys_only)
+                .then(|| self.super_version.read(entry, key))
+                .transpose()?;
+            self.hash.add(key, entry, value.as_deref());
+        }
+        Ok(())
     }
 }

@@ -33,6 +33,8 @@ fn options_at(applied_index: u64) -> HashOptions {
         wait_until: std::time::Instant::now() + TIMEOUT,
         keys_only: false,
         keys_max: 0,
+        revision: 0,
+        history_start: 1,
     }
 }
 

@@ -1,32 +1,33 @@
 //! Goal: gc, file sizes, inline limit, crashes and snapshots change nothing that a client can see: rows, order, revisions,
-//! versions, counts, and results of writes.
-//! Method: replicas with different settings apply the same seeded history at different speeds. The test regularly compares each
+//! versions, counts, past revisions, and results of writes.
+//! Method: replicas with different settings apply the same seeded sequence at different speeds. The test regularly compares each
 //! replica with a simple model, and its state hash with those of the others. It counts the events, and fails if one never happens.
-//! `NEZHA_SEED=n` replays one history.
+//! `NEZHA_SEED=n` replays one sequence.
 
-mod history;
+mod model;
+mod past;
 mod replica;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use nezha_vlog::LogId;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::SuperVersion;
-use crate::storage::index::{AppliedState, IndexEntry, ScanItem, ScanRange};
-use history::{History, INLINE_MAX, Row, State};
+use super::history::history_test::assert_exact_live_bytes;
+use crate::storage::index::{IndexEntry, ScanItem, ScanRange};
+use model::{INLINE_MAX, Model, Row, State};
 use replica::{Gc, Profile, Replica};
 
 const SEEDS: u64 = 160;
-/// Number of log entries in a history.
+/// Number of log entries in a sequence.
 const ENTRIES: u64 = 240;
 /// Number of log entries between two comparisons of all replicas.
 const COMPARE_INTERVAL: u64 = 60;
 
 /// Events that must happen in a run of all seeds.
-const EVENTS: [&str; 24] = [
+const EVENTS: [&str; 26] = [
     "transaction",
     "crash",
     "crash before the purge of an install",
@@ -45,6 +46,8 @@ const EVENTS: [&str; 24] = [
     "overwrite",
     "precondition failed",
     "purged",
+    "past read",
+    "past read after a snapshot",
     "record overtaken",
     "record relocated",
     "replaced SuperVersion read",
@@ -141,11 +144,11 @@ fn replicas_with_different_settings_are_equal() {
 }
 
 fn play(seed: u64, events: &mut Events) {
-    let history = History::new(seed, ENTRIES, events);
+    let model = Model::new(seed, ENTRIES, events);
     let mut rng = StdRng::seed_from_u64(!seed);
     let mut replicas: Vec<Replica> = profiles(&mut rng)
         .into_iter()
-        .map(|profile| Replica::new(profile, &history, rng.random()))
+        .map(|profile| Replica::new(profile, &model, rng.random()))
         .collect();
     for goal in (COMPARE_INTERVAL..=ENTRIES).step_by(COMPARE_INTERVAL as usize) {
         while replicas
@@ -159,7 +162,7 @@ fn play(seed: u64, events: &mut Events) {
                 replica.step(goal);
             }
             if rng.random_range(0..20) == 0 {
-                check(replica, &history);
+                check(replica, &model);
             }
         }
         for at in 0..replicas.len() {
@@ -168,31 +171,31 @@ fn play(seed: u64, events: &mut Events) {
             if replicas[at].profile.lags && behind {
                 let source = replicas[from].store().clone();
                 replicas[at].install(&source);
-                check(&mut replicas[at], &history);
+                check(&mut replicas[at], &model);
             }
         }
         let mut hashes = BTreeMap::new();
         for replica in &mut replicas {
             replica.catch_up(goal);
-            let hash = check(replica, &history);
+            let hash = check(replica, &model);
             hashes.entry(hash).or_insert_with(Vec::new).push(replica.name());
         }
         assert_eq!(hashes.len(), 1, "state hashes differ at {goal}: {hashes:?}");
     }
     for replica in &mut replicas {
         replica.gc_everything();
-        check(replica, &history);
+        check(replica, &model);
         replica.crash();
         replica.catch_up(ENTRIES);
-        check(replica, &history);
+        check(replica, &model);
         events.merge(&replica.events);
     }
 }
 
 /// Compares all rows and counts of a replica with the model, and returns its state hash.
-fn check(replica: &mut Replica, history: &History) -> u32 {
+fn check(replica: &mut Replica, model: &Model) -> [u8; 32] {
     let name = replica.name();
-    let expected = history.state(replica.applied());
+    let expected = model.state(replica.applied());
     let super_version = replica.store().super_version();
     let state = super_version.index().state();
     let found = State {
@@ -209,13 +212,7 @@ fn check(replica: &mut Replica, history: &History) -> u32 {
         (expected.rows.len() as u64, expected.live_bytes()),
         "{name}"
     );
-    let mut live = BTreeMap::new();
-    visit(&super_version, &ScanRange::all(), &mut |key, entry| {
-        if let Some(segment) = entry.segment() {
-            *live.entry(segment).or_insert(0) += entry.record_len(&key);
-        }
-    });
-    assert_eq!(super_version.index().live_bytes(), live, "{name}");
+    assert_exact_live_bytes(&super_version);
 
     let (start, end) = replica.range();
     for reverse in [false, true] {
@@ -239,7 +236,12 @@ fn check(replica: &mut Replica, history: &History) -> u32 {
             .map(|(entry, value)| row(entry, value));
         assert_eq!(got.as_ref(), expected.rows.get(&key), "{name}: {key:?}");
     }
-    state_hash(&found.rows, &state)
+    past::check_past(
+        &replica.store().clone(),
+        model,
+        &mut replica.rng,
+        &mut replica.events,
+    )
 }
 
 fn row(entry: IndexEntry, value: Bytes) -> Row {
@@ -275,28 +277,4 @@ fn visit(super_version: &SuperVersion, range: &ScanRange, each: &mut dyn FnMut(B
         std::ops::ControlFlow::Continue(())
     };
     super_version.index().scan(range, &mut visit).unwrap();
-}
-
-/// Hashes the state that must be equal on all replicas.
-fn state_hash(rows: &BTreeMap<Bytes, Row>, state: &AppliedState) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    let mut number = |number: u64| hasher.update(&number.to_le_bytes());
-    let LogId { term, node, index } = state.applied.unwrap_or(LogId {
-        term: 0,
-        node: 0,
-        index: 0,
-    });
-    for field in [term, node, index, state.max_node_id, state.keys, state.live_bytes] {
-        number(field);
-    }
-    for (key, row) in rows {
-        for field in [row.create_revision, row.mod_revision, row.version] {
-            number(field);
-        }
-        for bytes in [key, &row.value] {
-            number(bytes.len() as u64);
-            number(u64::from(crc32fast::hash(bytes)));
-        }
-    }
-    hasher.finalize()
 }

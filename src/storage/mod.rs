@@ -11,6 +11,7 @@ mod corruption;
 mod error;
 pub mod feature_level;
 mod hash;
+pub mod history;
 pub mod index;
 mod obsolete_files;
 mod planted_bugs;
@@ -132,6 +133,8 @@ pub struct Store {
     snapshot_pins: SnapshotPins,
     /// Whether the disk has space for appends from the leader.
     accepts_appends: watch::Sender<bool>,
+    /// Free disk space above the reserve for gc, as last measured, in bytes. The leader requests it for the limit of the history.
+    pub available_bytes: AtomicU64,
     abandoned_stores: AbandonedStores,
     next_store: AtomicU64,
 }
@@ -189,6 +192,7 @@ impl Store {
             gc_output: AtomicU64::new(0),
             snapshot_pins: SnapshotPins::default(),
             accepts_appends: watch::Sender::new(true),
+            available_bytes: AtomicU64::new(0),
             abandoned_stores: AbandonedStores::default(),
             next_store: AtomicU64::new(number + 1),
         };

@@ -1,11 +1,5 @@
 //! Planted bugs, which the tests must detect. They exist only in builds with debug assertions.
 
-use bytes::Bytes;
-use nezha_api::log::Txn;
-
-use super::index::{IndexEntryMeta, IndexError, ScanRange};
-use crate::storage::txn::{Branch, CommandError, TxnState};
-
 /// A bug that the environment variable `NEZHA_PLANTED_BUG` enables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bug {
@@ -19,6 +13,12 @@ pub(super) enum Bug {
     InstallNotAtomic,
     /// `txn-compares-own-write`: the comparisons of a transaction see its first write.
     TxnComparesOwnWrite,
+    /// `snapshot-misses-history`: an installed snapshot lacks the rows of the history.
+    SnapshotMissesHistory,
+    /// `bucket-dropped-under-reader`: a view of the index does not keep the buckets of the history.
+    BucketDroppedUnderReader,
+    /// `history-bytes-kept`: the values of a dropped bucket are not subtracted from the live bytes.
+    HistoryBytesKept,
 }
 
 /// Whether `bug` is enabled. Reads the environment once.
@@ -32,6 +32,9 @@ pub(super) fn planted(bug: Bug) -> bool {
         Ok("unlink-pinned") => Some(Bug::UnlinkPinned),
         Ok("install-not-atomic") => Some(Bug::InstallNotAtomic),
         Ok("txn-compares-own-write") => Some(Bug::TxnComparesOwnWrite),
+        Ok("snapshot-misses-history") => Some(Bug::SnapshotMissesHistory),
+        Ok("bucket-dropped-under-reader") => Some(Bug::BucketDroppedUnderReader),
+        Ok("history-bytes-kept") => Some(Bug::HistoryBytesKept),
         _ => None,
     });
     *enabled == Some(bug)
@@ -41,38 +44,4 @@ pub(super) fn planted(bug: Bug) -> bool {
 #[cfg(not(debug_assertions))]
 pub(super) const fn planted(_: Bug) -> bool {
     false
-}
-
-/// `txn-compares-own-write`: evaluates a transaction as if it had already written `key` at `revision`.
-pub(super) fn choose_after_write<'a>(
-    txn: &'a Txn,
-    state: &mut dyn TxnState,
-    key: Bytes,
-    revision: u64,
-) -> Result<Branch<'a>, CommandError> {
-    Branch::choose(txn, &mut StateAfterWrite { state, key, revision })
-}
-
-struct StateAfterWrite<'s> {
-    state: &'s mut dyn TxnState,
-    key: Bytes,
-    revision: u64,
-}
-
-impl TxnState for StateAfterWrite<'_> {
-    fn meta(&mut self, key: &Bytes) -> Result<Option<IndexEntryMeta>, IndexError> {
-        let mut meta = self.state.meta(key)?;
-        if let Some(written) = meta.as_mut().filter(|_| *key == self.key) {
-            written.mod_revision = self.revision;
-        }
-        Ok(meta)
-    }
-
-    fn visit(
-        &mut self,
-        range: &ScanRange,
-        visit: &mut dyn FnMut(IndexEntryMeta) -> bool,
-    ) -> Result<(), IndexError> {
-        self.state.visit(range, visit)
-    }
 }

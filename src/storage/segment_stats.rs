@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use nezha_values::gc_plan::{KeyRange, LEVEL_LOG, SegmentStat, Usage};
+use nezha_values::gc_plan::{KeyRange, LEVEL_HISTORY, LEVEL_LOG, Limits, SegmentStat, Usage};
 use nezha_vlog::SegmentId;
 
 use super::Store;
@@ -18,6 +18,20 @@ pub struct StoreStats {
     pub segments: Vec<SegmentStat>,
     /// Total size.
     pub usage: Usage,
+    /// The part of the live bytes that belongs to the history.
+    pub history_value_bytes: u64,
+    /// Limit of the history in bytes; 0 while it is off.
+    pub history_bytes_max: u64,
+}
+
+impl StoreStats {
+    /// Returns `limits` with the space that is reserved for the history.
+    pub fn reserve_history(&self, limits: &Limits) -> Limits {
+        Limits {
+            history_headroom_bytes: self.history_bytes_max.saturating_sub(self.history_value_bytes),
+            ..limits.clone()
+        }
+    }
 }
 
 impl Store {
@@ -30,6 +44,9 @@ impl Store {
         let super_version = self.super_version();
         let live = super_version.index.live_bytes();
         let live_of = |id: &SegmentId| live.get(id).copied().unwrap_or(0);
+        let history = super_version.history_value_bytes();
+        // The two numbers may be from different commits.
+        let history_of = |id: &SegmentId| history.get(id).map_or(0, |bytes| live_of(id).min(*bytes));
         let obsolete = self.obsolete_files().segments();
         let corrupt = self.corruption().quarantined();
         let is_eligible =
@@ -48,6 +65,7 @@ impl Store {
                 live_bytes: live_of(&segment.id),
                 overhead_bytes: 0,
                 mean_record_bytes: segment.bytes / u64::from(segment.record_count.max(1)),
+                history_value_bytes: history_of(&segment.id),
                 keys: None,
                 eligible: last <= purgeable && is_eligible(&segment.id),
             });
@@ -74,7 +92,8 @@ impl Store {
                 live_bytes: live_of(&summary.id),
                 overhead_bytes: summary.file_bytes - summary.record_bytes,
                 mean_record_bytes: 0,
-                keys: Some(keys),
+                history_value_bytes: history_of(&summary.id),
+                keys: (summary.level != LEVEL_HISTORY).then_some(keys),
                 eligible: readable && is_eligible(&summary.id),
             });
         }
@@ -82,6 +101,8 @@ impl Store {
         Ok(StoreStats {
             store: super_version.number,
             segments: stats,
+            history_value_bytes: history.values().sum(),
+            history_bytes_max: super_version.index.state().history.bytes_max,
             usage: Usage {
                 file_bytes,
                 live_bytes,

@@ -7,19 +7,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use nezha_values::SegmentWriter;
+use nezha_values::gc_plan::{LEVEL_BOTTOM, LEVEL_HISTORY};
 use nezha_vlog::{Log, LogId, SegmentId, decode_record};
 use parking_lot::Mutex;
 
 use super::apply::account;
 use super::corruption::CorruptFiles;
 use super::error::StoreError;
+use super::history::{HistoryWriter, PastChange};
+use super::planted_bugs::{Bug, planted};
 use super::super_version::SuperVersion;
 use super::{Store, StoreOptions, open_super_version};
 use crate::data_dir::DataDir;
-use crate::storage::index::{AppliedState, Engine, Index, IndexEntry, Lease, ValueLocation, WriteSet};
+use crate::storage::index::{
+    AppliedState, Bucket, Engine, Index, IndexEntry, Lease, ValueLocation, WriteSet,
+};
 
-/// Level of the value segments of a snapshot: one sorted run over the whole key space.
-const LEVEL: u8 = 2;
 /// Limits of one write of the index: this many times `relocate_keys`, or this many bytes.
 const BATCH_RELOCATIONS: usize = 8;
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -71,6 +74,7 @@ pub struct SnapshotStager {
     leases: BTreeMap<i64, Lease>,
     lease_keys: Vec<(i64, Bytes, bool)>,
     live_delta: BTreeMap<SegmentId, i64>,
+    history: HistoryWriter,
     segment: Option<SegmentWriter>,
     last_key: Option<Bytes>,
     /// Must be the last field: the index must be closed before the directory may be deleted.
@@ -106,6 +110,7 @@ impl Store {
             leases: BTreeMap::new(),
             lease_keys: Vec::new(),
             live_delta: BTreeMap::new(),
+            history: HistoryWriter::default(),
             segment: None,
             last_key: None,
             dir_guard,
@@ -128,6 +133,67 @@ impl SnapshotStager {
     ///
     /// Errors: `InvalidSnapshot` if the record is corrupt or a delete, if the keys do not ascend, or if the lease is missing.
     pub fn push(&mut self, key: SnapshotKey) -> Result<(), StoreError> {
+        if !self.state.history.buckets.is_empty() {
+            return Err(invalid("a key follows the history".to_owned()));
+        }
+        let (key, entry) = self.write_value(key)?;
+        let lease = entry.lease;
+        if lease != 0 {
+            let Some(counts) = self.leases.get_mut(&lease) else {
+                return Err(invalid(format!("a key has the unknown lease {lease}")));
+            };
+            counts.keys += 1;
+            counts.key_bytes += key.len() as u64;
+            self.lease_keys.push((lease, key.clone(), true));
+        }
+        account(
+            &mut self.state,
+            &mut self.live_delta,
+            &key,
+            None,
+            Some(entry.meta()),
+        );
+        self.last_key = Some(key.clone());
+        self.entries.push((key, Some(entry)));
+        self.write_if_full()
+    }
+
+    /// Adds the next change of the history, which follows all keys. `old` becomes its old index entry.
+    ///
+    /// Errors: as [`SnapshotStager::push`].
+    pub fn push_change(
+        &mut self,
+        bucket: u64,
+        mut change: PastChange,
+        old: Option<SnapshotKey>,
+    ) -> Result<(), StoreError> {
+        if self
+            .state
+            .history
+            .buckets
+            .last()
+            .is_none_or(|last| last.first != bucket)
+        {
+            self.finish_segment()?;
+            self.state.history.buckets.push(Bucket {
+                first: bucket,
+                bytes: 0,
+            });
+        }
+        change.old = old
+            .map(|old| self.write_value(old))
+            .transpose()?
+            .map(|(_, entry)| entry);
+        self.state.history.buckets.last_mut().expect("added above").bytes += change.bytes();
+        self.entries_bytes += size_of::<PastChange>() + change.key.len();
+        if !planted(Bug::SnapshotMissesHistory) {
+            self.history.push(bucket, change);
+        }
+        self.write_if_full()
+    }
+
+    /// Verifies a record, writes it to a segment unless its value is short, and returns its key and its index entry.
+    fn write_value(&mut self, key: SnapshotKey) -> Result<(Bytes, IndexEntry), StoreError> {
         let SnapshotKey {
             create_revision,
             mod_revision,
@@ -139,7 +205,9 @@ impl SnapshotStager {
         if record.is_delete {
             return Err(invalid("it contains a delete record".to_owned()));
         }
-        if self.last_key.as_ref().is_some_and(|last| *last >= record.key) {
+        if self.state.history.buckets.is_empty()
+            && self.last_key.as_ref().is_some_and(|last| *last >= record.key)
+        {
             return Err(invalid("its keys do not ascend".to_owned()));
         }
         if create_revision > mod_revision || version == 0 {
@@ -163,24 +231,11 @@ impl SnapshotStager {
         };
         // Copy the key: a slice would keep a whole chunk of the transfer in memory.
         let key = Bytes::copy_from_slice(&record.key);
-        if lease != 0 {
-            let Some(counts) = self.leases.get_mut(&lease) else {
-                return Err(invalid(format!("a key has the unknown lease {lease}")));
-            };
-            counts.keys += 1;
-            counts.key_bytes += key.len() as u64;
-            self.lease_keys.push((lease, key.clone(), true));
-        }
-        account(
-            &mut self.state,
-            &mut self.live_delta,
-            &key,
-            None,
-            Some(entry.meta()),
-        );
         self.entries_bytes += key.len() + if inline { record.value.len() } else { 0 };
-        self.last_key = Some(key.clone());
-        self.entries.push((key, Some(entry)));
+        Ok((key, entry))
+    }
+
+    fn write_if_full(&mut self) -> Result<(), StoreError> {
         let entries_max = self.options.relocate_keys * BATCH_RELOCATIONS;
         if self.entries.len() >= entries_max || self.entries_bytes >= BATCH_BYTES_MAX {
             self.commit(Vec::new())?;
@@ -203,6 +258,14 @@ impl SnapshotStager {
             let reason = "it has no log id".to_owned();
             return Err(StoreError::InvalidSnapshot { reason });
         };
+        let received = &self.state.history.buckets;
+        if *received != sent.history.buckets {
+            return Err(invalid(format!(
+                "its history has {received:?}, but the sender has {:?}",
+                sent.history.buckets
+            )));
+        }
+        self.history.end_block();
         self.state = AppliedState {
             installed_at: sent.applied,
             keys: self.state.keys,
@@ -242,7 +305,13 @@ impl SnapshotStager {
         if self.segment.is_none() {
             let id = SegmentId::new(self.state.next_value_segment);
             self.state.next_value_segment += 1;
-            let created = SegmentWriter::create(Arc::clone(self.data.fs()), &self.values_dir(), LEVEL, id);
+            // The current values form one sorted run over the whole key space.
+            let level = if self.state.history.buckets.is_empty() {
+                LEVEL_BOTTOM
+            } else {
+                LEVEL_HISTORY
+            };
+            let created = SegmentWriter::create(Arc::clone(self.data.fs()), &self.values_dir(), level, id);
             self.segment = Some(created.map_err(|e| self.values_error(e))?);
         }
         Ok(self.segment.as_mut().expect("created above"))
@@ -258,11 +327,13 @@ impl SnapshotStager {
     fn commit(&mut self, leases: Vec<(i64, Option<Lease>)>) -> Result<(), StoreError> {
         self.entries_bytes = 0;
         let entries = std::mem::take(&mut self.entries);
+        let history = self.history.take(&mut self.live_delta);
         let live_delta = std::mem::take(&mut self.live_delta);
         Ok(self.index.commit(WriteSet {
             entries,
             leases,
             lease_keys: std::mem::take(&mut self.lease_keys),
+            history,
             live_delta,
             state: self.state.clone(),
         })?)

@@ -1,5 +1,6 @@
 //! The pinned read state of a store.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -40,6 +41,15 @@ impl SuperVersion {
     /// Returns the value segments.
     pub fn values(&self) -> &ValueSegments {
         &self.values
+    }
+
+    /// Returns the live bytes of each segment that belong to the history.
+    pub fn history_value_bytes(&self) -> BTreeMap<SegmentId, u64> {
+        let mut by_segment = BTreeMap::new();
+        for ((_, segment), bytes) in self.index.history_value_bytes() {
+            *by_segment.entry(segment).or_default() += bytes;
+        }
+        by_segment
     }
 
     /// Returns the log.

@@ -1,4 +1,4 @@
-//! Reads the values of index entries in key order, with read-ahead.
+//! Reads the values of many index entries, with read-ahead.
 //!
 //! Rows are collected in batches, and each batch is read in the order of its records on disk. Adjacent records are read
 //! together. Gc leaves them adjacent in sorted segments, even where several segments overlap or the scan is reversed. If a batch

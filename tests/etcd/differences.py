@@ -76,7 +76,7 @@ DIFFERENCES = [
     Difference(
         "`hash`",
         "hash of its bbolt file",
-        "hash of keys and values",
+        "hash of keys, values and history",
         "Clients compare hashes only between members of one cluster.",
         r"\.hash",
         positive,
@@ -104,22 +104,6 @@ DIFFERENCES = [
         "The API defines no order.",
         r"lease/timetolive.*\.keys",
         lambda etcd, nezha: sorted(etcd) == sorted(nezha),
-    ),
-    Difference(
-        "Reads at a past revision",
-        "possible until the revision is compacted",
-        "refused, as if the revision were compacted",
-        "Nezha does not keep past revisions yet.",
-        r"\(past revision.*\)",
-        refusal("mvcc: required revision has been compacted"),
-    ),
-    Difference(
-        "Compact",
-        "removes past revisions",
-        "not supported",
-        "Nezha does not keep past revisions yet.",
-        r"kv/compaction \(.*\)",
-        lambda _, nezha: nezha["http_status"] == 501,
     ),
     Difference(
         "Unknown number in `sort_order` or `sort_target`",

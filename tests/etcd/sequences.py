@@ -6,7 +6,7 @@ import re
 
 from calls import ALL, RESULTS, SORT_ORDERS, SORT_TARGETS, TARGETS, delete, get, grant, put, time_to_live, txn, when
 from differences import Comparison
-from servers import call_all
+from servers import PAST, call_all
 
 KEYS = "abcde"
 VALUES = ("", "1", "2", "3")
@@ -23,7 +23,7 @@ class Generator:
         self.random = random.Random(seed)
 
     def draw(self):
-        kinds = {self.put: 30, self.get: 20, self.delete: 10, self.txn: 30, self.lease: 10}
+        kinds = {self.put: 30, self.get: 20, self.delete: 10, self.txn: 30, self.lease: 10, self.compact: 1}
         return self.random.choices(list(kinds), kinds.values())[0]()
 
     def some(self, chance, **options):
@@ -51,11 +51,15 @@ class Generator:
         options = self.some(0.2, limit=self.random.randrange(1, 5), keys_only=True, count_only=True, serializable=True)
         names = ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision")
         options |= self.some(0.1, **{name: self.revision() for name in names})
+        options |= self.some(0.3, revision=f"now{self.random.randrange(-PAST, 2):+}")
         if self.random.random() < 0.4:
             # Not NONE: see `smaller`.
             order = self.random.choice(SORT_ORDERS[1:])
             options |= {"sort_target": self.random.choice(SORT_TARGETS), "sort_order": order}
         return get(*self.keys(0.3), **options)
+
+    def compact(self):
+        return "kv/compaction", {"revision": f"now{self.random.randrange(-PAST, 2):+}"}
 
     def delete(self):
         return delete(*self.keys(0.8), **self.some(0.5, prev_kv=True))

@@ -26,6 +26,8 @@ BYTES = {"key", "range_end", "value"}
 # Numbers in requests that depend on earlier responses of the same server, such as now-2: see `Gateway.known`.
 RELATIVE = re.compile(r"(now|member|lease)([+-]\d+)?")
 REVISIONS = {"revision", "create_revision", "mod_revision"}
+# Number of revisions by which random calls may reach back.
+PAST = 20
 
 
 class Gateway:
@@ -111,11 +113,12 @@ class Gateway:
             self.start()
         self.base = 0
         # Revisions such as now-7 must not reach 0, which has another meaning.
-        for _ in range(self.known["now"], 10):
+        for _ in range(self.known["now"], PAST + 1):
             self.call("kv/put", {"key": "a"})
         self.call("kv/deleterange", {"key": "\0", "range_end": "\0"})
         for lease in self.call("lease/leases", {}).get("leases", []):
             self.call("lease/revoke", lease)
+        self.call("kv/compaction", {"revision": "now"})
         self.base = self.known["now"]
 
 

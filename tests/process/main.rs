@@ -25,6 +25,8 @@ mod flush_order;
 mod forwarding;
 mod gc;
 mod gc_raft;
+mod history;
+mod history_space;
 mod idle;
 mod kills;
 mod large_values;

@@ -89,6 +89,7 @@ fn get(key: impl Into<Bytes>, consistency: Consistency) -> Operation {
         key: key.into(),
         consistency: consistency.into(),
         keys_only: false,
+        revision: 0,
     })
 }
 

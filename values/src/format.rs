@@ -11,7 +11,8 @@
 //! 24  level u8, then 3 reserved bytes
 //! 28  CRC-32 of bytes 0..28
 //!
-//! value records as in the log (nezha_vlog::format), without gaps, in strictly ascending key order
+//! value records as in the log (nezha_vlog::format), without gaps, in strictly ascending key order; in level 3, in the
+//! order of the history
 //!
 //! block index, at trailer.block_index_offset
 //!  0  first key: length u32, bytes
@@ -70,17 +71,24 @@ pub fn parse_file_name(name: &Path) -> Option<(u8, SegmentId)> {
         level.parse().ok()?,
         SegmentId::value_segment(u64::from_str_radix(number, 16).ok()?),
     );
-    // Level 0 is the log, and level 2 is the last one.
-    ((1..=2).contains(&level) && file_name(level, id) == name).then_some((level, id))
+    // Level 0 is the log, and level 3 is the last one.
+    ((1..=3).contains(&level) && file_name(level, id) == name).then_some((level, id))
 }
 
 /// The header of a value segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Level of the segment: 1 or 2, see [`mod@crate::gc_plan`].
+    /// Level of the segment: 1 to 3, see [`mod@crate::gc_plan`].
     pub level: u8,
     /// Id of the segment.
     pub id: SegmentId,
+}
+
+impl Header {
+    /// Whether the keys of the records ascend.
+    pub(crate) fn is_sorted(self) -> bool {
+        self.level != crate::gc_plan::LEVEL_HISTORY
+    }
 }
 
 /// Encodes a header.

@@ -1,4 +1,4 @@
-//! Sorted value segments, and the planner of the gc jobs that write them. `src/gc/` runs the jobs.
+//! Value segments, and the planner of the gc jobs that write them. `src/gc/` runs the jobs.
 //!
 //! A value segment contains value records in key order. Gc copies the records unchanged from the log or from other
 //! segments, and every read verifies them. A segment gets its final name only when it is complete and durable, so the

@@ -96,7 +96,7 @@ fn file_names_round_trip_and_others_are_rejected() {
         "L300-0000000000000abc.val",
         "L2-0000000000000ABC.val",
         "L0-0000000000000abc.val",
-        "L3-0000000000000abc.val",
+        "L4-0000000000000abc.val",
     ] {
         assert_eq!(format::parse_file_name(Path::new(name)), None, "{name}");
     }

@@ -67,7 +67,7 @@ impl SegmentWriter {
     /// Appends a value record unchanged, and returns the pointer to it.
     ///
     /// Errors: `Malformed` if the record is corrupt or a delete; `OutOfOrder` if its key is not greater than the previous
-    /// one; `Io`.
+    /// one, except in the level of the history; `Io`.
     pub fn append(&mut self, bytes: &Bytes) -> Result<ValueRef, Error> {
         let record = decode_record(bytes.clone()).map_err(malformed)?;
         if record.is_delete {
@@ -76,7 +76,7 @@ impl SegmentWriter {
                 value: 1,
             }));
         }
-        if self.records > 0 && record.key <= self.block_index.last_key {
+        if self.header.is_sorted() && self.records > 0 && record.key <= self.block_index.last_key {
             return Err(Error::OutOfOrder {
                 segment: self.header.id,
                 records: self.records,

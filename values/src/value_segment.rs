@@ -21,7 +21,7 @@ const BUFFER_BYTES: u64 = 1 << 20;
 pub struct ValueSegmentSummary {
     /// Id of the segment.
     pub id: SegmentId,
-    /// Level of the segment: 1 or 2, see [`mod@crate::gc_plan`].
+    /// Level of the segment: 1 to 3, see [`mod@crate::gc_plan`].
     pub level: u8,
     /// Number of records.
     pub records: u64,
@@ -217,7 +217,7 @@ impl ValueSegment {
         SegmentBytes::new(Arc::clone(&self.file))
     }
 
-    /// Reads and verifies the whole segment, and calls `visit` with each record, in key order.
+    /// Reads and verifies the whole segment, and calls `visit` with each record, in order.
     ///
     /// Errors: `Corruption` at the first corrupt record or block index entry; `Io`.
     /// Blocking: reads the whole file. Memory: 1 MiB or one record.
@@ -237,7 +237,7 @@ impl ValueSegment {
             let bytes = reader.next_record()?;
             crc.update(bytes.get(..4).unwrap_or_default());
             let record = self.decode(bytes, offset)?;
-            if last_key.as_ref().is_some_and(|last| *last >= record.key) {
+            if self.trailer.header.is_sorted() && last_key.as_ref().is_some_and(|last| *last >= record.key) {
                 return Err(self.corruption(offset, DecodeError::KeyMismatch));
             }
             if let Some(block) = blocks.next_if(|block| block.offset <= offset)

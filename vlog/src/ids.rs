@@ -57,9 +57,9 @@ impl fmt::Display for Vote {
     }
 }
 
-/// Id of a log segment or of a sorted value segment (crate nezha-values). Never reused.
+/// Id of a log segment or of a value segment (crate nezha-values). Never reused.
 ///
-/// The high bit is set for sorted value segments.
+/// The high bit is set for value segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentId(u64);
 
@@ -71,7 +71,7 @@ impl SegmentId {
         SegmentId(raw)
     }
 
-    /// Creates the id of sorted value segment `number`.
+    /// Creates the id of value segment `number`.
     pub const fn value_segment(number: u64) -> SegmentId {
         SegmentId(number | SegmentId::SORTED)
     }

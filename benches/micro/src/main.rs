@@ -1,4 +1,4 @@
-//! Micro-benchmarks of the log, the copying phase of gc, and the wire path.
+//! Micro-benchmarks of the log, apply, the copying phase of gc, and the wire path.
 //!
 //! This is a program and not a `[[bench]]`, because the profile of `cargo bench` would compile RocksDB a second time.
 //! `micro --bench` measures all benchmarks, `micro --bench FILTER` some, and `micro` runs each once. The options are
@@ -6,6 +6,7 @@
 //! the default is the current directory.
 #![forbid(unsafe_code)]
 
+mod apply;
 mod group;
 mod log;
 mod merge;
@@ -34,6 +35,7 @@ fn main() -> anyhow::Result<()> {
         .configure_from_args();
     wire::benchmarks(&mut criterion);
     log::benchmarks(&mut criterion, &scratch);
+    apply::benchmarks(&mut criterion, &scratch);
     merge::benchmarks(&mut criterion, &scratch);
     criterion.final_summary();
     Ok(())

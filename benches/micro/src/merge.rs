@@ -118,6 +118,7 @@ fn segment(number: u64) -> SegmentStat {
         live_bytes: BYTES - BYTES / 3 * (number % 10) / 10,
         overhead_bytes: 0,
         mean_record_bytes: 0,
+        history_value_bytes: 0,
         keys: keys.map(|(first, last)| KeyRange {
             first: key(first),
             last: key(last),

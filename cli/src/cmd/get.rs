@@ -10,12 +10,15 @@ use crate::context::Context;
 use crate::encoding::Encoding;
 use crate::error::CliError;
 use crate::output::{HeaderJson, KeyJson, ValueJson, format_bytes, format_table, print, print_json};
+use crate::past::PastArgs;
 
 const EXAMPLES: &str = "\
 Examples:
   kvctl get greeting
   kvctl get photo -o photo.jpg
   kvctl get greeting --with-key
+  kvctl get greeting --revision 42
+  kvctl get greeting --at '10 minutes ago'
   kvctl get greeting -w json
   kvctl --encoding hex get 00ff
 
@@ -39,6 +42,8 @@ pub struct GetArgs {
     /// Exit with 0 if the key does not exist
     #[arg(long)]
     allow_missing: bool,
+    #[command(flatten)]
+    past: PastArgs,
     /// Consistency of the read
     #[arg(long, value_enum, default_value_t)]
     consistency: Consistency,
@@ -58,7 +63,11 @@ struct GetJson {
 /// Reads one key.
 pub async fn run(context: &Context, args: GetArgs) -> Result<(), CliError> {
     let key = context.key(&args.key)?;
-    let result = context.client.get(key.clone(), args.consistency.into()).await?;
+    let revision = args.past.revision(context).await?;
+    let result = context
+        .client
+        .get_at(key.clone(), revision, args.consistency.into())
+        .await?;
     let format = context.plain_format();
     match (&result.found, format) {
         (Some(found), _) if args.output.is_some() => {

@@ -2,11 +2,13 @@
 
 pub mod bench;
 pub mod check;
+pub mod compact;
 pub mod del;
 mod each_endpoint;
 pub mod gc;
 pub mod get;
 pub mod health;
+pub mod history;
 pub mod leader;
 pub mod lease;
 pub mod log_level;

@@ -8,12 +8,14 @@ use crate::context::Context;
 use crate::encoding::Encoding;
 use crate::error::CliError;
 use crate::output::{RowJson, format_bytes};
+use crate::past::PastArgs;
 
 const EXAMPLES: &str = "\
 Examples:
   kvctl scan
   kvctl scan user/ --keys-only
   kvctl scan --from a --to b --reverse --limit 20
+  kvctl scan user/ --revision 42
   kvctl scan -w jsonl > dump.jsonl
 
 Prints the rows of one consistent state as they arrive. The default limit is 100 rows on a terminal,
@@ -49,6 +51,8 @@ pub struct ScanArgs {
     /// Print only keys, and do not read values
     #[arg(long)]
     keys_only: bool,
+    #[command(flatten)]
+    past: PastArgs,
     /// Consistency of the read
     #[arg(long, value_enum, default_value_t)]
     consistency: Consistency,
@@ -62,7 +66,9 @@ pub async fn run(context: &Context, args: ScanArgs) -> Result<(), CliError> {
         None => 0,
     };
     let decode = |text: &Option<String>| context.key(text.as_deref().unwrap_or_default());
+    let revision = args.past.revision(context).await?;
     let request = ScanRequest {
+        revision,
         prefix: decode(&args.prefix)?.into(),
         start: decode(&args.from)?.into(),
         end: decode(&args.to)?.into(),
@@ -82,7 +88,7 @@ pub async fn run(context: &Context, args: ScanArgs) -> Result<(), CliError> {
                 // Print received rows before waiting for more.
                 if scan.buffered() == 0 {
                     printer.flush()?;
-                    let text = continuation(context, &args, &row.key);
+                    let text = continuation(context, &args, revision, &row.key);
                     context
                         .progress
                         .set(format!("more rows may exist; to continue: {text}"));
@@ -96,7 +102,7 @@ pub async fn run(context: &Context, args: ScanArgs) -> Result<(), CliError> {
     if let Err(error) = result {
         printer.flush()?;
         if let Some(key) = &last_key {
-            nezha_api::errln!("to continue: {}", continuation(context, &args, key));
+            nezha_api::errln!("to continue: {}", continuation(context, &args, revision, key));
         }
         return Err(error.into());
     }
@@ -104,14 +110,14 @@ pub async fn run(context: &Context, args: ScanArgs) -> Result<(), CliError> {
     if let Some(key) = last_key
         && scan.more() == Some(true)
     {
-        nezha_api::errln!("more: {}", continuation(context, &args, &key));
+        nezha_api::errln!("more: {}", continuation(context, &args, revision, &key));
     }
     Ok(())
 }
 
 /// Returns the options that continue the scan after `last`. Forward, the next possible key is `last` with a zero byte
 /// appended.
-fn continuation(context: &Context, args: &ScanArgs, last: &[u8]) -> String {
+fn continuation(context: &Context, args: &ScanArgs, revision: u64, last: &[u8]) -> String {
     let mut key = last.to_vec();
     let option = if args.reverse { "--to" } else { "--from" };
     if !args.reverse {
@@ -123,10 +129,16 @@ fn continuation(context: &Context, args: &ScanArgs, last: &[u8]) -> String {
         Encoding::Escape
     };
     let text = encoding.encode(&key).replace('\'', r"'\''");
-    if encoding == context.encoding {
-        format!("{option} '{text}'")
+    // The revision of a relative time would change.
+    let past = if revision == 0 {
+        String::new()
     } else {
-        format!("--encoding {} {option} '{text}'", encoding.name())
+        format!(" --revision {revision}")
+    };
+    if encoding == context.encoding {
+        format!("{option} '{text}'{past}")
+    } else {
+        format!("--encoding {} {option} '{text}'{past}", encoding.name())
     }
 }
 

@@ -218,6 +218,7 @@ fn status_as_json() {
             "disk_reserve_bytes": 0, "disk_low": false, "writes_delayed": 0, "writes_rejected": 0,
         },
         "debt": { "l0_bytes": 0, "l0_bytes_max": 0, "overlap": 0, "overlap_max": 0 },
+        "history": null,
         "cluster_id": "0000000000000abc",
         "node_id": 1,
         "leader_id": 1,

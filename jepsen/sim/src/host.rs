@@ -4,7 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha::internals::{GcMode, MapEngine, Node, Platform, RaftHandle, Store};
+use nezha::internals::{
+    GcMode, HistoryConfig, HistoryMode, MapEngine, Node, Platform, RaftHandle, Retention, Store,
+};
 use nezha::{Config, NodeParts, Options};
 use nezha_vlog::format::segment_path;
 use nezha_vlog::fs::{CrashFs, FsOperation};
@@ -174,7 +176,22 @@ impl Host {
         } else {
             rng.random_range(SCAN_CHUNK_BITS)
         };
+        let history = HistoryConfig {
+            // The history starts when a member with `On` leads.
+            mode: if rng.random_ratio(2, 3) {
+                HistoryMode::On
+            } else {
+                HistoryMode::Auto
+            },
+            bytes_max: Some(1 << rng.random_range(16..23)),
+            retention: match rng.random_range(0..3) {
+                0 => Retention::Unlimited,
+                1 => Retention::Revisions(rng.random_range(1..1000)),
+                _ => Retention::Period(Duration::from_millis(rng.random_range(1..5000))),
+            },
+        };
         Config {
+            history,
             scan_chunk_bytes: 1 << scan_chunk_bits,
             ..config
         }

@@ -16,6 +16,7 @@ use rand::rngs::StdRng;
 
 use crate::host::{CACHE_BYTES, Running};
 use crate::model::{Model, Row};
+use crate::past;
 
 /// Bytes that the entry cache may hold above its limit because they are not durable yet: writes of the clients, or a few
 /// messages to a member that catches up.
@@ -23,6 +24,8 @@ const UNSYNCED_BYTES: u64 = 8 << 20;
 /// One of so many checks pins a read state, for so many checks.
 const PIN_ONE_IN: u32 = 40;
 const PIN_CHECKS: std::ops::Range<u64> = 1..400;
+/// One of so many checks reads a past revision.
+const PAST_ONE_IN: u32 = 25;
 /// Rows that are read from a pinned read state.
 const PINNED_ROWS: usize = 4;
 
@@ -55,6 +58,8 @@ pub struct Invariants {
     entries: BTreeMap<LogId, Payload>,
     /// Term and id of all leaders seen. A term may have several leaders, with ascending ids.
     leaders: BTreeSet<(u64, u64)>,
+    /// Compacted revision and size of the history, by applied index.
+    histories: BTreeMap<u64, (u64, u64)>,
     /// The expected state after the committed entries.
     pub model: Model,
 }
@@ -97,6 +102,7 @@ impl Invariants {
             seen: BTreeMap::new(),
             entries: BTreeMap::new(),
             leaders: BTreeSet::new(),
+            histories: BTreeMap::new(),
             model: Model::default(),
         }
     }
@@ -124,6 +130,7 @@ impl Invariants {
             self.appended(subject, &mut violations);
             self.applied(subject, &mut violations);
             self.row(subject, &mut violations);
+            self.history(subject, &mut violations);
             self.pinned_super_versions(subject, &mut violations);
             files(subject, &mut violations);
             order(subject, &metrics, &mut violations)
@@ -278,6 +285,32 @@ impl Invariants {
                 });
             }
             Err(error) => violations.unless(subject.is_corrupt, || format!("R1: {error}")),
+        }
+    }
+
+    /// I14: the history is within its limit, the same on all members, and equal to the past of the model.
+    fn history(&mut self, subject: &Subject<'_>, violations: &mut Violations<'_>) {
+        let super_version = subject.running.store.super_version();
+        let state = super_version.index().state();
+        let applied = state.applied.map_or(0, |id| id.index);
+        let found = (state.compacted(), state.history.bytes());
+        let first = *self.histories.entry(applied).or_insert(found);
+        violations.unless(found == first && found.1 <= state.history.bytes_max, || {
+            format!(
+                "I14: {:?} at applied index {applied}; another member had {first:?}",
+                state.history
+            )
+        });
+        if applied > self.model.applied() || !self.rng.random_ratio(1, PAST_ONE_IN) {
+            return;
+        }
+        let compared = super_version
+            .index()
+            .with_view(|view| past::compare(&super_version, view, &self.model, &mut self.rng));
+        match compared.map_err(Into::into).flatten() {
+            Ok(None) => {}
+            Ok(Some(difference)) => violations.unless(false, || format!("I14: {difference}")),
+            Err(error) => violations.unless(subject.is_corrupt, || format!("I14: {error}")),
         }
     }
 

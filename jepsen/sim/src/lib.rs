@@ -13,6 +13,7 @@ pub mod many;
 mod model;
 mod net;
 mod operator;
+mod past;
 pub mod plan;
 pub mod run;
 mod runner;

@@ -50,6 +50,8 @@ impl Row {
 #[derive(Default)]
 pub struct Model {
     rows: BTreeMap<Bytes, Row>,
+    /// All versions of each key by revision; `None`: deleted.
+    versions: BTreeMap<Bytes, BTreeMap<u64, Option<Row>>>,
     /// Log index of the grant of each lease.
     leases: BTreeMap<i64, u64>,
     /// Number of entries that have changed keys.
@@ -83,6 +85,19 @@ impl Model {
         &self.rows
     }
 
+    /// All keys that ever existed, each with its row at `revision`.
+    pub fn rows_at(&self, revision: u64) -> impl Iterator<Item = (&Bytes, Option<&Row>)> {
+        self.versions.iter().map(move |(key, versions)| {
+            (
+                key,
+                versions
+                    .range(..=revision)
+                    .next_back()
+                    .and_then(|(_, row)| row.as_ref()),
+            )
+        })
+    }
+
     /// Applies the next entry.
     pub fn apply(&mut self, id: LogId, payload: &Payload) {
         assert_eq!(id.index, self.applied() + 1, "entries must be applied in order");
@@ -104,7 +119,7 @@ impl Model {
         }
         self.changes += 1;
         if record.is_delete {
-            self.rows.remove(&record.key);
+            self.delete(|key, _| *key == record.key);
         } else {
             self.put(record.key, record.value, 0);
         }
@@ -132,10 +147,8 @@ impl Model {
                             is_changed = true;
                         }
                         Operation::DeleteRange(delete) => {
-                            let before = self.rows.len();
-                            let selected = |key: &Bytes| is_selected(key, &delete.key, &delete.range_end);
-                            self.rows.retain(|key, _| !selected(key));
-                            is_changed |= self.rows.len() < before;
+                            is_changed |=
+                                self.delete(|key, _| is_selected(key, &delete.key, &delete.range_end));
                         }
                         Operation::Range(_) | Operation::Txn(_) => {}
                     }
@@ -149,12 +162,15 @@ impl Model {
                 let grant_index = self.leases.get(&revoke.id).copied();
                 if grant_index.is_some_and(|at| [0, at].contains(&revoke.grant_index)) {
                     self.leases.remove(&revoke.id);
-                    let before = self.rows.len();
-                    self.rows.retain(|_, row| row.lease != revoke.id);
-                    self.changes += u64::from(self.rows.len() < before);
+                    self.changes += 1;
+                    self.changes -= u64::from(!self.delete(|_, row| row.lease == revoke.id));
                 }
             }
             request::Request::LeaseCheckpoint(_) | request::Request::RaiseFeatureLevel(_) => {}
+            // The model keeps all versions.
+            request::Request::ClockMs(_)
+            | request::Request::SetHistoryLimit(_)
+            | request::Request::Compact(_) => {}
             request::Request::Alarm(_) => unreachable!("simulated clients do not change alarms"),
         }
     }
@@ -234,7 +250,23 @@ impl Model {
             version,
             lease,
         };
+        self.versions
+            .entry(key.clone())
+            .or_default()
+            .insert(revision, Some(row.clone()));
         self.rows.insert(key, row);
+    }
+
+    /// Deletes keys at the current revision. Returns whether there were any.
+    fn delete(&mut self, is_selected: impl Fn(&Bytes, &Row) -> bool) -> bool {
+        let before = self.rows.len();
+        for (key, _) in self.rows.extract_if(.., |key, row| is_selected(key, row)) {
+            self.versions
+                .entry(key)
+                .or_default()
+                .insert(self.changes + 1, None);
+        }
+        self.rows.len() < before
     }
 }
 

@@ -179,6 +179,8 @@ impl Runner<'_> {
             wait_until: std::time::Instant::now(),
             keys_only: false,
             keys_max: 0,
+            revision: 0,
+            history_start: 1,
         };
         let mut first: Option<[u8; 32]> = None;
         let members: Vec<Arc<Host>> = self.members().cloned().collect();

@@ -149,6 +149,7 @@ impl Connection {
                         key,
                         consistency: Consistency::Linearizable.into(),
                         keys_only: false,
+                        revision: 0,
                     },
                     *patience,
                 );

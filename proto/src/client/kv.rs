@@ -146,7 +146,19 @@ impl Client {
         key: impl Into<Bytes>,
         consistency: Consistency,
     ) -> Result<GetResult, ClientError> {
-        self.get_request(key.into(), consistency, false).await
+        self.get_at(key, 0, consistency).await
+    }
+
+    /// Reads one key as it was at `revision`; 0: the current one.
+    ///
+    /// Errors: `REVISION_COMPACTED`, `REVISION_IN_FUTURE`.
+    pub async fn get_at(
+        &self,
+        key: impl Into<Bytes>,
+        revision: u64,
+        consistency: Consistency,
+    ) -> Result<GetResult, ClientError> {
+        self.get_request(key.into(), revision, consistency, false).await
     }
 
     /// Reads revisions and version of one key, without its value.
@@ -155,7 +167,7 @@ impl Client {
         key: impl Into<Bytes>,
         consistency: Consistency,
     ) -> Result<GetResult, ClientError> {
-        self.get_request(key.into(), consistency, true).await
+        self.get_request(key.into(), 0, consistency, true).await
     }
 
     /// Checks whether the member at `endpoint` serves linearizable reads, by reading `key`. Not retried.
@@ -170,6 +182,7 @@ impl Client {
             key: key.into(),
             consistency: Consistency::Linearizable.into(),
             keys_only: true,
+            revision: 0,
         };
         let response = self.call_endpoint(endpoint, CallKind::Read, |connection, timeout| async move {
             rpc::kv(connection.channel.clone())
@@ -182,6 +195,7 @@ impl Client {
     async fn get_request(
         &self,
         key: Bytes,
+        revision: u64,
         consistency: Consistency,
         keys_only: bool,
     ) -> Result<GetResult, ClientError> {
@@ -189,6 +203,7 @@ impl Client {
             key,
             consistency: consistency.into(),
             keys_only,
+            revision,
         };
         let (header, response) = self
             .call(read_kind(consistency), 0, |connection, timeout| {

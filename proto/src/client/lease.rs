@@ -12,7 +12,7 @@ impl Client {
     /// Errors: as [`Client::put`]; `LEASE_EXISTS` if the id is taken.
     pub async fn lease_grant(&self, ttl_seconds: i64, id: i64) -> Result<LeaseGrantResponse, ClientError> {
         let request = LeaseGrantRequest { ttl: ttl_seconds, id };
-        self.call_etcd(CallKind::Write, request, |channel, request| async move {
+        self.call_unary(CallKind::Write, request, |channel, request| async move {
             rpc::lease(channel).grant(request).await
         })
         .await
@@ -23,7 +23,7 @@ impl Client {
     /// Errors: as [`Client::put`]; `LEASE_NOT_FOUND`.
     pub async fn lease_revoke(&self, id: i64) -> Result<LeaseRevokeResponse, ClientError> {
         let request = LeaseRevokeRequest { id };
-        self.call_etcd(CallKind::Write, request, |channel, request| async move {
+        self.call_unary(CallKind::Write, request, |channel, request| async move {
             rpc::lease(channel).revoke(request).await
         })
         .await
@@ -33,7 +33,7 @@ impl Client {
     pub async fn lease_keep_alive(&self, id: i64) -> Result<LeaseKeepAliveResponse, ClientError> {
         let request = LeaseKeepAliveRequest { id };
         // A repeated keep-alive is harmless.
-        self.call_etcd(CallKind::Read, request, |channel, request| async move {
+        self.call_unary(CallKind::Read, request, |channel, request| async move {
             rpc::lease(channel).keep_alive(request).await
         })
         .await
@@ -46,7 +46,7 @@ impl Client {
         keys: bool,
     ) -> Result<LeaseTimeToLiveResponse, ClientError> {
         let request = LeaseTimeToLiveRequest { id, keys };
-        self.call_etcd(CallKind::Read, request, |channel, request| async move {
+        self.call_unary(CallKind::Read, request, |channel, request| async move {
             rpc::lease(channel).time_to_live(request).await
         })
         .await
@@ -55,7 +55,7 @@ impl Client {
     /// Returns the ids of all leases. The lease that ends first is the first.
     pub async fn leases(&self) -> Result<Vec<i64>, ClientError> {
         let response = self
-            .call_etcd(
+            .call_unary(
                 CallKind::Read,
                 LeaseLeasesRequest {},
                 |channel, request| async move { rpc::lease(channel).list(request).await },

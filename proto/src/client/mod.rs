@@ -14,6 +14,7 @@ mod endpoint;
 mod error;
 mod gc;
 mod hash;
+mod history;
 mod kv;
 mod lease;
 mod options;

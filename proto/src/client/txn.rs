@@ -23,7 +23,7 @@ impl Client {
         } else {
             CallKind::Write
         };
-        self.call_etcd(kind, request, |channel, request| async move {
+        self.call_unary(kind, request, |channel, request| async move {
             rpc::txn(channel).txn(request).await
         })
         .await
@@ -36,7 +36,7 @@ impl Client {
         } else {
             CallKind::Read
         };
-        self.call_etcd(kind, request, |channel, request| async move {
+        self.call_unary(kind, request, |channel, request| async move {
             rpc::txn(channel).range(request).await
         })
         .await
@@ -49,14 +49,14 @@ impl Client {
         &self,
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, ClientError> {
-        self.call_etcd(CallKind::Write, request, |channel, request| async move {
+        self.call_unary(CallKind::Write, request, |channel, request| async move {
             rpc::txn(channel).delete_range(request).await
         })
         .await
     }
 
     /// As [`Client::call`], for the messages of etcd, whose headers do not name the leader.
-    pub(super) async fn call_etcd<Q: Message + Clone, T, F>(
+    pub(super) async fn call_unary<Q: Message + Clone, T, F>(
         &self,
         kind: CallKind,
         message: Q,

@@ -151,11 +151,14 @@ impl NetworkFactory {
             .is_some_and(|member| member.initialized)
     }
 
-    /// Returns the highest feature level that a member supports; 0 if it does not respond.
-    pub(in crate::raft) async fn feature_level(&self, target: NodeId, node: &MemberAddrs) -> u32 {
+    /// Requests the feature level and the free space of a member. Both are 0 if it does not respond.
+    pub(in crate::raft) async fn describe(
+        &self,
+        target: NodeId,
+        node: &MemberAddrs,
+    ) -> peer::IdentifyResponse {
         let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
-        let member = self.identify(target, &addr).await;
-        member.map_or(0, |member| member.feature_level)
+        self.identify(target, &addr).await.unwrap_or_default()
     }
 
     async fn identify(&self, target: NodeId, addr: &str) -> Option<peer::IdentifyResponse> {

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
@@ -212,6 +213,9 @@ impl PeerService for PeerServer {
             confirmed_start: starts.confirmed,
             removed,
             feature_level: feature_level::supported(),
+            available_bytes: self
+                .running()
+                .map_or(0, |running| running.store.available_bytes.load(Ordering::Relaxed)),
             lost_log: identity.has_lost_log(caller.node_id),
             ..peer::IdentifyResponse::default()
         }))

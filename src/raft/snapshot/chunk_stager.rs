@@ -127,6 +127,7 @@ impl ChunkStager {
             revision: self.header.revision,
             alarms: self.header.alarms.clone(),
             feature_level: self.header.feature_level,
+            history: prost::Message::decode(self.header.history.clone()).map_err(failed)?,
             ..AppliedState::default()
         };
         let meta = snapshot_meta(&state).map_err(failed)?;

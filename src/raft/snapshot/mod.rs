@@ -28,6 +28,7 @@ use prost::Message;
 
 use crate::raft::catch_up_limiter::CatchUpLimiter;
 use crate::rate_limiter::{RateLimiter, UNBOUNDED};
+use crate::storage::history::PastChange;
 use crate::storage::index::Lease;
 use crate::storage::{SnapshotKey, SnapshotStager, StoreError};
 
@@ -124,13 +125,30 @@ fn stage_item(stager: &mut SnapshotStager, item: peer::SnapshotItem) -> Result<(
         stager.push_lease(item.lease, lease);
         return Ok(());
     }
-    stager.push(SnapshotKey {
+    let key = SnapshotKey {
         create_revision: item.create_revision,
         mod_revision: item.mod_revision,
         version: item.version,
         lease: item.lease,
         record: item.record,
-    })
+    };
+    let Some(change) = item.change else {
+        return stager.push(key);
+    };
+    let record = nezha_vlog::decode_record(key.record.clone());
+    let past = PastChange {
+        revision: change.revision,
+        key: record
+            .map_err(|e| StoreError::InvalidSnapshot {
+                reason: e.to_string(),
+            })?
+            .key,
+        position: change.position,
+        time_ms: change.time_ms,
+        is_delete: change.is_delete,
+        old: None,
+    };
+    stager.push_change(change.bucket, past, (key.version != 0).then_some(key))
 }
 
 fn part(part: peer::snapshot_part::Part) -> peer::SnapshotPart {

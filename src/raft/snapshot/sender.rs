@@ -386,6 +386,7 @@ fn header(vote: &Vote, stream: &SnapshotStream) -> peer::SnapshotHeader {
         revision: state.revision,
         feature_level: state.feature_level,
         alarms: state.alarms.clone(),
+        history: prost::Message::encode_to_vec(&state.history).into(),
         acknowledged: 0,
     }
 }

@@ -1,5 +1,6 @@
-//! Reads the state of a member in key order, to send it as a snapshot.
+//! Reads the state of a member with its history, to send it as a snapshot.
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use crate::raft::codec::{log_id_from_vlog, stored_membership};
 use crate::raft::drop_on_blocking::DropOnBlocking;
 use crate::raft::snapshot::stage_item;
 use crate::raft::types::{NodeId, SnapshotMeta, TypeConfig};
-use crate::storage::index::{AppliedState, Lease, ScanRange};
+use crate::storage::history::HistoryReader;
+use crate::storage::index::{AppliedState, IndexEntry, IndexView, Lease, ScanRange, ValueLocation};
 use crate::storage::{SnapshotPin, StagedSnapshot, Store, StoreError, SuperVersion, ValueReader};
 
 /// Maximum size of a chunk in bytes, as [`item_bytes`] counts them. A larger record gets its own chunk.
@@ -27,6 +29,16 @@ type Chunk = io::Result<Vec<peer::SnapshotItem>>;
 
 /// Memory that a record takes in a chunk besides its bytes.
 const ITEM_BYTES: u64 = 64;
+
+/// Stands for the old index entry of a key that a change has created.
+const ABSENT: IndexEntry = IndexEntry {
+    location: ValueLocation::Inline(Bytes::new()),
+    create_revision: 0,
+    mod_revision: 0,
+    version: 0,
+    lease: 0,
+    log_index: 0,
+};
 
 /// Memory that a record takes in a chunk.
 pub(crate) fn item_bytes(record: &Bytes) -> u64 {
@@ -51,7 +63,7 @@ pub enum SnapshotData {
 /// Memory: [`CHUNKS_AHEAD`] chunks, an incomplete one, and a [`ValueReader`]. Dropping it ends the thread and unpins the
 /// files and log entries.
 pub struct SnapshotStream {
-    state: AppliedState,
+    state: Box<AppliedState>,
     chunks: mpsc::Receiver<Chunk>,
     /// Keeps the log entries after the snapshot, which the receiver needs next.
     pin: SnapshotPin,
@@ -82,7 +94,7 @@ impl SnapshotStream {
         Ok(Some(Snapshot {
             meta: snapshot_meta(&state)?,
             snapshot: SnapshotData::SnapshotStream(Self {
-                state,
+                state: Box::new(state),
                 chunks,
                 pin,
                 receiver: None,
@@ -101,7 +113,7 @@ impl SnapshotStream {
         self
     }
 
-    /// Returns the next records in key order; None at the end.
+    /// Returns the next items; None at the end.
     ///
     /// Errors: corruption, with file and offset. Corrupt records are never returned.
     pub async fn next_chunk(&mut self) -> io::Result<Option<Vec<peer::SnapshotItem>>> {
@@ -128,7 +140,7 @@ impl SnapshotStream {
             })
             .await?;
         }
-        let state = self.state;
+        let state = *self.state;
         blocking(executor, move || stager.into_inner().finish(state)).await
     }
 }
@@ -159,55 +171,31 @@ fn read_chunks(
     state_tx: oneshot::Sender<AppliedState>,
     chunks: &mpsc::Sender<Chunk>,
 ) {
-    let mut state_tx = Some(state_tx);
     let mut reader = ChunkReader {
         executor,
         chunks,
         values: ValueReader::new(Arc::clone(super_version)),
+        changes: VecDeque::new(),
         items: Vec::new(),
         bytes: 0,
     };
-    let mut read = Ok(ControlFlow::Continue(()));
-    let mut scanned = Ok(());
-    let viewed = super_version.index().view(&mut |view| {
-        if state_tx
-            .take()
-            .is_none_or(|tx| tx.send(view.state().clone()).is_err())
-        {
-            read = Ok(ControlFlow::Break(()));
-            return;
-        }
-        scanned = view.leases().and_then(|leases| {
-            for (id, lease) in leases {
-                if reader.add(lease_item(id, &lease)).is_break() {
-                    read = Ok(ControlFlow::Break(()));
-                    return Ok(());
-                }
-            }
-            view.scan(&ScanRange::all(), &mut |key, entry| {
-                reader.values.push(key, entry);
-                read = reader.send_complete();
-                flow(&read)
-            })
+    let read = super_version
+        .index()
+        .with_view(|view| match state_tx.send(view.state().clone()) {
+            Ok(()) => reader.read_all(view),
+            Err(_) => Ok(ControlFlow::Break(())),
         });
-    });
-    let scanned = viewed.and(scanned);
-    if flow(&read).is_continue() && scanned.is_ok() {
-        reader.values.submit();
-        read = reader.send_complete();
-    }
-    let last = match (read, scanned) {
-        (Err(error), _) => Err(io::Error::other(error)),
-        (_, Err(error)) => Err(io::Error::other(error)),
-        (Ok(ControlFlow::Break(())), Ok(())) => return,
+    let last = match read.map_err(StoreError::from).flatten() {
+        Err(error) => Err(io::Error::other(error)),
+        Ok(ControlFlow::Break(())) => return,
         #[cfg(debug_assertions)]
-        (Ok(_), Ok(()))
+        Ok(_)
             if crate::raft::planted_bugs::is_enabled(crate::raft::planted_bugs::Bug::SnapshotMissesLast) =>
         {
             return;
         }
-        (Ok(_), Ok(())) if reader.items.is_empty() => return,
-        (Ok(_), Ok(())) => Ok(std::mem::take(&mut reader.items)),
+        Ok(_) if reader.items.is_empty() => return,
+        Ok(_) => Ok(std::mem::take(&mut reader.items)),
     };
     let _ = reader.send(last);
 }
@@ -224,24 +212,68 @@ fn lease_item(id: i64, lease: &Lease) -> peer::SnapshotItem {
     }
 }
 
-fn flow(read: &Result<ControlFlow<()>, StoreError>) -> ControlFlow<()> {
-    match read {
-        Ok(ControlFlow::Continue(())) => ControlFlow::Continue(()),
-        _ => ControlFlow::Break(()),
-    }
-}
-
 /// Collects the records of a snapshot into chunks, and sends them.
 struct ChunkReader<'a> {
     executor: &'a Executor,
     chunks: &'a mpsc::Sender<Chunk>,
     values: ValueReader,
+    /// For each row in `values`, the change that has replaced it, if any.
+    changes: VecDeque<Option<peer::SnapshotChange>>,
     /// The incomplete chunk.
     items: Vec<peer::SnapshotItem>,
     bytes: u64,
 }
 
 impl ChunkReader<'_> {
+    /// Reads leases, keys and history, and sends all chunks except the last one. Breaks if the transfer was aborted.
+    fn read_all(&mut self, view: &dyn IndexView) -> Result<ControlFlow<()>, StoreError> {
+        if view
+            .leases()?
+            .iter()
+            .try_for_each(|(id, lease)| self.add(lease_item(*id, lease)))
+            .is_break()
+        {
+            return Ok(ControlFlow::Break(()));
+        }
+        let mut sent = Ok(ControlFlow::Continue(()));
+        view.scan(&ScanRange::all(), &mut |key, entry| {
+            sent = self.push(key, entry, None);
+            *sent.as_ref().unwrap_or(&ControlFlow::Break(()))
+        })?;
+        if sent?.is_break() {
+            return Ok(ControlFlow::Break(()));
+        }
+        for past in HistoryReader::new(view).changes(0..u64::MAX) {
+            let past = past?;
+            let change = peer::SnapshotChange {
+                bucket: view.state().history.bucket_of(past.revision).unwrap_or_default(),
+                revision: past.revision,
+                position: past.position,
+                time_ms: past.time_ms,
+                is_delete: past.is_delete,
+            };
+            if self
+                .push(past.key, past.old.unwrap_or(ABSENT), Some(change))?
+                .is_break()
+            {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        self.values.submit();
+        self.send_complete()
+    }
+
+    fn push(
+        &mut self,
+        key: Bytes,
+        entry: IndexEntry,
+        change: Option<peer::SnapshotChange>,
+    ) -> Result<ControlFlow<()>, StoreError> {
+        self.values.push(key, entry);
+        self.changes.push_back(change);
+        self.send_complete()
+    }
+
     /// Takes the records that were read, and sends complete chunks. Breaks if the transfer was aborted.
     fn send_complete(&mut self) -> Result<ControlFlow<()>, StoreError> {
         while let Some(row) = self.values.pop()? {
@@ -256,6 +288,7 @@ impl ChunkReader<'_> {
                 lease: row.entry.lease,
                 record,
                 granted: None,
+                change: self.changes.pop_front().flatten(),
             };
             if self.add(item).is_break() {
                 return Ok(ControlFlow::Break(()));

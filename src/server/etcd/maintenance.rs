@@ -11,7 +11,7 @@ use nezha_api::etcd::{
 use nezha_api::log::request::Request as LogRequest;
 use nezha_api::v1::maintenance_service_server::MaintenanceService;
 use nezha_api::{errors, v1};
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request};
 
 use super::VERSION;
 use super::errors::error;
@@ -23,7 +23,6 @@ use crate::server::maintenance::MaintenanceHandler;
 use crate::server::node_state::NodeState;
 use crate::server::refusal::refusal_status;
 use crate::storage::command;
-use crate::storage::txn::check_revision;
 
 /// Implements `Maintenance`.
 pub struct EtcdMaintenance {
@@ -39,20 +38,6 @@ impl EtcdMaintenance {
 
     fn node(&self) -> &NodeState {
         &self.kv.node
-    }
-
-    /// Hashes all keys and values of this member. Returns the hash and its revision.
-    async fn hash_all(&self, call: &CallContext) -> Result<(u32, u64), Status> {
-        let hashed = self
-            .maintenance
-            .hasher
-            .hash(v1::HashRequest::default(), call)
-            .await?;
-        let hash = hashed
-            .hash
-            .first_chunk()
-            .map_or(0, |first| u32::from_le_bytes(*first));
-        Ok((hash, hashed.header.map_or(0, |header| header.revision)))
     }
 
     /// Returns the active alarms, or changes an alarm and returns it. Runs on the leader.
@@ -144,25 +129,31 @@ impl EtcdMaintenance {
         Ok(Admitted::from(DefragmentResponse::default()))
     }
 
-    /// Returns a hash of all keys and values of this member.
+    /// Returns a hash of the keys, the values and the history of this member.
     pub async fn hash(&self, _: HashRequest, call: CallContext) -> Reply<HashResponse> {
-        let (hash, revision) = self.hash_all(&call).await?;
-        Ok(Admitted::from(HashResponse {
-            header: Some(self.node().etcd_header(revision)),
-            hash,
-        }))
+        let HashKvResponse { header, hash, .. } = self.hash_kv(HashKvRequest::default(), call).await?.0;
+        Ok(HashResponse { header, hash }.into())
     }
 
-    /// Like [`EtcdMaintenance::hash`], at a revision.
+    /// Like [`EtcdMaintenance::hash`], up to a revision.
     pub async fn hash_kv(&self, request: HashKvRequest, call: CallContext) -> Reply<HashKvResponse> {
-        let (hash, revision) = self.hash_all(&call).await?;
-        let requested = request.revision;
-        check_revision(requested, revision).map_err(refusal_status)?;
+        let request = v1::HashRequest {
+            revision: request.revision.max(0).cast_unsigned(),
+            history_start: 1,
+            ..v1::HashRequest::default()
+        };
+        let hashed = self.maintenance.hasher.hash(request, &call).await?;
         Ok(Admitted::from(HashKvResponse {
-            header: Some(self.node().etcd_header(revision)),
-            hash,
-            compact_revision: revision.cast_signed(),
-            hash_revision: revision.cast_signed(),
+            header: Some(self.node().local_etcd_header()),
+            hash: hashed
+                .hash
+                .first_chunk()
+                .map_or(0, |first| u32::from_le_bytes(*first)),
+            compact_revision: match hashed.compacted_revision {
+                0 => -1,
+                compacted => compacted.cast_signed(),
+            },
+            hash_revision: hashed.header.map_or(0, |header| header.revision).cast_signed(),
         }))
     }
 

@@ -1,5 +1,6 @@
 //! Gets, scans, puts and deletes of `nezha.v1`, for unary calls and pipelines. Also proposes the commands of the other handlers.
 
+mod history;
 mod index_lookups;
 mod read;
 mod scan;
@@ -19,6 +20,7 @@ use super::admission::Budget;
 use super::call_context::CallContext;
 use super::node_state::NodeState;
 use super::refusal::refusal_status;
+use crate::compactor::Compactor;
 use crate::config::Config;
 use crate::gc::{WriteController, WriteKind, WriteStallCause};
 use crate::storage::check_alarms;
@@ -49,6 +51,7 @@ struct KvLimits {
 pub struct KvHandler {
     pub(super) node: Arc<NodeState>,
     write_controller: Arc<WriteController>,
+    compactor: Arc<Compactor>,
     limits: KvLimits,
     /// Limits the bytes of large responses in flight.
     pub(super) responses: Budget,
@@ -69,12 +72,18 @@ fn write_kind(command: &Command) -> WriteKind {
 
 impl KvHandler {
     /// Creates the handler of a node whose writes `write_controller` admits.
-    pub fn new(config: &Config, node: Arc<NodeState>, write_controller: Arc<WriteController>) -> Self {
+    pub fn new(
+        config: &Config,
+        node: Arc<NodeState>,
+        write_controller: Arc<WriteController>,
+        compactor: Arc<Compactor>,
+    ) -> Self {
         Self {
             index_lookups: IndexLookups::spawn(node.store.clone()),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             node,
             write_controller,
+            compactor,
             limits: KvLimits {
                 value_bytes_max: config.value_bytes_max,
                 scan_lifetime: config.scan_lifetime,

@@ -44,7 +44,7 @@ pub struct KeyRead {
 }
 
 impl KeyRead {
-    fn absent(revision: u64) -> KeyRead {
+    pub(super) fn absent(revision: u64) -> KeyRead {
         KeyRead {
             revision,
             response: GetResponse::default(),
@@ -74,14 +74,21 @@ impl KvHandler {
     /// in flight.
     pub async fn get(&self, request: GetRequest, call: CallContext) -> Reply<GetResponse> {
         let is_stale = validate::get(&request)?;
+        if request.revision != 0 && !is_stale {
+            self.enable_history(true, &call).await?;
+        }
         let revision = self.node.read_point(is_stale, call.deadline).await?;
         let (confirmed, super_version) = (Instant::now(), self.node.store.super_version());
-        let mut read = match self.try_read(&super_version, &request, revision, UNCOUNTED_BYTES_MAX)? {
-            TryRead::Done(read) => read,
-            TryRead::Blocked(entry) => {
-                let found = entry.map(|entry| (super_version, entry));
-                self.read_blocked(found, request, revision, UNCOUNTED_BYTES_MAX, &call)
-                    .await?
+        let mut read = if request.revision != 0 {
+            Box::pin(self.get_past(request, &call)).await?
+        } else {
+            match self.try_read(&super_version, &request, revision, UNCOUNTED_BYTES_MAX)? {
+                TryRead::Done(read) => read,
+                TryRead::Blocked(entry) => {
+                    let found = entry.map(|entry| (super_version, entry));
+                    self.read_blocked(found, request, revision, UNCOUNTED_BYTES_MAX, &call)
+                        .await?
+                }
             }
         };
         self.node.log_slow_read(call.arrived, confirmed);

@@ -79,6 +79,10 @@ impl KvHandler {
         mut call: CallContext,
         done: impl FnOnce(Result<ApplyResult, Status>) + Send + 'static,
     ) {
+        // With `--history on`, the history includes the first write of a cluster.
+        if let Err(status) = self.enable_history(false, &call).await {
+            return done(Err(status));
+        }
         if let Err(status) = self.space_for(&command, &call).await {
             return done(Err(status));
         }

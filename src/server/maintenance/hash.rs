@@ -13,6 +13,7 @@ use tonic::Status;
 use crate::server::call_context::CallContext;
 use crate::server::kv::validate;
 use crate::server::node_state::NodeState;
+use crate::server::refusal::refusal_status;
 use crate::storage::{HashError, HashOptions};
 
 /// Maximum number of concurrent hashes. Each uses a SuperVersion, a thread and a value.
@@ -76,6 +77,7 @@ impl Hasher {
             HashError::NotApplied { applied } => {
                 errors::timed_out(&node.name, &format!("log index {asked}; {applied} is applied"))
             }
+            HashError::Refused(refusal) => refusal_status(refusal),
             HashError::Canceled => errors::timed_out(&node.name, "the rest of the range"),
             HashError::Store(error) => node.store_error(&error),
         })?;
@@ -87,6 +89,8 @@ impl Hasher {
             keys: hashed.keys,
             bytes: hashed.bytes,
             last_key: hashed.last_key,
+            history_next: hashed.history_next,
+            compacted_revision: hashed.compacted,
         })
     }
 }
@@ -104,6 +108,8 @@ fn hash_options(request: HashRequest, call: &CallContext) -> Result<HashOptions,
         wait_until,
         keys_only: request.keys_only,
         keys_max: request.limit_keys,
+        revision: request.revision,
+        history_start: request.history_start,
         range: validate::range(&ScanRequest {
             prefix: request.prefix,
             start: request.start,

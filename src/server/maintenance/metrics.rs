@@ -10,7 +10,7 @@ use crate::raft::ServerState;
 use crate::storage::StoreError;
 
 /// Names of the levels of gc, in the order of [`gc::Status::levels`].
-const LEVELS: [&str; 3] = ["log", "sorted", "bottom"];
+const LEVELS: [&str; 4] = ["log", "sorted", "bottom", "history"];
 
 /// Metrics that exist only while one request is served.
 #[derive(Default)]
@@ -218,6 +218,18 @@ impl MaintenanceHandler {
 }
 
 fn gc_metrics(to: &mut NodeMetrics, status: &gc::Status) {
+    let history = &status.history;
+    to.gauge(
+        "etcd_debugging_mvcc_compact_revision",
+        "Oldest revision that can be read.",
+        history.oldest_revision,
+    );
+    to.gauge("nezha_history_bytes", "Size of the history.", history.bytes);
+    to.gauge(
+        "nezha_history_limit_bytes",
+        "Limit on the size of the history; 0 while it is off.",
+        history.bytes_max,
+    );
     let by_level = |of: fn(&gc::LevelStats) -> u64| -> Vec<(&str, f64)> {
         let levels = LEVELS.into_iter().zip(&status.levels);
         levels.map(|(name, level)| (name, of(level) as f64)).collect()

@@ -268,6 +268,7 @@ fn gc_response(node: &NodeState, status: gc::Status) -> GcStatusResponse {
         reason: pin.reason.to_owned(),
     };
     GcStatusResponse {
+        history: Some(status.history),
         header: Some(node.local_header()),
         name: node.name.clone(),
         automatic: status.automatic,

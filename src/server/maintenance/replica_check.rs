@@ -1,4 +1,4 @@
-//! Compares the keys of this member with the leader's keys, slowly and in the background, so that inconsistent
+//! Compares keys and history of this member with those of the leader, slowly and in the background, so that inconsistent
 //! replicas are found while others still have the right data.
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::server::node_state::NodeState;
 
 /// Delay between two ranges.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Keys per range. Values are not read, because checksums protect them.
+/// Keys, and changes of the history, per range. Values are not read, because checksums protect them.
 const RANGE_KEYS: u64 = 20_000;
 /// Maximum time for both members to reach the log index at which they are compared.
 const WAIT_MS: u64 = 1_000;
@@ -59,6 +59,7 @@ impl ReplicaCheck {
             wait_ms: WAIT_MS,
             keys_only: true,
             limit_keys: RANGE_KEYS,
+            history_start: 1,
             ..HashRequest::default()
         };
         let (mut ahead, mut is_clean) = (0, true);
@@ -88,6 +89,9 @@ impl ReplicaCheck {
             if ours.hash != theirs.hash {
                 is_clean = false;
                 self.differs(&range, &ours, &theirs);
+            } else {
+                // After a difference, the same changes are compared again, so that it stays reported until they are compacted.
+                range.history_start = ours.history_next.max(1);
             }
             if ours.keys.max(theirs.keys) == RANGE_KEYS {
                 let last = ours.last_key.max(theirs.last_key);
@@ -118,7 +122,7 @@ impl ReplicaCheck {
     fn differs(&self, range: &HashRequest, ours: &HashResponse, theirs: &HashResponse) {
         let from = range.start.escape_ascii();
         let text = format!(
-            "keys differ from leader {}: {} keys starting at '{from}', {} at the leader, log index {}; run `kvctl check replicas`",
+            "current or past keys differ from leader {}: {} keys starting at '{from}', {} at the leader, log index {}; run `kvctl check replicas`",
             theirs.name, ours.keys, theirs.keys, ours.applied_index
         );
         tracing::error!("{text}");

@@ -187,18 +187,20 @@ impl Reader {
                 let outcome = |result: &_| Outcome::Delete(delete_response(None, result));
                 self.propose(kv.delete_command(delete), outcome, call, slot).await;
             }
-            Some(Operation::Get(request)) if is_local => match validate::get(&request) {
-                Ok(stale) => {
-                    // The receiver is dropped only after this sender.
-                    let _ = self.gets.send(Get {
-                        request,
-                        stale,
-                        call,
-                        slot,
-                    });
+            Some(Operation::Get(request)) if is_local && request.revision == 0 => {
+                match validate::get(&request) {
+                    Ok(stale) => {
+                        // The receiver is dropped only after this sender.
+                        let _ = self.gets.send(Get {
+                            request,
+                            stale,
+                            call,
+                            slot,
+                        });
+                    }
+                    Err(status) => self.responses.send(QueuedResponse::new(slot, Err(status))),
                 }
-                Err(status) => self.responses.send(QueuedResponse::new(slot, Err(status))),
-            },
+            }
             operation => {
                 let (services, responses) = (self.services.clone(), self.responses.clone());
                 tokio::spawn(async move {

@@ -70,6 +70,10 @@ unary_methods! {
     "/etcdserverpb.KV/DeleteRange" | "/nezha.v1.TxnService/DeleteRange" => small, |_| LeaderWrite, txn.delete_range;
     "/etcdserverpb.KV/Txn" | "/nezha.v1.TxnService/Txn" => txn, txn::access, txn.txn;
 
+    "/etcdserverpb.KV/Compact" | "/nezha.v1.HistoryService/Compact" => small, |_| LeaderWrite, kv.compact;
+    "/nezha.v1.HistoryService/Versions" => small, |_| LeaderRead, kv.versions;
+    "/nezha.v1.HistoryService/RevisionAt" => small, |_| LeaderRead, kv.revision_at;
+
     "/etcdserverpb.Lease/LeaseGrant" | "/nezha.v1.LeaseService/Grant" => small, |_| LeaderWrite, leases.grant;
     "/etcdserverpb.Lease/LeaseRevoke" | "/nezha.v1.LeaseService/Revoke" => small, |_| LeaderWrite, leases.revoke;
     "/etcdserverpb.Lease/LeaseTimeToLive" | "/nezha.v1.LeaseService/TimeToLive" => small, |_| LeaderRead, leases.time_to_live;

@@ -28,7 +28,8 @@ use super::node_state::NodeState;
 use super::refusal::refusal_status;
 use crate::config::Config;
 use crate::storage::txn::{
-    self, CommandResult, PrepareError, PreparedTxn, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal,
+    self, CommandResult, CountCache, PrepareError, PreparedTxn, RANGES_BYTES_MAX, RangeError, RangeMemory,
+    Refusal,
 };
 use crate::storage::{ApplyResult, command};
 
@@ -46,6 +47,7 @@ pub struct TxnHandler {
     kv: Arc<KvHandler>,
     range_budget: RangeBudget,
     decoded_lists: Budget,
+    counts: Arc<CountCache>,
     /// See [`Config`].
     max_txn_ops: usize,
     read_bytes_max: u64,
@@ -62,6 +64,18 @@ pub fn access(txn: &TxnRequest) -> Access {
         }
     }
     Access::read(is_stale)
+}
+
+/// Whether a range in a transaction names a revision.
+fn reads_past(txn: &TxnRequest) -> bool {
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .any(|operation| match &operation.request {
+            Some(Operation::RequestRange(range)) => range.revision > 0,
+            Some(Operation::RequestTxn(nested)) => reads_past(nested),
+            _ => false,
+        })
 }
 
 /// Returns a transaction without comparisons.
@@ -108,6 +122,7 @@ impl TxnHandler {
                 DECODED_BYTES_MAX,
                 Duration::ZERO,
             ),
+            counts: Arc::default(),
             max_txn_ops: config.max_txn_ops,
             read_bytes_max: config.read_bytes_max,
         }
@@ -204,6 +219,9 @@ impl TxnHandler {
         if !request.range_end.is_empty() || request.revision != 0 || txn::has_filters(request) {
             return Ok(None);
         }
+        if !request.serializable {
+            self.kv.enable_history(call.is_etcd, call).await?;
+        }
         self.node.read_point(request.serializable, call.deadline).await?;
         let super_version = self.node.store.super_version();
         let found = super_version.index().try_get_at_revision(&request.key);
@@ -240,6 +258,11 @@ impl TxnHandler {
     async fn run(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
         validate::sizes(&request, self.kv.value_bytes_max())?;
         let access = access(&request);
+        if access != Access::Local {
+            self.kv
+                .enable_history(call.is_etcd || reads_past(&request), &call)
+                .await?;
+        }
         if access != Access::LeaderWrite {
             self.node
                 .read_point(access == Access::Local, call.deadline)
@@ -256,9 +279,17 @@ impl TxnHandler {
     /// Reserves memory for the ranges that a transaction returns after it has written. A write cannot be repeated with a larger
     /// reservation, so this reads the ranges in advance, unless their limits bound their size.
     async fn admit_ranges(&self, request: &TxnRequest, call: &CallContext) -> Result<Option<Permit>, Status> {
-        let ranges = returned_ranges(request);
+        let mut ranges = returned_ranges(request);
         if ranges.is_empty() {
             return Ok(None);
+        }
+        // An invalid revision in the branch that does not run must not hide the size of the other ranges.
+        let state = self.node.store.index().state();
+        for range in ranges
+            .iter_mut()
+            .filter(|range| txn::check_revision(range.revision, &state).is_err())
+        {
+            range.revision = 0;
         }
         let bound = ranges
             .iter()
@@ -309,11 +340,14 @@ impl TxnHandler {
         call: &CallContext,
     ) -> Result<Result<CommandResult, Failure>, Status> {
         let super_version = self.node.store.super_version();
+        let counts = self.counts.clone();
         let read = self.kv.on_cancelable_reader(call, move |is_canceled| {
             for _ in 0..ATTEMPTS_MAX {
                 let prepared = txn::prepare(request.clone(), &super_version, is_canceled);
                 let (prepared, memory) = (prepared.map_err(Failure::Prepare)?, RangeMemory::new(bytes_max));
-                match txn::read(&prepared.txn, &super_version, memory, is_canceled).map_err(Failure::Range)? {
+                match txn::read(&prepared.txn, &super_version, &counts, memory, is_canceled)
+                    .map_err(Failure::Range)?
+                {
                     Err(Refusal::Conflict) => {}
                     result => return result.map_err(Failure::Refused),
                 }

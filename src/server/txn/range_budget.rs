@@ -57,10 +57,7 @@ pub fn returned_ranges(txn: &TxnRequest) -> Vec<RangeRequest> {
     let mut ranges = Vec::new();
     for operation in txn.success.iter().chain(&txn.failure) {
         match &operation.request {
-            Some(Request::RequestRange(range)) if !range.range_end.is_empty() => ranges.push(RangeRequest {
-                revision: 0,
-                ..range.clone()
-            }),
+            Some(Request::RequestRange(range)) if !range.range_end.is_empty() => ranges.push(range.clone()),
             Some(Request::RequestDeleteRange(delete)) if delete.prev_kv && !delete.range_end.is_empty() => {
                 ranges.push(RangeRequest {
                     key: delete.key.clone(),

@@ -316,9 +316,9 @@ fn a_refused_transaction_changes_nothing() {
         for (operation, refusal) in [
             (lease(7), Refusal::LeaseNotFound),
             (ignoring, Refusal::KeyNotFound),
-            (at(1), Refusal::Compacted),
-            (at(-1), Refusal::Compacted),
-            (at(3), Refusal::FutureRevision),
+            (at(1), Refusal::Compacted(machine.revision())),
+            (at(-1), Refusal::Compacted(machine.revision())),
+            (at(3), Refusal::FutureRevision(machine.revision())),
         ] {
             let refused = machine.txn(txn(vec![], vec![put("a", "2"), operation], vec![]));
             assert_eq!(refused.err(), Some(refusal));

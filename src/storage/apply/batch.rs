@@ -7,6 +7,7 @@ use bytes::Bytes;
 use nezha_vlog::{LogId, SegmentId};
 
 use super::change::Change;
+use crate::storage::history::HistoryWriter;
 use crate::storage::index::{
     AppliedState, Index, IndexEntry, IndexEntryMeta, IndexError, Lease, ScanRange, WriteSet,
 };
@@ -17,8 +18,11 @@ pub(super) struct Batch<'a> {
     pub(super) state: AppliedState,
     /// Revision of the current log entry, if it changes keys.
     pub(super) next_revision: u64,
-    /// Changes of the current log entry; `None` if the caller does not need them.
+    /// Changes of the current log entry; `None` if neither the history nor the caller needs them.
     pub(super) changes: Option<Vec<Change>>,
+    pub(super) history: HistoryWriter,
+    /// Oldest first.
+    pub(super) dropped_buckets: Vec<u64>,
     slots: Vec<KeySlot>,
     slot_of: HashMap<Bytes, usize>,
     /// All slots in the order of their keys; updated by [`Batch::live_keys`].
@@ -50,11 +54,14 @@ impl<'a> Batch<'a> {
         keys: impl Iterator<Item = &'k Bytes>,
         lists_changes: bool,
     ) -> Result<Batch<'a>, IndexError> {
+        let state = index.state();
         let mut batch = Batch {
             index,
-            state: index.state(),
             next_revision: 0,
-            changes: lists_changes.then(Vec::new),
+            changes: (lists_changes || state.history.is_on()).then(Vec::new),
+            state,
+            history: HistoryWriter::default(),
+            dropped_buckets: Vec::new(),
             slots: Vec::new(),
             slot_of: HashMap::new(),
             by_key: Vec::new(),
@@ -201,7 +208,8 @@ impl<'a> Batch<'a> {
         self.leases.insert(id, slot);
     }
 
-    pub(super) fn into_write_set(self) -> WriteSet {
+    pub(super) fn into_write_set(mut self) -> WriteSet {
+        let history = self.take_history_writes();
         let entries = self.slots.into_iter();
         let leases = self.leases.into_iter();
         let lease_keys = self.lease_keys.into_iter();
@@ -217,6 +225,7 @@ impl<'a> Batch<'a> {
             lease_keys: lease_keys
                 .map(|((id, key), attached)| (id, key, attached))
                 .collect(),
+            history,
             live_delta: self.live_delta,
             state: self.state,
         }

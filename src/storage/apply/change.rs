@@ -67,15 +67,9 @@ impl Batch<'_> {
         }
         Ok(())
     }
-
-    /// Returns the changes of the current log entry; `None` if there are none, or if the batch does not list them.
-    pub(super) fn take_changes(&mut self) -> Option<Vec<Change>> {
-        let changes = self.changes.as_mut().filter(|changes| !changes.is_empty());
-        changes.map(std::mem::take)
-    }
 }
 
-/// Updates key count and live bytes when an index entry changes from `old` to `new`. All live byte accounting happens here.
+/// Updates key count and live bytes when an index entry changes from `old` to `new`. The history counts its values separately.
 pub(crate) fn account(
     state: &mut AppliedState,
     live_delta: &mut BTreeMap<SegmentId, i64>,

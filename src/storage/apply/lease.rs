@@ -30,9 +30,7 @@ pub(super) fn revoke(batch: &mut Batch<'_>, revoke: &LeaseRevoke) -> Result<(), 
     if lease.is_none_or(|lease| ![0, lease.grant_index].contains(&revoke.grant_index)) {
         return Err(Refusal::LeaseNotFound.into());
     }
-    let mut keys = Ok(Vec::new());
-    batch.index.view(&mut |view| keys = view.lease_keys(revoke.id))?;
-    for key in keys? {
+    for key in batch.index.with_view(|view| view.lease_keys(revoke.id))?? {
         batch.change_key(&key, None)?;
     }
     batch.set_lease(revoke.id, None);

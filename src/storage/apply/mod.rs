@@ -8,7 +8,9 @@ mod alarm;
 mod apply_test;
 mod batch;
 mod change;
+mod history;
 mod lease;
+mod planted_bugs;
 mod relocate;
 mod txn;
 
@@ -45,7 +47,7 @@ pub struct ApplyContext<'a> {
     /// Whether this member responds to the client that has sent the entry with this log index.
     pub responds: &'a dyn Fn(u64) -> bool,
     /// Receives all changes of each entry that has changed keys, in the order of the log, as soon as readers can see them. It must
-    /// not block. Without it, apply builds no list of changes.
+    /// not block. Without it, apply builds a list of changes only for the history.
     pub on_changes: Option<&'a dyn Fn(Vec<Change>)>,
 }
 
@@ -113,19 +115,15 @@ impl Store {
         let (pinned, is_pinned) = std::sync::mpsc::channel::<()>();
         let super_version = super_version.clone();
         let read = move || {
-            let mut pending = Some((pending, pinned));
-            let viewed = super_version.index().view(&mut |view| {
-                let Some((pending, pinned)) = pending.take() else {
-                    return;
-                };
+            let viewed = super_version.index().with_view(|view| {
                 drop(pinned);
                 let mut memory = RangeMemory::new(RANGES_BYTES_MAX);
                 for range in pending {
+                    let is_canceled = || range.result.is_closed();
                     let visit = |visitor: &mut Visitor<'_>| {
-                        visit_range(&range.request, view, &range.overlay, visitor)
+                        visit_range(&range.request, view, &range.overlay, &is_canceled, visitor)
                     };
                     let value = |(key, entry): &Pair| super_version.read(entry, key);
-                    let is_canceled = || range.result.is_closed();
                     let selected = collect_range(&range.request, &mut memory, visit, &value, &is_canceled);
                     // The client may have disconnected.
                     let _ = range.result.send(selected);
@@ -171,9 +169,9 @@ fn records(entry: &Entry) -> &[RecordRef] {
 fn needs_own_batch(request: Option<&Request>, responds: &dyn Fn() -> bool) -> bool {
     match request {
         Some(Request::Txn(txn)) => txn::reads_committed_index(txn, responds),
-        Some(Request::LeaseRevoke(_)) => true,
+        Some(Request::LeaseRevoke(_) | Request::SetHistoryLimit(_) | Request::Compact(_)) => true,
         Some(Request::LeaseGrant(_) | Request::LeaseCheckpoint(_)) => false,
-        Some(Request::Alarm(_) | Request::RaiseFeatureLevel(_)) | None => false,
+        Some(Request::Alarm(_) | Request::RaiseFeatureLevel(_) | Request::ClockMs(_)) | None => false,
     }
 }
 
@@ -225,7 +223,10 @@ fn apply_batch(
             }),
             Err(error) => Err(error.into_refusal()?),
         });
-        change_lists.extend(batch.take_changes());
+        if context.on_changes.is_some() {
+            change_lists.extend(batch.changes.clone().filter(|changes| !changes.is_empty()));
+        }
+        batch.record_changes();
     }
     if !pending_ranges.is_empty() {
         read_pending(pending_ranges);
@@ -263,6 +264,9 @@ fn apply_entry(
         Some(Request::LeaseRevoke(revoke)) => lease::revoke(batch, revoke)?,
         Some(Request::LeaseCheckpoint(checkpoint)) => lease::checkpoint(batch, checkpoint)?,
         Some(Request::Alarm(alarm)) => alarm::apply(&mut batch.state, alarm)?,
+        Some(Request::ClockMs(clock_ms)) => batch.advance_clock(*clock_ms),
+        Some(Request::SetHistoryLimit(limit)) => batch.set_history_limit(limit),
+        Some(Request::Compact(revision)) => batch.compact(*revision)?,
         Some(Request::RaiseFeatureLevel(raise)) => {
             // The leader has not asked a member that was added in the meantime.
             if batch.state.membership_log_id.map_or(0, |id| id.index) != raise.membership_index {

@@ -11,8 +11,9 @@ use tokio::sync::oneshot;
 
 use super::alarm::check_alarms;
 use super::batch::Batch;
+use super::planted_bugs::choose_after_write;
 use crate::storage::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
-use crate::storage::planted_bugs::{Bug, choose_after_write, planted};
+use crate::storage::planted_bugs::{Bug, planted};
 use crate::storage::txn::{
     Branch, CommandError, OperationResult, Overlay, Pair, RangeError, RangeMemory, RangeRead, RangeResult,
     Refusal, Step, TxnResult, TxnState, Visitor, check_revision, collect_range, key_range,
@@ -116,7 +117,7 @@ impl TxnApplier<'_, '_> {
                     Step::Put(put) if checks_puts => self.check_put(put, &mut totals)?,
                     Step::Range(range) if !checks_puts => {
                         totals.range_reads += u64::from(!range.range_end.is_empty());
-                        check_revision(range.revision, self.batch.state.revision)?;
+                        check_revision(range.revision, &self.batch.state)?;
                     }
                     Step::DeleteRange(delete) if !checks_puts => self.load_deleted(delete, &mut totals)?,
                     _ => {}
@@ -233,14 +234,10 @@ impl TxnApplier<'_, '_> {
     }
 
     fn range(&mut self, range: &RangeRequest) -> Result<OperationResult, IndexError> {
-        // With a revision, the request reads the state before the transaction.
+        // With a revision, the request reads a state before the transaction.
         let is_earlier = range.revision != 0;
-        let read = if range.range_end.is_empty() {
-            let entry = if is_earlier {
-                self.batch.index.get(&range.key)?
-            } else {
-                self.batch.entry(&range.key)?
-            };
+        let read = if range.range_end.is_empty() && !is_earlier {
+            let entry = self.batch.entry(&range.key)?;
             let visit = |visitor: &mut Visitor<'_>| {
                 if let Some(entry) = entry {
                     // There is no other key.

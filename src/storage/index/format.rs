@@ -5,10 +5,13 @@
 //! key                     value
 //! 00 'F'                  format     "NZHAIDX\0", version u32
 //! 00 'S'                  state      version u8 = 3, applied opt, installed_at opt, revision u64, max_node_id u64, keys u64,
-//!                                    live_bytes u64, next_value_segment u64, feature_level u32, number of alarms u16, alarms
+//!                                    live_bytes u64, next_value_segment u64, feature_level u32, number of alarms u16, alarms,
+//!                                    length of the history state u32, `HistoryState` as protobuf
 //! 00 'M'                  membership version u8 = 3, log id opt, encoded membership to the end
 //! 00 'L' segment u64      live bytes of the segment u64; absent when 0
+//! 00 'H' bucket u64 segment u64      the part of these bytes that belongs to the bucket u64; absent when 0
 //! 01 key...               entry
+//! 02 bucket key...        a row of the history, see `storage/history/format.rs`; the bucket is a big-endian u64
 //! 03 lease u64            lease      version u8 = 3, ttl, grant_index, remaining_ttl, keys, key_bytes: varints
 //! 04 lease u64 key...     empty: the key belongs to the lease
 //!
@@ -21,25 +24,26 @@
 //!        else     varints: segment without its highest bit, offset, value_len
 //! ```
 
-use std::collections::BTreeMap;
-
 use bytes::{Buf, BufMut, Bytes};
 use nezha_api::etcd::AlarmMember;
 use nezha_vlog::{LogId, SegmentId, ValueRef};
-use prost::encoding::{decode_varint, encode_varint};
+use prost::Message;
+use prost::encoding::decode_varint;
 
-use super::{AppliedState, IndexEntry, Lease, ValueLocation};
+use super::{AppliedState, BucketSegment, HistoryState, IndexEntry, Lease, ValueLocation};
 
-pub(super) const VERSION: u32 = 4;
+pub(super) const VERSION: u32 = 5;
 
 pub(super) const KEY_FORMAT: &[u8] = b"\x00F";
 pub(super) const KEY_STATE: &[u8] = b"\x00S";
 pub(super) const KEY_MEMBERSHIP: &[u8] = b"\x00M";
 pub(super) const PREFIX_LIVE: &[u8] = b"\x00L";
+pub(super) const PREFIX_HISTORY_BYTES: &[u8] = b"\x00H";
 /// First byte of each user key.
 pub(super) const PREFIX_KEYS: u8 = 0x01;
 /// Exclusive upper bound of all user keys.
 pub(super) const END_OF_KEYS: &[u8] = b"\x02";
+const PREFIX_HISTORY: &[u8] = END_OF_KEYS;
 pub(super) const PREFIX_LEASES: &[u8] = b"\x03";
 const PREFIX_LEASE_KEYS: u8 = 0x04;
 
@@ -56,7 +60,7 @@ const VALUE_SEGMENT_BIT: u64 = 1 << 63;
 
 /// Why a record of the index cannot be decoded. The caller adds the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum DecodeError {
+pub enum DecodeError {
     #[error("wrong length of {what}: {got} bytes, expected {expected}")]
     Length {
         what: &'static str,
@@ -93,6 +97,36 @@ pub(super) fn decode_live(key: &[u8], value: &[u8]) -> Result<(SegmentId, u64), 
     Ok((SegmentId::new(segment.get_u64_le()), value.get_u64_le()))
 }
 
+#[allow(
+    clippy::big_endian_bytes,
+    reason = "rows must be in the order of their buckets"
+)]
+pub(super) fn history_key(bucket: u64, key: &[u8]) -> Vec<u8> {
+    [PREFIX_HISTORY, &bucket.to_be_bytes(), key].concat()
+}
+
+pub(super) fn history_bytes_key((bucket, segment): BucketSegment) -> Vec<u8> {
+    [
+        PREFIX_HISTORY_BYTES,
+        &bucket.to_le_bytes(),
+        &segment.get().to_le_bytes(),
+    ]
+    .concat()
+}
+
+pub(super) fn decode_history_bytes(
+    key: &[u8],
+    mut value: &[u8],
+) -> Result<(BucketSegment, u64), DecodeError> {
+    let mut key = key.strip_prefix(PREFIX_HISTORY_BYTES).unwrap_or_default();
+    expect_len("history bytes key", key.len(), 16)?;
+    expect_len("history bytes", value.len(), 8)?;
+    Ok((
+        (key.get_u64_le(), SegmentId::new(key.get_u64_le())),
+        value.get_u64_le(),
+    ))
+}
+
 pub(super) fn encode_format() -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.put_u32_le(VERSION);
@@ -107,11 +141,18 @@ pub(super) fn decode_format(bytes: &[u8]) -> Result<u32, DecodeError> {
 }
 
 pub(super) fn encode_entry(entry: &IndexEntry) -> Vec<u8> {
+    let inline_bytes = entry.segment().map_or(entry.value_len(), |_| 0);
+    let mut out = Vec::with_capacity(ENTRY_BYTES + inline_bytes);
+    put_entry(entry, &mut out);
+    out
+}
+
+/// Appends the encoding of an entry.
+pub fn put_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
     let (inline, segment) = match &entry.location {
         ValueLocation::At(at) => (None, at.segment.get()),
         ValueLocation::Inline(value) => (Some(value), 0),
     };
-    let mut out = Vec::with_capacity(ENTRY_BYTES + inline.map_or(0, Bytes::len));
     let flag = |is_set, flag| if is_set { flag } else { 0 };
     out.put_u8(
         ENTRY_VERSION
@@ -119,25 +160,25 @@ pub(super) fn encode_entry(entry: &IndexEntry) -> Vec<u8> {
             | flag(segment & VALUE_SEGMENT_BIT != 0, IN_VALUE_SEGMENT)
             | flag(entry.lease != 0, HAS_LEASE),
     );
-    encode_varint(entry.create_revision, &mut out);
-    encode_varint(entry.mod_revision, &mut out);
-    encode_varint(entry.version, &mut out);
-    encode_varint(entry.log_index, &mut out);
+    encode_varint(entry.create_revision, out);
+    encode_varint(entry.mod_revision, out);
+    encode_varint(entry.version, out);
+    encode_varint(entry.log_index, out);
     if entry.lease != 0 {
-        encode_varint(entry.lease.cast_unsigned(), &mut out);
+        encode_varint(entry.lease.cast_unsigned(), out);
     }
     match &entry.location {
         ValueLocation::At(at) => {
-            encode_varint(segment & !VALUE_SEGMENT_BIT, &mut out);
-            encode_varint(at.offset, &mut out);
-            encode_varint(at.value_len.into(), &mut out);
+            encode_varint(segment & !VALUE_SEGMENT_BIT, out);
+            encode_varint(at.offset, out);
+            encode_varint(at.value_len.into(), out);
         }
         ValueLocation::Inline(value) => out.extend_from_slice(value),
     }
-    out
 }
 
-pub(super) fn decode_entry(mut bytes: &[u8]) -> Result<IndexEntry, DecodeError> {
+/// Decodes an entry that ends with `bytes`.
+pub fn decode_entry(mut bytes: &[u8]) -> Result<IndexEntry, DecodeError> {
     const WHAT: &str = "entry";
     let format = bytes.try_get_u8().map_err(|_| DecodeError::Number(WHAT))?;
     expect_tag(
@@ -178,6 +219,16 @@ pub(super) fn decode_entry(mut bytes: &[u8]) -> Result<IndexEntry, DecodeError> 
         lease,
         log_index,
     })
+}
+
+/// Appends a varint. prost's function needs more instructions, and apply writes many of them for each put.
+#[inline]
+pub fn encode_varint(mut number: u64, out: &mut Vec<u8>) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
 }
 
 fn varint(bytes: &mut &[u8], what: &'static str) -> Result<u64, DecodeError> {
@@ -247,6 +298,8 @@ pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
         out.put_u64_le(alarm.member_id);
         out.put_i32_le(alarm.alarm);
     }
+    out.put_u32_le(state.history.encoded_len() as u32);
+    out.extend(state.history.encode_to_vec());
     out
 }
 
@@ -282,7 +335,11 @@ pub(super) fn decode_state(
         out.next_value_segment = bytes.get_u64_le();
         out.feature_level = bytes.get_u32_le();
         let alarms = usize::from(bytes.get_u16_le());
-        expect_len("alarms", bytes.len(), alarms * ALARM_BYTES)?;
+        let invalid = DecodeError::Number("history state");
+        let mut history = bytes.get(alarms * ALARM_BYTES..).ok_or(invalid)?;
+        let len = history.try_get_u32_le().map_err(|_| invalid)?;
+        expect_len("history state", history.len(), len as usize)?;
+        out.history = HistoryState::decode(history).map_err(|_| invalid)?;
         out.alarms = (0..alarms)
             .map(|_| AlarmMember {
                 member_id: bytes.get_u64_le(),
@@ -355,171 +412,6 @@ fn expect_tag(what: &'static str, got: u8, expected: u8) -> Result<(), DecodeErr
     }
 }
 
-/// Encodes the live bytes of a segment as key and value; without a value, the key is deleted.
-pub(super) fn encode_live(segment: SegmentId, bytes: u64) -> (Vec<u8>, Option<[u8; 8]>) {
-    (live_key(segment), (bytes > 0).then(|| bytes.to_le_bytes()))
-}
-
-/// Decodes all live bytes records.
-pub(super) fn collect_live<'a>(
-    records: impl Iterator<Item = (&'a [u8], &'a [u8])>,
-) -> Result<BTreeMap<SegmentId, u64>, DecodeError> {
-    records.map(|(key, value)| decode_live(key, value)).collect()
-}
-
 #[cfg(test)]
-mod tests {
-    //! Goal: the format does not change by accident, and invalid bytes cause errors, not panics.
-    //! Method: golden hex, round trips, every truncation.
-
-    use super::*;
-
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
-    fn at() -> IndexEntry {
-        let segment = SegmentId::new(3);
-        let location = ValueLocation::At(ValueRef {
-            segment,
-            offset: 0x0102,
-            value_len: 0x0a0b,
-        });
-        IndexEntry {
-            location,
-            create_revision: 5,
-            mod_revision: 7,
-            version: 2,
-            lease: 17,
-            log_index: 9,
-        }
-    }
-
-    fn inline() -> IndexEntry {
-        IndexEntry {
-            location: ValueLocation::Inline(Bytes::from_static(b"abc")),
-            create_revision: 1,
-            mod_revision: 1,
-            version: 1,
-            lease: 0,
-            log_index: 2,
-        }
-    }
-
-    fn state() -> AppliedState {
-        AppliedState {
-            applied: Some(LogId {
-                term: 2,
-                node: 1,
-                index: 9,
-            }),
-            membership_log_id: Some(LogId {
-                term: 1,
-                node: 1,
-                index: 0,
-            }),
-            membership: Bytes::from_static(b"mm"),
-            installed_at: None,
-            revision: 8,
-            max_node_id: 3,
-            keys: 4,
-            live_bytes: 500,
-            next_value_segment: super::super::FIRST_VALUE_SEGMENT,
-            feature_level: 6,
-            alarms: vec![AlarmMember {
-                member_id: 7,
-                alarm: 2,
-            }],
-        }
-    }
-
-    fn lease() -> Lease {
-        Lease {
-            ttl: 60,
-            grant_index: 9,
-            remaining_ttl: 5,
-            keys: 256,
-            key_bytes: 300,
-        }
-    }
-
-    #[test]
-    fn golden_bytes() {
-        assert_eq!(hex(&encode_entry(&at())), "2405070209110382028b14");
-        assert_eq!(hex(&encode_entry(&inline())), "2101010102616263");
-        assert_eq!(hex(&encode_lease(&lease())), "033c09058002ac02");
-        assert_eq!(hex(&lease_id_key(17)), "031100000000000000");
-        assert_eq!(hex(&lease_key(17, b"k")), "0411000000000000006b");
-        assert_eq!(
-            hex(&encode_state(&state())),
-            concat!(
-                "03",
-                "01020000000000000001000000000000000900000000000000",
-                "00000000000000000000000000000000000000000000000000",
-                "0800000000000000",
-                "0300000000000000",
-                "0400000000000000",
-                "f401000000000000",
-                "0100000000000080",
-                "06000000",
-                "0100",
-                "070000000000000002000000"
-            )
-        );
-        assert_eq!(
-            hex(&encode_membership(&state())),
-            concat!("03", "01010000000000000001000000000000000000000000000000", "6d6d")
-        );
-        assert_eq!(hex(&live_key(SegmentId::new(3))), "004c0300000000000000");
-        assert_eq!(hex(&encode_format()), "4e5a48414944580004000000");
-    }
-
-    #[test]
-    fn round_trips() {
-        for entry in [at(), inline()] {
-            assert_eq!(decode_entry(&encode_entry(&entry)), Ok(entry));
-        }
-        assert_eq!(decode_lease(&encode_lease(&lease())), Ok(lease()));
-        assert_eq!(
-            decode_state(Some(&encode_state(&state())), Some(&encode_membership(&state()))),
-            Ok(state())
-        );
-        assert_eq!(decode_state(None, None), Ok(AppliedState::default()));
-        let segment = SegmentId::new(77);
-        assert_eq!(
-            decode_live(&live_key(segment), &5u64.to_le_bytes()),
-            Ok((segment, 5))
-        );
-        assert_eq!(decode_format(&encode_format()), Ok(VERSION));
-    }
-
-    #[test]
-    fn every_truncation_is_rejected() {
-        let entry = encode_entry(&at());
-        for len in 0..entry.len() {
-            assert!(decode_entry(&entry[..len]).is_err(), "entry of {len} bytes");
-        }
-        let encoded = encode_lease(&lease());
-        for len in 0..encoded.len() {
-            assert!(decode_lease(&encoded[..len]).is_err(), "lease of {len} bytes");
-        }
-        let encoded = encode_state(&state());
-        for len in 0..encoded.len() {
-            assert!(
-                decode_state(Some(&encoded[..len]), None).is_err(),
-                "state of {len} bytes"
-            );
-        }
-        for len in 0..1 + LOG_ID_BYTES {
-            assert!(
-                decode_state(None, Some(&encode_membership(&state())[..len])).is_err(),
-                "membership of {len} bytes"
-            );
-        }
-        assert!(decode_live(b"\x00L123", &[0; 8]).is_err());
-        assert!(decode_live(&live_key(SegmentId::new(1)), &[0; 7]).is_err());
-        for len in 0..12 {
-            assert!(decode_format(&encode_format()[..len]).is_err());
-        }
-    }
-}
+#[path = "format_test.rs"]
+mod tests;

@@ -564,7 +564,7 @@ fn the_format_is_checked() {
             error,
             IndexError::UnknownFormat {
                 found: 7,
-                supported: 4,
+                supported: 5,
                 ..
             }
         ),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,7 +10,9 @@ use nezha_vlog::{LogId, SegmentId};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::live_bytes::LiveBytes;
-use super::{AppliedState, Index, IndexEntry, IndexError, IndexView, Lease, ScanRange, WriteSet};
+use super::{
+    AppliedState, BucketSegment, Index, IndexEntry, IndexError, IndexView, Lease, ScanRange, WriteSet,
+};
 
 /// An ordered map in memory. Clones share it.
 ///
@@ -33,6 +36,9 @@ struct Image {
     leases: BTreeMap<i64, Lease>,
     lease_keys: BTreeSet<(i64, Bytes)>,
     live: LiveBytes,
+    /// Shared with the views, which are copies of the image.
+    history: Arc<BTreeMap<(u64, Bytes), Bytes>>,
+    history_value_bytes: LiveBytes<BucketSegment>,
     state: AppliedState,
 }
 
@@ -57,6 +63,14 @@ impl Image {
             } else {
                 self.lease_keys.remove(&(lease, key));
             }
+        }
+        self.history_value_bytes
+            .set(self.history_value_bytes.after(&set.history.value_delta));
+        for (bucket, key, value) in set.history.rows {
+            Arc::make_mut(&mut self.history).insert((bucket, key), value);
+        }
+        if !set.history.dropped.is_empty() {
+            Arc::make_mut(&mut self.history).retain(|(bucket, _), _| !set.history.dropped.contains(bucket));
         }
         self.state = set.state;
     }
@@ -97,6 +111,26 @@ impl IndexView for Image {
 
     fn leases(&self) -> Result<Vec<(i64, Lease)>, IndexError> {
         Ok(self.leases.iter().map(|(id, lease)| (*id, *lease)).collect())
+    }
+
+    fn seek_history(
+        &self,
+        bucket: u64,
+        key: &[u8],
+        reverse: bool,
+    ) -> Result<Option<(Bytes, Bytes)>, IndexError> {
+        let at = (bucket, Bytes::copy_from_slice(key));
+        let row = if reverse {
+            self.history.range(..=at).next_back()
+        } else {
+            self.history.range(at..).next()
+        };
+        let row = row.filter(|((found, _), _)| *found == bucket);
+        Ok(row.map(|((_, key), value)| (key.clone(), value.clone())))
+    }
+
+    fn dir(&self) -> &Path {
+        Path::new("index")
     }
 
     fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, IndexError> {
@@ -182,6 +216,10 @@ impl Index for MapIndex {
 
     fn live_bytes(&self) -> BTreeMap<SegmentId, u64> {
         self.lock().current.live.by_segment().clone()
+    }
+
+    fn history_value_bytes(&self) -> BTreeMap<BucketSegment, u64> {
+        self.lock().current.history_value_bytes.by_segment().clone()
     }
 
     fn commit(&self, set: WriteSet) -> Result<(), IndexError> {

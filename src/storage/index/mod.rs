@@ -7,6 +7,7 @@
 
 mod engine;
 mod format;
+mod history_state;
 mod live_bytes;
 mod map;
 mod rocks;
@@ -17,7 +18,7 @@ mod index_test;
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, RangeBounds};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use nezha_api::etcd::{AlarmMember, AlarmType};
@@ -26,6 +27,8 @@ use nezha_vlog::{LogId, SegmentId, ValueRef, record_len};
 use super::feature_level::{self, UnsupportedLevel};
 
 pub use engine::{Engine, MapEngine, RocksEngine};
+pub(super) use format::{decode_entry, encode_varint, put_entry};
+pub use history_state::{Bucket, BucketSegment, HistoryState, HistoryWrites};
 pub use map::MapIndex;
 pub use rocks::RocksIndex;
 pub use rocks_options::{RocksOptions, block_cache};
@@ -153,6 +156,8 @@ pub struct AppliedState {
     pub feature_level: u32,
     /// Active alarms of the etcd API, which limit what all members accept.
     pub alarms: Vec<AlarmMember>,
+    /// Which past revisions the index keeps.
+    pub history: HistoryState,
 }
 
 impl Default for AppliedState {
@@ -169,11 +174,21 @@ impl Default for AppliedState {
             next_value_segment: FIRST_VALUE_SEGMENT,
             feature_level: feature_level::FIRST,
             alarms: Vec::new(),
+            history: HistoryState::default(),
         }
     }
 }
 
 impl AppliedState {
+    /// Returns the oldest revision that can be read; 0 if no revision was ever compacted.
+    pub fn compacted(&self) -> u64 {
+        if self.history.is_on() {
+            self.history.compacted
+        } else {
+            self.revision
+        }
+    }
+
     /// Whether an alarm of this type is active for any member.
     pub fn has_alarm(&self, alarm: AlarmType) -> bool {
         self.alarms.iter().any(|active| active.alarm() == alarm)
@@ -189,7 +204,9 @@ pub struct WriteSet {
     pub leases: Vec<(i64, Option<Lease>)>,
     /// Lease id, key, and whether the key belongs to the lease from now on.
     pub lease_keys: Vec<(i64, Bytes, bool)>,
-    /// Change of the live bytes per segment. Inline values do not count.
+    /// Changes of the history.
+    pub history: HistoryWrites,
+    /// Change of the live bytes per segment, which include the values of the history. Inline values do not count.
     pub live_delta: BTreeMap<SegmentId, i64>,
     /// The state after this change.
     pub state: AppliedState,
@@ -264,7 +281,7 @@ pub enum ScanItem {
 /// Part of the text of [`IndexError::NoSpace`], for callers that receive only the text.
 pub const NO_SPACE_LEFT: &str = "no space left on disk";
 
-/// Error of an index. All of them are fatal for the node, except `Corruption` on a read, which fails only that read.
+/// Error of an index. All of them are fatal for the node, except `Canceled` and `Corruption` on a read, which fail only that read.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexError {
     /// The engine failed.
@@ -328,6 +345,9 @@ pub enum IndexError {
         /// Log index of the entry.
         log_index: u64,
     },
+    /// The caller of a read no longer waits for it.
+    #[error("the read was canceled")]
+    Canceled,
     /// An entry to apply does not follow the last applied one.
     #[error("entry out of order: {got} after applied {applied}")]
     OutOfOrder {
@@ -361,11 +381,22 @@ pub trait IndexView {
 
     /// Returns the keys of a lease, in ascending order.
     fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, IndexError>;
+
+    /// Returns key and value of the first row of a bucket at or after `key`; with `reverse`, of the last row at or before it.
+    fn seek_history(
+        &self,
+        bucket: u64,
+        key: &[u8],
+        reverse: bool,
+    ) -> Result<Option<(Bytes, Bytes)>, IndexError>;
+
+    /// Returns the directory of the index, for errors.
+    fn dir(&self) -> &Path;
 }
 
 /// An index engine.
 ///
-/// Blocking: every call except `try_get`, `try_get_at_revision`, `state`, `revision`, `live_bytes`, `flushed` and
+/// Blocking: every call except `try_get`, `try_get_at_revision`, `state`, `revision`, `live_bytes`, `history_value_bytes`, `flushed` and
 /// `flushed_live_bytes` may read or write files. Calls of `commit` must not run concurrently; all other
 /// methods may be called from any thread.
 pub trait Index: Send + Sync {
@@ -414,6 +445,9 @@ pub trait Index: Send + Sync {
     /// Returns the live bytes of each segment; segments without live bytes are missing.
     fn live_bytes(&self) -> BTreeMap<SegmentId, u64>;
 
+    /// Returns the part of [`Index::live_bytes`] that belongs to each bucket of the history.
+    fn history_value_bytes(&self) -> BTreeMap<BucketSegment, u64>;
+
     /// Checks that the disk has space for the files that the next commits may force the engine to write.
     ///
     /// Errors: `DiskFull`; `Engine` if this cannot be determined.
@@ -453,4 +487,13 @@ pub trait Index: Send + Sync {
 
     /// Returns the live bytes of each segment as of the last flush.
     fn flushed_live_bytes(&self) -> BTreeMap<SegmentId, u64>;
+}
+
+impl dyn Index + '_ {
+    /// Like [`Index::view`], and returns the result of `read`.
+    pub fn with_view<T>(&self, read: impl FnOnce(&dyn IndexView) -> T) -> Result<T, IndexError> {
+        let (mut read, mut result) = (Some(read), None);
+        self.view(&mut |view| result = read.take().map(|read| read(view)))?;
+        Ok(result.expect("`view` calls its function once"))
+    }
 }

@@ -71,7 +71,9 @@ impl RocksOptions {
         }
         table.set_format_version(6);
 
-        let mut options = Options::default();
+        // Each dropped bucket of the history is a range tombstone, after which RocksDB sorts all tombstones of the memtable again.
+        let options = Options::default().get_options_from_string("memtable_max_range_deletions=64");
+        let mut options = options.expect("RocksDB has this option");
         options.set_block_based_table_factory(&table);
         // No compression library is compiled in, and entries are mostly numbers.
         options.set_compression_type(DBCompressionType::None);

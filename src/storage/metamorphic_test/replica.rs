@@ -1,4 +1,4 @@
-//! A replica that applies the history with its own settings, crashes and snapshots.
+//! A replica that applies the sequence with its own settings, crashes and snapshots.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
@@ -12,11 +12,12 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::Events;
-use super::history::{History, max_node_id};
+use super::model::{Model, max_node_id};
+use super::past::receive;
 use crate::gc::rewrite;
 use crate::storage::index::{Engine, IndexEntry, MapEngine, ScanRange};
 use crate::storage::store_test::open_store;
-use crate::storage::{ApplyContext, SnapshotKey, Store, StoreError, StoreOptions, SuperVersion};
+use crate::storage::{ApplyContext, Store, StoreError, StoreOptions, SuperVersion};
 
 /// Maximum number of file operations before a crash within a job or an install.
 const CRASH_AFTER_MAX: u64 = 80;
@@ -72,16 +73,16 @@ struct Pinned {
     applied: u64,
 }
 
-/// A node without Raft that follows the history.
+/// A node without Raft that follows the sequence.
 pub(super) struct Replica<'a> {
     pub profile: Profile,
-    history: &'a History,
-    rng: StdRng,
+    model: &'a Model,
+    pub rng: StdRng,
     fs: CrashFs,
     engine: Arc<MapEngine>,
     store: Arc<Store>,
     writer: Writer,
-    /// Last index of the history in its log.
+    /// Last index of the sequence in its log.
     written: u64,
     /// Last synced index.
     durable: u64,
@@ -92,12 +93,12 @@ pub(super) struct Replica<'a> {
 }
 
 impl<'a> Replica<'a> {
-    pub fn new(profile: Profile, history: &'a History, seed: u64) -> Replica<'a> {
+    pub fn new(profile: Profile, model: &'a Model, seed: u64) -> Replica<'a> {
         let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
         let (store, writer) = open(&fs, &engine, &profile).unwrap();
         Replica {
             profile,
-            history,
+            model,
             rng: StdRng::seed_from_u64(seed),
             fs,
             engine,
@@ -121,7 +122,7 @@ impl<'a> Replica<'a> {
 
     /// Returns the name for messages.
     pub fn name(&self) -> String {
-        format!("seed {}, replica {}", self.history.seed, self.profile.name)
+        format!("seed {}, replica {}", self.model.seed, self.profile.name)
     }
 
     fn chance(&mut self, percent: u32) -> bool {
@@ -163,7 +164,7 @@ impl<'a> Replica<'a> {
         if self.has_uncommitted {
             self.truncate();
         } else if self.rng.random_range(0..2) == 0 {
-            let uncommitted = self.history.uncommitted(self.written, &mut self.rng);
+            let uncommitted = self.model.uncommitted(self.written, &mut self.rng);
             if !uncommitted.is_empty() {
                 self.store.log().append(uncommitted, Box::new(|_| {})).unwrap();
                 self.has_uncommitted = true;
@@ -172,7 +173,7 @@ impl<'a> Replica<'a> {
         }
         let last = goal.min(self.written + self.rng.random_range(1..6));
         let entries: Vec<_> = (self.written + 1..=last)
-            .map(|index| self.history.entry(index).clone())
+            .map(|index| self.model.entry(index).clone())
             .collect();
         if !entries.is_empty() {
             self.store.log().append(entries, Box::new(|_| {})).unwrap();
@@ -221,9 +222,13 @@ impl<'a> Replica<'a> {
         };
         let results = self.store.apply(metas, &context)?;
         for (index, result) in (from..=to).zip(&results) {
-            let result = result.as_ref().unwrap();
-            if let Some(expected) = self.history.result(index) {
-                assert_eq!(expected, result.into(), "{} at {index}", self.name());
+            if let Some(expected) = self.model.result(index) {
+                assert_eq!(
+                    expected,
+                    result.as_ref().unwrap().into(),
+                    "{} at {index}",
+                    self.name()
+                );
             }
         }
         Ok(())
@@ -241,7 +246,7 @@ impl<'a> Replica<'a> {
     }
 
     fn purge_to(&mut self, upto: u64) {
-        let at = self.history.log_id(upto);
+        let at = self.model.log_id(upto);
         self.store.log().purge(at, Box::new(|_| {})).unwrap();
         self.sync();
     }
@@ -271,7 +276,7 @@ impl<'a> Replica<'a> {
         if !Arc::ptr_eq(&pinned.super_version, &self.store.super_version()) && !pinned.entries.is_empty() {
             self.events.count("replaced SuperVersion read");
         }
-        let rows = &self.history.state(pinned.applied).rows;
+        let rows = &self.model.state(pinned.applied).rows;
         for (key, entry) in &pinned.entries {
             let value = pinned.super_version.read(entry, key).unwrap();
             assert_eq!(
@@ -329,7 +334,7 @@ impl<'a> Replica<'a> {
         if let Some(last) = last.filter(|last| *last > self.purged() && *last <= flushed)
             && self.rng.random_range(0..4) != 0
         {
-            let (at, log) = (self.history.log_id(last), self.store.log());
+            let (at, log) = (self.model.log_id(last), self.store.log());
             let log_error = |e| StoreError::log(&self.store.data().log_dir(), e);
             log.purge(at, Box::new(|_| {})).map_err(log_error)?;
             while self.writer.step().map_err(log_error)?.is_some() {}
@@ -379,6 +384,8 @@ impl<'a> Replica<'a> {
             l0_debt_per_mille: self.rng.random_range(0..500),
             l0_debt_bytes_min: self.rng.random_range(0..16 << 10),
             unsorted_record_bytes_min: self.rng.random_range(0..4 << 10),
+            unsorted_history_per_mille: self.rng.random_range(0..=1000),
+            history_headroom_bytes: 0,
             overlap_max: self.rng.random_range(1..4),
             space_amplification_max_per_mille: self.rng.random_range(1100..3000),
             space_floor_bytes: 8 * self.profile.log_segment_bytes,
@@ -393,7 +400,7 @@ impl<'a> Replica<'a> {
     }
 
     fn random_job(&mut self, inputs: Vec<nezha_vlog::SegmentId>) -> GcJob {
-        let keys: Vec<&Bytes> = self.history.state(self.durable).rows.keys().collect();
+        let keys: Vec<&Bytes> = self.model.state(self.durable).rows.keys().collect();
         let count = self.rng.random_range(0..4).min(keys.len());
         let mut split_keys: Vec<Bytes> = keys
             .sample(&mut self.rng, count)
@@ -425,7 +432,7 @@ impl<'a> Replica<'a> {
             .unwrap_or_else(|error| panic!("{} does not open: {error}", self.name()));
         let log = self.store.log();
         let ids = log.log_ids(self.purged() + 1..u64::MAX);
-        let known = |id: &&LogId| id.index <= self.history.len() && self.history.log_id(id.index) == **id;
+        let known = |id: &&LogId| id.index <= self.model.len() && self.model.log_id(id.index) == **id;
         let agreeing = ids.iter().take_while(known).count();
         self.has_uncommitted = ids.len() > agreeing;
         self.written = self.purged() + agreeing as u64;
@@ -524,28 +531,4 @@ fn open(
     let engine = Arc::clone(engine) as Arc<dyn Engine>;
     let (store, writer) = open_store(Arc::new(fs.clone()), engine, profile.options())?;
     Ok((Arc::new(store), writer))
-}
-
-/// Installs a snapshot of `source`, as a transfer does.
-fn receive(store: &Store, source: &Store) -> Result<(), StoreError> {
-    let super_version = source.super_version();
-    let mut staging = store.stage()?;
-    let mut result = Ok(());
-    let mut push = |key: Bytes, entry: IndexEntry| -> Result<(), StoreError> {
-        let record = nezha_vlog::encode_record(entry.log_index, &key, &super_version.read(&entry, &key)?);
-        staging.push(SnapshotKey::new(&entry, record))
-    };
-    let mut visit = |item| {
-        if let crate::storage::index::ScanItem::Row { key, entry } = item {
-            result = push(key, entry);
-        }
-        match result {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(_) => ControlFlow::Break(()),
-        }
-    };
-    super_version.index().scan(&ScanRange::all(), &mut visit)?;
-    result?;
-    let state = super_version.index().state();
-    store.install(&staging.finish(state)?)
 }

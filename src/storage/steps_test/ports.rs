@@ -172,6 +172,10 @@ impl Index for StepIndex {
         self.index.live_bytes()
     }
 
+    fn history_value_bytes(&self) -> BTreeMap<(u64, SegmentId), u64> {
+        self.index.history_value_bytes()
+    }
+
     fn commit(&self, set: WriteSet) -> Result<(), IndexError> {
         let before = self.index.state().applied;
         let target = match (before, set.state.applied) {

@@ -6,12 +6,14 @@
 //! 3. [`collect_range`] collects the keys of a range for the response.
 
 mod compare;
+mod count;
 mod prepare;
 mod range;
 mod read_only;
 mod result;
 
 pub use compare::{Branch, Step, TxnState};
+pub use count::CountCache;
 pub use prepare::{PrepareError, PreparedTxn, copied_keys, prepare, reads_values};
 pub use range::{
     Overlay, Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult, Visitor, collect_range,

@@ -10,6 +10,7 @@ use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 
 use crate::config::KEY_BYTES_MAX;
 use crate::storage::StoreError;
+use crate::storage::history::HistoryReader;
 use crate::storage::index::{IndexEntry, IndexView, ScanRange, ValueLocation};
 
 /// Maximum memory for the ranges of a transaction, in bytes.
@@ -186,20 +187,27 @@ pub fn range_bytes_max(request: &RangeRequest) -> u64 {
     }
 }
 
-/// Visits the keys in the range of `request`, as in `view` and changed by `overlay`.
+/// Visits the keys in the range of `request`, at its revision in `view` and changed by `overlay`. The caller has checked
+/// the revision.
 ///
-/// Blocking: visits the whole range, because the response has the number of its keys.
+/// Blocking: reads the index.
 pub fn visit_range(
     request: &RangeRequest,
     view: &dyn IndexView,
     overlay: &Overlay,
+    is_canceled: &dyn Fn() -> bool,
     visit: &mut Visitor<'_>,
 ) -> Result<(), StoreError> {
+    let mut reader = HistoryReader::new(view).cancelable(is_canceled);
+    let revision = match request.revision {
+        0 => view.state().revision,
+        revision => revision.cast_unsigned(),
+    };
     if request.range_end.is_empty() {
         let written = overlay.get(&request.key);
         let entry = match written {
             Some(entry) => entry.clone(),
-            None => view.get(&request.key)?,
+            None => reader.get(&request.key, revision)?,
         };
         if let Some(entry) = entry {
             // There is no other key.
@@ -213,7 +221,7 @@ pub fn visit_range(
     }
     let mut written = overlay.range((range.start.clone(), range.end.clone())).peekable();
     let mut is_over = false;
-    view.scan(&range, &mut |key, entry| {
+    reader.scan(&range, revision, &mut |key, entry| {
         while let Some((other, new)) = written.next_if(|(other, _)| **other < key) {
             if let Some(new) = new
                 && visit(other.clone(), new.clone()).is_break()

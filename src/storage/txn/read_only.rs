@@ -7,7 +7,8 @@ use bytes::Bytes;
 use nezha_api::log::Txn;
 
 use super::compare::{Branch, Step, TxnState};
-use super::range::{Overlay, Pair, RangeError, RangeMemory, collect_range, visit_range};
+use super::count::{CountCache, page_keys};
+use super::range::{Overlay, Pair, RangeError, RangeMemory, Visitor, collect_range, visit_range};
 use super::result::{CommandResult, OperationResult, RangeRead, Refusal, TxnResult, check_revision};
 use crate::storage::index::{IndexEntryMeta, IndexError, IndexView, ScanRange};
 use crate::storage::{StoreError, SuperVersion};
@@ -18,20 +19,20 @@ use crate::storage::{StoreError, SuperVersion};
 pub fn read(
     txn: &Txn,
     super_version: &Arc<SuperVersion>,
+    counts: &CountCache,
     mut memory: RangeMemory,
     is_canceled: &dyn Fn() -> bool,
 ) -> Result<Result<CommandResult, Refusal>, RangeError> {
-    let mut result = Ok(Err(Refusal::Conflict));
-    super_version
+    let read = super_version
         .index()
-        .view(&mut |view| result = read_view(txn, super_version, &mut memory, is_canceled, view))
-        .map_err(StoreError::from)?;
-    result
+        .with_view(|view| read_view(txn, super_version, counts, &mut memory, is_canceled, view));
+    read.map_err(StoreError::from)?
 }
 
 fn read_view(
     txn: &Txn,
     super_version: &Arc<SuperVersion>,
+    counts: &CountCache,
     memory: &mut RangeMemory,
     is_canceled: &dyn Fn() -> bool,
     view: &dyn IndexView,
@@ -45,18 +46,27 @@ fn read_view(
     for step in &branch.steps {
         // The transaction contains no other operations.
         let Step::Range(range) = step else { continue };
-        if let Err(refused) = check_revision(range.revision, state.revision) {
-            return Ok(Err(refused));
-        }
-        let overlay = Overlay::new();
+        let revision = match check_revision(range.revision, state) {
+            Ok(revision) => revision,
+            Err(refused) => return Ok(Err(refused)),
+        };
+        let mut keys_left = page_keys(range).unwrap_or(u64::MAX);
+        let visit_page = |visitor: &mut Visitor<'_>| {
+            visit_range(range, view, &Overlay::new(), is_canceled, &mut |key, entry| {
+                visitor(key, entry)?;
+                keys_left -= 1;
+                if keys_left == 0 {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            })
+        };
         let value = |(key, entry): &Pair| super_version.read(entry, key);
-        let selected = collect_range(
-            range,
-            memory,
-            |visitor| visit_range(range, view, &overlay, visitor),
-            &value,
-            is_canceled,
-        )?;
+        let mut selected = collect_range(range, memory, visit_page, &value, is_canceled)?;
+        if keys_left == 0 {
+            selected.count = counts.count(range, revision, view, is_canceled)?;
+        }
         operations.push(OperationResult::Range {
             revision: state.revision,
             keys_only: range.keys_only,

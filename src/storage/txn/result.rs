@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::range::{Pair, RangeError, RangeResult};
 use crate::storage::SuperVersion;
-use crate::storage::index::IndexError;
+use crate::storage::index::{AppliedState, IndexError};
 
 /// Result of a command. Only the member that has proposed it has the results of its operations.
 pub struct CommandResult {
@@ -139,10 +139,10 @@ pub enum Refusal {
     TooManyKeys,
     /// The previous values to return are too large.
     ResponseTooLarge,
-    /// The requested revision is older than the store keeps.
-    Compacted,
-    /// The requested revision does not exist yet.
-    FutureRevision,
+    /// The requested revision is compacted. Contains the oldest revision that can be read.
+    Compacted(u64),
+    /// The requested revision does not exist yet. Contains the current revision.
+    FutureRevision(u64),
     /// An alarm forbids the change.
     Alarm(AlarmType),
     /// Too many alarms are active.
@@ -151,13 +151,12 @@ pub enum Refusal {
     FeatureLevel(u32),
 }
 
-/// Checks the revision of a read. The store keeps only the current one.
-pub fn check_revision(requested: i64, current: u64) -> Result<(), Refusal> {
-    let current = current.cast_signed();
-    match requested {
-        0 => Ok(()),
-        requested if requested > current => Err(Refusal::FutureRevision),
-        requested if requested < current => Err(Refusal::Compacted),
-        _ => Ok(()),
+/// Returns the revision at which a request reads; `requested` 0 means the current one. Errors: the store does not have it. (I14)
+pub fn check_revision(requested: impl Into<i128>, state: &AppliedState) -> Result<u64, Refusal> {
+    match u64::try_from(requested.into()) {
+        Ok(0) => Ok(state.revision),
+        Ok(requested) if requested > state.revision => Err(Refusal::FutureRevision(state.revision)),
+        Ok(requested) if requested >= state.compacted() => Ok(requested),
+        _ => Err(Refusal::Compacted(state.compacted())),
     }
 }

@@ -12,7 +12,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("nezha-ycsb", &["nezha-api"]),
     ("kvctl", &["nezha-api", "nezha-ycsb"]),
     ("nezha-baselines", &["nezha", "nezha-values", "nezha-vlog"]),
-    ("nezha-micro", &["nezha-values", "nezha-vlog", "nezha-api"]),
+    (
+        "nezha-micro",
+        &["nezha", "nezha-values", "nezha-vlog", "nezha-api"],
+    ),
     ("nezha-checker", &[]),
     ("nezha-jepsen", &["nezha-api", "nezha-checker", "nezha-tls"]),
     (
@@ -39,7 +42,6 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("nezha-tls", &["openraft", "rocksdb", "librocksdb-sys", "tonic"]),
     ("nezha-ycsb", &["openraft", "rocksdb", "librocksdb-sys"]),
     ("kvctl", &["openraft", "rocksdb", "librocksdb-sys"]),
-    ("nezha-micro", &["openraft", "rocksdb", "librocksdb-sys"]),
     (
         "nezha-jepsen",
         &["nezha", "openraft", "rocksdb", "librocksdb-sys"],

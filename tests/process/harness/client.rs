@@ -157,6 +157,7 @@ impl Conn {
             key: Bytes::copy_from_slice(key.as_ref()),
             consistency: consistency as i32,
             keys_only: false,
+            revision: 0,
         });
         self.bounded(self.kv().get(request)).await
     }

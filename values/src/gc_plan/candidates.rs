@@ -77,11 +77,12 @@ impl<'k, 'a> Candidates<'k, 'a> {
             }
         };
         offer(
-            self.rewrite_l0(garbage_min)
+            self.rewrite_unsorted(&self.levels.l0, garbage_min)
                 .filter(|job| job.input_bytes >= log_batch),
         );
         offer(self.rewrite_l1(garbage_min));
         offer(self.rewrite_l2(garbage_min));
+        offer(self.rewrite_unsorted(&self.levels.l3, garbage_min));
         self.levels.for_each_first_key(|l1, _| {
             offer(
                 self.merge_into_l2(l1)
@@ -91,11 +92,10 @@ impl<'k, 'a> Candidates<'k, 'a> {
         best.take()
     }
 
-    /// Rewrites the log segments with most garbage as a run of L1.
-    fn rewrite_l0(&self, garbage_min: u64) -> Option<JobBuilder<'a>> {
+    /// Rewrites the segments of L0 or L3 with most garbage. Their current values become a run of L1.
+    fn rewrite_unsorted(&self, stats: &[&'a SegmentStat], garbage_min: u64) -> Option<JobBuilder<'a>> {
         let mut job = self.job(LEVEL_RUNS);
-        let l0 = self.levels.l0.iter().map(|stat| (0, *stat));
-        for (_, stat) in self.by_garbage(l0, garbage_min) {
+        for (_, stat) in self.by_garbage(stats.iter().map(|stat| (0, *stat)), garbage_min) {
             if self.fits(&job, stat.live_bytes) {
                 job.push(stat);
             }

@@ -33,6 +33,8 @@ fn any_statistics_give_a_valid_job() {
             job_per_mille: rng.random_range(0..600),
             job_bytes_max: *[0, 5000, u64::MAX].get(rng.random_range(0..3usize)).unwrap(),
             segment_bytes: *[0, SEGMENT, u64::MAX].get(rng.random_range(0..3usize)).unwrap(),
+            history_headroom_bytes: 0,
+            unsorted_history_per_mille: 500,
         };
         let usage = Usage {
             file_bytes: stats.iter().map(|stat| stat.bytes).sum::<u64>() + rng.random_range(0..50_000),
@@ -76,6 +78,7 @@ fn random_stat(rng: &mut StdRng, number: u64) -> SegmentStat {
         },
         overhead_bytes: rng.random_range(0..200),
         mean_record_bytes: rng.random_range(0..100),
+        history_value_bytes: 0,
         keys: (level > LEVEL_LOG).then(|| KeyRange {
             first: key(one),
             last: key(one + other),

@@ -41,10 +41,10 @@ pub struct GcJob {
     pub reason: GcReason,
     /// The segments to collect, ascending, each once. With reason `Empty`, none of them has live bytes.
     pub inputs: Vec<SegmentId>,
-    /// Level of the outputs.
+    /// Level of the outputs with current values.
     pub output_level: u8,
     /// Key ranges of the inputs, ascending and merged where they overlap, so that only these parts of the index must be read;
-    /// `None` if a log segment is among the inputs.
+    /// `None` if an unsorted segment is among the inputs.
     pub key_ranges: Option<Vec<KeyRange>>,
     /// Keys, ascending, at which a new output starts even if the previous one is not full. Outputs in L2 must not overlap
     /// the segments that stay there, and outputs in L1 that end where segments of L2 end can be merged one by one. An

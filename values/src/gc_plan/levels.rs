@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::segment_stat::{KeyRange, LEVEL_BOTTOM, LEVEL_LOG, LEVEL_RUNS, SegmentStat};
+use super::segment_stat::{KeyRange, LEVEL_BOTTOM, LEVEL_HISTORY, LEVEL_LOG, LEVEL_RUNS, SegmentStat};
 
 /// A segment of L1.
 pub(super) struct L1Segment<'a> {
@@ -37,6 +37,8 @@ pub(super) struct Levels<'a> {
     pub(super) l1: Vec<L1Segment<'a>>,
     /// Groups of L2 by key.
     pub(super) l2: Vec<SegmentGroup<'a>>,
+    /// Segments of the history.
+    pub(super) l3: Vec<&'a SegmentStat>,
     /// Element `i` has the totals of the groups before `i`.
     l2_prefix_sums: Vec<L2Totals>,
 }
@@ -46,12 +48,13 @@ impl<'a> Levels<'a> {
         // A segment without live bytes can still exist because a reader pins it. It covers no keys any more.
         let mut live: Vec<&SegmentStat> = stats.iter().filter(|stat| stat.live_bytes > 0).collect();
         live.sort_by_key(|stat| stat.id);
-        let (mut l0, mut l1, mut l2) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut l0, mut l1, mut l2, mut l3) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for stat in live {
             match (stat.level, &stat.keys) {
                 (LEVEL_LOG, None) => l0.push(stat),
                 (LEVEL_RUNS, Some(keys)) => l1.push((stat, keys)),
                 (LEVEL_BOTTOM, Some(keys)) => l2.push((stat, keys)),
+                (LEVEL_HISTORY, None) => l3.push(stat),
                 (level, keys) => panic!("{} of level {level} with keys {keys:?}", stat.id),
             }
         }
@@ -68,6 +71,7 @@ impl<'a> Levels<'a> {
             l1: l1.collect(),
             l2_prefix_sums: prefix_sums(&l2),
             l2,
+            l3,
         }
     }
 

@@ -1,6 +1,6 @@
 //! Limits of the planner.
 
-use super::segment_stat::SegmentStat;
+use super::segment_stat::{SegmentStat, to_per_mille};
 
 /// Limits that decide when gc runs, and how much one job collects.
 ///
@@ -22,6 +22,11 @@ pub struct Limits {
     /// Gc does not sort log segments whose mean record has at least this many bytes, because a disk reads such records at full
     /// speed in any order. Their bytes do not count for `l0_debt_per_mille`, neither as debt nor as live bytes. Default 32 KiB.
     pub unsorted_record_bytes_min: u64,
+    /// Gc does not sort a log segment in which the history exceeds this share of the live bytes: it expires without a copy. Default 500.
+    pub unsorted_history_per_mille: u32,
+    /// Bytes by which the values of the history may still grow. The space limit treats them as live, so that a compaction does not
+    /// lower it and stall writes. Default 0.
+    pub history_headroom_bytes: u64,
     /// Largest number of value segments that may cover one key, including the segment of L2. Default 12, at least 1, which means
     /// fully sorted.
     pub overlap_max: u32,
@@ -47,6 +52,8 @@ impl Default for Limits {
             l0_debt_per_mille: 500,
             l0_debt_bytes_min: 512 << 20,
             unsorted_record_bytes_min: 32 << 10,
+            unsorted_history_per_mille: 500,
+            history_headroom_bytes: 0,
             overlap_max: 12,
             space_amplification_max_per_mille: 2000,
             space_floor_bytes: 1 << 30,
@@ -58,9 +65,11 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Whether gc should sort the log segment: its records are short.
+    /// Whether gc should sort the log segment: its records are short, and most of them are current.
     pub(super) fn should_sort(&self, stat: &SegmentStat) -> bool {
         stat.mean_record_bytes < self.unsorted_record_bytes_min
+            && to_per_mille(stat.history_value_bytes, stat.live_bytes)
+                <= self.unsorted_history_per_mille.into()
     }
 
     /// Limits for an almost full disk: the smallest jobs that free most per copied byte.
@@ -68,6 +77,7 @@ impl Limits {
         Limits {
             space_amplification_max_per_mille: 1100,
             space_floor_bytes: 0,
+            history_headroom_bytes: 0,
             job_per_mille: 20,
             // No jobs that only sort.
             garbage_per_mille: 1000,
@@ -86,6 +96,7 @@ impl Limits {
             l0_debt_per_mille: 0,
             l0_debt_bytes_min: 0,
             unsorted_record_bytes_min: u64::MAX,
+            unsorted_history_per_mille: 1000,
             overlap_max: 1,
             // Larger jobs rewrite fewer segments of L2 twice.
             job_per_mille: self.job_per_mille.max(500),

@@ -4,6 +4,7 @@
 //! L0  sealed log segments, in the order of arrival: unsorted
 //! L1  sorted runs, one for each collected batch of L0; runs overlap each other
 //! L2  the bottom run: sorted, no two segments overlap
+//! L3  values of the history, which each job writes to separate segments; they become empty when their bucket is dropped
 //! ```
 //!
 //! [`plan`] tries these reasons in order:
@@ -45,7 +46,7 @@ pub use debt::{Debt, debt};
 pub use job::{GcJob, GcReason};
 pub use limits::Limits;
 pub use pressure::{Pressure, SpaceState, pressure};
-pub use segment_stat::{KeyRange, LEVEL_BOTTOM, LEVEL_LOG, LEVEL_RUNS, SegmentStat, Usage};
+pub use segment_stat::{KeyRange, LEVEL_BOTTOM, LEVEL_HISTORY, LEVEL_LOG, LEVEL_RUNS, SegmentStat, Usage};
 
 use candidates::Candidates;
 use levels::Levels;
@@ -58,7 +59,7 @@ use levels::Levels;
 /// All inputs of the job are eligible, and its outputs overlap no segment that stays in L2. The job copies at most
 /// [`Limits::job_per_mille`], and normally ends before writes are slowed. A job with a single segment may exceed these
 /// limits, so that gc always makes progress.
-/// Panics if a value segment has no key range, a log segment has one, or a level is above 2.
+/// Panics if a sorted segment has no key range, another segment has one, or a level is above 3.
 pub fn plan(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Option<GcJob> {
     if let Some(job) = empty(stats) {
         return Some(job);

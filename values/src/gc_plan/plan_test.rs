@@ -25,6 +25,8 @@ fn limits() -> Limits {
         job_per_mille: 125,
         job_bytes_max: 100 * SEGMENT,
         segment_bytes: SEGMENT,
+        history_headroom_bytes: 0,
+        unsorted_history_per_mille: 500,
     }
 }
 
@@ -36,6 +38,7 @@ fn log(number: u64, live_bytes: u64) -> SegmentStat {
         live_bytes,
         overhead_bytes: 0,
         mean_record_bytes: 0,
+        history_value_bytes: 0,
         keys: None,
         eligible: true,
     }
@@ -49,6 +52,7 @@ fn sorted(level: u8, number: u64, keys: (&'static str, &'static str), live_bytes
         live_bytes,
         overhead_bytes: 0,
         mean_record_bytes: 0,
+        history_value_bytes: 0,
         keys: Some(range(keys)),
         eligible: true,
     }
@@ -211,6 +215,7 @@ fn log_segments_with_long_records_stay_unsorted() {
     // Regression: with many long records, the limit for short ones was never exceeded.
     stats.extend((5..=20).map(|number| SegmentStat {
         mean_record_bytes: 100,
+        history_value_bytes: 0,
         ..log(number, 900)
     }));
     let relative = Limits {

@@ -44,7 +44,7 @@ pub struct Pressure {
 }
 
 impl Pressure {
-    /// Garbage that the space limit allows.
+    /// Garbage that the space limit allows, including [`Limits::history_headroom_bytes`].
     pub fn allowed_bytes(&self) -> u64 {
         self.bound_bytes - self.live_bytes
     }
@@ -92,19 +92,20 @@ pub fn pressure(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Pressur
         live_bytes,
     } = usage;
     let over = u64::from(limits.space_amplification_max_per_mille.max(1100)) - 1000;
-    let allowed = from_per_mille(live_bytes, over).max(limits.space_floor_bytes);
+    let base = live_bytes + limits.history_headroom_bytes;
+    let allowed = from_per_mille(base, over).max(limits.space_floor_bytes);
     // When writes have stopped, there must be space for a small job of one log segment.
     let job_bytes = (allowed / 16).max(limits.segment_bytes.saturating_mul(2).min(allowed / 4));
-    let refuse_bytes = live_bytes + (allowed - job_bytes);
-    let slow_bytes = live_bytes + from_per_mille(allowed, 850).min(from_per_mille(allowed - job_bytes, 950));
-    let urgent_bytes = live_bytes + from_per_mille(allowed, 650);
+    let refuse_bytes = base + (allowed - job_bytes);
+    let slow_bytes = base + from_per_mille(allowed, 850).min(from_per_mille(allowed - job_bytes, 950));
+    let urgent_bytes = base + from_per_mille(allowed, 650);
     let ineligible = stats.iter().filter(|stat| !stat.eligible);
     let empty = Pressure {
         state: SpaceState::Calm,
         file_bytes: 0,
         live_bytes,
         amplification_per_mille: 0,
-        bound_bytes: live_bytes + allowed,
+        bound_bytes: base + allowed,
         urgent_bytes,
         slow_bytes,
         refuse_bytes,
@@ -148,6 +149,23 @@ mod tests {
     use nezha_vlog::SegmentId;
 
     use super::*;
+
+    #[test]
+    fn a_compaction_of_the_history_does_not_change_the_pressure() {
+        let thresholds = |history: u64| {
+            let limits = Limits {
+                history_headroom_bytes: (4 - history) << 30,
+                ..Limits::default()
+            };
+            let usage = Usage {
+                file_bytes: 8 << 30,
+                live_bytes: (1 + history) << 30,
+            };
+            let now = pressure(&[], usage, &limits);
+            (now.state, now.urgent_bytes, now.slow_bytes, now.refuse_bytes)
+        };
+        assert_eq!(thresholds(4), thresholds(0));
+    }
 
     #[test]
     fn pressure_rises_in_steps() {
@@ -205,6 +223,7 @@ mod tests {
             live_bytes: 0,
             overhead_bytes: 0,
             mean_record_bytes: 0,
+            history_value_bytes: 0,
             keys: None,
             eligible: false,
         };

@@ -180,6 +180,7 @@ impl Sim {
             live_bytes: segment.live,
             overhead_bytes: if id.is_log() { 0 } else { OVERHEAD_BYTES },
             mean_record_bytes: 0,
+            history_value_bytes: 0,
             keys: (!id.is_log()).then(|| segment.keys()),
             eligible: !(segment.pinned || busy(id) || id.is_log() && needed(id)),
         });

@@ -196,6 +196,10 @@ impl Index for ClassicIndex {
             "a classic store received values that are in segments: {:?}",
             set.live_delta
         );
+        assert!(
+            !set.state.history.is_on(),
+            "a classic store has no history; use --history off"
+        );
         let mut batch = WriteBatch::default();
         for (key, entry) in &set.entries {
             match entry {
@@ -262,6 +266,10 @@ impl Index for ClassicIndex {
         self.lock().flushed
     }
 
+    fn history_value_bytes(&self) -> BTreeMap<(u64, SegmentId), u64> {
+        BTreeMap::new()
+    }
+
     fn flushed_live_bytes(&self) -> BTreeMap<SegmentId, u64> {
         BTreeMap::new()
     }
@@ -274,6 +282,14 @@ struct ClassicView<'a> {
 }
 
 impl IndexView for ClassicView<'_> {
+    fn seek_history(&self, _: u64, _: &[u8], _: bool) -> Result<Option<(Bytes, Bytes)>, IndexError> {
+        unreachable!("a classic store has no history")
+    }
+
+    fn dir(&self) -> &Path {
+        &self.index.dir
+    }
+
     fn state(&self) -> &AppliedState {
         &self.state
     }

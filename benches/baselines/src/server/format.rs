@@ -255,6 +255,7 @@ mod tests {
             live_bytes: 6,
             next_value_segment: 7,
             feature_level: 9,
+            history: Default::default(),
             alarms: vec![AlarmMember {
                 member_id: 8,
                 alarm: 1,

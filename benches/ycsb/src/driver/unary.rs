@@ -132,6 +132,7 @@ impl Driver for Unary {
             key,
             consistency: self.consistency.into(),
             keys_only: false,
+            revision: 0,
         };
         let answer = self.stub().get(request).await;
         let response = answer

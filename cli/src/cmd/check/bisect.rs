@@ -22,6 +22,7 @@ pub async fn first_inconsistency(
     keys: u64,
 ) -> Option<DifferingKey> {
     let (mut range, mut keys) = (range.clone(), keys);
+    range.history_start = 0;
     while keys > 1 {
         range.limit_keys = keys / 2;
         let results = comparer.hashes(&range).await;

@@ -23,7 +23,8 @@ Examples:
 Compares the hashes of all members at one log index, also during writes. Each member reads and
 verifies all its values, which can take long; --keys-only is fast, but does not find a value that
 differs with the same revision and length. If replicas are inconsistent, finds the first key that
-differs.
+differs. Without --prefix, the hashes include the history. If they differ but all keys are equal, the
+histories differ.
 Exits with 0 if all replicas are equal, 9 if two are inconsistent, 8 if a member has corrupt values
 and the others are equal, 10 if a member does not respond or has no common log index, 3, 4 or 5 if
 the list of members is unavailable.
@@ -55,6 +56,7 @@ pub async fn run(context: &Context, args: ReplicasArgs) -> Result<(), CliError> 
     let range = HashRequest {
         prefix: context.key(args.prefix.as_deref().unwrap_or_default())?.into(),
         keys_only: args.keys_only,
+        history_start: args.prefix.is_none().into(),
         ..HashRequest::default()
     };
     let timeout = context.time_left(HASH_TIMEOUT);

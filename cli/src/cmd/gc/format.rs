@@ -1,6 +1,7 @@
-use nezha_api::v1::{GcJob, GcSpace, GcStatusResponse};
+use nezha_api::v1::{GcJob, GcSpace, GcStatusResponse, HistoryStatus};
 
 use crate::output::format_bytes;
+use crate::past::format_time;
 
 /// Formats the gc status of a member as one line.
 pub fn summary(status: &GcStatusResponse) -> String {
@@ -20,6 +21,7 @@ pub fn summary(status: &GcStatusResponse) -> String {
         ),
         None => format!("{} on disk, no live data", format_bytes(status.file_bytes)),
     });
+    parts.extend(status.history.as_ref().map(history));
     parts.extend(status.space.as_ref().and_then(space));
     if let Some(debt) = &status.debt {
         parts.push(format!(
@@ -39,6 +41,21 @@ pub fn summary(status: &GcStatusResponse) -> String {
         parts.push(format!("last error: {}", status.last_error));
     }
     format!("{}: {}", status.name, parts.join("; "))
+}
+
+fn history(history: &HistoryStatus) -> String {
+    if history.bytes_max == 0 {
+        return "history off".to_owned();
+    }
+    format!(
+        "history: revisions {} to {} since {}, {} (limit {}), of which {} in log and value files",
+        history.oldest_revision,
+        history.revision,
+        format_time(history.start_ms),
+        format_bytes(history.bytes),
+        format_bytes(history.bytes_max),
+        format_bytes(history.value_bytes)
+    )
 }
 
 /// Formats the space limit and write stalls; `None` if there are none.

@@ -8,6 +8,7 @@ use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, cause};
 use crate::output::{HeaderJson, format_bytes, format_table, print, print_json_list};
+use crate::past::format_time;
 
 /// Shown by `kvctl gc status --help`.
 pub const EXAMPLES: &str = "\
@@ -17,7 +18,8 @@ Examples:
   kvctl gc status -w json
 
 Shows the files of each endpoint. Level 0 has the sealed log segments, level 1 sorted runs, level 2
-the bottom run; GARBAGE is the space that gc of a whole level would free.
+the bottom run, level 3 old values that gc has copied. LIVE includes the values of the history. GARBAGE
+is the space that gc of a whole level would free.
 Gc cannot delete pinned files. Reasons: an open scan (read), a snapshot that is being sent
 (snapshot), entries that Raft or a lagging follower may need (log), a corrupt live value
 (corruption, see `kvctl status`).
@@ -30,7 +32,8 @@ inputs, output_level, copy_bytes, copied_bytes, elapsed_ms, bytes_per_second), p
 reason), jobs_finished, bytes_copied, files_deleted, last_error, bytes_per_second, cluster_id, node_id,
 leader_id, term, revision, space (state, limit_bytes, pinned_garbage_bytes, disk_free_bytes,
 disk_reserve_bytes, disk_low, writes_delayed, writes_rejected), debt (l0_bytes, l0_bytes_max, overlap,
-overlap_max); only the first two if it does not respond.
+overlap_max), history (null while it is off, or oldest_revision, start, bytes, bytes_max, value_bytes);
+only the first two if it does not respond.
 jsonl prints one member per line.";
 
 /// Maximum number of pinned files in the table; JSON has all of them.
@@ -71,6 +74,16 @@ struct StatusJson<'a> {
     bytes_per_second: u64,
     space: SpaceJson<'a>,
     debt: DebtJson,
+    history: Option<HistoryJson>,
+}
+
+#[derive(Serialize)]
+struct HistoryJson {
+    oldest_revision: u64,
+    start: String,
+    bytes: u64,
+    bytes_max: u64,
+    value_bytes: u64,
 }
 
 #[derive(Serialize)]
@@ -246,6 +259,16 @@ impl<'a> From<&'a GcStatusResponse> for StatusJson<'a> {
             bytes_per_second: status.bytes_per_second,
             space: space_json(status),
             debt: debt_json(status),
+            history: status
+                .history
+                .filter(|history| history.bytes_max > 0)
+                .map(|history| HistoryJson {
+                    oldest_revision: history.oldest_revision,
+                    start: format_time(history.start_ms),
+                    bytes: history.bytes,
+                    bytes_max: history.bytes_max,
+                    value_bytes: history.value_bytes,
+                }),
         }
     }
 }

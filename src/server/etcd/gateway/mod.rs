@@ -31,11 +31,12 @@ use request::{SMALL_BODY_BYTES, collect};
 /// Prefixes of the paths. `/v3beta/` and `/v3alpha/` are for older clients.
 const PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 /// Path after the prefix, service and method.
-const METHODS: [(&str, &str, &str); 19] = [
+const METHODS: [(&str, &str, &str); 20] = [
     ("kv/range", "KV", "Range"),
     ("kv/put", "KV", "Put"),
     ("kv/deleterange", "KV", "DeleteRange"),
     ("kv/txn", "KV", "Txn"),
+    ("kv/compaction", "KV", "Compact"),
     ("lease/grant", "Lease", "LeaseGrant"),
     ("lease/revoke", "Lease", "LeaseRevoke"),
     ("lease/keepalive", "Lease", "LeaseKeepAlive"),

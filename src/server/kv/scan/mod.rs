@@ -30,7 +30,10 @@ use super::{KvHandler, validate};
 use crate::server::admission::Permit;
 use crate::server::call_context::CallContext;
 use crate::server::forward::StreamReply;
-use crate::storage::index::{IndexEntry, IndexError, ScanItem, ScanRange};
+use crate::server::refusal::refusal_status;
+use crate::storage::history::HistoryReader;
+use crate::storage::index::{IndexEntry, IndexError, ScanRange};
+use crate::storage::txn::check_revision;
 use crate::storage::{StoreError, SuperVersion, ValueReader, ValueRow};
 
 /// Added to the size of each row.
@@ -71,6 +74,9 @@ impl KvHandler {
     ) -> StreamReply<ScanResponse> {
         let range = validate::range(&request)?;
         let is_stale = validate::is_stale(request.consistency)?;
+        if request.revision != 0 && !is_stale {
+            self.enable_history(true, &call).await?;
+        }
         self.node.read_point(is_stale, call.deadline).await?;
         let wait = call.deadline.min(Instant::now() + self.limits.admission_timeout);
         let slot = tokio::time::timeout_at(wait, self.scans.clone().acquire_owned()).await;
@@ -92,6 +98,7 @@ impl KvHandler {
             reader: (!request.keys_only).then(|| ValueReader::new(super_version.clone())),
             queue,
             deadline,
+            revision: request.revision,
             rows_left: limit(request.limit_rows),
             bytes_left: limit(request.limit_bytes),
             header: ResponseHeader::default(),
@@ -151,6 +158,8 @@ struct RunningScan {
     reader: Option<ValueReader>,
     queue: mpsc::Sender<ScanChunk>,
     deadline: Instant,
+    /// As in the request.
+    revision: u64,
     rows_left: u64,
     bytes_left: u64,
     header: ResponseHeader,
@@ -172,6 +181,7 @@ impl RunningScan {
         failed: &Mutex<Option<Status>>,
     ) {
         let end = match self.visit_all(super_version, range) {
+            (Err(IndexError::Canceled), _) => Err(self.expired()),
             (Err(error), _) => Err(self.failed(&error.into())),
             (Ok(()), Some(Stop::More)) => self.send_rest(true),
             (Ok(()), None) => self.send_rest(false),
@@ -194,26 +204,32 @@ impl RunningScan {
             return self.visit_by_chunks(range);
         }
         let mut stop = None;
-        let visited = super_version
-            .index()
-            .scan(range, &mut |item| match self.visit(super_version, item) {
-                Ok(()) => ControlFlow::Continue(()),
-                Err(why) => {
-                    stop = Some(why);
-                    ControlFlow::Break(())
+        let visited = super_version.index().with_view(|view| {
+            let revision = match check_revision(self.revision, view.state()) {
+                Ok(revision) => revision,
+                Err(refusal) => {
+                    stop = Some(Stop::Failed(Box::new(refusal_status(refusal))));
+                    return Ok(());
                 }
-            });
-        (visited, stop)
+            };
+            self.header = self.kv.node.header(revision);
+            let (queue, deadline) = (self.queue.clone(), self.deadline);
+            let is_canceled = || queue.is_closed() || Instant::now() >= deadline;
+            HistoryReader::new(view)
+                .cancelable(&is_canceled)
+                .scan(range, revision, &mut |key, entry| {
+                    stop = self.visit(super_version, key, entry).err();
+                    if stop.is_some() {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
+                })
+        });
+        (visited.flatten(), stop)
     }
 
-    fn visit(&mut self, super_version: &SuperVersion, item: ScanItem) -> Result<(), Stop> {
-        let (key, entry) = match item {
-            ScanItem::Applied(state) => {
-                self.header = self.kv.node.header(state.revision);
-                return Ok(());
-            }
-            ScanItem::Row { key, entry } => (key, entry),
-        };
+    fn visit(&mut self, super_version: &SuperVersion, key: Bytes, entry: IndexEntry) -> Result<(), Stop> {
         if self.rows_left == 0 || self.bytes_left == 0 {
             return Err(Stop::More);
         }

@@ -27,10 +27,11 @@ impl RunningScan {
             let sent_before = self.sent_key.clone();
             let (mut stop, mut sent) = (None, false);
             let visited = super_version.index().scan(&range, &mut |item| {
-                if !first && matches!(item, ScanItem::Applied(_)) {
-                    return ControlFlow::Continue(());
+                match item {
+                    ScanItem::Applied(state) if first => self.header = self.kv.node.header(state.revision),
+                    ScanItem::Applied(_) => {}
+                    ScanItem::Row { key, entry } => stop = self.visit(&super_version, key, entry).err(),
                 }
-                stop = self.visit(&super_version, item).err();
                 sent = self.sent_key != sent_before;
                 if stop.is_some() || sent {
                     ControlFlow::Break(())

@@ -6,7 +6,9 @@
 mod errors;
 mod view;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,10 +20,12 @@ use rocksdb::{
     WriteOptions,
 };
 
-use super::format;
+use super::format::{self, DecodeError};
 use super::live_bytes::LiveBytes;
 use super::rocks_options::RocksOptions;
-use super::{AppliedState, CacheStats, Index, IndexEntry, IndexError, IndexView, Lease, WriteSet};
+use super::{
+    AppliedState, BucketSegment, CacheStats, Index, IndexEntry, IndexError, IndexView, Lease, WriteSet,
+};
 
 use crate::storage::feature_level;
 use errors::{decode_error, engine_error};
@@ -58,6 +62,7 @@ pub struct RocksIndex {
 struct Inner {
     state: AppliedState,
     live: LiveBytes,
+    history_value_bytes: LiveBytes<BucketSegment>,
     /// Number of commits since the index was opened.
     commits: u64,
     flushed: Flushed,
@@ -117,18 +122,13 @@ impl RocksIndex {
         let dir = dir.to_path_buf();
         let state = read_state(&dir, |key| db.get(key))?;
         feature_level::check("the data directory", state.feature_level)?;
-        let mut records = Vec::new();
-        let from = IteratorMode::From(format::PREFIX_LIVE, rocksdb::Direction::Forward);
-        for record in db.iterator(from) {
-            let (key, value) = record.map_err(|e| engine_error("open", &dir, &e))?;
-            if !key.starts_with(format::PREFIX_LIVE) {
-                break;
-            }
-            records.push((key, value));
-        }
-        let live = format::collect_live(records.iter().map(|(key, value)| (&key[..], &value[..])))
-            .map_err(|e| decode_error(&dir, e))?;
-        let live = LiveBytes::new(live);
+        let live = read_live_bytes(&db, &dir, format::PREFIX_LIVE, format::decode_live)?;
+        let history_value_bytes = read_live_bytes(
+            &db,
+            &dir,
+            format::PREFIX_HISTORY_BYTES,
+            format::decode_history_bytes,
+        )?;
         let flushed = Flushed {
             commits: 0,
             applied: state.applied,
@@ -149,6 +149,7 @@ impl RocksIndex {
             inner: Mutex::new(Inner {
                 state,
                 live,
+                history_value_bytes,
                 commits: 0,
                 flushed,
             }),
@@ -307,6 +308,10 @@ impl Index for RocksIndex {
         self.lock().live.by_segment().clone()
     }
 
+    fn history_value_bytes(&self) -> BTreeMap<BucketSegment, u64> {
+        self.lock().history_value_bytes.by_segment().clone()
+    }
+
     fn check_space(&self) -> Result<(), IndexError> {
         // The memtables grow by the committed bytes and a small overhead per entry, so check them only once in a while.
         if self.unchecked_bytes.load(Ordering::Relaxed) < self.flush_bytes / 8 {
@@ -340,18 +345,26 @@ impl Index for RocksIndex {
                 batch.delete(format::lease_key(*lease, key));
             }
         }
-        // Commits do not run concurrently, so both values stay valid until the write ends. The write holds no lock, because
-        // readers need the state.
-        let (live, membership_log_id) = {
-            let inner = self.lock();
-            (inner.live.after(&set.live_delta), inner.state.membership_log_id)
-        };
-        for &(segment, bytes) in &live {
-            match format::encode_live(segment, bytes) {
-                (key, Some(value)) => batch.put(key, value),
-                (key, None) => batch.delete(key),
-            }
+        for (bucket, key, value) in &set.history.rows {
+            batch.put(format::history_key(*bucket, key), value);
         }
+        let dropped = &set.history.dropped;
+        if !dropped.is_empty() {
+            // A range tombstone is atomic with the rest of the batch, and does not affect older RocksDB snapshots.
+            batch.delete_range(
+                format::history_key(dropped.start, b""),
+                format::history_key(dropped.end, b""),
+            );
+        }
+        // Commits do not run concurrently, so these values stay valid until the write ends. The write holds no lock, because
+        // readers need the state.
+        let inner = self.lock();
+        let live = inner.live.after(&set.live_delta);
+        let history_value_bytes = inner.history_value_bytes.after(&set.history.value_delta);
+        let membership_log_id = inner.state.membership_log_id;
+        drop(inner);
+        put_live_bytes(&mut batch, &live, format::live_key);
+        put_live_bytes(&mut batch, &history_value_bytes, format::history_bytes_key);
         batch.put(format::KEY_STATE, format::encode_state(&set.state));
         if membership_log_id != set.state.membership_log_id {
             batch.put(format::KEY_MEMBERSHIP, format::encode_membership(&set.state));
@@ -364,6 +377,7 @@ impl Index for RocksIndex {
         self.committed_revision.store(revision, Ordering::SeqCst);
         let mut inner = self.lock();
         inner.live.set(live);
+        inner.history_value_bytes.set(history_value_bytes);
         inner.state = set.state;
         inner.commits += 1;
         Ok(())
@@ -373,8 +387,10 @@ impl Index for RocksIndex {
         let snapshot = self.db.snapshot();
         let state = read_state(&self.dir, |key| snapshot.get(key))?;
         read(&RocksView {
+            db: &self.db,
             dir: &self.dir,
-            snapshot,
+            snapshot: &snapshot,
+            history_rows: RefCell::default(),
             state,
         });
         Ok(())
@@ -418,6 +434,30 @@ impl Index for RocksIndex {
     }
 }
 
+fn read_live_bytes<K: Copy + Ord + Debug>(
+    db: &DB,
+    dir: &Path,
+    prefix: &[u8],
+    decode: impl Fn(&[u8], &[u8]) -> Result<(K, u64), DecodeError>,
+) -> Result<LiveBytes<K>, IndexError> {
+    let mut options = ReadOptions::default();
+    options.set_iterate_range(rocksdb::PrefixRange(prefix));
+    let records = db.iterator_opt(IteratorMode::Start, options).map(|record| {
+        let (key, value) = record.map_err(|e| engine_error("open", dir, &e))?;
+        decode(&key, &value).map_err(|e| decode_error(dir, e))
+    });
+    Ok(LiveBytes::new(records.collect::<Result<_, _>>()?))
+}
+
+fn put_live_bytes<K: Copy>(batch: &mut WriteBatch, changed: &[(K, u64)], key: fn(K) -> Vec<u8>) {
+    for &(of, bytes) in changed {
+        match bytes {
+            0 => batch.delete(key(of)),
+            _ => batch.put(key(of), bytes.to_le_bytes()),
+        }
+    }
+}
+
 fn read_state(
     dir: &Path,
     read: impl Fn(&'static [u8]) -> Result<Option<Vec<u8>>, rocksdb::Error>,
@@ -455,10 +495,7 @@ mod tests {
                 .iter()
                 .map(|key| (key.clone(), Some(entry.clone())))
                 .collect(),
-            leases: Vec::new(),
-            lease_keys: Vec::new(),
-            live_delta: BTreeMap::new(),
-            state: AppliedState::default(),
+            ..WriteSet::default()
         };
         index.commit(set).unwrap();
         // From the memtable, then from a table file.

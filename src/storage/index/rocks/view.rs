@@ -1,14 +1,16 @@
 //! Reads of a RocksDB snapshot.
 
+use std::cell::RefCell;
 use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 
 use bytes::Bytes;
-use rocksdb::{DBPinnableSlice, IteratorMode, ReadOptions};
+use rocksdb::{DB, DBPinnableSlice, DBRawIterator, IteratorMode, ReadOptions};
 
 use super::errors::{decode_error, engine_error};
 use crate::storage::index::format::{self, DecodeError};
 use crate::storage::index::{AppliedState, IndexEntry, IndexError, IndexView, Lease, ScanRange};
+use crate::storage::planted_bugs::{Bug, planted};
 
 /// After this many rows, about 1 MiB of the index, a scan stops filling the block cache, which reads of single keys need, and
 /// starts to read ahead.
@@ -21,7 +23,10 @@ type RawPair = (Bytes, Box<[u8]>);
 /// A RocksDB snapshot. It borrows the index, because the crate rocksdb has no owned snapshots: a scan stays on one thread.
 pub(super) struct RocksView<'a> {
     pub(super) dir: &'a Path,
-    pub(super) snapshot: rocksdb::Snapshot<'a>,
+    pub(super) db: &'a DB,
+    pub(super) snapshot: &'a rocksdb::Snapshot<'a>,
+    /// Created by the first seek in the history.
+    pub(super) history_rows: RefCell<Option<DBRawIterator<'a>>>,
     pub(super) state: AppliedState,
 }
 
@@ -109,6 +114,46 @@ impl IndexView for RocksView<'_> {
             })
             .collect::<Result<_, DecodeError>>()
             .map_err(|e| decode_error(self.dir, e))
+    }
+
+    fn seek_history(
+        &self,
+        bucket: u64,
+        key: &[u8],
+        reverse: bool,
+    ) -> Result<Option<(Bytes, Bytes)>, IndexError> {
+        let mut rows = self.history_rows.borrow_mut();
+        let rows = rows.get_or_insert_with(|| {
+            // Without bounds, a seek could step over many deleted rows.
+            let oldest = self
+                .state
+                .history
+                .buckets
+                .first()
+                .map_or(0, |oldest| oldest.first);
+            let mut options = ReadOptions::default();
+            options.set_iterate_range(format::history_key(oldest, b"")..format::history_key(u64::MAX, b""));
+            if !planted(Bug::BucketDroppedUnderReader) {
+                options.set_snapshot(self.snapshot);
+            }
+            self.db.raw_iterator_opt(options)
+        });
+        let target = format::history_key(bucket, key);
+        if reverse {
+            rows.seek_for_prev(&target);
+        } else {
+            rows.seek(&target);
+        }
+        rows.status().map_err(|e| engine_error("seek", self.dir, &e))?;
+        let prefix = &target[..target.len() - key.len()];
+        let copy = Bytes::copy_from_slice;
+        Ok(rows
+            .item()
+            .and_then(|(key, value)| Some((copy(key.strip_prefix(prefix)?), copy(value)))))
+    }
+
+    fn dir(&self) -> &Path {
+        self.dir
     }
 
     fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, IndexError> {

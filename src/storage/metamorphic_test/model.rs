@@ -1,9 +1,10 @@
-//! A seeded history of writes, and a simple model of its effect.
+//! A seeded sequence of writes, and a simple model of its effect.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use nezha_api::log::{Operation, Put, Txn, operation};
+use nezha_api::log::request::Request;
+use nezha_api::log::{Operation, Put, SetHistoryLimit, Txn, operation};
 use nezha_vlog::{Command, Entry, LogId, Payload, record_len};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -13,7 +14,7 @@ use crate::storage::command::{self, WriteResult};
 
 const KEYS: u32 = 40;
 
-/// Inline limits of the replicas. The history has values close to each of them.
+/// Inline limits of the replicas. The sequence has values close to each of them.
 pub(super) const INLINE_MAX: [u32; 4] = [0, 16, 128, 400];
 
 /// A live key.
@@ -42,6 +43,8 @@ enum Write {
     OneKey(Bytes, Option<Bytes>, Option<u64>),
     /// A transaction with these puts.
     Puts(Vec<(Bytes, Bytes)>),
+    /// A request that changes only the history.
+    History(Request),
 }
 
 impl State {
@@ -58,6 +61,7 @@ impl State {
     fn apply(&mut self, write: Write, events: &mut Events) -> Option<WriteResult> {
         let (key, value, precondition) = match write {
             Write::OneKey(key, value, precondition) => (key, value, precondition),
+            Write::History(_) => return None,
             Write::Puts(puts) => {
                 events.count("transaction");
                 self.revision += 1;
@@ -106,7 +110,7 @@ pub(super) fn max_node_id(membership: &Bytes) -> u64 {
 }
 
 /// Committed log entries, from log index 1.
-pub(super) struct History {
+pub(super) struct Model {
     pub seed: u64,
     entries: Vec<Entry>,
     /// State after each log index, from 0.
@@ -114,9 +118,9 @@ pub(super) struct History {
     results: Vec<Option<WriteResult>>,
 }
 
-impl History {
-    pub fn new(seed: u64, len: u64, events: &mut Events) -> History {
-        let mut history = History {
+impl Model {
+    pub fn new(seed: u64, len: u64, events: &mut Events) -> Model {
+        let mut model = Model {
             seed,
             entries: Vec::new(),
             states: vec![State {
@@ -133,15 +137,15 @@ impl History {
                 term += 2;
             }
             let log_id = log_id_at(term, index);
-            let write = random_write(&mut rng, history.state(index - 1));
+            let write = random_write(&mut rng, model.state(index - 1));
             let payload = match rng.random_range(0..25) {
                 0 => Payload::Blank,
                 1 => Payload::Membership(Bytes::from(vec![rng.random_range(1..9); 3])),
                 _ => Payload::Command(encode(&write).seal(index)),
             };
-            history.push(Entry { log_id, payload }, write, events);
+            model.push(Entry { log_id, payload }, write, events);
         }
-        history
+        model
     }
 
     fn push(&mut self, entry: Entry, write: Write, events: &mut Events) {
@@ -178,6 +182,11 @@ impl History {
         &self.states[index as usize]
     }
 
+    /// Returns all keys at a revision.
+    pub fn rows_at(&self, revision: u64) -> &BTreeMap<Bytes, Row> {
+        &self.states[self.states.partition_point(|state| state.revision < revision)].rows
+    }
+
     /// Returns the result of an entry that is a put or a delete of one key.
     pub fn result(&self, index: u64) -> Option<WriteResult> {
         self.results[index as usize - 1]
@@ -189,7 +198,7 @@ impl History {
         if index == self.len() || self.log_id(index + 1).term == before {
             return Vec::new();
         }
-        // Not beyond the end of the history: otherwise their segment could never be purged.
+        // Not beyond the end of the sequence: otherwise their segment could never be purged.
         let last = self.len().min(index + rng.random_range(1..6));
         (index + 1..=last)
             .map(|at| Entry {
@@ -214,6 +223,7 @@ fn encode(write: &Write) -> Command {
             return command::put(key.clone(), value.clone(), 0, *required);
         }
         Write::OneKey(key, None, required) => return command::delete(key, *required),
+        Write::History(request) => return command::request(request.clone()),
         Write::Puts(values) => values,
     };
     let put = |position| Operation {
@@ -250,6 +260,22 @@ fn value(rng: &mut StdRng) -> Bytes {
 
 /// Returns a random write for `state`: often with hot keys, and with values of all sizes.
 fn random_write(rng: &mut StdRng, state: &State) -> Write {
+    match rng.random_range(0..if state.revision < 8 { 6 } else { 100 }) {
+        0 | 1 => {
+            let bytes_max = [0, 15 << 10, 60 << 10, 200 << 10, 1 << 30][rng.random_range(0..5)];
+            return Write::History(Request::SetHistoryLimit(SetHistoryLimit {
+                bytes_max,
+                clock_ms: 0,
+            }));
+        }
+        2 | 3 => {
+            return Write::History(Request::Compact(
+                state.revision as i64 - [0, 1, 10, 40][rng.random_range(0..4)],
+            ));
+        }
+        4 => return Write::History(Request::ClockMs(rng.random_range(0..1000))),
+        _ => {}
+    }
     if rng.random_range(0..5) == 0 {
         let values: BTreeMap<Bytes, Bytes> = (0..4).map(|_| (key(rng), value(rng))).collect();
         return Write::Puts(values.into_iter().collect());

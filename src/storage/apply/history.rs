@@ -1,0 +1,173 @@
+//! Records changes in the history, compacts it, and keeps it within its limit.
+//!
+//! Apply enforces the limit after each entry, so that it holds under any load and is the same on every replica (I11, I14).
+
+use std::collections::BTreeSet;
+
+use nezha_api::log::SetHistoryLimit;
+
+use super::alarm::check_alarms;
+use super::batch::Batch;
+use crate::storage::history::{HistoryReader, PastChange};
+use crate::storage::index::{Bucket, HistoryWrites, IndexError};
+use crate::storage::planted_bugs::{Bug, planted};
+use crate::storage::txn::{CommandError, Refusal, check_revision};
+
+/// Number of buckets in a history that has reached its limit.
+const BUCKETS: u64 = 10;
+/// Maximum size of the changes that stay after a compaction at the current revision, in bytes.
+const KEPT_BYTES_MAX: u64 = 1 << 20;
+
+impl Batch<'_> {
+    /// Moves the changes of the current log entry to the history, or discards them if it is off.
+    pub(super) fn record_changes(&mut self) {
+        let Some(changes) = self.changes.as_mut().filter(|changes| !changes.is_empty()) else {
+            return;
+        };
+        let history = &mut self.state.history;
+        if !history.is_on() {
+            return changes.clear();
+        }
+        // A bucket with compacted revisions must not grow, or it could never be dropped.
+        let is_complete =
+            |last: &Bucket| last.bytes >= history.bytes_max / BUCKETS || last.first < history.compacted;
+        if history.buckets.last().is_none_or(is_complete) {
+            history.buckets.push(Bucket {
+                first: self.state.revision,
+                bytes: 0,
+            });
+        }
+        let bucket = history.buckets.last_mut().expect("added above");
+        let record = |change: PastChange| {
+            bucket.bytes += change.bytes();
+            self.history.push(bucket.first, change);
+        };
+        let is_sorted = changes.is_sorted_by_key(|change| &change.key);
+        let changes = changes.drain(..).zip(0..).map(|(change, position)| PastChange {
+            revision: change.revision,
+            key: change.key,
+            position,
+            time_ms: history.time_ms,
+            is_delete: change.new.is_none(),
+            old: change.old,
+        });
+        if is_sorted {
+            changes.for_each(record);
+        } else {
+            let mut sorted: Vec<PastChange> = changes.collect();
+            sorted.sort_by(|a, b| a.key.cmp(&b.key));
+            sorted.into_iter().for_each(record);
+        }
+        self.shrink_history(self.state.history.bytes_max);
+    }
+
+    /// Sets the time of later changes. The time never decreases, even if a new leader has a slower clock.
+    pub(super) fn advance_clock(&mut self, clock_ms: u64) {
+        self.state.history.time_ms = self.state.history.time_ms.max(clock_ms);
+    }
+
+    /// Switches the history on or off, or changes its limit. Needs its own batch.
+    pub(super) fn set_history_limit(&mut self, limit: &SetHistoryLimit) {
+        self.advance_clock(limit.clock_ms);
+        let (history, revision) = (&mut self.state.history, self.state.revision);
+        if !history.is_on() {
+            history.compacted = if revision == 1 { 0 } else { revision };
+            history.start_ms = history.time_ms;
+        }
+        history.bytes_max = limit.bytes_max;
+        self.shrink_history(limit.bytes_max);
+    }
+
+    /// Makes the revisions below `revision` unreadable, and drops the buckets that contain only such revisions. Needs its own batch.
+    pub(super) fn compact(&mut self, revision: i64) -> Result<(), CommandError> {
+        check_alarms(&self.state, false)?;
+        check_revision(revision, &self.state)?;
+        let (revision, compacted) = (revision.cast_unsigned(), self.state.compacted());
+        if revision <= compacted && compacted > 0 {
+            return Err(Refusal::Compacted(compacted).into());
+        }
+        self.state.history.compacted = revision;
+        if revision == self.state.revision {
+            self.split_last_bucket()?;
+        }
+        while self
+            .state
+            .history
+            .buckets
+            .get(1)
+            .is_some_and(|next| next.first <= revision)
+        {
+            self.drop_oldest_bucket();
+        }
+        Ok(())
+    }
+
+    /// Copies the changes of the current revision to a new bucket, so that the caller can drop all older buckets. No read needs these
+    /// changes, but a watch may start with them. If they are large, freeing their space is more important: all buckets are dropped.
+    fn split_last_bucket(&mut self) -> Result<(), IndexError> {
+        let (first, mut bytes) = (self.state.revision, 0);
+        let changes = self.index.with_view(|view| {
+            let reader = HistoryReader::new(view);
+            let changes = reader.changes(first..first + 1).take_while(|change| {
+                bytes += change.as_ref().map_or(0, PastChange::bytes);
+                bytes <= KEPT_BYTES_MAX
+            });
+            changes.collect::<Result<Vec<_>, _>>()
+        })??;
+        if bytes > KEPT_BYTES_MAX {
+            self.shrink_history(0);
+        } else if self
+            .state
+            .history
+            .bucket_of(first)
+            .is_some_and(|bucket| bucket < first)
+        {
+            self.state.history.buckets.push(Bucket { first, bytes });
+            changes
+                .into_iter()
+                .for_each(|change| self.history.push(first, change));
+        }
+        Ok(())
+    }
+
+    fn shrink_history(&mut self, bytes_max: u64) {
+        while self.state.history.bytes() > bytes_max {
+            self.drop_oldest_bucket();
+        }
+    }
+
+    fn drop_oldest_bucket(&mut self) {
+        let history = &mut self.state.history;
+        self.dropped_buckets.push(history.buckets.remove(0).first);
+        match history.buckets.first() {
+            Some(next) => history.compacted = history.compacted.max(next.first),
+            None => (history.compacted, history.start_ms) = (self.state.revision, history.time_ms),
+        }
+    }
+
+    /// Returns the writes of the history, and subtracts the values of the dropped buckets from the live bytes. (I15)
+    pub(super) fn take_history_writes(&mut self) -> HistoryWrites {
+        self.history.end_block();
+        let mut writes = self.history.take(&mut self.live_delta);
+        let (Some(first), Some(last)) = (self.dropped_buckets.first(), self.dropped_buckets.last()) else {
+            return writes;
+        };
+        writes.dropped = *first..last + 1;
+        writes
+            .rows
+            .retain(|(bucket, ..)| !writes.dropped.contains(bucket));
+        let committed = self.index.history_value_bytes();
+        let counted = committed.keys().chain(writes.value_delta.keys()).copied();
+        let dropped: BTreeSet<_> = counted
+            .filter(|(bucket, _)| writes.dropped.contains(bucket))
+            .collect();
+        for of @ (_, segment) in dropped {
+            let before = committed.get(&of).map_or(0, |bytes| bytes.cast_signed());
+            let added = writes.value_delta.insert(of, -before).unwrap_or(0);
+            if !planted(Bug::HistoryBytesKept) {
+                *self.live_delta.entry(segment).or_default() -= before + added;
+            }
+        }
+        writes
+    }
+}
