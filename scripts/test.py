@@ -169,8 +169,7 @@ def faults(section, options):
 
 
 def bugs(section, options):
-    # On a loaded machine, read-index-reused and skip-crc have needed up to four of the default five minutes.
-    part = ["--minutes", 12] + ([] if options.all else ["--pick", 1])
+    part = [] if options.all else ["--pick", 1]
     section.run(TOOLS / "nezha-jepsen", "bugs", "--dir", "target/jepsen-bugs", *part)
 
 

@@ -97,16 +97,12 @@ def run_client(kvd, programs):
     return {name: (result == "ok", text) for name, result in re.findall(r"^test (\w+) \.\.\. (ok|FAILED)$", text, re.MULTILINE)}
 
 
-def run_e2e(program, directory, test, may_repeat=True):
+def run_e2e(program, directory, test):
     """Runs an end-to-end test. Returns whether it passed, and its output."""
     with tempfile.TemporaryDirectory(dir=directory) as data:
         # The servers of the test end with their process namespace.
         command = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", program, f"-bin-dir={directory}", "-test.v"]
         text = run(*command, f"-test.run=^{test}$", cwd=E2E, env=os.environ | {"TMPDIR": data})
-    if may_repeat and "lease not properly expired" in text:
-        # These tests allow one second for the expiry. Other sections may load the machine more than that.
-        print(f"{test}: the lease expired late, repeating the test once", flush=True)
-        return run_e2e(program, directory, test, may_repeat=False)
     return f"--- PASS: {test} " in text, text
 
 
