@@ -131,6 +131,10 @@ pub fn filled(seed: u64, prepare: impl Fn(&mut Cluster)) -> Cluster {
         for n in 0..VALUES {
             let key = key(n);
             conn.put_surely(&key, value(seed, &key)).await;
+            // A lagging follower would write all values in one group, and so in one segment.
+            if n % 16 == 0 {
+                cluster.wait_caught_up().await;
+            }
         }
         cluster.wait_caught_up().await;
     });

@@ -107,6 +107,8 @@ fn every_member_has_the_past_after_gc_a_snapshot_a_restart_and_a_recovery() {
         let mut rounds = Vec::new();
         for round in 1..=4 {
             fill(&cluster, seed, KEYS as u64, round..=round).await;
+            // A lagging follower would write all rounds in one group, and so have no sealed segment for gc.
+            cluster.wait_caught_up().await;
             rounds.push((
                 round,
                 history(&cluster.nodes[cluster.leader().await]).await.revision,
