@@ -71,6 +71,14 @@ impl LessorState {
         }
     }
 
+    /// Starts the timer of a lease that the leader of `term` has granted.
+    fn grant(&mut self, term: u64, id: i64, lease: &Lease, now: Instant) {
+        // The leader may grant leases before `Lessor::run` notices its election.
+        self.start_term(term);
+        // `Lessor::load` may have found the lease first, and has then extended it like the leases of earlier terms.
+        self.timers.renew(id, lease, now);
+    }
+
     /// Forgets all timers, because another member leads.
     fn stop(&mut self) {
         (self.term, self.is_loaded) = (None, false);
@@ -242,12 +250,8 @@ impl Lessor {
             keys: 0,
             key_bytes: 0,
         };
-        let expires = Instant::now() + seconds_to_duration(ttl);
         let term = self.raft.metrics().term;
-        let mut state = self.state.lock();
-        // The leader may grant leases before `run` notices its election.
-        state.start_term(term);
-        state.timers.insert(id, &lease, expires);
+        self.state.lock().grant(term, id, &lease, Instant::now());
     }
 
     /// Removes the timer of a lease that the log entry `revoke_index` has revoked.
@@ -367,7 +371,7 @@ mod tests {
 
     /// Regression: the expiry of a lease that was granted right after an election was one election timeout late.
     #[test]
-    fn a_lease_that_is_granted_before_the_others_are_loaded_keeps_its_expiry() {
+    fn a_lease_that_is_granted_while_the_others_are_loaded_keeps_its_expiry() {
         let lease = Lease {
             ttl: 2,
             grant_index: 7,
@@ -375,15 +379,23 @@ mod tests {
             keys: 0,
             key_bytes: 0,
         };
-        let expires = Instant::now() + Duration::from_secs(2);
-        let mut state = LessorState::default();
-        state.start_term(5);
-        state.timers.insert(1, &lease, expires);
-        state.start_term(5);
-        state.timers.insert(1, &lease, expires + Duration::from_secs(1));
-        assert_eq!(state.timers.take_expired(expires, 10), [(1, 7)]);
+        let now = Instant::now();
+        let expires = now + Duration::from_secs(2);
+        let load = |state: &mut LessorState| {
+            state.start_term(5);
+            state.timers.insert(1, &lease, expires + Duration::from_secs(1));
+        };
+        for is_loaded_first in [false, true] {
+            let mut state = LessorState::default();
+            if is_loaded_first {
+                load(&mut state);
+            }
+            state.grant(5, 1, &lease, now);
+            load(&mut state);
+            assert_eq!(state.timers.take_expired(expires, 10), [(1, 7)]);
 
-        state.start_term(6);
-        assert_eq!(state.timers.remaining(1, Instant::now()), None);
+            state.start_term(6);
+            assert_eq!(state.timers.remaining(1, now), None);
+        }
     }
 }
