@@ -1,19 +1,21 @@
 //! Evaluates the comparisons of a transaction, and chooses the operations to run.
 
 use std::cmp::Ordering;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
-use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
+use nezha_api::etcd::{self, DeleteRangeRequest, RangeRequest};
 use nezha_api::log::operation::Operation;
-use nezha_api::log::{Compare, Put, Txn};
+use nezha_api::log::{Compare, ComparedValues, Put, Txn};
 
-use super::{CommandError, Refusal, key_range};
-use crate::storage::index::{IndexEntryMeta, IndexError, ScanRange};
+use super::{CommandError, PrepareError, Refusal, key_range};
+use crate::storage::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
+use crate::storage::{StoreError, SuperVersion};
 
 /// Maximum number of keys that the comparisons of a transaction read. Belongs to the format of the log, because all replicas must
 /// refuse the same requests.
-pub const COMPARED_KEYS_MAX: u64 = 1_000_000;
+const COMPARED_KEYS_MAX: u64 = 1_000_000;
 
 /// State of the keys before a transaction.
 pub trait TxnState {
@@ -139,8 +141,57 @@ impl Chooser<'_> {
     }
 }
 
+/// Compares the values in the range of `compare` with `requested`. The leader does this before it proposes the transaction, and apply
+/// checks that the keys have not changed since.
+///
+/// Blocking: reads values, until `is_canceled` returns true.
+pub(super) fn compare_values(
+    compare: &etcd::Compare,
+    requested: &Bytes,
+    state: &SuperVersion,
+    is_canceled: &dyn Fn() -> bool,
+) -> Result<ComparedValues, PrepareError> {
+    let mut compared = ComparedValues {
+        holds: true,
+        keys: 0,
+        mod_revision: 0,
+    };
+    let mut failed = Ok(());
+    let range = key_range(&compare.key, &compare.range_end);
+    let scanned = state.index().scan(&range, &mut |item| {
+        let ScanItem::Row { key, entry } = item else {
+            return ControlFlow::Continue(());
+        };
+        if is_canceled() {
+            failed = Err(PrepareError::Canceled);
+            return ControlFlow::Break(());
+        }
+        compared.keys += 1;
+        if compared.keys > COMPARED_KEYS_MAX {
+            // Apply refuses the transaction.
+            return ControlFlow::Break(());
+        }
+        compared.mod_revision = compared.mod_revision.max(entry.mod_revision);
+        // After the first difference, keys are only counted.
+        if compared.holds {
+            match state.read(&entry, &key) {
+                Ok(value) => compared.holds = result_holds(compare.result, value.cmp(requested)),
+                Err(error) => {
+                    failed = Err(error.into());
+                    return ControlFlow::Break(());
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    });
+    scanned.map_err(StoreError::from)?;
+    failed?;
+    compared.holds &= compared.keys > 0;
+    Ok(compared)
+}
+
 /// Compares a number of one key; all numbers of an absent key are 0. True for a comparison of values.
-fn number_holds(compare: &nezha_api::etcd::Compare, meta: Option<IndexEntryMeta>) -> bool {
+fn number_holds(compare: &etcd::Compare, meta: Option<IndexEntryMeta>) -> bool {
     let number = |revision: u64| revision.cast_signed();
     let Ok(target) = CompareTarget::try_from(compare.target) else {
         // As in etcd.
@@ -181,7 +232,7 @@ fn number_holds(compare: &nezha_api::etcd::Compare, meta: Option<IndexEntryMeta>
 }
 
 /// Whether `ordering` of the actual and the requested value satisfies a comparison. As in etcd, an unknown `result` always holds.
-pub(super) fn result_holds(result: i32, ordering: Ordering) -> bool {
+fn result_holds(result: i32, ordering: Ordering) -> bool {
     match CompareResult::try_from(result) {
         Ok(CompareResult::Equal) => ordering.is_eq(),
         Ok(CompareResult::NotEqual) => ordering.is_ne(),
@@ -225,10 +276,10 @@ mod tests {
     #[test]
     fn the_number_of_compared_keys_is_limited() {
         let compare = Compare {
-            compare: Some(nezha_api::etcd::Compare {
+            compare: Some(etcd::Compare {
                 result: CompareResult::Greater.into(),
                 range_end: Bytes::from_static(&[0]),
-                ..nezha_api::etcd::Compare::default()
+                ..etcd::Compare::default()
             }),
             values: None,
         };

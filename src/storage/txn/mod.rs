@@ -14,12 +14,12 @@ mod result;
 
 pub use compare::{Branch, Step, TxnState};
 pub use count::CountCache;
-pub use prepare::{PrepareError, PreparedTxn, copied_keys, prepare, reads_values};
+pub use prepare::{PreparedTxn, copied_keys, prepare, reads_values};
 pub use range::{
     Overlay, Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult, Visitor, collect_range,
     has_filters, key_range, pair_bytes, range_bytes_max, visit_range,
 };
 pub use read_only::read;
 pub use result::{
-    CommandError, CommandResult, OperationResult, RangeRead, Refusal, TxnResult, check_revision,
+    CommandError, CommandResult, OperationResult, PrepareError, RangeRead, Refusal, TxnResult, check_revision,
 };

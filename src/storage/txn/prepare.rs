@@ -1,20 +1,17 @@
 //! Converts a transaction for the Raft log, and reads the values that it compares or keeps.
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 use nezha_api::etcd::compare::{CompareTarget, TargetUnion};
 use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::{self, PutRequest, RequestOp, TxnRequest};
+use nezha_api::log;
 use nezha_api::log::operation::Operation;
-use nezha_api::log::{self, ComparedValues};
 use nezha_vlog::format::BODY_LEN_MAX;
 use nezha_vlog::record_len;
 
-use super::compare::{COMPARED_KEYS_MAX, result_holds};
-use super::key_range;
-use crate::storage::index::ScanItem;
-use crate::storage::{StoreError, SuperVersion};
+use super::compare::compare_values;
+use super::result::PrepareError;
+use crate::storage::SuperVersion;
 
 /// A transaction as in the log.
 #[derive(Debug, Clone, Default)]
@@ -23,20 +20,6 @@ pub struct PreparedTxn {
     pub txn: log::Txn,
     /// Key and value of each put.
     pub values: Vec<(Bytes, Bytes)>,
-}
-
-/// Why a transaction cannot be prepared.
-#[derive(Debug, thiserror::Error)]
-pub enum PrepareError {
-    /// It does not fit into a log entry.
-    #[error("transaction too large: limit {BODY_LEN_MAX} bytes; split it")]
-    TooLarge,
-    /// The caller no longer waits for the result.
-    #[error("the caller has disconnected")]
-    Canceled,
-    /// A value cannot be read.
-    #[error(transparent)]
-    Store(#[from] StoreError),
 }
 
 /// Converts `txn`. The values come from `state`; apply detects if they have changed since.
@@ -151,55 +134,16 @@ impl Preparer<'_> {
             _ => Bytes::new(),
         };
         if CompareTarget::try_from(compare.target) == Ok(CompareTarget::Value) {
-            values = Some(self.compare_values(&compare, &requested)?);
+            values = Some(compare_values(
+                &compare,
+                &requested,
+                self.state,
+                self.is_canceled,
+            )?);
         }
         Ok(log::Compare {
             compare: Some(compare),
             values,
         })
-    }
-
-    fn compare_values(
-        &self,
-        compare: &etcd::Compare,
-        requested: &Bytes,
-    ) -> Result<ComparedValues, PrepareError> {
-        let mut compared = ComparedValues {
-            holds: true,
-            keys: 0,
-            mod_revision: 0,
-        };
-        let mut failed = Ok(());
-        let range = key_range(&compare.key, &compare.range_end);
-        let scanned = self.state.index().scan(&range, &mut |item| {
-            let ScanItem::Row { key, entry } = item else {
-                return ControlFlow::Continue(());
-            };
-            if (self.is_canceled)() {
-                failed = Err(PrepareError::Canceled);
-                return ControlFlow::Break(());
-            }
-            compared.keys += 1;
-            if compared.keys > COMPARED_KEYS_MAX {
-                // Apply refuses the transaction.
-                return ControlFlow::Break(());
-            }
-            compared.mod_revision = compared.mod_revision.max(entry.mod_revision);
-            // After the first difference, keys are only counted.
-            if compared.holds {
-                match self.state.read(&entry, &key) {
-                    Ok(value) => compared.holds = result_holds(compare.result, value.cmp(requested)),
-                    Err(error) => {
-                        failed = Err(error.into());
-                        return ControlFlow::Break(());
-                    }
-                }
-            }
-            ControlFlow::Continue(())
-        });
-        scanned.map_err(StoreError::from)?;
-        failed?;
-        compared.holds &= compared.keys > 0;
-        Ok(compared)
     }
 }

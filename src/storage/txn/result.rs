@@ -1,14 +1,15 @@
-//! Results of transactions, without values.
+//! Results and errors of transactions, without values.
 
 use std::fmt;
 use std::sync::Arc;
 
 use nezha_api::etcd::AlarmType;
+use nezha_vlog::format::BODY_LEN_MAX;
 use tokio::sync::oneshot;
 
 use super::range::{Pair, RangeError, RangeResult};
-use crate::storage::SuperVersion;
 use crate::storage::index::{AppliedState, IndexError};
+use crate::storage::{StoreError, SuperVersion};
 
 /// Result of a command. Only the member that has proposed it has the results of its operations.
 pub struct CommandResult {
@@ -159,4 +160,18 @@ pub fn check_revision(requested: impl Into<i128>, state: &AppliedState) -> Resul
         Ok(requested) if requested >= state.compacted() => Ok(requested),
         _ => Err(Refusal::Compacted(state.compacted())),
     }
+}
+
+/// Why a transaction cannot be prepared.
+#[derive(Debug, thiserror::Error)]
+pub enum PrepareError {
+    /// It does not fit into a log entry.
+    #[error("transaction too large: limit {BODY_LEN_MAX} bytes; split it")]
+    TooLarge,
+    /// The caller no longer waits for the result.
+    #[error("the caller has disconnected")]
+    Canceled,
+    /// A value cannot be read.
+    #[error(transparent)]
+    Store(#[from] StoreError),
 }

@@ -254,12 +254,7 @@ impl NewestSegmentScan<'_> {
             let is_last = group.end() == self.len;
             let frames = match reader.group(&group, is_last) {
                 Ok(frames) => frames,
-                Err((_, FrameError::Corrupt(_))) if is_last && self.has_lost_sector(&group)? => {
-                    return Ok(end_with(RecoveryCase::GroupTorn));
-                }
-                Err((at, e)) if is_last => return self.fail(RecoveryCase::LastGroupCorrupt, at, e),
-                // Something follows, so this group was durable.
-                Err((at, e)) => return self.fail(RecoveryCase::DurableDataCorrupt, at, e),
+                Err((at, e)) => return Ok(end_with(self.classify_invalid_group(&group, at, e)?)),
             };
             self.apply(&frames)?;
             if frames.iter().any(|frame| frame.header.kind.is_entry()) {

@@ -8,6 +8,7 @@ use super::log_builder::recovery_failed;
 use super::newest_segment::{CHUNK_LEN, NewestSegmentScan};
 use crate::error::{DecodeError, Error};
 use crate::format::{FOOTER_MAGIC, FooterSummary, GROUP_HEADER_LEN, GROUP_MAGIC, GroupHeader, SUMMARY_LEN};
+use crate::frame_reader::FrameError;
 use crate::planted_bugs::{Bug, planted};
 use crate::recovery_case::RecoveryCase;
 use crate::sectors::{SECTOR_LEN, ZeroSectors};
@@ -22,8 +23,25 @@ enum Tail {
 }
 
 impl NewestSegmentScan<'_> {
+    /// Classifies a group with a valid header, whose frame at `at` cannot be read because of `error`.
+    pub(super) fn classify_invalid_group(
+        &self,
+        group: &GroupHeader,
+        at: u64,
+        error: FrameError,
+    ) -> Result<RecoveryCase, Error> {
+        if group.end() < self.len {
+            // Something follows, so this group was durable.
+            self.fail(RecoveryCase::DurableDataCorrupt, at, error)
+        } else if matches!(error, FrameError::Corrupt(_)) && self.has_lost_sector(group)? {
+            Ok(RecoveryCase::GroupTorn)
+        } else {
+            self.fail(RecoveryCase::LastGroupCorrupt, at, error)
+        }
+    }
+
     /// Whether a sector of the group is lost: it has more zero sectors than its header states.
-    pub(super) fn has_lost_sector(&self, group: &GroupHeader) -> Result<bool, Error> {
+    fn has_lost_sector(&self, group: &GroupHeader) -> Result<bool, Error> {
         let zero_sectors = self.zero_sectors(group.offset, group.end())?;
         Ok(zero_sectors > group.zero_sectors || planted(Bug::CorruptAsTorn))
     }
