@@ -26,13 +26,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::Services;
 use super::admission::{Admitted, PermitSlot, Reply};
 use super::call_context::CallContext;
 use super::call_metrics::CallMetrics;
 use super::forward::{Access, Route};
 use super::kv::{delete_response, put_response, validate};
 use super::refusal::refusal_status;
-use super::{Services, txn};
 use crate::storage::txn::CommandResult;
 use gets::Get;
 pub use responses::VALUE_BYTES_MAX;
@@ -47,19 +47,24 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// If a client reads no responses for this time, up to twice as long, the stream is aborted.
 const UNREAD_WAIT: Duration = PROGRESS_TIMEOUT;
 
+/// Returns the path of the unary method that an operation stands for, and its access.
+type MethodOf = fn(&Operation) -> (&'static str, Access);
+
 /// Implements `PipelineService`.
 #[derive(Clone)]
 pub struct PipelineHandler {
     services: Arc<Services>,
+    method_of: MethodOf,
     /// Slots of open pipelines.
     slots: Arc<Semaphore>,
 }
 
 impl PipelineHandler {
     /// Serves operations with the handlers in `services`.
-    pub fn new(services: Arc<Services>) -> Self {
+    pub fn new(services: Arc<Services>, method_of: MethodOf) -> Self {
         Self {
             services,
+            method_of,
             slots: Arc::new(Semaphore::new(PIPELINES_MAX)),
         }
     }
@@ -86,6 +91,7 @@ impl PipelineService for PipelineHandler {
         tokio::spawn(gets::serve(kv.clone(), responses.clone(), queue));
         let reader = Reader {
             services: self.services.clone(),
+            method_of: self.method_of,
             call,
             permits: permits.unwrap_or_default(),
             slots: Arc::new(Semaphore::new(OPERATIONS_MAX)),
@@ -103,6 +109,7 @@ impl PipelineService for PipelineHandler {
 /// Receives and starts the operations of one stream.
 struct Reader {
     services: Arc<Services>,
+    method_of: MethodOf,
     /// Metadata of the stream.
     call: CallContext,
     permits: PermitSlot,
@@ -162,13 +169,10 @@ impl Reader {
 
     /// Starts an operation.
     async fn take(&self, request: PipelineRequest, permit: OwnedSemaphorePermit) {
-        let (path, access) = match &request.operation {
-            Some(Operation::Put(_)) => ("/nezha.v1.KvService/Put", Access::LeaderWrite),
-            Some(Operation::Delete(_)) => ("/nezha.v1.KvService/Delete", Access::LeaderWrite),
-            Some(Operation::Get(get)) => ("/nezha.v1.KvService/Get", get.consistency().into()),
-            Some(Operation::Txn(txn)) => ("/nezha.v1.TxnService/Txn", txn::access(txn)),
-            None => ("", Access::Local),
-        };
+        let (path, access) = request
+            .operation
+            .as_ref()
+            .map_or(("", Access::Local), self.method_of);
         let timeout = Duration::from_millis(request.timeout_ms.into());
         let call = self.call.operation(path, timeout, self.permits.take());
         let slot = OperationSlot {

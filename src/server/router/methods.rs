@@ -10,6 +10,7 @@ use nezha_api::etcd::{
     self, AlarmRequest, AlarmResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest,
 };
 use nezha_api::v1::maintenance_service_server::MaintenanceServiceServer;
+use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::pipeline_service_server::PipelineServiceServer;
 use nezha_api::v1::{self, ScanRequest};
 use tonic::{Request, Status, Streaming};
@@ -96,6 +97,16 @@ unary_methods! {
     "/etcdserverpb.Maintenance/MoveLeader" => small, |_| Local, etcd_maintenance.move_leader;
 }
 
+/// A pipeline routes each operation like the unary method in the table above.
+fn pipeline_method(operation: &Operation) -> (&'static str, Access) {
+    match operation {
+        Operation::Put(_) => ("/nezha.v1.KvService/Put", LeaderWrite),
+        Operation::Delete(_) => ("/nezha.v1.KvService/Delete", LeaderWrite),
+        Operation::Get(get) => ("/nezha.v1.KvService/Get", get.consistency().into()),
+        Operation::Txn(request) => ("/nezha.v1.TxnService/Txn", txn::access(request)),
+    }
+}
+
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const SCAN: &str = "/nezha.v1.KvService/Scan";
@@ -104,7 +115,7 @@ impl Methods {
     pub(super) fn new(services: Arc<Services>) -> Self {
         Self {
             limits: RequestLimits::new(&services.requests, services.kv.value_bytes_max()),
-            pipeline: PipelineServiceServer::new(PipelineHandler::new(services.clone())),
+            pipeline: PipelineServiceServer::new(PipelineHandler::new(services.clone(), pipeline_method)),
             maintenance: MaintenanceServiceServer::new(services.maintenance.clone()),
             standard: standard_services(&services),
             services,
@@ -122,10 +133,10 @@ impl Methods {
             KEEP_ALIVE => call.streaming(&limits.small_stream, move |request| {
                 keep_alive(services.clone(), request)
             }),
-            // Routes each operation like its unary method.
             "/nezha.v1.PipelineService/Pipeline" => {
                 call.serve(&limits.pipeline, |request| self.pipeline.clone().call(request))
             }
+            // With `check_service`, Status adds the result of a forwarded call to the state of this member.
             path if path.starts_with("/nezha.v1.MaintenanceService/") => {
                 call.serve(&limits.small, |request| self.maintenance.clone().call(request))
             }
