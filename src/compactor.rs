@@ -1,6 +1,6 @@
 //! Switches the history on, sets its limit, and compacts old revisions. Runs on the leader, and acts only through log entries.
 //!
-//! Each decision follows from the replicated state, so that a new leader continues where the old one has stopped.
+//! The compactor keeps no state of its own, so a new leader continues where the old one has stopped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub struct Compactor {
 }
 
 impl Compactor {
-    /// Creates the compactor of a node. `write_controller` has its free space.
+    /// Creates the compactor of a node. `write_controller` reports the free disk space.
     pub fn new(
         config: HistoryConfig,
         raft: RaftHandle,
@@ -177,7 +177,7 @@ fn wanted_limit(config: &HistoryConfig, state: &AppliedState, available: u64) ->
     configured.min(share.max(HISTORY_BYTES_MIN))
 }
 
-/// Returns how far the limit may fall in one step. The space limit of the store falls with it, and gc needs time to follow.
+/// Returns the lowest limit for the next step. The space limit of the store falls with it, and gc needs time to follow.
 fn lowest_limit(current: u64, space: &Space) -> u64 {
     let pressure = space
         .pressure

@@ -12,20 +12,20 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 /// History options of one source.
 #[derive(Debug, Clone, Default, PartialEq, Args)]
-#[command(next_help_heading = "History (the values of the leader apply; use the same on all members)")]
+#[command(next_help_heading = "History (the leader's options apply; use the same on all members)")]
 pub struct HistoryOptions {
     /// When the cluster keeps past revisions [default: auto]
     #[arg(long, value_name = "MODE")]
     pub history: Option<HistoryMode>,
-    /// Limit on the size of the history; above it, the oldest revisions are compacted [default: 1GiB, or a quarter of the live
-    /// bytes if that is more]
+    /// Limit on the size of the history; above it, the oldest revisions are compacted [default: 1GiB, or about a quarter of the
+    /// current keys and values if that is more; less if disk space is short]
     #[arg(long, value_name = "BYTES", value_parser = |text: &str| parse_size::parse_size(text))]
     pub history_bytes_max: Option<u64>,
     /// Unit of --auto-compaction-retention [default: periodic]
     #[arg(long, value_name = "MODE")]
     pub auto_compaction_mode: Option<CompactionMode>,
     /// History to keep: a time such as 30m (hours without a unit), or a number of revisions; 0: as much as --history-bytes-max
-    /// allows [default: 1h]
+    /// allows [default: 1h; required in mode revision]
     #[arg(long, value_name = "AMOUNT")]
     pub auto_compaction_retention: Option<String>,
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nezha_vlog::{Entry, Error, LogId, Payload, Vote, Writer};
+use nezha_vlog::{self as vlog, Error, Payload, Writer};
 
 use super::codec::encode_membership;
 use super::types::{MemberAddrs, Membership, NodeId};
@@ -20,7 +20,7 @@ pub fn force_new_cluster(
     writer: Writer,
     id: NodeId,
     name: &str,
-) -> Result<Option<LogId>, Error> {
+) -> Result<Option<vlog::LogId>, Error> {
     let log = store.log();
     let last = log.last_log_id();
     let term = log
@@ -34,13 +34,13 @@ pub fn force_new_cluster(
     };
     let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]));
     let membership = membership.expect("the only voter has a node");
-    let entry = Entry {
-        log_id: LogId::new(term, id, last.map_or(0, |last| last.index + 1)),
+    let entry = vlog::Entry {
+        log_id: vlog::LogId::new(term, id, last.map_or(0, |last| last.index + 1)),
         payload: Payload::Membership(encode_membership(&membership)),
     };
     // One sync for both: the term of an entry must not be above the vote.
     log.save_vote(
-        Vote {
+        vlog::Vote {
             term,
             node: id,
             committed: false,

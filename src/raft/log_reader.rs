@@ -225,7 +225,12 @@ impl RaftLogReader<TypeConfig> for LogReader {
     /// first.
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> Result<Vec<LogId>, io::Error> {
         let (first, last) = range.into_inner();
-        let starts: Vec<LogId> = self.log.key_log_ids().into_iter().map(log_id_from_vlog).collect();
+        let starts: Vec<LogId> = self
+            .log
+            .leader_starts()
+            .into_iter()
+            .map(log_id_from_vlog)
+            .collect();
         let mut ids: Vec<LogId> = starts
             .windows(2)
             .filter(|pair| pair[0].leader_id != pair[1].leader_id)

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::uploads::{Upload, Uploads};
+use super::slow_uploads::{Upload, Uploads};
 
 /// Maximum number of messages that wait for a budget with their bytes unread; further ones are rejected immediately.
 /// Together with the window of a call, this limits the unread bytes to 256 MiB, and to the same number again for

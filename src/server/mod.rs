@@ -27,8 +27,8 @@ mod pipeline;
 mod refusal;
 mod router;
 mod slow_requests;
+mod slow_uploads;
 pub(crate) mod txn;
-mod uploads;
 
 use std::sync::Arc;
 

@@ -69,20 +69,20 @@
 //!  20   4  value length
 //!  24      key, then value
 //! ```
-//! **Footer** of a sealed segment: offset table, key log ids, and a summary at the end of the file.
+//! **Footer** of a sealed segment: offset table, leader starts, and a summary at the end of the file.
 //! ```text
 //!   0   8  magic "NEZHAFTR"
 //!   8   8  segment id
 //!  16   8  offset of this footer
 //!  24 4*n  offset of each entry's frame, in log order
-//!     24*k key log ids (the first entry, and the first one of each later leader): index, term, node
+//!     24*k leader starts (the first entry, and the first one of each later leader): index, term, node
 //!     216  summary:
 //!          0   8  segment id              8   8  offset of the footer
 //!         16   8  index of the first entry in the offset table     24   4  n     28   4  k
 //!         32   8  truncated from: entries of earlier segments from this index on are truncated; all ones: none
 //!         40  32  entry with the highest index ever written to the segment, as optional log id
 //!         72 120  hard state after this segment
-//!        192   4  crc32 of the footer before the key log ids      196   4  crc32 of the key log ids
+//!        192   4  crc32 of the footer before the leader starts    196   4  crc32 of the leader starts
 //!        200   4  number of value records ever written to the segment
 //!        204   4  crc32 of the salt and summary bytes 0..204
 //!        208   8  magic "NEZHAEND"

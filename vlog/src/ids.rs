@@ -64,7 +64,7 @@ impl fmt::Display for Vote {
 pub struct SegmentId(u64);
 
 impl SegmentId {
-    const SORTED: u64 = 1 << 63;
+    const VALUE_SEGMENT_BIT: u64 = 1 << 63;
 
     /// Creates an id from its stored form.
     pub const fn new(raw: u64) -> SegmentId {
@@ -73,7 +73,7 @@ impl SegmentId {
 
     /// Creates the id of value segment `number`.
     pub const fn value_segment(number: u64) -> SegmentId {
-        SegmentId(number | SegmentId::SORTED)
+        SegmentId(number | SegmentId::VALUE_SEGMENT_BIT)
     }
 
     /// The stored form, high bit included.
@@ -83,7 +83,7 @@ impl SegmentId {
 
     /// Whether this is a log segment.
     pub const fn is_log(self) -> bool {
-        self.0 & SegmentId::SORTED == 0
+        self.0 & SegmentId::VALUE_SEGMENT_BIT == 0
     }
 }
 
@@ -92,7 +92,7 @@ impl fmt::Display for SegmentId {
         if self.is_log() {
             write!(f, "log segment {}", self.0)
         } else {
-            write!(f, "value segment {}", self.0 & !SegmentId::SORTED)
+            write!(f, "value segment {}", self.0 & !SegmentId::VALUE_SEGMENT_BIT)
         }
     }
 }

@@ -281,11 +281,11 @@ impl Inspector<'_> {
     ) -> Result<(), Error> {
         let offset = summary.offset;
         let bytes = self.read(file, id, offset, summary.footer_len())?;
-        let key_log_ids = bytes.get(summary.table_len() as usize..).unwrap_or_default();
+        let leader_starts = bytes.get(summary.table_len() as usize..).unwrap_or_default();
         if let Err(reason) = summary
             .decode_table(&bytes)
             .map(drop)
-            .and(summary.decode_key_log_ids(key_log_ids).map(drop))
+            .and(summary.decode_leader_starts(leader_starts).map(drop))
         {
             self.report_corruption(id, offset, reason);
         } else if complete && bytes != content.footer(offset).encode(content.salt) {

@@ -215,11 +215,11 @@ impl Log {
     }
 
     /// Ids of the first entry, of the first entry of each later leader, and of the last entry. Reads no entries.
-    pub fn key_log_ids(&self) -> Vec<LogId> {
+    pub fn leader_starts(&self) -> Vec<LogId> {
         let state = self.shared.state();
         let range = state.first_index()..state.end_index();
         let last = state.hard_state.last.filter(|last| range.contains(&last.index));
-        let mut ids = state.log_ids.key_log_ids_in(range);
+        let mut ids = state.log_ids.leader_starts_in(range);
         ids.extend(last.filter(|last| ids.last() != Some(last)));
         ids
     }

@@ -7,58 +7,58 @@ use crate::ids::LogId;
 
 /// Log ids of consecutive entries.
 ///
-/// Stores only the key log ids: that of the first entry, and that of each entry whose leader differs from the leader of the
+/// Stores only the leader starts: the log ids of the first entry, and of each entry whose leader differs from the leader of the
 /// entry before it. So it grows with the number of leader changes, not of entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogIdList {
-    key_log_ids: BTreeMap<u64, LogId>,
+    leader_starts: BTreeMap<u64, LogId>,
 }
 
 impl LogIdList {
     /// Appends the id of the next entry.
     pub(crate) fn push(&mut self, log_id: LogId) {
-        let last = self.key_log_ids.last_key_value();
+        let last = self.leader_starts.last_key_value();
         if last.map(|(_, last)| last.leader()) != Some(log_id.leader()) {
-            self.key_log_ids.insert(log_id.index, log_id);
+            self.leader_starts.insert(log_id.index, log_id);
         }
     }
 
     /// Removes the ids of entries from `from` on.
     pub(crate) fn truncate(&mut self, from: u64) {
-        self.key_log_ids.split_off(&from);
+        self.leader_starts.split_off(&from);
     }
 
-    /// Removes the key log ids that only entries below `first` need.
+    /// Removes the leader starts that only entries below `first` need.
     pub(crate) fn purge(&mut self, first: u64) {
-        if let Some((&key, _)) = self.key_log_ids.range(..=first).next_back() {
-            self.key_log_ids = self.key_log_ids.split_off(&key);
+        if let Some((&start, _)) = self.leader_starts.range(..=first).next_back() {
+            self.leader_starts = self.leader_starts.split_off(&start);
         }
     }
 
     pub(crate) fn clear(&mut self) {
-        self.key_log_ids.clear();
+        self.leader_starts.clear();
     }
 
     /// Id of the entry at `index`. The caller checks that the index is not above the last entry.
     pub(crate) fn get(&self, index: u64) -> Option<LogId> {
-        let (_, key) = self.key_log_ids.range(..=index).next_back()?;
-        Some(LogId { index, ..*key })
+        let (_, start) = self.leader_starts.range(..=index).next_back()?;
+        Some(LogId { index, ..*start })
     }
 
     /// Id of the first entry in `range`, and of each later one there whose leader differs from the one before it.
-    pub(crate) fn key_log_ids_in(&self, range: Range<u64>) -> Vec<LogId> {
+    pub(crate) fn leader_starts_in(&self, range: Range<u64>) -> Vec<LogId> {
         if range.is_empty() {
             return Vec::new();
         }
-        let later = self.key_log_ids.range(range.start + 1..range.end);
+        let later = self.leader_starts.range(range.start + 1..range.end);
         self.get(range.start)
             .into_iter()
-            .chain(later.map(|(_, key)| *key))
+            .chain(later.map(|(_, start)| *start))
             .collect()
     }
 
-    pub(crate) fn key_log_ids(&self) -> impl Iterator<Item = LogId> {
-        self.key_log_ids.values().copied()
+    pub(crate) fn leader_starts(&self) -> impl Iterator<Item = LogId> {
+        self.leader_starts.values().copied()
     }
 }
 
@@ -74,7 +74,7 @@ mod tests {
         }
         assert_eq!(list.get(8), Some(LogId::new(2, 1, 8)));
         assert_eq!(
-            list.key_log_ids_in(6..10),
+            list.leader_starts_in(6..10),
             [(1, 6), (2, 7), (3, 9)].map(|(term, index)| LogId::new(term, 1, index))
         );
         list.truncate(8);
@@ -83,6 +83,6 @@ mod tests {
         list.purge(7);
         assert_eq!(list.get(6), None);
         assert_eq!(list.get(7), Some(LogId::new(2, 1, 7)));
-        assert!(list.key_log_ids_in(9..9).is_empty());
+        assert!(list.leader_starts_in(9..9).is_empty());
     }
 }

@@ -168,7 +168,7 @@ impl SegmentContent {
             offset,
             first,
             self.offsets.clone(),
-            self.log_ids.key_log_ids().collect(),
+            self.log_ids.leader_starts().collect(),
             self.truncated_from,
             self.max_entry,
             self.record_count,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::errors::{self, ApiError, Reason};
-use nezha_api::etcd::request_op::Request as Operation;
+use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
@@ -59,7 +59,7 @@ pub fn access(txn: &TxnRequest) -> Access {
     let mut is_stale = !(txn.success.is_empty() && txn.failure.is_empty());
     for operation in txn.success.iter().chain(&txn.failure) {
         match &operation.request {
-            Some(Operation::RequestRange(range)) => is_stale &= range.serializable,
+            Some(TxnOperation::RequestRange(range)) => is_stale &= range.serializable,
             _ => return Access::LeaderWrite,
         }
     }
@@ -72,14 +72,14 @@ fn reads_past(txn: &TxnRequest) -> bool {
         .iter()
         .chain(&txn.failure)
         .any(|operation| match &operation.request {
-            Some(Operation::RequestRange(range)) => range.revision > 0,
-            Some(Operation::RequestTxn(nested)) => reads_past(nested),
+            Some(TxnOperation::RequestRange(range)) => range.revision > 0,
+            Some(TxnOperation::RequestTxn(nested)) => reads_past(nested),
             _ => false,
         })
 }
 
 /// Returns a transaction without comparisons.
-fn unconditional_txn(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
+fn unconditional_txn(operations: impl IntoIterator<Item = TxnOperation>) -> TxnRequest {
     let operations = operations.into_iter().map(Some);
     TxnRequest {
         success: operations.map(|request| RequestOp { request }).collect(),
@@ -91,7 +91,7 @@ fn unconditional_txn(operations: impl IntoIterator<Item = Operation>) -> TxnRequ
 fn list_bytes(txn: &TxnRequest) -> usize {
     let operations = txn.success.iter().chain(&txn.failure);
     let nested = operations.map(|operation| match &operation.request {
-        Some(Operation::RequestTxn(nested)) => list_bytes(nested),
+        Some(TxnOperation::RequestTxn(nested)) => list_bytes(nested),
         _ => 0,
     });
     let lists = size_of_val(&*txn.compare) + size_of_val(&*txn.success) + size_of_val(&*txn.failure);
@@ -162,7 +162,7 @@ impl TxnHandler {
         if let Some(read) = self.try_read_key(&request, &call).await? {
             return Ok(read);
         }
-        let txn = unconditional_txn([Operation::RequestRange(request)]);
+        let txn = unconditional_txn([TxnOperation::RequestRange(request)]);
         let Admitted(mut txn, permit) = self.run(txn, call).await?;
         let Some(OperationResponse::ResponseRange(only)) = txn.responses.remove(0).response else {
             unreachable!("a response has the type of its operation")
@@ -175,7 +175,7 @@ impl TxnHandler {
     pub async fn put(self: &Arc<Self>, request: PutRequest, call: CallContext) -> Reply<PutResponse> {
         validate::put(&request)?;
         let lease = request.lease;
-        let txn = unconditional_txn([Operation::RequestPut(request)]);
+        let txn = unconditional_txn([TxnOperation::RequestPut(request)]);
         let written = self.run(txn, call).await;
         let Admitted(mut txn, permit) = written.map_err(|status| self.put_error(status, lease))?;
         let Some(OperationResponse::ResponsePut(only)) = txn.responses.remove(0).response else {
@@ -192,7 +192,7 @@ impl TxnHandler {
         call: CallContext,
     ) -> Reply<DeleteRangeResponse> {
         validate::key(&request.key)?;
-        let txn = unconditional_txn([Operation::RequestDeleteRange(request)]);
+        let txn = unconditional_txn([TxnOperation::RequestDeleteRange(request)]);
         let Admitted(mut txn, permit) = self.run(txn, call).await?;
         let Some(OperationResponse::ResponseDeleteRange(only)) = txn.responses.remove(0).response else {
             unreachable!("a response has the type of its operation")
@@ -296,7 +296,7 @@ impl TxnHandler {
             .map(txn::range_bytes_max)
             .sum::<u64>()
             .min(RANGES_BYTES_MAX);
-        let reads = unconditional_txn(ranges.into_iter().map(Operation::RequestRange));
+        let reads = unconditional_txn(ranges.into_iter().map(TxnOperation::RequestRange));
         for (share, bytes) in self.range_budget.reservations(Access::LeaderWrite) {
             let permit = share.acquire(bytes, call.deadline).await?;
             if bound <= bytes || !is_too_large(&self.read_within(reads.clone(), bytes, call).await?) {

@@ -89,8 +89,8 @@ fn check_lists(
     let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let Some(left) = list_max.checked_sub(longest).filter(|_| *total <= TOTAL_MAX) else {
         let text = format!(
-            "too many comparisons or operations: limit {list_max} per list (--max-txn-ops, reduced by the longest list of each \
-             enclosing transaction), {TOTAL_MAX} in total; split the transaction or raise --max-txn-ops"
+            "too many comparisons or operations: limit {list_max} per list (--max-txn-ops; a nested transaction may use only \
+             what its parents left), {TOTAL_MAX} in total; split the transaction or raise --max-txn-ops"
         );
         return Err(invalid_request("operations", &text));
     };

@@ -25,7 +25,7 @@ pub use writer::HistoryWriter;
 
 /// Number of versions of a key from one shortcut to the next.
 const SHORTCUT_INTERVAL: u64 = 32;
-/// Size that a change or a shortcut counts besides its key and its value record, in bytes. It covers their numbers.
+/// Bytes that each change and each shortcut counts for revision, time and metadata, in addition to key and value record.
 const OVERHEAD_BYTES: u64 = 48;
 
 /// A put or a delete in the history. The history is sorted by revision, key and position.

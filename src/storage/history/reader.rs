@@ -13,7 +13,7 @@ use crate::storage::index::{HistoryState, IndexEntry, IndexError, IndexView};
 pub struct HistoryReader<'a> {
     pub(super) view: &'a dyn IndexView,
     pub(super) state: &'a HistoryState,
-    /// The block of the last step, which often has the next one too.
+    /// The last decoded block. The next lookup often needs it again.
     block: Vec<PastChange>,
     pub(super) is_canceled: &'a dyn Fn() -> bool,
 }

@@ -81,8 +81,7 @@ struct PastScan<'s, 'a> {
 }
 
 impl PastScan<'_, '_> {
-    /// Scans the range in parts with few deleted keys. RocksDB steps over each deleted key to find the next current one: without an
-    /// end nearby, each page of a deleted range would step over all of it.
+    /// Scans the range in bounded parts. Without a bound, RocksDB would skip all tombstones of a deleted range again for each page.
     fn run(mut self) -> Result<(), IndexError> {
         let (mut rest, mut keys_ahead) = (self.range.clone(), 2);
         while let Some(last) = self.read_ahead(keys_ahead)? {

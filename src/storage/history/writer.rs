@@ -66,7 +66,7 @@ impl HistoryWriter {
         for ((_, segment), bytes) in &self.writes.value_delta {
             *live_delta.entry(*segment).or_default() += bytes;
         }
-        // A value that moves from a key to the history stays live.
+        // Removes deltas that cancel out: a value that moves from a key to the history stays live.
         live_delta.retain(|_, bytes| *bytes != 0);
         std::mem::take(&mut self.writes)
     }

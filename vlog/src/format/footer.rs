@@ -8,13 +8,13 @@ use crate::error::DecodeError;
 use crate::hard_state::HardState;
 use crate::ids::{LogId, SegmentId};
 
-/// The footer of a sealed segment: offset table, key log ids and summary.
+/// The footer of a sealed segment: offset table, leader starts and summary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Footer {
     /// Offset of the frame of each entry, from index `summary.first` on.
     pub offsets: Vec<u32>,
     /// Ids of the first entry, and of the first entry of each later leader.
-    pub key_log_ids: Vec<LogId>,
+    pub leader_starts: Vec<LogId>,
     /// Everything else.
     pub summary: FooterSummary,
 }
@@ -30,8 +30,8 @@ pub struct FooterSummary {
     pub first: u64,
     /// Number of entries in the offset table.
     pub count: u32,
-    /// Number of key log ids.
-    pub key_log_id_count: u32,
+    /// Number of leader starts.
+    pub leader_start_count: u32,
     /// A truncation in this segment removed the entries of earlier segments from this index on.
     pub truncated_from: Option<u64>,
     /// Entry with the highest index ever written to the segment, truncated ones included.
@@ -41,7 +41,7 @@ pub struct FooterSummary {
     /// Hard state of the log after this segment.
     pub hard_state: HardState,
     table_crc: u32,
-    key_log_ids_crc: u32,
+    leader_starts_crc: u32,
 }
 
 impl Footer {
@@ -52,30 +52,30 @@ impl Footer {
         offset: u64,
         first: u64,
         offsets: Vec<u32>,
-        key_log_ids: Vec<LogId>,
+        leader_starts: Vec<LogId>,
         truncated_from: Option<u64>,
         max_entry: Option<LogId>,
         record_count: u32,
         hard_state: HardState,
     ) -> Footer {
         let table_crc = crc32fast::hash(&encode_table(segment, offset, &offsets));
-        let key_log_ids_crc = crc32fast::hash(&encode_key_log_ids(&key_log_ids));
+        let leader_starts_crc = crc32fast::hash(&encode_leader_starts(&leader_starts));
         let summary = FooterSummary {
             segment,
             offset,
             first,
             count: offsets.len() as u32,
-            key_log_id_count: key_log_ids.len() as u32,
+            leader_start_count: leader_starts.len() as u32,
             truncated_from,
             max_entry,
             record_count,
             hard_state,
             table_crc,
-            key_log_ids_crc,
+            leader_starts_crc,
         };
         Footer {
             offsets,
-            key_log_ids,
+            leader_starts,
             summary,
         }
     }
@@ -84,7 +84,7 @@ impl Footer {
     pub fn encode(&self, salt: u32) -> Vec<u8> {
         let s = &self.summary;
         let mut out = encode_table(s.segment, s.offset, &self.offsets);
-        out.extend(encode_key_log_ids(&self.key_log_ids));
+        out.extend(encode_leader_starts(&self.leader_starts));
         out.extend(s.encode(salt));
         assert_eq!(out.len() as u64, s.footer_len(), "footer length");
         out
@@ -98,12 +98,12 @@ impl FooterSummary {
         out.put_u64_le(self.offset);
         out.put_u64_le(self.first);
         out.put_u32_le(self.count);
-        out.put_u32_le(self.key_log_id_count);
+        out.put_u32_le(self.leader_start_count);
         out.put_u64_le(self.truncated_from.unwrap_or(u64::MAX));
         put_log_id(&mut out, self.max_entry);
         put_hard_state(&mut out, &self.hard_state);
         out.put_u32_le(self.table_crc);
-        out.put_u32_le(self.key_log_ids_crc);
+        out.put_u32_le(self.leader_starts_crc);
         out.put_u32_le(self.record_count);
         out.put_u32_le(salted_crc(salt, &out));
         out.put_slice(&END_MAGIC);
@@ -135,19 +135,19 @@ impl FooterSummary {
             offset: fields.u64()?,
             first: fields.u64()?,
             count: fields.u32()?,
-            key_log_id_count: fields.u32()?,
+            leader_start_count: fields.u32()?,
             truncated_from: Some(fields.u64()?).filter(|&index| index != u64::MAX),
             max_entry: fields.log_id()?,
             hard_state: fields.hard_state()?,
             table_crc: fields.u32()?,
-            key_log_ids_crc: fields.u32()?,
+            leader_starts_crc: fields.u32()?,
             record_count: fields.u32()?,
         };
-        let (first, count, key_log_id_count) = (summary.first, summary.count, summary.key_log_id_count);
+        let (first, count, leader_start_count) = (summary.first, summary.count, summary.leader_start_count);
         forbid(
-            "number of key log ids",
-            key_log_id_count,
-            key_log_id_count > count || (key_log_id_count == 0) != (count == 0),
+            "number of leader starts",
+            leader_start_count,
+            leader_start_count > count || (leader_start_count == 0) != (count == 0),
         )?;
         forbid("first index", first, first.checked_add(count.into()).is_none())?;
         let end = summary.offset.saturating_add(summary.footer_len());
@@ -157,17 +157,17 @@ impl FooterSummary {
 
     /// Length of the whole footer in bytes.
     pub fn footer_len(&self) -> u64 {
-        self.table_len() + self.key_log_ids_len() + SUMMARY_LEN
+        self.table_len() + self.leader_starts_len() + SUMMARY_LEN
     }
 
-    /// Length of the footer before the key log ids, in bytes.
+    /// Length of the footer before the leader starts, in bytes.
     pub fn table_len(&self) -> u64 {
         FOOTER_HEADER_LEN + 4 * u64::from(self.count)
     }
 
-    /// Length of the key log ids in bytes.
-    pub fn key_log_ids_len(&self) -> u64 {
-        LEADER_START_LEN * u64::from(self.key_log_id_count)
+    /// Length of the leader starts in bytes.
+    pub fn leader_starts_len(&self) -> u64 {
+        LEADER_START_LEN * u64::from(self.leader_start_count)
     }
 
     /// Decodes and verifies the offset table: the first `table_len` bytes of the footer.
@@ -185,16 +185,16 @@ impl FooterSummary {
         (0..self.count).map(|_| fields.u32()).collect()
     }
 
-    /// Decodes and verifies the key log ids: the `key_log_ids_len` bytes after the offset table.
-    pub fn decode_key_log_ids(&self, bytes: &[u8]) -> Result<Vec<LogId>, DecodeError> {
+    /// Decodes and verifies the leader starts: the `leader_starts_len` bytes after the offset table.
+    pub fn decode_leader_starts(&self, bytes: &[u8]) -> Result<Vec<LogId>, DecodeError> {
         let short = DecodeError::TooShort {
-            needed: self.key_log_ids_len(),
+            needed: self.leader_starts_len(),
             got: bytes.len() as u64,
         };
-        let covered = bytes.get(..self.key_log_ids_len() as usize).ok_or(short)?;
-        check_crc("key log ids", self.key_log_ids_crc, crc32fast::hash(covered))?;
+        let covered = bytes.get(..self.leader_starts_len() as usize).ok_or(short)?;
+        check_crc("leader starts", self.leader_starts_crc, crc32fast::hash(covered))?;
         let mut fields = Fields::new(covered);
-        (0..self.key_log_id_count)
+        (0..self.leader_start_count)
             .map(|_| {
                 Ok(LogId {
                     index: fields.u64()?,
@@ -215,9 +215,9 @@ fn encode_table(segment: SegmentId, offset: u64, offsets: &[u32]) -> Vec<u8> {
     out
 }
 
-fn encode_key_log_ids(key_log_ids: &[LogId]) -> Vec<u8> {
+fn encode_leader_starts(leader_starts: &[LogId]) -> Vec<u8> {
     let mut out = Vec::new();
-    for log_id in key_log_ids {
+    for log_id in leader_starts {
         [log_id.index, log_id.term, log_id.node]
             .into_iter()
             .for_each(|field| out.put_u64_le(field));

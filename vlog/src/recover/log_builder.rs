@@ -100,8 +100,8 @@ impl LogBuilder {
         let corrupt = |offset| recovery_failed(RecoveryCase::FooterCorrupt, id, offset);
         let summary = FooterSummary::decode(&bytes, id, header.salt, len).map_err(corrupt(at))?;
         let at = summary.offset + summary.table_len();
-        let bytes = self.read(file.as_ref(), id, at, summary.key_log_ids_len())?;
-        let key_log_ids = summary.decode_key_log_ids(&bytes).map_err(corrupt(at))?;
+        let bytes = self.read(file.as_ref(), id, at, summary.leader_starts_len())?;
+        let leader_starts = summary.decode_leader_starts(&bytes).map_err(corrupt(at))?;
 
         let entries = (summary.count > 0).then(|| SegmentRange {
             segment: id,
@@ -109,7 +109,7 @@ impl LogBuilder {
             last: summary.first + u64::from(summary.count) - 1,
         });
         let mut log_ids = LogIdList::default();
-        key_log_ids.into_iter().for_each(|key| log_ids.push(key));
+        leader_starts.into_iter().for_each(|start| log_ids.push(start));
         self.add(entries, &log_ids, summary.truncated_from, summary.hard_state);
         let info = SegmentInfo {
             id,
@@ -177,7 +177,7 @@ impl LogBuilder {
             self.entries.truncate(entries.first);
             self.log_ids.truncate(entries.first);
             self.entries.push(entries);
-            log_ids.key_log_ids().for_each(|key| self.log_ids.push(key));
+            log_ids.leader_starts().for_each(|start| self.log_ids.push(start));
         }
         if hard_state.last == hard_state.purged {
             self.entries = SegmentRanges::default();

@@ -97,7 +97,7 @@ fn write_read_reopen(fs: Arc<dyn Fs>, dir: &Path) {
     log.purge(LogId::new(1, 1, 10), no_callback()).unwrap();
     drain(&mut writer);
     check_reads(&log, 11..121, value);
-    let ids = log.key_log_ids();
+    let ids = log.leader_starts();
     assert_eq!(
         ids,
         [LogId::new(1, 1, 11), LogId::new(7, 1, 101), LogId::new(7, 1, 120)]
@@ -116,7 +116,7 @@ fn write_read_reopen(fs: Arc<dyn Fs>, dir: &Path) {
         (Some(LogId::new(7, 1, 120)), Some(LogId::new(7, 1, 120)))
     );
     assert_eq!(log.first_index(), 11);
-    assert_eq!(log.key_log_ids(), ids);
+    assert_eq!(log.leader_starts(), ids);
     check_reads(&log, 11..121, value);
     assert!(log.bytes_since(10) > log.bytes_since(100));
     assert_eq!(log.bytes_since(120), 0);

@@ -179,7 +179,7 @@ enum Part {
         value: bool,
     },
     OffsetTable,
-    /// Key log ids and summary.
+    /// Leader starts and summary.
     FooterEnd,
 }
 

@@ -23,7 +23,7 @@ fn decode_all(bytes: &[u8]) {
     let _ = FrameHeader::decode(bytes, SEGMENT, 208).map(|(_, crc)| crc.verify());
     if let Ok(summary) = FooterSummary::decode(bytes, SEGMENT, 0, bytes.len() as u64) {
         let _ = summary.decode_table(bytes);
-        let _ = summary.decode_key_log_ids(bytes);
+        let _ = summary.decode_leader_starts(bytes);
     }
 }
 

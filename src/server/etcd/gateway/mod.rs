@@ -22,7 +22,7 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
 use crate::server::admission::Budget;
-use crate::server::uploads::Upload;
+use crate::server::slow_uploads::Upload;
 
 pub use errors::error_response;
 use errors::{http_status, json_response, response, stream_error_body};

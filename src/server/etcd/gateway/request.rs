@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use crate::server::admission::{Budget, PREFIX_BYTES};
 use crate::server::call_context::{TIMEOUT, upload_deadline};
 use crate::server::etcd::errors::{convert, error};
-use crate::server::uploads::Upload;
+use crate::server::slow_uploads::Upload;
 
 /// Maximum length of the request to calls without values. Keys may be longer in JSON than in gRPC.
 pub const SMALL_BODY_BYTES: u64 = 256 << 10;
