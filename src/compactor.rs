@@ -94,18 +94,12 @@ impl Compactor {
         if !self.store.index().state().history.is_on() {
             return Ok(());
         }
-        // A shorter history would not help a follower without any space, because it rejects appends.
-        let others = self
-            .raft
-            .available_bytes_of_others()
-            .await
-            .into_iter()
-            .filter(|bytes| *bytes > 0);
+        let others = self.raft.available_bytes_of_others().await;
         let (state, space) = (self.store.index().state(), self.write_controller.space());
         let wanted = wanted_limit(
             &self.config,
             &state,
-            others.fold(space.disk.available_bytes(), u64::min),
+            others.into_iter().fold(space.disk.available_bytes(), u64::min),
         );
         let bytes_max = wanted.max(lowest_limit(state.history.bytes_max, &space));
         if bytes_max != state.history.bytes_max {

@@ -83,7 +83,7 @@ impl GcWorker {
                         self.store.set_accepts_appends(space.disk.accepts_appends());
                         self.store
                             .available_bytes
-                            .store(space.disk.available_bytes(), Ordering::Relaxed);
+                            .store(space.disk.available_bytes().max(1), Ordering::Relaxed);
                         self.write_controller.update(space);
                         needed = needed_rate(write_rate.per_second(), space.pressure);
                     }

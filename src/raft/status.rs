@@ -71,14 +71,15 @@ impl RaftHandle {
         self.to_metrics(self.raft.metrics().borrow_watched().clone())
     }
 
-    /// Requests the free disk space of the other members, above their reserves, in bytes; 0 if a member does not respond.
+    /// Requests the free disk space of the other members, above their reserves, in bytes. Omits members that do not report it.
     pub async fn available_bytes_of_others(&self) -> Vec<u64> {
         let members = self.metrics().members;
         let others = members.iter().filter(|member| member.id != *self.raft.node_id());
         let responses =
             futures::future::join_all(others.map(|member| self.network.describe(member.id, &member.node)))
                 .await;
-        responses.iter().map(|member| member.available_bytes).collect()
+        let available = responses.iter().map(|member| member.available_bytes);
+        available.filter(|bytes| *bytes > 0).collect()
     }
 
     fn to_metrics(&self, m: RaftMetrics<TypeConfig>) -> RaftStatus {

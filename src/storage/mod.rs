@@ -133,7 +133,7 @@ pub struct Store {
     snapshot_pins: SnapshotPins,
     /// Whether the disk has space for appends from the leader.
     accepts_appends: watch::Sender<bool>,
-    /// Free disk space above the reserve for gc, as last measured, in bytes. The leader requests it for the limit of the history.
+    /// Free disk space above the reserve for gc, in bytes, and at least 1; 0: not measured yet. It limits the size of the history.
     pub available_bytes: AtomicU64,
     abandoned_stores: AbandonedStores,
     next_store: AtomicU64,

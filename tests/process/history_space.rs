@@ -35,6 +35,18 @@ async fn overwrite(conn: &Conn, seed: u64, keys: u64, continues: impl Fn(u64) ->
     println!("wrote {} MiB", written.get() >> 20);
 }
 
+/// Waits until the history is on, and its limit is at most `bytes_max`.
+async fn wait_limit(conn: &Conn, bytes_max: u64) {
+    eventually("a lower limit of the history", SERVING_PATIENCE, || async {
+        let limit = conn.gc_status().await.unwrap().history.unwrap().bytes_max;
+        (1..=bytes_max)
+            .contains(&limit)
+            .then_some(())
+            .ok_or(limit.to_string())
+    })
+    .await;
+}
+
 #[test]
 fn overwrites_keep_history_and_files_within_their_limits() {
     let seed = random::seed("overwrites_keep_history_and_files_within_their_limits", 35);
@@ -113,17 +125,27 @@ fn the_history_is_shorter_if_a_follower_has_a_small_disk() {
         // Each write needs both members.
         cluster.transfer_leader(0, 0).await;
         let conn = cluster.nodes[0].conn();
-        eventually("a limit for the small disk", SERVING_PATIENCE, || async {
-            let limit = conn.gc_status().await.unwrap().history.unwrap().bytes_max;
-            (1..=32 << 20)
-                .contains(&limit)
-                .then_some(())
-                .ok_or(limit.to_string())
-        })
-        .await;
+        wait_limit(&conn, 32 << 20).await;
         overwrite(&conn, seed, 100, |bytes| bytes < 192 << 20).await;
         let history = conn.gc_status().await.unwrap().history.unwrap();
         assert!(history.bytes > 0 && history.bytes_max <= 32 << 20, "{history:?}");
+    });
+    cluster.kill_and_check();
+}
+
+/// Regression: the leader ignored such a follower and raised the limit, so that gc could not free its old values.
+#[test]
+fn the_history_is_shortest_if_a_follower_has_a_full_disk() {
+    let mut cluster = with_small_segments(Cluster::new(3).steady(), &["--history=on"]);
+    let disk = LoopDisk::new(cluster.root(), "disk", 128).unwrap();
+    cluster.nodes[1].dir = disk.data();
+    cluster.start_all();
+    block_on(async {
+        cluster.wait_serving().await;
+        cluster.transfer_leader(0, 0).await;
+        disk.fill().unwrap();
+        wait_limit(&cluster.nodes[0].conn(), 1 << 20).await;
+        disk.free().unwrap();
     });
     cluster.kill_and_check();
 }
