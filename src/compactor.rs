@@ -176,8 +176,11 @@ fn lowest_limit(current: u64, space: &Space) -> u64 {
     let pressure = space
         .pressure
         .filter(|_| !space.disk.low && current > HISTORY_BYTES_MIN);
-    let used = pressure.map_or(0.0, |now| now.file_bytes as f64 / now.urgent_bytes as f64);
-    (current as f64 * used.min(7.0 / 8.0)) as u64
+    // Between these two thresholds, gc has priority and writes are not delayed.
+    let used = pressure.map_or(0.0, |now| {
+        now.file_bytes as f64 / now.urgent_bytes.midpoint(now.slow_bytes) as f64
+    });
+    (current as f64 * used.min(1.0)) as u64
 }
 
 /// Whether writes will soon be delayed because gc does not keep up. Pinned garbage does not count: a compaction cannot free it.
@@ -257,15 +260,20 @@ mod tests {
                 },
             )
         };
+        // Regression: the limit continued to fall while gc freed nothing.
         for file_bytes in [0, 800 << 20, 1650 << 20] {
-            let space = Space {
-                pressure: Some(measure(file_bytes, 1 << 30)),
-                ..WriteController::new(0).space()
-            };
-            let lower = lowest_limit(1 << 30, &space);
+            let mut limit = 1 << 30;
+            for _ in 0..100 {
+                let space = Space {
+                    pressure: Some(measure(file_bytes, limit)),
+                    ..WriteController::new(0).space()
+                };
+                limit = lowest_limit(limit, &space);
+            }
+            let state = measure(file_bytes, limit).state;
             assert!(
-                lower < 900 << 20 && measure(file_bytes, lower).state < SpaceState::Slow,
-                "{file_bytes}"
+                limit < 950 << 20 && state < SpaceState::Slow,
+                "{file_bytes}: {limit}"
             );
         }
     }
