@@ -29,7 +29,7 @@ pub struct Compactor {
     store: Arc<Store>,
     write_controller: Arc<WriteController>,
     /// Concurrent calls switch the history on with one entry.
-    enabling: tokio::sync::Mutex<()>,
+    enabling: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Compactor {
@@ -45,7 +45,7 @@ impl Compactor {
             raft,
             store,
             write_controller,
-            enabling: tokio::sync::Mutex::default(),
+            enabling: Arc::default(),
         }
     }
 
@@ -60,20 +60,22 @@ impl Compactor {
         is_wanted && !self.store.index().state().history.is_on() && !self.write_controller.space().disk.low
     }
 
-    /// Switches the history on, and waits until this member has applied that.
-    pub async fn enable(&self) -> Result<(), WriteError> {
-        let _enabling = self.enabling.lock().await;
-        let state = self.store.index().state();
-        if !state.history.is_on() {
-            let bytes_max = wanted_limit(
-                &self.config,
-                &state,
-                self.write_controller.space().disk.available_bytes(),
-            );
-            self.set_limit(bytes_max).await?;
-            tracing::info!(revision = state.revision, bytes_max, "history switched on");
-        }
-        Ok(())
+    /// Switches the history on, and waits until this member has applied that. The proposal continues if the caller stops waiting.
+    pub async fn enable(self: &Arc<Self>) -> Result<(), WriteError> {
+        let (enabling, compactor) = (self.enabling.clone().lock_owned().await, self.clone());
+        let proposal = tokio::spawn(async move {
+            let _enabling = enabling;
+            let state = compactor.store.index().state();
+            if !state.history.is_on() {
+                let available = compactor.write_controller.space().disk.available_bytes();
+                let bytes_max = wanted_limit(&compactor.config, &state, available);
+                compactor.set_limit(bytes_max).await?;
+                tracing::info!(revision = state.revision, bytes_max, "history switched on");
+            }
+            Ok(())
+        });
+        // The task is canceled only when the process ends.
+        proposal.await.unwrap_or(Ok(()))
     }
 
     /// Runs until the runtime ends.
@@ -87,7 +89,7 @@ impl Compactor {
         }
     }
 
-    async fn check(&self) -> Result<(), WriteError> {
+    async fn check(self: &Arc<Self>) -> Result<(), WriteError> {
         if self.should_enable(false) {
             self.enable().await?;
         }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use etcd_client::Client;
 use nezha_jepsen::cluster::trace::Tracer;
 
 use crate::harness::block_on;
@@ -11,7 +12,7 @@ use crate::harness::cluster::Cluster;
 
 #[test]
 fn a_get_does_not_wait_for_the_disks_of_the_followers() {
-    let mut cluster = Cluster::new(3).steady();
+    let mut cluster = Cluster::new(3).steady().plaintext();
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
@@ -30,8 +31,13 @@ fn a_get_does_not_wait_for_the_disks_of_the_followers() {
         // The followers have received the entry and sync it.
         tokio::time::sleep(Duration::from_millis(500)).await;
         let got = conn.get("reads/a").await.unwrap();
-        assert!(!put.is_finished(), "the get waited for the put");
         assert_eq!(got.value, "1");
+        // Regression: the first read through the etcd API waited for the entry that switches the history on.
+        let mut etcd = Client::connect([&cluster.nodes[leader].client], None)
+            .await
+            .unwrap();
+        assert_eq!(etcd.get("reads/a", None).await.unwrap().kvs()[0].value(), b"1");
+        assert!(!put.is_finished(), "a get waited for the put");
         put.await.unwrap().unwrap();
     });
 }

@@ -23,6 +23,8 @@ use crate::storage::{SuperVersion, command};
 
 /// Maximum number of versions in a response, which then needs no permit.
 const VERSIONS_MAX: usize = 256;
+/// Maximum time for which a call waits for the start of the history. Reads must succeed even if the cluster cannot commit.
+const ENABLE_WAIT: Duration = Duration::from_millis(500);
 
 impl KvHandler {
     /// Switches the history on, if the configuration says so. `needs_history`: the client may read the past. Runs on the leader.
@@ -36,12 +38,10 @@ impl KvHandler {
         Box::pin(async {
             // Without a majority, this fails sooner than a write.
             self.node.read_point(false, call.deadline).await?;
-            match tokio::time::timeout_at(call.deadline, self.compactor.enable()).await {
-                Ok(enabled) => enabled.map_err(|_| self.node.not_leader()),
-                Err(_) => Err(errors::timed_out(
-                    &self.node.name,
-                    "the history to be switched on",
-                )),
+            match tokio::time::timeout(ENABLE_WAIT, self.compactor.enable()).await {
+                Ok(Err(_)) => Err(self.node.not_leader()),
+                // Later writes follow the proposal in the log, so the history will have them.
+                Ok(Ok(())) | Err(_) => Ok(()),
             }
         })
         .await
