@@ -16,6 +16,7 @@ use nezha_vlog::fs::CrashFs;
 use nezha_vlog::{Command, Payload};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 use super::*;
 use crate::gc::{GcStep, RewriteStats, rewrite};
@@ -406,8 +407,6 @@ fn a_scan_that_finds_no_keys_can_be_canceled() {
 /// Regression: each page of a deleted range made RocksDB step over the rest of the range.
 #[test]
 fn a_page_of_a_deleted_range_steps_over_few_keys() {
-    use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
-
     let mut store = Fixture::new(UNLIMITED);
     (0..300).for_each(|n| store.put(&format!("{n:03}"), n));
     (0..300).for_each(|n| store.append(Command::delete(format!("{n:03}").as_bytes())));
@@ -422,6 +421,27 @@ fn a_page_of_a_deleted_range_steps_over_few_keys() {
         .unwrap();
     let skipped = counters.metric(PerfMetric::InternalDeleteSkippedCount);
     assert!((1..10).contains(&skipped), "{skipped}");
+}
+
+/// Regression: `count` undid all overwrites of each key, so that the first page of a long range could exceed its deadline.
+#[test]
+fn a_count_of_the_past_does_not_read_overwrites() {
+    let mut store = Fixture::new(UNLIMITED);
+    (0..3000).for_each(|n| store.put(&format!("{:03}", n % 300), n));
+    store.apply();
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut counters = PerfContext::default();
+    counters.reset();
+    let first_page = RangeRequest {
+        key: "0".into(),
+        range_end: "\0".into(),
+        limit: 1,
+        revision: 301,
+        ..RangeRequest::default()
+    };
+    assert_eq!(store.range(first_page).unwrap().count, 300);
+    let seeks = counters.metric(PerfMetric::SeekOnMemtableCount);
+    assert!((1..100).contains(&seeks), "{seeks}");
 }
 
 /// Operators of etcd free space in this way.

@@ -170,6 +170,21 @@ impl<'a> HistoryReader<'a> {
     pub(super) fn undo(
         &mut self,
         key: &[u8],
+        current: Option<IndexEntry>,
+        revision: u64,
+        buckets: impl Iterator<Item = u64>,
+    ) -> Result<Option<IndexEntry>, IndexError> {
+        let mut entry = self.chain_start(key, current, revision, buckets)?;
+        while let Some(newer) = entry.take_if(|entry| entry.mod_revision > revision) {
+            entry = self.change(newer.mod_revision, key)?.old;
+        }
+        Ok(entry)
+    }
+
+    /// Returns the index entry from which [`HistoryReader::undo`] steps back; `None` if `key` did not exist at `revision`.
+    pub(super) fn chain_start(
+        &mut self,
+        key: &[u8],
         mut entry: Option<IndexEntry>,
         revision: u64,
         buckets: impl Iterator<Item = u64>,
@@ -187,11 +202,7 @@ impl<'a> HistoryReader<'a> {
             }
         }
         // The key was not deleted between `revision` and `entry`, because each delete has a shortcut.
-        entry = entry.filter(|entry| entry.create_revision <= revision);
-        while let Some(newer) = entry.take_if(|entry| entry.mod_revision > revision) {
-            entry = self.change(newer.mod_revision, key)?.old;
-        }
-        Ok(entry)
+        Ok(entry.filter(|entry| entry.create_revision <= revision))
     }
 
     /// Returns key and revision of the shortcut at or after `row`; with `reverse`, at or before it.

@@ -20,6 +20,26 @@ impl HistoryReader<'_> {
         revision: u64,
         visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
     ) -> Result<(), IndexError> {
+        self.scan_with(range, revision, false, visit)
+    }
+
+    /// Like [`HistoryReader::scan`], without index entries. It is faster, because it does not undo overwrites.
+    pub fn scan_keys(
+        &mut self,
+        range: &ScanRange,
+        revision: u64,
+        visit: &mut dyn FnMut(Bytes) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        self.scan_with(range, revision, true, &mut |key, _| visit(key))
+    }
+
+    fn scan_with(
+        &mut self,
+        range: &ScanRange,
+        revision: u64,
+        keys_only: bool,
+        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
         let view = self.view;
         if revision >= view.state().revision {
             return view.scan(range, visit);
@@ -37,6 +57,7 @@ impl HistoryReader<'_> {
             reader: self,
             range,
             revision,
+            keys_only,
             buckets,
             visit,
         }
@@ -75,6 +96,8 @@ struct PastScan<'s, 'a> {
     reader: &'s mut HistoryReader<'a>,
     range: &'s ScanRange,
     revision: u64,
+    /// `visit` ignores the index entries, so they may be newer than `revision`.
+    keys_only: bool,
     /// The buckets with changes after `revision`, oldest first.
     buckets: Vec<ShortcutKeys>,
     visit: &'s mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
@@ -168,12 +191,12 @@ impl PastScan<'_, '_> {
             return Err(IndexError::Canceled);
         }
         let with_shortcuts = self.buckets.iter().filter(|next| next.keys.front() == Some(&key));
-        let past = self.reader.undo(
-            &key,
-            current,
-            self.revision,
-            with_shortcuts.map(|next| next.bucket),
-        )?;
+        let buckets = with_shortcuts.map(|next| next.bucket);
+        let past = match current {
+            _ if !self.keys_only => self.reader.undo(&key, current, self.revision, buckets)?,
+            Some(entry) if entry.create_revision <= self.revision => Some(entry),
+            _ => self.reader.chain_start(&key, current, self.revision, buckets)?,
+        };
         for next in &mut self.buckets {
             next.keys.pop_front_if(|next| *next == key);
         }

@@ -137,7 +137,7 @@ impl Counter<'_> {
     /// Counts the keys of a range, and stops above `keys_max`.
     fn scan(&mut self, range: &ScanRange, keys_max: u64) -> Result<u64, IndexError> {
         let mut keys = 0;
-        self.reader.scan(range, self.revision, &mut |_, _| {
+        self.reader.scan_keys(range, self.revision, &mut |_| {
             keys += 1;
             if keys > keys_max || (self.is_canceled)() {
                 ControlFlow::Break(())
