@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use super::alarm::check_alarms;
 use super::batch::Batch;
 use super::planted_bugs::choose_after_write;
+use crate::storage::history::HistoryReader;
 use crate::storage::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
 use crate::storage::planted_bugs::{Bug, planted};
 use crate::storage::txn::{
@@ -236,8 +237,15 @@ impl TxnApplier<'_, '_> {
     fn range(&mut self, range: &RangeRequest) -> Result<OperationResult, IndexError> {
         // With a revision, the request reads a state before the transaction.
         let is_earlier = range.revision != 0;
-        let read = if range.range_end.is_empty() && !is_earlier {
-            let entry = self.batch.entry(&range.key)?;
+        let read = if range.range_end.is_empty() {
+            let entry = if is_earlier {
+                let revision = range.revision.cast_unsigned();
+                self.batch
+                    .index
+                    .with_view(|view| HistoryReader::new(view).get(&range.key, revision))??
+            } else {
+                self.batch.entry(&range.key)?
+            };
             let visit = |visitor: &mut Visitor<'_>| {
                 if let Some(entry) = entry {
                     // There is no other key.
