@@ -40,9 +40,10 @@ pub const RECIPES: [Recipe; 16] = [
     Recipe {
         bug: "skip-crc",
         about: "the checksum of values is not checked",
-        workload: "large,churn",
+        // Its values stay live for seconds and are read often. The small cache lets reads reach the files.
+        workload: "scan",
         only: "bit-rot",
-        kvd: SMALL,
+        kvd: &[SMALL[0], SMALL[1], "--log-cache-bytes=1MiB"],
         rate: 400,
     },
     Recipe {
@@ -113,7 +114,8 @@ pub const RECIPES: [Recipe; 16] = [
         bug: "read-index-reused",
         about: "a read uses the read index of an earlier read",
         workload: "register",
-        only: "transfer,partition",
+        // A partitioned leader stops reads at about the time when the others elect its successor. A paused one notices it later.
+        only: "pause",
         kvd: &[],
         rate: 1500,
     },
