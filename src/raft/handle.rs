@@ -331,7 +331,11 @@ impl RaftHandle {
         let metrics = self.metrics();
         let me = *self.raft.node_id();
         let limit = self.purge_limit.get();
-        let matched = |id: NodeId| metrics.members.iter().find(|member| member.id == id)?.matched;
+        // A removed member needs no entries.
+        let matched = |id: NodeId| {
+            let member = metrics.members.iter().find(|member| member.id == id);
+            member.map_or(Some(u64::MAX), |member| member.matched)
+        };
         let is_leader = metrics.role == ServerState::Leader;
         let by_members = if is_leader {
             let others = metrics.members.iter().filter(|member| member.id != me);

@@ -322,3 +322,28 @@ fn a_failover_leaves_a_lagging_follower_its_log() {
         cluster.transfer_leader(leader, next).await;
     });
 }
+
+/// Regression: the leader kept all entries after the snapshot for another minute, and stalled writes when space was short.
+#[test]
+fn the_leader_keeps_no_log_for_a_removed_receiver_of_a_snapshot() {
+    let seed = random::seed("the_leader_keeps_no_log_for_a_removed_receiver_of_a_snapshot", 26);
+    let mut cluster = with_small_segments(Cluster::new(1), &["--gc", "manual"]).start_and_serve();
+    block_on(async {
+        let conn = cluster.nodes[0].conn();
+        fill(&cluster, seed, 50, 1..=1).await;
+        conn.purge(0).await.unwrap();
+        let joiner = cluster.describe_joiner();
+        let node = &cluster.nodes[joiner];
+        conn.add_member(&node.name, &node.peer, &node.client)
+            .await
+            .unwrap();
+        cluster.nodes[joiner].start();
+        cluster.wait_caught_up().await;
+        assert!(logged(&cluster, joiner, INSTALLED) > 0);
+        cluster.nodes[joiner].kill();
+        conn.remove_member(&cluster.nodes[joiner].name).await.unwrap();
+        fill(&cluster, seed, 50, 2..=10).await;
+        let status = collect(&cluster, 0).await;
+        assert!(status.files_deleted >= 2, "{status:?}");
+    });
+}
