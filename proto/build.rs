@@ -6,8 +6,11 @@ use protox::prost::Message;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from("proto");
     let files = [
+        "etcd/election.proto",
+        "etcd/lock.proto",
         "nezha/v1/kv.proto",
         "nezha/v1/history.proto",
+        "nezha/v1/watch.proto",
         "nezha/v1/pipeline.proto",
         "nezha/v1/cluster.proto",
         "nezha/v1/maintenance.proto",

@@ -23,6 +23,7 @@ mod server;
 mod storage;
 #[cfg(test)]
 mod test_seeds;
+mod watch;
 
 pub use config::{Config, Options};
 pub use local::{LocalOptions, run_local};

@@ -121,6 +121,31 @@ metric! {
     )
 }
 metric! {
+    /// Watch streams, waiting locks and observed elections.
+    WATCH_STREAMS: IntGauge = register_int_gauge!(
+        "etcd_debugging_mvcc_watch_stream_total",
+        "Number of watch streams, waiting locks and observed elections."
+    )
+}
+metric! {
+    /// Watches on all streams.
+    WATCHES: IntGauge = register_int_gauge!("etcd_debugging_mvcc_watcher_total", "Number of watches.")
+}
+metric! {
+    /// Events, counted for each watch that receives them.
+    WATCH_EVENTS: IntCounter = register_int_counter!(
+        "etcd_debugging_mvcc_events_total",
+        "Number of events sent to watches."
+    )
+}
+metric! {
+    /// Pages of the history that watches have read.
+    WATCH_HISTORY_READS: IntCounter = register_int_counter!(
+        "nezha_watch_history_reads_total",
+        "Number of reads of the history for watches that were slow or started in the past."
+    )
+}
+metric! {
     /// Started calls.
     CALLS_STARTED: IntCounterVec = register_int_counter_vec!(
         "grpc_server_started_total",

@@ -102,3 +102,14 @@ fn bugs_of_the_history_are_caught() {
         "storage::history::history_test::counterexamples::case_10_a_long_scan_survives_the_drop_of_its_bucket",
     );
 }
+
+#[test]
+fn bugs_of_watches_are_caught() {
+    for bug in ["progress-overtakes-event", "watch-misses-start"] {
+        is_caught(bug, "watch::watch_test::watches_receive_the_events_of_the_model");
+    }
+    is_caught(
+        "slow-watch-loses-event",
+        "watch::watch_test::a_revision_that_exceeds_the_cache_and_a_page_arrives_in_one_update",
+    );
+}

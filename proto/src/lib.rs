@@ -18,10 +18,12 @@ mod generated {
 /// Client API, package `nezha.v1`.
 pub use generated::nezha::v1;
 
-/// Messages of the etcd v3 API, packages `etcdserverpb` and `mvccpb`.
+/// Messages of the etcd v3 API, packages `etcdserverpb`, `mvccpb`, `v3electionpb` and `v3lockpb`.
 pub mod etcd {
     pub use crate::generated::etcdserverpb::*;
     pub use crate::generated::mvccpb::*;
+    pub use crate::generated::v3electionpb::*;
+    pub use crate::generated::v3lockpb::*;
 }
 
 /// Requests in the Raft log, package `nezha.log.v1`. Not public.

@@ -97,6 +97,16 @@ impl Options {
                 ),
             });
         }
+        let watch_progress_interval = self
+            .watch_progress_notify_interval
+            .unwrap_or(Duration::from_secs(5));
+        if !(Duration::from_millis(100)..=Duration::from_hours(24)).contains(&watch_progress_interval) {
+            return Err(ConfigError::Invalid {
+                option: "watch-progress-notify-interval",
+                value: humantime::format_duration(watch_progress_interval).to_string(),
+                reason: "must be between 100ms and 24h".to_owned(),
+            });
+        }
         Ok(Config {
             name,
             data_dir,
@@ -118,6 +128,8 @@ impl Options {
             max_txn_ops,
             scan_chunk_bytes: 1 << 20,
             scan_lifetime: self.scan_lifetime.unwrap_or(Duration::from_secs(600)),
+            watch_cache_bytes: self.watch_cache_bytes.unwrap_or(32 * MIB),
+            watch_progress_interval,
             log_segment_bytes,
             log_cache_bytes,
             index_cache_bytes,

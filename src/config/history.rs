@@ -33,7 +33,7 @@ pub struct HistoryOptions {
 /// When the cluster keeps past revisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum HistoryMode {
-    /// From the first read or write through the etcd API, or the first read of the past
+    /// From the first read or write through the etcd API, the first watch, or the first read of the past
     Auto,
     /// Always
     On,

@@ -127,6 +127,10 @@ pub struct Config {
     pub scan_lifetime: Duration,
     /// Approximate size of a message of a scan, bytes; 1 MiB. Only simulations change it.
     pub scan_chunk_bytes: u64,
+    /// Cache of recent events for watches, bytes; default 32 MiB.
+    pub watch_cache_bytes: u64,
+    /// Interval of progress notifications of idle watches; default 5 s, range 100 ms to one day.
+    pub watch_progress_interval: Duration,
     /// Size of a log segment, bytes; default 128 MiB, at least 1 MiB.
     pub log_segment_bytes: u64,
     /// Cache of recent log entries, bytes; default 32 MiB.

@@ -66,6 +66,13 @@ pub struct Options {
     /// Maximum lifetime of a scan [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub scan_lifetime: Option<Duration>,
+    /// Memory for recent events; watches read older ones from the history [default: 32MiB]
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    pub watch_cache_bytes: Option<u64>,
+    /// Interval of progress notifications for idle watches that request them [default: 5s]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(alias = "experimental-watch-progress-notify-interval")]
+    pub watch_progress_notify_interval: Option<Duration>,
     /// Size at which a log segment is sealed [default: 128MiB]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub log_segment_bytes: Option<u64>,
@@ -245,6 +252,10 @@ impl Options {
             scans_max: self.scans_max.or(lower.scans_max),
             max_txn_ops: self.max_txn_ops.or(lower.max_txn_ops),
             scan_lifetime: self.scan_lifetime.or(lower.scan_lifetime),
+            watch_cache_bytes: self.watch_cache_bytes.or(lower.watch_cache_bytes),
+            watch_progress_notify_interval: self
+                .watch_progress_notify_interval
+                .or(lower.watch_progress_notify_interval),
             log_segment_bytes: self.log_segment_bytes.or(lower.log_segment_bytes),
             log_cache_bytes: self.log_cache_bytes.or(lower.log_cache_bytes),
             index_cache_bytes: self.index_cache_bytes.or(lower.index_cache_bytes),

@@ -112,6 +112,7 @@ pub(super) fn raft_settings(config: &Config, message_bytes_max: usize) -> RaftSe
         election_ms: millis(config.election_timeout),
         message_bytes_max,
         snapshot_bytes_per_second: config.snapshot_bytes_per_second,
+        watch_cache_bytes: config.watch_cache_bytes,
         ..RaftSettings::default()
     }
 }

@@ -35,6 +35,7 @@ use super::types::{MemberAddrs, NodeId, ReadPoint, TypeConfig};
 use super::write_stages::{GroupTimes, StageTimes, WriteStages};
 use crate::storage::txn::Refusal;
 use crate::storage::{ApplyResult, Store, command, feature_level};
+use crate::watch::Hub;
 
 /// Maximum time to wait for Raft to stop before the log is closed.
 const STOP_WAIT: Duration = Duration::from_secs(5);
@@ -61,6 +62,7 @@ pub struct RaftHandle {
     pub(super) store: Arc<Store>,
     pub(super) network: NetworkFactory,
     reads: ReadIndex,
+    watch_hub: Arc<Hub>,
     clock: Arc<LogClock>,
     durable_purge: watch::Receiver<Option<u64>>,
     purge_limit: PurgeLimit,
@@ -96,7 +98,13 @@ impl RaftHandle {
         let (durable_purge, corruption) = (log.durable_purge(), log.corruption());
         let durable_term = log.durable_term();
         let catch_up_limiter = log.catch_up_limiter();
-        let state_machine = StateMachine::new(store.clone(), settings.flush.clone(), log.stages());
+        let watch_hub = Arc::new(Hub::new(store.clone(), settings.watch_cache_bytes));
+        let state_machine = StateMachine::new(
+            store.clone(),
+            watch_hub.clone(),
+            settings.flush.clone(),
+            log.stages(),
+        );
         let stages = log.stages();
         let is_started = state_machine.is_started();
         let transfer_limits = TransferLimits::new(
@@ -132,6 +140,7 @@ impl RaftHandle {
             store,
             network,
             reads,
+            watch_hub,
             clock: Arc::default(),
             durable_purge,
             purge_limit,
@@ -161,6 +170,11 @@ impl RaftHandle {
         self.raft.is_initialized().await.map_err(|e| AdminError::Unknown {
             reason: e.to_string(),
         })
+    }
+
+    /// Returns the hub to which apply publishes its changes.
+    pub fn watch_hub(&self) -> &Arc<Hub> {
+        &self.watch_hub
     }
 
     /// Returns the highest durable term, for response headers. It cannot decrease after a crash.
@@ -197,6 +211,7 @@ impl RaftHandle {
             // Boxed, so that the future of other writes stays small.
             Box::pin(self.clock.propose(&self.raft, &self.store)).await;
         }
+        self.watch_hub.plant_early_event(&command);
         #[cfg(debug_assertions)]
         let store = self.store.clone();
         let responder = CallbackResponder::new(move |result| {

@@ -33,6 +33,7 @@ use crate::data_dir::DataDir;
 use crate::storage::index::{Engine, MapEngine, RocksEngine, RocksOptions};
 use crate::storage::{Store, StoreOptions};
 use crate::test_seeds::{PrintSeedOnPanic, seeds};
+use crate::watch::Hub;
 
 fn small_segments() -> StoreOptions {
     StoreOptions {
@@ -81,7 +82,8 @@ impl MemberAddrs {
         };
         let inline = store.options().inline_value_max;
         let log = LogStore::new(store.log().clone(), durable, inline, Some(store.clone()));
-        let machine = StateMachine::new(store.clone(), FlushPolicy::default(), log.stages());
+        let hub = Arc::new(Hub::new(store.clone(), 0));
+        let machine = StateMachine::new(store.clone(), hub, FlushPolicy::default(), log.stages());
         (
             MemberAddrs {
                 fs,
@@ -179,7 +181,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
         let store = Arc::new(store);
         // Without a store that limits purges, because the suite purges entries that it never applied.
         let log = LogStore::new(store.log().clone(), durable, 128, None);
-        let machine = StateMachine::new(store, FlushPolicy::default(), log.stages());
+        let hub = Arc::new(Hub::new(store.clone(), 0));
+        let machine = StateMachine::new(store, hub, FlushPolicy::default(), log.stages());
         Ok((dir, log, machine))
     }
 }

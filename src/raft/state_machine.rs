@@ -23,6 +23,7 @@ use super::write_stages::WriteStages;
 use crate::metrics::APPLY_SECONDS;
 use crate::storage::index::IndexError;
 use crate::storage::{ApplyContext, ApplyResult, Store};
+use crate::watch::Hub;
 
 /// openraft with this state machine.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -57,6 +58,7 @@ impl Default for FlushPolicy {
 /// State machine of openraft, which makes one call at a time.
 pub struct StateMachine {
     store: Arc<Store>,
+    watch_hub: Arc<Hub>,
     policy: FlushPolicy,
     flushing: Arc<AtomicBool>,
     /// Whether openraft has started, and has read its initial state.
@@ -68,9 +70,15 @@ impl StateMachine {
     /// Creates the state machine of an open store. `stages`: see [`LogStore::stages`].
     ///
     /// [`LogStore::stages`]: super::log_storage::LogStore::stages
-    pub fn new(store: Arc<Store>, policy: FlushPolicy, stages: Arc<WriteStages>) -> Self {
+    pub fn new(
+        store: Arc<Store>,
+        watch_hub: Arc<Hub>,
+        policy: FlushPolicy,
+        stages: Arc<WriteStages>,
+    ) -> Self {
         Self {
             store,
+            watch_hub,
             policy,
             flushing: Arc::new(AtomicBool::new(false)),
             is_started: Arc::default(),
@@ -166,7 +174,8 @@ fn memory_bytes(item: &Item) -> u64 {
 }
 
 /// Applies one batch and sends the results to the responders.
-async fn apply_batch(store: &Arc<Store>, batch: Vec<Item>, stages: &WriteStages) -> io::Result<()> {
+async fn apply_batch(machine: &StateMachine, batch: Vec<Item>) -> io::Result<()> {
+    let StateMachine { store, stages, .. } = machine;
     let mut entries = Vec::with_capacity(batch.len());
     let mut responders: Vec<Option<ApplyResponder<TypeConfig>>> = Vec::with_capacity(batch.len());
     for item in batch {
@@ -194,7 +203,7 @@ async fn apply_batch(store: &Arc<Store>, batch: Vec<Item>, stages: &WriteStages)
         .filter(|(_, responder)| responder.is_some())
         .map(|(entry, _)| entry.log_id.index)
         .collect();
-    let results = apply_with_space(store, entries, Arc::new(responds)).await?;
+    let results = apply_with_space(machine, entries, Arc::new(responds)).await?;
     #[cfg(debug_assertions)]
     let results = early.into_iter().chain(results);
     for (responder, result) in responders.into_iter().zip(results) {
@@ -207,13 +216,13 @@ async fn apply_batch(store: &Arc<Store>, batch: Vec<Item>, stages: &WriteStages)
 
 /// Applies a batch. Waits for disk space first if the index might have to write files.
 async fn apply_with_space(
-    store: &Arc<Store>,
+    StateMachine { store, watch_hub, .. }: &StateMachine,
     mut entries: Vec<nezha_vlog::Entry>,
     responds: Arc<HashSet<u64>>,
 ) -> io::Result<Vec<ApplyResult>> {
     let mut wait = SpaceRetry::new(store, "apply");
     loop {
-        let (applier, responds) = (store.clone(), responds.clone());
+        let (applier, watch_hub, responds) = (store.clone(), watch_hub.clone(), responds.clone());
         let applied = store
             .executor()
             .spawn_blocking(move || match applier.index().check_space() {
@@ -224,7 +233,7 @@ async fn apply_with_space(
                         responds: &|index| responds.contains(&index),
                         on_changes: None,
                     };
-                    Ok(applier.apply(entries, &context))
+                    Ok(watch_hub.apply(entries, context))
                 }
                 Err(error) => Err((entries, error)),
             });
@@ -260,7 +269,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let mut entries = entries.fuse();
         while let Some(batch) = next_batch(&mut entries).await {
-            apply_batch(&self.store, batch, &self.stages).await?;
+            apply_batch(self, batch).await?;
         }
         self.flush_if_due();
         Ok(())
@@ -295,6 +304,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let at = meta.last_log_id;
         let install = move || store.install(&staged);
         retry_until_space(&self.store, "install snapshot", install).await?;
+        self.watch_hub.publish_snapshot();
         let switch_ms = started.elapsed().as_secs_f64() * 1000.0;
         let store = self.store.clone();
         self.store.executor().spawn_detached(move || {

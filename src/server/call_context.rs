@@ -10,9 +10,12 @@ use tonic::codegen::http::HeaderMap;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::admission::{Permit, PermitSlot};
+use super::watch_connection::WatchConnection;
 
 /// Header of a forwarded call, which must not be forwarded again.
 pub const FORWARDED: &str = "nezha-forwarded";
+/// Header of the response to a forwarded call: the revision of the leader after the call.
+pub const LEADER_REVISION: &str = "nezha-revision";
 /// Header of a client that wants the error NOT_LEADER instead of forwarding.
 pub const NO_FORWARD: &str = "nezha-no-forward";
 /// Header of an etcd client that wants an immediate error while there is no leader.
@@ -42,7 +45,7 @@ pub struct CallContext {
     /// Whether the client uses the etcd API.
     pub is_etcd: bool,
     /// Whether the client has set `hasleader`.
-    requires_leader: bool,
+    pub requires_leader: bool,
     /// Whether another member has forwarded the call.
     forwarded: bool,
     /// Arrival of the request.
@@ -55,6 +58,8 @@ pub struct CallContext {
     pub permit: Option<Permit>,
     /// Permit for the values that a transaction copies into its log entry; held like `permit`.
     pub copies: Option<Permit>,
+    /// The connection of a watch stream.
+    pub watch_connection: Option<WatchConnection>,
     no_forward: bool,
 }
 
@@ -87,7 +92,14 @@ impl CallContext {
             deadline_stated: stated.is_some(),
             permit: None,
             copies: None,
+            watch_connection: None,
         }
+    }
+
+    /// Returns the metadata of a call that this member makes itself. `timeout`: as for [`CallContext::operation`].
+    pub fn internal(path: &'static str, timeout: Duration) -> Self {
+        let client = Self::from_metadata(&MetadataMap::new(), Instant::now());
+        client.with_path(path).operation(path, timeout, None)
     }
 
     /// Sets the method of the call.
@@ -98,7 +110,10 @@ impl CallContext {
 
     /// Reads the metadata of a stream. Each of its messages has its own permit.
     pub fn of_stream<T>(request: &Request<T>) -> Self {
-        Self::from_metadata(request.metadata(), Instant::now())
+        Self {
+            watch_connection: request.extensions().get().cloned(),
+            ..Self::from_metadata(request.metadata(), Instant::now())
+        }
     }
 
     /// Returns the metadata of an operation that just arrived on the stream of this call. `timeout` comes from the
@@ -122,6 +137,7 @@ impl CallContext {
             deadline_stated: stated,
             permit,
             copies: None,
+            watch_connection: None,
         }
     }
 
@@ -154,7 +170,8 @@ impl CallContext {
 
 /// Whether the path of a gRPC method belongs to the etcd API.
 pub fn is_etcd(path: &str) -> bool {
-    path.starts_with("/etcdserverpb.")
+    let packages = ["/etcdserverpb.", "/v3electionpb.", "/v3lockpb."];
+    packages.iter().any(|package| path.starts_with(package))
 }
 
 /// Returns when the message of a request must have arrived. `arrived` is when its `headers` arrived.

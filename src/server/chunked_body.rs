@@ -26,6 +26,11 @@ impl SentChunks {
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
+
+    /// Counts one chunk.
+    pub fn add(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
 }
 
 /// Body of a large response, split into chunks. Releases its permit after the last chunk.
@@ -84,7 +89,7 @@ impl HttpBody for ChunkedBody {
                 other => return Poll::Ready(other),
             }
         }
-        this.sent.0.fetch_add(1, Ordering::Relaxed);
+        this.sent.add();
         let chunk = this.rest.split_to(this.rest.len().min(CHUNK_BYTES));
         Poll::Ready(Some(Ok(Frame::data(chunk))))
     }

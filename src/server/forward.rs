@@ -21,7 +21,7 @@ use tower::util::MapResponse;
 use super::admission::{
     Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, PermitSlot, Reply, UNCOUNTED_BYTES_MAX,
 };
-use super::call_context::CallContext;
+use super::call_context::{CallContext, LEADER_REVISION};
 use super::leader_connection::LeaderConnection;
 use super::node_state::NodeState;
 
@@ -281,7 +281,12 @@ impl Forwarder {
             () = self.wait_successor(leader), if access == Access::LeaderRead => return Err(self.node.not_leader()),
         };
         match response {
-            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Ok(response)) => {
+                let revision = response.metadata().get(LEADER_REVISION);
+                let revision = revision.and_then(|text| text.to_str().ok()?.parse().ok());
+                self.node.record_leader_revision(revision.unwrap_or(0));
+                Ok(response.into_inner())
+            }
             Ok(Err(status)) => Err(self.client_error(leader, access, status)),
             Err(_) => Err(no_response(&self.node.name, leader, access)),
         }

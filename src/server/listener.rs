@@ -18,6 +18,7 @@ use tower::ServiceExt;
 
 use super::authority_filter::AuthorityFilter;
 use super::incoming::{Incoming, Pending, PendingConnection};
+use super::watch_connection::WatchConnection;
 use crate::metrics::{CLIENT_RECEIVED_BYTES, CLIENT_SENT_BYTES, CONNECTIONS, TLS_HANDSHAKE_FAILURES};
 use crate::platform::{Io, Listener};
 
@@ -58,13 +59,13 @@ pub struct PortLimits {
 /// Limits of the client port. The message of a call that waits for admission remains unread. This must not block other
 /// calls of the connection, so the window of the connection is the sum of the windows of its calls. The window of a
 /// call also limits the requests in flight on a pipeline: if it holds few values, client and server wait for each other
-/// at each value.
+/// at each value. Some clients open a stream for each watch or lock, so one connection may have as many as the node has calls.
 pub const CLIENT_PORT: PortLimits = PortLimits {
     port: "client",
     connections_max: 16_384,
-    streams_max: 512,
+    streams_max: 4096,
     stream_window_bytes: 256 << 10,
-    connection_window_bytes: 512 * (256 << 10),
+    connection_window_bytes: 4096 * (256 << 10),
     frame_bytes_max: 64 << 10,
 };
 
@@ -156,7 +157,7 @@ pub async fn serve<S>(
     let open = CONNECTIONS.with_label_values(&[limits.port]);
     let is_client_port = limits.port == CLIENT_PORT.port;
     let mut stop = std::pin::pin!(stop);
-    loop {
+    for number in 1.. {
         let accepted = tokio::select! {
             accepted = incoming.next() => accepted,
             () = &mut stop => break,
@@ -192,12 +193,20 @@ pub async fn serve<S>(
                 pending: pending.clone(),
             };
             let stream = ProgressTimeout::new(stream, interceptor);
-            let service = service.map_request(move |request: Request<hyper::body::Incoming>| {
+            let connection = WatchConnection::new(number);
+            // hyper clones the service for each call, and these clones must not count as watch streams.
+            let of_service = Arc::new(connection.clone());
+            let service = service.map_request(move |mut request: Request<hyper::body::Incoming>| {
                 pending.request_arrived();
+                if request.uri().path().ends_with("/Watch") {
+                    request
+                        .extensions_mut()
+                        .insert(WatchConnection::clone(&of_service));
+                }
                 request.map(Body::new)
             });
             let serving = http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
-            if let Err(error) = watcher.watch(serving).await {
+            if let Err(error) = connection.serve(watcher.watch(serving)).await {
                 tracing::debug!(%from, error, "connection failed");
             }
         };

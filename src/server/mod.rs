@@ -1,8 +1,8 @@
 //! gRPC servers of the client port and of the peer port, and the services of the client port.
 //!
 //! A call passes `incoming` (limits connections), `listener` (TLS, HTTP), `router` (selects the method), `admission` (limits the
-//! bytes in flight) and `forward` (selects the member). It then reaches a handler: `kv`, `txn`, `pipeline`, `lease`, `cluster`,
-//! `maintenance` or `etcd`. `http` and `health` serve metrics and health checks.
+//! bytes in flight) and `forward` (selects the member). It then reaches a handler: `kv`, `txn`, `pipeline`, `lease`, `watch`,
+//! `lock`, `cluster`, `maintenance` or `etcd`. `http` and `health` serve metrics and health checks.
 
 mod admission;
 mod authority_filter;
@@ -16,10 +16,12 @@ mod forward;
 mod health;
 mod http;
 mod incoming;
+mod internal_client;
 mod kv;
 mod leader_connection;
 mod lease;
 mod listener;
+mod lock;
 mod maintenance;
 mod node_state;
 mod peer_port;
@@ -29,6 +31,8 @@ mod router;
 mod slow_requests;
 mod slow_uploads;
 pub(crate) mod txn;
+mod watch;
+mod watch_connection;
 
 use std::sync::Arc;
 
@@ -42,10 +46,12 @@ use admission::Budget;
 use cluster::ClusterHandler;
 use etcd::{EtcdCluster, EtcdMaintenance};
 use forward::Forwarder;
+use internal_client::InternalClient;
 use kv::KvHandler;
 use lease::LeaseHandler;
 use maintenance::{Hasher, MaintenanceHandler};
 use txn::TxnHandler;
+use watch::WatchHandler;
 
 pub use certificates::Certificates;
 pub use cluster::Leadership;
@@ -54,12 +60,17 @@ pub use node_state::NodeState;
 pub use peer_port::PeerPort;
 pub use router::{PeerRouter, Router};
 
+/// Limit of [`Services::json_messages`].
+const JSON_MESSAGES_BYTES_MAX: u64 = 256 << 20;
+
 /// The services of the client port.
 pub struct Services {
     forwarder: Arc<Forwarder>,
     kv: Arc<KvHandler>,
     txn: Arc<TxnHandler>,
     leases: LeaseHandler,
+    watches: Arc<WatchHandler>,
+    client: InternalClient,
     cluster: ClusterHandler,
     /// Status and maintenance of this member.
     pub maintenance: MaintenanceHandler,
@@ -67,6 +78,8 @@ pub struct Services {
     etcd_maintenance: EtcdMaintenance,
     /// Bytes of requests in flight.
     pub requests: Budget,
+    /// Bytes of large messages that the streams of the JSON gateway convert.
+    json_messages: Budget,
 }
 
 impl Services {
@@ -92,7 +105,13 @@ impl Services {
         let maintenance = MaintenanceHandler::new(version, kv.clone(), gc, hasher, forwarder.clone());
         let [client_tls, peer_tls] =
             [&config.client_tls, &config.peer_tls].map(|tls| *tls != PortTls::Disabled);
+        let client = InternalClient {
+            forwarder: forwarder.clone(),
+            txn: txn.clone(),
+        };
         Self {
+            watches: WatchHandler::spawn(config, node.clone(), client.clone()),
+            client,
             cluster: ClusterHandler::new(node.clone()),
             etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls),
             etcd_maintenance: EtcdMaintenance::new(kv.clone(), maintenance.clone()),
@@ -101,6 +120,12 @@ impl Services {
             kv,
             txn,
             forwarder,
+            json_messages: Budget::new(
+                "JSON messages",
+                &config.name,
+                JSON_MESSAGES_BYTES_MAX,
+                config.admission_timeout,
+            ),
             requests: Budget::new(
                 "requests",
                 &config.name,

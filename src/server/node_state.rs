@@ -1,13 +1,14 @@
 //! State of this node that all services share: identity, leader, readiness.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use nezha_api::errors::{self, LeaderHint};
 use nezha_api::etcd;
 use nezha_api::v1::ResponseHeader;
+use tokio::sync::Notify;
 use tonic::Status;
 
 use super::certificates::Certificates;
@@ -38,7 +39,10 @@ pub struct NodeState {
     pub certificates: Certificates,
     leader: ArcSwap<LeaderInfo>,
     stopping: AtomicBool,
+    stopped: Notify,
     ready: AtomicBool,
+    /// Highest revision that the leader had after a call that this node has forwarded.
+    leader_revision: AtomicU64,
     /// Duration from which a request is logged.
     pub(super) slow_request: Duration,
 }
@@ -95,7 +99,9 @@ impl NodeState {
             store,
             certificates,
             stopping: AtomicBool::new(false),
+            stopped: Notify::new(),
             ready: AtomicBool::new(false),
+            leader_revision: AtomicU64::new(0),
             slow_request: config.slow_request,
         }
     }
@@ -103,6 +109,27 @@ impl NodeState {
     /// Rejects all further requests.
     pub fn stop_admission(&self) {
         self.stopping.store(true, Ordering::Release);
+        self.stopped.notify_waiters();
+    }
+
+    /// Waits until this node rejects requests because it is stopping.
+    pub async fn wait_stopping(&self) {
+        let stopped = self.stopped.notified();
+        if !self.stopping.load(Ordering::Acquire) {
+            stopped.await;
+        }
+    }
+
+    /// Records the revision in the response to a forwarded call.
+    pub fn record_leader_revision(&self, revision: u64) {
+        self.leader_revision.fetch_max(revision, Ordering::Relaxed);
+    }
+
+    /// Returns a revision that includes all writes that this node has acknowledged or returned, even if it has forwarded them and
+    /// not applied them yet. A watch that starts after it does not report a write that its client has already completed.
+    pub fn known_revision(&self) -> u64 {
+        let leader_revision = self.leader_revision.load(Ordering::Relaxed);
+        leader_revision.max(self.store.index().revision())
     }
 
     /// Allows local reads, because this node has replayed its log.

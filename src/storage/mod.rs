@@ -59,7 +59,7 @@ use crate::storage::index::{Engine, Index, IndexEntry};
 
 #[cfg(any(test, debug_assertions))]
 pub use apply::apply_entries;
-pub use apply::{ApplyContext, ApplyResult, Relocation, check_alarms};
+pub use apply::{ApplyContext, ApplyResult, Change, Relocation, check_alarms};
 pub use consistency::{Inconsistency, LogFacts, check_order, check_segments};
 pub use corruption::CorruptFile;
 pub use error::{StoreError, caused_by_no_space};

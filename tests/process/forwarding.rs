@@ -51,6 +51,8 @@ fn each_method_is_served_by_the_right_member() {
                 .map(|method| format!("/{}/{}", service.full_name(), method.name())),
         );
     }
+    // These calls may wait without an end. `watches.rs` and `tests/etcd/` make them at followers.
+    paths.retain(|path| !path.ends_with("/Watch") && !path.starts_with("/v3electionpb."));
     assert!(paths.len() > 40, "{paths:?}");
     // This call changes the leader, so it comes last.
     paths.sort_by_key(|path| path.ends_with("/LeaderTransfer"));

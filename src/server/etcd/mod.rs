@@ -12,6 +12,6 @@ pub use errors::{convert, convert_error};
 pub use gateway::{Gateway, error_response};
 pub use maintenance::EtcdMaintenance;
 
-/// Version of etcd that Nezha reports. Clients decide by it which calls they make: from 3.5.13 on, the Kubernetes API server sends
-/// progress requests, which Nezha does not support yet.
-pub const VERSION: &str = "3.5.12";
+/// Version of etcd that Nezha reports. Clients decide by it which calls they make: from 3.5.13 on, the Kubernetes API server relies on
+/// progress requests, and kubeadm 1.34 refuses lower versions than this one.
+pub const VERSION: &str = "3.5.24";

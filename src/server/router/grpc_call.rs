@@ -9,9 +9,12 @@ use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::body::Body;
+use tonic::codec::Codec;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::codegen::BoxFuture;
+use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::server::Grpc;
 use tonic::{Code, Status, Streaming};
 use tower::service_fn;
@@ -20,7 +23,7 @@ use crate::config::KEY_BYTES_MAX;
 use crate::server::admission::{
     Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, Permit, PermitSlot, Reply,
 };
-use crate::server::call_context::{Arrival, CallContext, is_etcd, upload_deadline};
+use crate::server::call_context::{Arrival, CallContext, ENCODING, is_etcd, upload_deadline};
 use crate::server::call_metrics::CallMetrics;
 use crate::server::chunked_body::{ChunkedBody, SentChunks};
 use crate::server::pipeline;
@@ -43,6 +46,7 @@ pub(super) struct RequestLimits {
     pub(super) value: MessageLimit,
     pub(super) txn: MessageLimit,
     pub(super) small_stream: MessageLimit,
+    pub(super) watch: MessageLimit,
     pub(super) pipeline: MessageLimit,
 }
 
@@ -66,6 +70,7 @@ impl RequestLimits {
             value: counted(BodyKind::Unary, value, value_request_too_large),
             txn: counted(BodyKind::Unary, MESSAGE_BYTES_MAX as u64, message_too_large),
             small_stream: uncounted(BodyKind::Stream, STREAM_MESSAGE_BYTES_MAX),
+            watch: uncounted(BodyKind::Stream, SMALL_MESSAGE_BYTES_MAX),
             pipeline: counted(BodyKind::Stream, pipeline, pipeline_request_too_large),
         }
     }
@@ -155,6 +160,42 @@ impl GrpcCall {
         self.serve(limit, |request| {
             Box::pin(async move { Ok(grpc.streaming(service, request).await) })
         })
+    }
+
+    /// Serves a method with a stream in each direction, whose handler encodes the responses itself. Its last argument is whether the
+    /// call comes from the JSON gateway.
+    pub(super) fn encoded_streaming<Q, F>(
+        self,
+        path: &'static str,
+        limit: &MessageLimit,
+        handler: impl FnOnce(Streaming<Q>, CallContext, bool) -> F,
+    ) -> ResponseFuture
+    where
+        Q: Message + Default + 'static,
+        F: Future<Output = Result<Body, Status>> + Send + 'static,
+    {
+        let bytes_max = usize::try_from(limit.message_bytes_max).ok();
+        self.serve(limit, |request| {
+            let (parts, body) = request.into_parts();
+            // Only the gateway has a permit. An endless call must not keep it.
+            let is_gateway = parts.extensions.get().and_then(PermitSlot::take).is_some();
+            let is_gzip = parts.headers.get(ENCODING).is_some_and(|name| name == "gzip");
+            let decoder = SizedCodec::<(), Q>::default().decoder();
+            let requests = Streaming::new_request(decoder, body, is_gzip.then_some(Gzip), bytes_max);
+            let call = CallContext::of_stream(&tonic::Request::from_http(Request::from_parts(parts, ())));
+            let body = handler(requests, call.with_path(path), is_gateway);
+            Box::pin(async move {
+                let mut response = body.await.map_or_else(Status::into_http, Response::new);
+                response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+                Ok(response)
+            })
+        })
+    }
+
+    /// Releases the slot of a call that may wait without a limit. Its handler counts it as a stream.
+    pub(super) fn without_slot(mut self) -> Self {
+        drop(self.slot.split(1));
+        self
     }
 
     /// Returns the decoder of the request and the encoder of the response. Only the etcd API supports compression.

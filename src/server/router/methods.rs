@@ -13,16 +13,19 @@ use nezha_api::v1::maintenance_service_server::MaintenanceServiceServer;
 use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::pipeline_service_server::PipelineServiceServer;
 use nezha_api::v1::{self, ScanRequest};
+use prost::Message;
+use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
 use super::grpc_call::{GrpcCall, RequestLimits, ResponseFuture};
-use crate::server::admission::Reply;
+use crate::server::admission::{MessageLimit, Reply};
 use crate::server::call_context::CallContext;
 use crate::server::forward::Access::{self, LeaderRead, LeaderWrite, Local};
 use crate::server::forward::StreamReply;
 use crate::server::health::HealthHandler;
+use crate::server::lock::LockCall;
 use crate::server::maintenance::MaintenanceHandler;
 use crate::server::pipeline::PipelineHandler;
 use crate::server::{self, Services, txn};
@@ -30,6 +33,8 @@ use crate::server::{self, Services, txn};
 /// Serves the methods of the client port.
 pub(super) struct Methods {
     pub(super) services: Arc<Services>,
+    /// When the services have started.
+    pub(super) opened: Instant,
     limits: RequestLimits,
     pipeline: PipelineServiceServer<PipelineHandler>,
     maintenance: MaintenanceServiceServer<MaintenanceHandler>,
@@ -109,11 +114,15 @@ fn pipeline_method(operation: &Operation) -> (&'static str, Access) {
 
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const OBSERVE: &str = "/v3electionpb.Election/Observe";
+const WATCH: &str = "/nezha.v1.WatchService/Watch";
+const ETCD_WATCH: &str = "/etcdserverpb.Watch/Watch";
 const SCAN: &str = "/nezha.v1.KvService/Scan";
 
 impl Methods {
     pub(super) fn new(services: Arc<Services>) -> Self {
         Self {
+            opened: Instant::now(),
             limits: RequestLimits::new(&services.requests, services.kv.value_bytes_max()),
             pipeline: PipelineServiceServer::new(PipelineHandler::new(services.clone(), pipeline_method)),
             maintenance: MaintenanceServiceServer::new(services.maintenance.clone()),
@@ -122,7 +131,25 @@ impl Methods {
         }
     }
 
-    /// Serves streams, alarms, and the services whose calls are all local.
+    /// Serves a unary method of locks or elections. The handler routes each transaction that it makes.
+    fn serve_lock<Q, A, F>(
+        &self,
+        call: GrpcCall,
+        limit: &MessageLimit,
+        handler: fn(LockCall, Q) -> F,
+    ) -> ResponseFuture
+    where
+        Q: Message + Default + 'static,
+        A: Message + 'static,
+        F: Future<Output = Reply<A>> + Send + 'static,
+    {
+        let services = self.services.clone();
+        call.unary("/etcdserverpb.KV/Txn", limit, move |request, call| {
+            handler(LockCall::new(services, call), request)
+        })
+    }
+
+    /// Serves streams, locks, alarms, and the services whose calls are all local.
     fn serve_other(&self, call: GrpcCall) -> ResponseFuture {
         let (services, limits) = (self.services.clone(), &self.limits);
         match call.request.uri().path() {
@@ -132,6 +159,26 @@ impl Methods {
             SCAN => call.server_streaming(&limits.small, move |request| scan(services.clone(), request)),
             KEEP_ALIVE => call.streaming(&limits.small_stream, move |request| {
                 keep_alive(services.clone(), request)
+            }),
+            path @ (WATCH | ETCD_WATCH) => {
+                let path = if path == WATCH { WATCH } else { ETCD_WATCH };
+                call.encoded_streaming(path, &limits.watch, |requests, call, is_gateway| {
+                    services.watches.clone().watch(requests, call, is_gateway)
+                })
+            }
+            "/v3lockpb.Lock/Lock" => self.serve_lock(call.without_slot(), &limits.small, LockCall::lock),
+            "/v3lockpb.Lock/Unlock" => self.serve_lock(call, &limits.small, LockCall::unlock),
+            "/v3electionpb.Election/Campaign" => {
+                self.serve_lock(call.without_slot(), &limits.value, LockCall::campaign)
+            }
+            "/v3electionpb.Election/Proclaim" => self.serve_lock(call, &limits.value, LockCall::proclaim),
+            "/v3electionpb.Election/Leader" => self.serve_lock(call, &limits.small, LockCall::leader),
+            "/v3electionpb.Election/Resign" => self.serve_lock(call, &limits.small, LockCall::resign),
+            OBSERVE => call.server_streaming(&limits.small, move |request| {
+                let mut call = CallContext::of(&request).with_path(OBSERVE);
+                // An endless call must not keep its permit.
+                call.permit = None;
+                LockCall::new(services.clone(), call).observe(request.into_inner())
             }),
             "/nezha.v1.PipelineService/Pipeline" => {
                 call.serve(&limits.pipeline, |request| self.pipeline.clone().call(request))

@@ -35,6 +35,8 @@ const CALLS_MAX: usize = 4096;
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// Interval at which calls check if this member has started.
 const START_INTERVAL: Duration = Duration::from_millis(20);
+/// Time after the start of the services in which calls of the etcd API wait for the first leader, even those that need none.
+const FIRST_LEADER_WAIT: Duration = Duration::from_secs(3);
 
 /// Header with the encodings that the client accepts.
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
@@ -116,13 +118,22 @@ impl Service<Request<Body>> for Router {
 }
 
 impl Router {
+    /// Whether this member has started. As in etcd, this includes its first leader, unless it finds none soon.
+    fn is_started(&self) -> bool {
+        self.methods.get().is_some_and(|methods| {
+            let node = &methods.services.kv.node;
+            methods.opened.elapsed() >= FIRST_LEADER_WAIT
+                || node.is_ready() && node.leader_info().leader.is_some()
+        })
+    }
+
     /// Waits until this member has started. Returns immediately if too many calls are waiting.
     async fn wait_open(&self) {
         let Ok(_slot) = self.calls.try_acquire() else {
             return;
         };
         let wait = async {
-            while self.methods.get().is_none() {
+            while !self.is_started() {
                 tokio::time::sleep(START_INTERVAL).await;
             }
         };
@@ -134,7 +145,12 @@ impl Router {
             let is_gateway = request.uri().path().starts_with("/v3");
             return match self.methods.get() {
                 Some(methods) if is_gateway => {
-                    Gateway::new(self.clone(), methods.services.requests.clone()).call(request)
+                    let Services {
+                        requests,
+                        json_messages,
+                        ..
+                    } = &*methods.services;
+                    Gateway::new(self.clone(), requests.clone(), json_messages.clone()).call(request)
                 }
                 None if is_gateway => {
                     let response = etcd::error_response(&self.starting());

@@ -12,6 +12,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::{ResponseFuture, Router, is_grpc, reject};
+use crate::server::call_context::LEADER_REVISION;
 use crate::server::peer_port::PeerPort;
 
 /// Routes the calls of the peer port: Raft messages, and calls of clients that other members forward.
@@ -67,6 +68,17 @@ impl Service<Request<Body>> for PeerRouter {
             });
         }
         parts.headers = metadata.into_headers();
-        self.clients.call(Request::from_parts(parts, body))
+        let (response, methods) = (
+            self.clients.call(Request::from_parts(parts, body)),
+            self.clients.methods.clone(),
+        );
+        Box::pin(async move {
+            let mut response = response.await?;
+            if let Some(methods) = methods.get() {
+                let revision = methods.services.kv.node.store.index().revision();
+                response.headers_mut().insert(LEADER_REVISION, revision.into());
+            }
+            Ok(response)
+        })
     }
 }

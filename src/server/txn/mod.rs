@@ -34,7 +34,6 @@ use crate::storage::txn::{
 use crate::storage::{ApplyResult, command};
 
 use range_budget::{RangeBudget, returned_ranges};
-use response::key_value;
 
 /// Maximum number of attempts of a transaction whose compared values change while it is proposed.
 const ATTEMPTS_MAX: usize = 64;
@@ -79,7 +78,7 @@ fn reads_past(txn: &TxnRequest) -> bool {
 }
 
 /// Returns a transaction without comparisons.
-fn unconditional_txn(operations: impl IntoIterator<Item = TxnOperation>) -> TxnRequest {
+pub fn unconditional_txn(operations: impl IntoIterator<Item = TxnOperation>) -> TxnRequest {
     let operations = operations.into_iter().map(Some);
     TxnRequest {
         success: operations.map(|request| RequestOp { request }).collect(),
@@ -249,7 +248,7 @@ impl TxnHandler {
                     None => return Ok(None),
                 }
             }
-            response.kvs.push(key_value(request.key.clone(), &entry, value));
+            response.kvs.push(entry.key_value(request.key.clone(), value));
         }
         Ok(Some(Admitted(response, permit)))
     }

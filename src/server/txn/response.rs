@@ -13,7 +13,6 @@ use tonic::Status;
 use super::{Failure, TxnHandler};
 use crate::server::admission::{Admitted, Permit, Reply};
 use crate::server::call_context::CallContext;
-use crate::storage::index::IndexEntry;
 use crate::storage::txn::{CommandResult, OperationResult, Pair, RangeRead, TxnResult, pair_bytes};
 use crate::storage::{SuperVersion, ValueReader};
 
@@ -172,7 +171,7 @@ impl TxnHandler {
             read.extend(
                 pairs
                     .into_iter()
-                    .map(|(key, entry)| key_value(key, &entry, Bytes::new())),
+                    .map(|(key, entry)| entry.key_value(key, Bytes::new())),
             );
             return Ok(read);
         };
@@ -180,7 +179,7 @@ impl TxnHandler {
         let mut add_read = |reader: &mut ValueReader| {
             while let Some(row) = reader.pop().map_err(|error| self.node.store_error(&error))? {
                 let value = row.value();
-                read.push(key_value(row.key, &row.entry, value));
+                read.push(row.entry.key_value(row.key, value));
             }
             Ok::<(), Status>(())
         };
@@ -191,18 +190,6 @@ impl TxnHandler {
         reader.submit();
         add_read(&mut reader)?;
         Ok(read)
-    }
-}
-
-/// Returns a key with its metadata and value.
-pub(super) fn key_value(key: Bytes, entry: &IndexEntry, value: Bytes) -> KeyValue {
-    KeyValue {
-        key,
-        create_revision: entry.create_revision.cast_signed(),
-        mod_revision: entry.mod_revision.cast_signed(),
-        version: entry.version.cast_signed(),
-        value,
-        lease: entry.lease,
     }
 }
 

@@ -259,7 +259,8 @@ impl<'a> HistoryReader<'a> {
         }
     }
 
-    fn missing(&self, revision: u64) -> IndexError {
+    /// Returns the error for a change that the history should have.
+    pub fn missing(&self, revision: u64) -> IndexError {
         self.corruption(format!("the history lacks a row of revision {revision}"))
     }
 

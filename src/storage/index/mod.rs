@@ -21,7 +21,7 @@ use std::ops::{Bound, ControlFlow, RangeBounds};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use nezha_api::etcd::{AlarmMember, AlarmType};
+use nezha_api::etcd::{AlarmMember, AlarmType, KeyValue};
 use nezha_vlog::{LogId, SegmentId, ValueRef, record_len};
 
 use super::feature_level::{self, UnsupportedLevel};
@@ -82,6 +82,18 @@ impl IndexEntry {
         match &self.location {
             ValueLocation::At(at) => Some(at.segment),
             ValueLocation::Inline(_) => None,
+        }
+    }
+
+    /// Returns the message for clients.
+    pub fn key_value(&self, key: Bytes, value: Bytes) -> KeyValue {
+        KeyValue {
+            key,
+            create_revision: self.create_revision.cast_signed(),
+            mod_revision: self.mod_revision.cast_signed(),
+            version: self.version.cast_signed(),
+            value,
+            lease: self.lease,
         }
     }
 
@@ -187,6 +199,13 @@ impl AppliedState {
         } else {
             self.revision
         }
+    }
+
+    /// Returns the oldest revision from which on the history has all changes. It follows the compacted revision if the changes of this
+    /// revision were never recorded, or were dropped for their size.
+    pub fn oldest_changes(&self) -> u64 {
+        let first = self.history.buckets.first();
+        first.map_or(self.revision + 1, |bucket| bucket.first.max(self.compacted()))
     }
 
     /// Whether an alarm of this type is active for any member.

@@ -31,7 +31,10 @@ async fn call(
     let service = tower::service_fn(move |request| {
         std::future::ready(Ok(Response::new(serve.take().unwrap()(request))))
     });
-    Gateway::new(service, requests).call(request).await.unwrap()
+    Gateway::new(service, requests.clone(), requests)
+        .call(request)
+        .await
+        .unwrap()
 }
 
 async fn next_text(body: &mut Body) -> String {

@@ -53,7 +53,8 @@ impl JsonEncoder {
 
     /// Appends the next chunk to `json`. Returns whether the message is complete. Errors: the message is invalid.
     pub fn write(&mut self, json: &mut Vec<u8>) -> Result<bool, Status> {
-        while json.len() < CHUNK_BYTES {
+        let end = json.len() + CHUNK_BYTES;
+        while json.len() < end {
             if let Some(bytes) = &mut self.bytes {
                 let next = bytes.split_to(bytes.len().min(BASE64_BYTES));
                 json.extend_from_slice(BASE64_STANDARD.encode(next).as_bytes());

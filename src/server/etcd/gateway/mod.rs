@@ -31,27 +31,39 @@ use request::{SMALL_BODY_BYTES, collect};
 /// Prefixes of the paths. `/v3beta/` and `/v3alpha/` are for older clients.
 const PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 /// Path after the prefix, service and method.
-const METHODS: [(&str, &str, &str); 20] = [
-    ("kv/range", "KV", "Range"),
-    ("kv/put", "KV", "Put"),
-    ("kv/deleterange", "KV", "DeleteRange"),
-    ("kv/txn", "KV", "Txn"),
-    ("kv/compaction", "KV", "Compact"),
-    ("lease/grant", "Lease", "LeaseGrant"),
-    ("lease/revoke", "Lease", "LeaseRevoke"),
-    ("lease/keepalive", "Lease", "LeaseKeepAlive"),
-    ("lease/timetolive", "Lease", "LeaseTimeToLive"),
-    ("lease/leases", "Lease", "LeaseLeases"),
-    ("kv/lease/revoke", "Lease", "LeaseRevoke"),
-    ("kv/lease/timetolive", "Lease", "LeaseTimeToLive"),
-    ("kv/lease/leases", "Lease", "LeaseLeases"),
-    ("cluster/member/list", "Cluster", "MemberList"),
-    ("maintenance/alarm", "Maintenance", "Alarm"),
-    ("maintenance/status", "Maintenance", "Status"),
-    ("maintenance/defragment", "Maintenance", "Defragment"),
-    ("maintenance/hash", "Maintenance", "Hash"),
-    ("maintenance/hashkv", "Maintenance", "HashKV"),
-    ("maintenance/transfer-leadership", "Maintenance", "MoveLeader"),
+const METHODS: [(&str, &str, &str); 28] = [
+    ("kv/range", "etcdserverpb.KV", "Range"),
+    ("kv/put", "etcdserverpb.KV", "Put"),
+    ("kv/deleterange", "etcdserverpb.KV", "DeleteRange"),
+    ("kv/txn", "etcdserverpb.KV", "Txn"),
+    ("kv/compaction", "etcdserverpb.KV", "Compact"),
+    ("lease/grant", "etcdserverpb.Lease", "LeaseGrant"),
+    ("lease/revoke", "etcdserverpb.Lease", "LeaseRevoke"),
+    ("lease/keepalive", "etcdserverpb.Lease", "LeaseKeepAlive"),
+    ("lease/timetolive", "etcdserverpb.Lease", "LeaseTimeToLive"),
+    ("lease/leases", "etcdserverpb.Lease", "LeaseLeases"),
+    ("kv/lease/revoke", "etcdserverpb.Lease", "LeaseRevoke"),
+    ("kv/lease/timetolive", "etcdserverpb.Lease", "LeaseTimeToLive"),
+    ("kv/lease/leases", "etcdserverpb.Lease", "LeaseLeases"),
+    ("cluster/member/list", "etcdserverpb.Cluster", "MemberList"),
+    ("maintenance/alarm", "etcdserverpb.Maintenance", "Alarm"),
+    ("maintenance/status", "etcdserverpb.Maintenance", "Status"),
+    ("maintenance/defragment", "etcdserverpb.Maintenance", "Defragment"),
+    ("maintenance/hash", "etcdserverpb.Maintenance", "Hash"),
+    ("maintenance/hashkv", "etcdserverpb.Maintenance", "HashKV"),
+    (
+        "maintenance/transfer-leadership",
+        "etcdserverpb.Maintenance",
+        "MoveLeader",
+    ),
+    ("watch", "etcdserverpb.Watch", "Watch"),
+    ("lock/lock", "v3lockpb.Lock", "Lock"),
+    ("lock/unlock", "v3lockpb.Lock", "Unlock"),
+    ("election/campaign", "v3electionpb.Election", "Campaign"),
+    ("election/proclaim", "v3electionpb.Election", "Proclaim"),
+    ("election/leader", "v3electionpb.Election", "Leader"),
+    ("election/observe", "v3electionpb.Election", "Observe"),
+    ("election/resign", "v3electionpb.Election", "Resign"),
 ];
 /// Maximum time to read the body of a request that is rejected.
 const UNUSED_BODY_WAIT: Duration = Duration::from_secs(5);
@@ -59,7 +71,7 @@ const UNUSED_BODY_WAIT: Duration = Duration::from_secs(5);
 static ROUTES: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(nezha_api::FILE_DESCRIPTOR_SET).unwrap_or_default();
     let find = |(path, service, method): (&'static str, &str, &str)| {
-        let service = pool.get_service_by_name(&format!("etcdserverpb.{service}"))?;
+        let service = pool.get_service_by_name(service)?;
         let method = service.methods().find(|found| found.name() == method)?;
         Some((path, method))
     };
@@ -71,6 +83,7 @@ static ROUTES: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::new
 pub struct Gateway<S> {
     grpc: S,
     requests: Budget,
+    stream_messages: Budget,
 }
 
 impl<S> Gateway<S>
@@ -78,9 +91,14 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Send + 'static,
     S::Future: Send,
 {
-    /// Creates a gateway. `requests` counts the bytes of the requests.
-    pub fn new(grpc: S, requests: Budget) -> Self {
-        Self { grpc, requests }
+    /// Creates a gateway. `requests` counts the bytes of the requests, and `stream_messages` those of large messages in responses
+    /// that are streams.
+    pub fn new(grpc: S, requests: Budget, stream_messages: Budget) -> Self {
+        Self {
+            grpc,
+            requests,
+            stream_messages,
+        }
     }
 
     /// Responds to a request.
@@ -128,7 +146,7 @@ where
             Ok(response) => response,
             Err(never) => match never {},
         };
-        let body = response::json_body(method, response).await?;
+        let body = response::json_body(method, response, self.stream_messages).await?;
         Ok(self::response(StatusCode::OK, "application/json", body))
     }
 }

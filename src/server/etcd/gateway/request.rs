@@ -32,7 +32,7 @@ pub async fn to_grpc(
     requests: &Budget,
 ) -> Result<Request<Body>, Status> {
     let bytes_max = match method.name() {
-        "Put" | "Txn" => LARGE_BODY_BYTES,
+        "Put" | "Txn" | "Campaign" | "Proclaim" => LARGE_BODY_BYTES,
         _ => SMALL_BODY_BYTES,
     };
     let length = request.headers().get(header::CONTENT_LENGTH);

@@ -1,23 +1,40 @@
 //! Sends the messages of a gRPC response as JSON, while the service produces them.
 
+use std::time::Duration;
+
 use bytes::{Buf, Bytes, BytesMut};
 use futures::{StreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost_reflect::MethodDescriptor;
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Response};
 use tonic::{Code, Status};
 
 use super::errors::stream_error_body;
 use super::json::JsonEncoder;
-use crate::server::admission::{PREFIX_BYTES, Permit};
+use crate::server::admission::{Budget, PREFIX_BYTES, Permit};
 use crate::server::chunked_body::ChunkedBody;
+use crate::server::etcd::errors::convert;
+
+/// Size up to which a message of a stream is one HTTP chunk, because some clients parse each chunk separately. It fits etcd's largest
+/// value twice, in base64.
+const STREAM_CHUNK_BYTES_MAX: usize = 5 << 20;
+/// A smaller message of a stream is not counted, because the limit of connections is sufficient.
+const UNCOUNTED_BYTES_MAX: usize = 128 << 10;
+/// Maximum wait for the memory of a message; the budget may have a lower one.
+const MEMORY_WAIT: Duration = Duration::from_secs(60);
 
 /// Returns the body with the messages of `response`. Each message of a stream is a line with a field `result`.
 ///
 /// Waits for the first message. Errors: the call has failed before it. A later error is the last line of the body.
-pub async fn json_body(method: &MethodDescriptor, response: Response<Body>) -> Result<Body, Status> {
+/// `stream_messages` counts each large message of a stream until it was sent. A unary response already has a permit.
+pub async fn json_body(
+    method: &MethodDescriptor,
+    response: Response<Body>,
+    stream_messages: Budget,
+) -> Result<Body, Status> {
     check_status(response.headers())?;
     let permit = response.extensions().get::<Permit>().cloned();
     let mut body = JsonBody {
@@ -25,6 +42,8 @@ pub async fn json_body(method: &MethodDescriptor, response: Response<Body>) -> R
         messages: MessageReader {
             body: Some(response.into_body()),
             received: Bytes::new(),
+            budget: method.is_server_streaming().then_some(stream_messages),
+            permit: None,
         },
         current: None,
     };
@@ -42,11 +61,11 @@ pub async fn json_body(method: &MethodDescriptor, response: Response<Body>) -> R
     });
     let chunks = stream::iter([first]).chain(rest);
     let frames = chunks.map(|chunk| Ok::<_, Status>(Frame::data(Bytes::from(chunk))));
-    Ok(Body::new(ChunkedBody::new(
-        Body::new(StreamBody::new(frames)),
-        permit,
-        None,
-    )))
+    let body = Body::new(StreamBody::new(frames));
+    if method.is_server_streaming() {
+        return Ok(body);
+    }
+    Ok(Body::new(ChunkedBody::new(body, permit, None)))
 }
 
 struct JsonBody {
@@ -74,7 +93,12 @@ impl JsonBody {
             }
             JsonEncoder::new(self.method.output(), message)
         };
-        if !current.write(&mut json)? {
+        let mut is_complete = current.write(&mut json)?;
+        while is_stream && !is_complete && json.len() < STREAM_CHUNK_BYTES_MAX {
+            tokio::task::yield_now().await;
+            is_complete = current.write(&mut json)?;
+        }
+        if !is_complete {
             self.current = Some(current);
         } else if is_stream {
             json.extend_from_slice(b"}\n");
@@ -89,14 +113,28 @@ struct MessageReader {
     body: Option<Body>,
     /// Received bytes of the next messages.
     received: Bytes,
+    budget: Option<Budget>,
+    /// Counts the last message until the next one is requested.
+    permit: Option<Permit>,
 }
 
 impl MessageReader {
     /// Waits for the next message. Returns `None` after the last one. Errors: the status of the call, once.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        self.permit = None;
         loop {
             if let Some((prefix, rest)) = self.received.split_first_chunk::<PREFIX_BYTES>() {
                 let len = (&prefix[1..]).get_u32() as usize;
+                if let Some(budget) = self
+                    .budget
+                    .as_ref()
+                    .filter(|_| len > UNCOUNTED_BYTES_MAX && self.permit.is_none())
+                {
+                    // The message, and one chunk of its JSON.
+                    let bytes = len + STREAM_CHUNK_BYTES_MAX.min(len / 3 * 4);
+                    let permit = budget.acquire(bytes as u64, Instant::now() + MEMORY_WAIT).await;
+                    self.permit = Some(permit.map_err(convert)?);
+                }
                 if rest.len() >= len {
                     self.received.advance(PREFIX_BYTES);
                     return Ok(Some(self.received.split_to(len)));
