@@ -25,7 +25,9 @@ Exit codes:
   8    stored data is corrupt
   9    replicas are inconsistent
   10   not all replicas could be compared
+  11   the lock was lost
   130  interrupted
+`lock` and `watch --exec` also pass on the exit code of their command.
 
 Examples:
   kvctl put greeting hello
@@ -59,8 +61,8 @@ pub struct Global {
     /// Output format [default: simple; table for status and members on a terminal]
     #[arg(short = 'w', long = "write-out", global = true, value_name = "FORMAT")]
     pub format: Option<Format>,
-    /// Time after which the command ends, such as 500ms, 5s or 2m [default: none; a request fails after 10s without progress, and
-    /// a large value has one more minute for each MiB]
+    /// Time after which the command ends, such as 500ms, 5s or 2m. For lock, it limits only the wait, and for watch only the start
+    /// [default: none; a request fails after 10s without progress, and a large value has one more minute for each MiB]
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub timeout: Option<Duration>,
     /// Encoding of keys in arguments and output
@@ -136,6 +138,8 @@ pub enum Command {
     Del(cmd::del::DelArgs),
     /// List keys and values in key order
     Scan(cmd::scan::ScanArgs),
+    /// Print each change of the keys with a prefix, or run a command for it
+    Watch(cmd::watch::WatchArgs),
     /// List the past versions of a key
     History(cmd::history::HistoryArgs),
     /// Drop the history before a revision
@@ -145,6 +149,8 @@ pub enum Command {
     /// Grant, renew, list and revoke leases, which delete their keys when they end
     #[command(subcommand)]
     Lease(cmd::lease::LeaseCommand),
+    /// Run a command while holding a lock
+    Lock(cmd::lock::LockArgs),
     /// Check whether each endpoint serves linearizable reads and writes
     Health(cmd::health::HealthArgs),
     /// Show the health of the cluster and each member

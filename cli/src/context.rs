@@ -19,6 +19,9 @@ pub const TIMEOUT: Duration = Duration::from_secs(10);
 /// Requests end at most this long before the command, so that it can print their errors.
 const PRINT_TIME_MAX: Duration = Duration::from_millis(100);
 
+/// Interval of pings while a command waits for events. A member that hangs is noticed 3 s later.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Text about the progress of a command, which completes "timed out after 3s: ..." if --timeout ends the command.
 #[derive(Clone, Default)]
 pub struct Progress(Arc<Mutex<Option<String>>>);
@@ -100,6 +103,12 @@ impl Context {
             &self.endpoints,
             options(timeout, self.deadline, &self.dialer),
         )?)
+    }
+
+    /// Returns a client of the same endpoints that ignores --timeout, for commands that wait for events.
+    pub fn client_without_deadline(&self) -> Result<Client, CliError> {
+        let dialer = self.dialer.clone().with_ping_interval(PING_INTERVAL);
+        Ok(Client::connect(&self.endpoints, options(TIMEOUT, None, &dialer))?)
     }
 
     /// Returns the time until the requests end, at most `timeout`.

@@ -2,6 +2,8 @@
 
 use std::fmt;
 use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitCode, ExitStatus};
 
 use nezha_api::ClientError;
 use nezha_api::client::{EndpointFailure, FailureKind};
@@ -35,8 +37,23 @@ pub enum Exit {
     Inconsistent = 9,
     /// Not all replicas could be compared.
     Inconclusive = 10,
+    /// The lock was lost while its command ran.
+    LockLost = 11,
     /// Interrupted by the user.
     Interrupted = 130,
+}
+
+/// Returns the exit code of a child process, as a shell reports it.
+pub fn exit_code_of(status: ExitStatus) -> ExitCode {
+    match status.code() {
+        Some(code) => ExitCode::from(code as u8),
+        None => exit_code_of_signal(status.signal().unwrap_or_default()),
+    }
+}
+
+/// Returns the exit code of a process that a signal has ended, as a shell reports it.
+pub fn exit_code_of_signal(signal: i32) -> ExitCode {
+    ExitCode::from(128 + signal as u8)
 }
 
 /// Error of a command; `Display` is its text on stderr.

@@ -36,6 +36,7 @@ async fn main() -> ExitCode {
         | Command::Compact(_)
         | Command::Del(_)
         | Command::Txn(_)
+        | Command::Lock(_)
         | Command::Member(_)
         | Command::Leader(_)
         | Command::Purge(_) => true,
@@ -44,6 +45,7 @@ async fn main() -> ExitCode {
         Command::Get(_)
         | Command::History(_)
         | Command::Scan(_)
+        | Command::Watch(_)
         | Command::Health(_)
         | Command::Status(_)
         | Command::Check(_)
@@ -51,15 +53,20 @@ async fn main() -> ExitCode {
         | Command::Bench(_) => false,
     };
     let progress = Progress::default();
-    // Without this handler, the exit code would be that of the signal.
-    if let Ok(interrupt) = signal(SignalKind::interrupt()) {
+    // Without this handler, the exit code would be that of the signal. `lock` has its own handler.
+    if !matches!(cli.command, Command::Lock(_))
+        && let Ok(interrupt) = signal(SignalKind::interrupt())
+    {
         tokio::spawn(exit_when_interrupted(interrupt, writes));
     }
-    if let Some(timeout) = cli.global.timeout {
+    // The timeout limits only the start of these commands.
+    if !matches!(cli.command, Command::Lock(_) | Command::Watch(_))
+        && let Some(timeout) = cli.global.timeout
+    {
         tokio::spawn(exit_after(timeout, progress.clone(), writes));
     }
     match run(cli, endpoints_from, progress).await {
-        Ok(()) => ExitCode::from(Exit::Ok as u8),
+        Ok(code) => code,
         Err(error) if error.is_broken_pipe() => ExitCode::from(Exit::Ok as u8),
         Err(error) => {
             let text = error.to_string();
@@ -71,7 +78,7 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn run(cli: Cli, endpoints_from: &str, progress: Progress) -> Result<(), CliError> {
+async fn run(cli: Cli, endpoints_from: &str, progress: Progress) -> Result<ExitCode, CliError> {
     let context = Context::new(&cli.global, endpoints_from, progress)?;
     let result = run_command(&context, cli.command).await;
     match (result, context.progress.text()) {
@@ -86,8 +93,10 @@ async fn run(cli: Cli, endpoints_from: &str, progress: Progress) -> Result<(), C
     }
 }
 
-async fn run_command(context: &Context, command: Command) -> Result<(), CliError> {
-    match command {
+async fn run_command(context: &Context, command: Command) -> Result<ExitCode, CliError> {
+    let result = match command {
+        Command::Watch(args) => return cmd::watch::run(context, args).await,
+        Command::Lock(args) => return cmd::lock::run(context, args).await,
         Command::Put(args) => cmd::put::run(context, args).await,
         Command::Get(args) => cmd::get::run(context, args).await,
         Command::Del(args) => cmd::del::run(context, args).await,
@@ -105,7 +114,8 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Gc(command) => cmd::gc::run(context, command).await,
         Command::Check(command) => cmd::check::run(context, command).await,
         Command::Bench(args) => cmd::bench::run(context, args).await,
-    }
+    };
+    result.map(|()| ExitCode::from(Exit::Ok as u8))
 }
 
 /// Exits when --timeout has expired, also while the command waits for stdin or is blocked by a full pipe.

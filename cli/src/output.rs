@@ -12,6 +12,9 @@ use crate::args::Format;
 use crate::encoding::Encoding;
 use crate::error::CliError;
 
+/// Maximum bytes of a value on a terminal.
+const TERMINAL_VALUE_BYTES: usize = 200;
+
 /// Writes to stdout and flushes.
 pub fn print(bytes: &[u8]) -> Result<(), CliError> {
     let mut stdout = io::stdout().lock();
@@ -165,6 +168,16 @@ impl RowJson {
     }
 }
 
+/// Returns the metadata of a key of the etcd API.
+pub fn metadata(pair: &etcd::KeyValue) -> KeyMetadata {
+    KeyMetadata {
+        create_revision: pair.create_revision.cast_unsigned(),
+        mod_revision: pair.mod_revision.cast_unsigned(),
+        version: pair.version.cast_unsigned(),
+        lease: pair.lease,
+    }
+}
+
 /// Formats a cluster id as hexadecimal digits.
 pub fn cluster_id(id: u64) -> String {
     format!("{id:016x}")
@@ -173,6 +186,16 @@ pub fn cluster_id(id: u64) -> String {
 /// Formats a lease id as hexadecimal digits.
 pub fn lease_id(id: i64) -> String {
     format!("{id:016x}")
+}
+
+/// Formats a value on one line, truncated on a terminal.
+pub fn format_value(value: &[u8], is_terminal: bool) -> String {
+    if is_terminal && value.len() > TERMINAL_VALUE_BYTES {
+        let head = Encoding::Auto.encode(&value[..TERMINAL_VALUE_BYTES]);
+        format!("{head}... ({})", format_bytes(value.len() as u64))
+    } else {
+        Encoding::Auto.encode(value)
+    }
 }
 
 /// Formats a size with a binary unit: `17B`, `64MiB`, `1.5GiB`.

@@ -56,3 +56,5 @@ mod sync_trace;
 mod tls;
 mod uncommitted;
 mod upgrade;
+mod watch_clients;
+mod watches;

@@ -7,7 +7,7 @@ use crate::args::{Consistency, Format};
 use crate::context::Context;
 use crate::encoding::Encoding;
 use crate::error::CliError;
-use crate::output::{RowJson, format_bytes};
+use crate::output::{RowJson, format_bytes, format_value};
 use crate::past::PastArgs;
 
 const EXAMPLES: &str = "\
@@ -26,9 +26,6 @@ lease (if the key has one).";
 
 /// Default limit on rows on a terminal.
 const TERMINAL_LIMIT: u64 = 100;
-
-/// Maximum bytes of a value on a terminal.
-const TERMINAL_VALUE_BYTES: usize = 200;
 
 /// Arguments of `kvctl scan`.
 #[derive(Debug, Args)]
@@ -148,7 +145,7 @@ pub struct Printer {
     format: Format,
     encoding: Encoding,
     keys_only: bool,
-    value_bytes_max: usize,
+    is_terminal: bool,
     rows: u64,
 }
 
@@ -159,11 +156,7 @@ impl Printer {
             format: context.plain_format(),
             encoding: context.encoding,
             keys_only,
-            value_bytes_max: if context.stdout_is_terminal {
-                TERMINAL_VALUE_BYTES
-            } else {
-                usize::MAX
-            },
+            is_terminal: context.stdout_is_terminal,
             rows: 0,
         }
     }
@@ -197,7 +190,7 @@ impl Printer {
                     self.out,
                     "{}\t{}",
                     self.encoding.encode(&row.key),
-                    self.value_text(&row.value)
+                    format_value(&row.value, self.is_terminal)
                 )
             }
             // Fixed column widths, because rows are printed before all are known.
@@ -218,7 +211,10 @@ impl Printer {
                 let (size, value) = if self.keys_only {
                     (String::new(), String::new())
                 } else {
-                    (format_bytes(row.value.len() as u64), self.value_text(&row.value))
+                    (
+                        format_bytes(row.value.len() as u64),
+                        format_value(&row.value, self.is_terminal),
+                    )
                 };
                 let line = format!(
                     "{:<32} {:>12} {:>8} {size:>9}  {value}",
@@ -238,20 +234,6 @@ impl Printer {
                 serde_json::to_writer(&mut self.out, &json).map_err(io::Error::from)?;
                 self.out.write_all(b"\n")
             }
-        }
-    }
-
-    /// Formats a value on one line, truncated on a terminal.
-    fn value_text(&self, value: &[u8]) -> String {
-        match value.get(..self.value_bytes_max) {
-            Some(head) if head.len() < value.len() => {
-                format!(
-                    "{}... ({})",
-                    Encoding::Auto.encode(head),
-                    format_bytes(value.len() as u64)
-                )
-            }
-            _ => Encoding::Auto.encode(value),
         }
     }
 

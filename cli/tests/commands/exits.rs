@@ -156,6 +156,8 @@ fn invalid_usage() {
     for args in [
         &["put", "k"][..],
         &["frobnicate"],
+        &["lock", "name"],
+        &["watch", "k", "--from-revision", "0"],
         &["--timeout", "5", "get", "k"],
         &["--endpoints", "nowhere", "get", "k"],
         &["-w", "xml", "get", "k"],
@@ -186,6 +188,8 @@ fn every_help_has_examples() {
         &["get"],
         &["del"],
         &["scan"],
+        &["watch"],
+        &["lock"],
         &["txn"],
         &["lease", "grant"],
         &["lease", "revoke"],

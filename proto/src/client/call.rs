@@ -25,6 +25,8 @@ pub(crate) enum CallKind {
     Read,
     /// Always retried, at the configured endpoints.
     StaleRead,
+    /// Always retried, first at the configured endpoints, then at the discovered ones.
+    Watch,
 }
 
 /// A response with a header.
@@ -91,7 +93,8 @@ impl Client {
             if remaining < attempt_time_min {
                 return Err(ClientError::Unavailable { failures });
             }
-            let Some(endpoint) = pool.next(kind != CallKind::StaleRead, &tried) else {
+            let follow_leader = matches!(kind, CallKind::Write | CallKind::Read);
+            let Some(endpoint) = pool.next(follow_leader, kind != CallKind::StaleRead, &tried) else {
                 // All endpoints failed: back off before the next round, at least as long as a server has requested.
                 let drawn = full_jitter(options.backoff_base, options.backoff_max, rounds);
                 tokio::time::sleep(drawn.max(pause).min(remaining)).await;
@@ -113,7 +116,7 @@ impl Client {
                     }
                     let timeout = match kind {
                         CallKind::Write => remaining,
-                        CallKind::Read | CallKind::StaleRead => {
+                        CallKind::Read | CallKind::StaleRead | CallKind::Watch => {
                             let grown = options.attempt_timeout.saturating_mul(1 << attempts.min(8));
                             grown.min(remaining)
                         }
@@ -321,7 +324,9 @@ fn classify(kind: CallKind, endpoint: &Endpoint, status: &Status, timeout: Durat
             endpoint: address(),
             cause,
         }),
-        CallKind::Read | CallKind::StaleRead => AttemptError::retryable(FailureKind::Broken, cause),
+        CallKind::Read | CallKind::StaleRead | CallKind::Watch => {
+            AttemptError::retryable(FailureKind::Broken, cause)
+        }
     }
 }
 
@@ -333,7 +338,9 @@ fn timeout_error(kind: CallKind, endpoint: &Endpoint, timeout: Duration) -> Atte
             endpoint: endpoint.address().to_owned(),
             cause,
         }),
-        CallKind::Read | CallKind::StaleRead => AttemptError::retryable(FailureKind::TimedOut, cause),
+        CallKind::Read | CallKind::StaleRead | CallKind::Watch => {
+            AttemptError::retryable(FailureKind::TimedOut, cause)
+        }
     }
 }
 

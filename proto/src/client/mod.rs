@@ -4,6 +4,7 @@
 //! - Writes are retried only if nothing was proposed: connecting failed, or the server returned `proposed=false`. Other
 //!   failures of a write are [`ClientError::OutcomeUnknown`].
 //! - Reads are always retried, at another endpoint if there is one.
+//! - Watches resume at the next revision, on any member.
 //! - Errors state the cause for each endpoint.
 
 mod call;
@@ -23,6 +24,7 @@ mod pool;
 mod rpc;
 mod scan;
 mod txn;
+mod watch;
 
 use std::sync::Arc;
 
@@ -36,6 +38,7 @@ pub use nezha_tls::{ConnectorOptions, TlsConnector, TlsError};
 pub use options::ClientOptions;
 pub use scan::Scan;
 pub use txn::prefix_range;
+pub use watch::{Watch, WatchUpdate};
 
 use parking_lot::Mutex;
 use pool::Pool;

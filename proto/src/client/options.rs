@@ -7,7 +7,7 @@ use super::dial::Dialer;
 /// Options of a [`Client`](super::Client).
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// Timeout of a call with all its attempts. For a scan: of each chunk. Default 10 s.
+    /// Timeout of a call with all its attempts. For a scan: of each chunk. For a watch: of starting and of resuming. Default 10 s.
     ///
     /// Calls may take longer: large requests have more time, see [`transfer_time`](crate::transfer_time), and no call ends while its
     /// connection transfers data. See [`ClientOptions::deadline`] for a strict limit.

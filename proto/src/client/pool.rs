@@ -51,9 +51,14 @@ impl Pool {
 
     /// Returns the next endpoint that is not in `tried`.
     ///
-    /// With `follow_leader` the order is leader, configured endpoints, discovered endpoints; without it, only the
-    /// configured ones, round-robin. Endpoints that failed recently come last.
-    pub(crate) fn next(&self, follow_leader: bool, tried: &[Arc<Endpoint>]) -> Option<Arc<Endpoint>> {
+    /// With `follow_leader` the order is leader, configured endpoints; without it, the configured ones, round-robin. With
+    /// `use_discovered`, the discovered endpoints follow. Endpoints that failed recently come last.
+    pub(crate) fn next(
+        &self,
+        follow_leader: bool,
+        use_discovered: bool,
+        tried: &[Arc<Endpoint>],
+    ) -> Option<Arc<Endpoint>> {
         let mut candidates: Vec<Arc<Endpoint>> = Vec::with_capacity(self.configured.len() + 2);
         let start = if follow_leader {
             self.start.load(Ordering::Relaxed)
@@ -72,7 +77,7 @@ impl Pool {
                 .take(self.configured.len())
                 .cloned(),
         );
-        if follow_leader {
+        if use_discovered {
             candidates.extend(self.discovered().others.values().cloned());
         }
         candidates.retain(|candidate| tried.iter().all(|done| done.address() != candidate.address()));

@@ -11,6 +11,7 @@ use crate::v1::kv_service_client::KvServiceClient;
 use crate::v1::lease_service_client::LeaseServiceClient;
 use crate::v1::maintenance_service_client::MaintenanceServiceClient;
 use crate::v1::txn_service_client::TxnServiceClient;
+use crate::v1::watch_service_client::WatchServiceClient;
 use crate::{LARGE_REQUEST_BYTES, MESSAGE_BYTES_MAX};
 
 pub(crate) fn kv(channel: Channel) -> KvServiceClient<Channel> {
@@ -29,6 +30,11 @@ pub(crate) fn txn(channel: Channel) -> TxnServiceClient<Channel> {
 /// A lease may have a million keys.
 pub(crate) fn lease(channel: Channel) -> LeaseServiceClient<Channel> {
     LeaseServiceClient::new(channel).max_decoding_message_size(usize::MAX)
+}
+
+/// A watch cannot skip an event, whatever its size.
+pub(crate) fn watch(channel: Channel) -> WatchServiceClient<Channel> {
+    WatchServiceClient::new(channel).max_decoding_message_size(usize::MAX)
 }
 
 pub(crate) fn cluster(channel: Channel) -> ClusterServiceClient<Channel> {

@@ -8,3 +8,4 @@ mod calls;
 mod pipeline;
 mod scan;
 mod support;
+mod watch;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use nezha_api::etcd::response_op::Response;
 use nezha_api::etcd::{KeyValue, TxnRequest, TxnResponse};
-use nezha_api::v1::{KeyMetadata, Row};
+use nezha_api::v1::Row;
 use serde::Serialize;
 
 use super::scan::Printer;
@@ -16,7 +16,7 @@ use crate::args::Format;
 use crate::context::Context;
 use crate::encoding::Encoding;
 use crate::error::CliError;
-use crate::output::{HeaderJson, RowJson, print_json, print_line};
+use crate::output::{HeaderJson, RowJson, metadata, print_json, print_line};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -153,13 +153,8 @@ fn to_json(encoding: Encoding, response: TxnResponse) -> TxnJson {
 
 fn row(pair: KeyValue) -> Row {
     Row {
+        metadata: Some(metadata(&pair)),
         key: pair.key,
         value: pair.value,
-        metadata: Some(KeyMetadata {
-            create_revision: pair.create_revision.cast_unsigned(),
-            mod_revision: pair.mod_revision.cast_unsigned(),
-            version: pair.version.cast_unsigned(),
-            lease: pair.lease,
-        }),
     }
 }

@@ -7,8 +7,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use nezha_api::MESSAGE_BYTES_MAX;
+use nezha_api::etcd::{WatchRequest, WatchResponse};
 use nezha_api::v1::kv_service_server::{KvService, KvServiceServer};
 use nezha_api::v1::pipeline_service_server::{PipelineService, PipelineServiceServer};
+use nezha_api::v1::watch_service_server::{WatchService, WatchServiceServer};
 use nezha_api::v1::{
     DeleteRequest, DeleteResponse, GetRequest, GetResponse, PipelineRequest, PipelineResponse, PutRequest,
     PutResponse, ResponseHeader, ScanRequest, ScanResponse,
@@ -16,6 +18,7 @@ use nezha_api::v1::{
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
+use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
@@ -33,6 +36,14 @@ pub struct Script {
     pub scan: Handler<ScanRequest, Chunks>,
     /// Handler of pipeline requests; `None`: the server does not support pipelines.
     pub pipeline: Option<Piper>,
+    /// Receives each watch stream; `None`: the server does not support watches.
+    pub watches: Option<mpsc::UnboundedSender<WatchCall>>,
+}
+
+/// The server side of a watch stream.
+pub struct WatchCall {
+    pub request: Request<Streaming<WatchRequest>>,
+    pub responses: mpsc::Sender<Result<WatchResponse, Status>>,
 }
 
 /// Receives the number of the request on all pipelines, from 1, and the request.
@@ -53,6 +64,7 @@ impl Default for Script {
             get: unexpected(),
             scan: unexpected(),
             pipeline: None,
+            watches: None,
         }
     }
 }
@@ -173,7 +185,7 @@ impl PipelineService for Pipelines {
         self.counts.pipelines.fetch_add(1, Ordering::SeqCst);
         let (piper, counts) = (self.piper.clone(), self.counts.clone());
         let mut requests = request.into_inner();
-        let (send, responses) = tokio::sync::mpsc::channel(64);
+        let (send, responses) = mpsc::channel(64);
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
                 let nth = counts.piped.fetch_add(1, Ordering::SeqCst) + 1;
@@ -191,6 +203,22 @@ impl PipelineService for Pipelines {
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+    }
+}
+
+struct Watches(mpsc::UnboundedSender<WatchCall>);
+
+#[tonic::async_trait]
+impl WatchService for Watches {
+    type WatchStream = ReceiverStream<Result<WatchResponse, Status>>;
+
+    async fn watch(
+        &self,
+        request: Request<Streaming<WatchRequest>>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let (responses, receiver) = mpsc::channel(64);
+        let _ = self.0.send(WatchCall { request, responses });
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }
 
@@ -214,6 +242,7 @@ impl Server {
             let counts = counts.clone();
             PipelineServiceServer::new(Pipelines { piper, counts })
         });
+        let watches = script.watches.clone().map(Watches).map(WatchServiceServer::new);
         let service = KvServiceServer::new(Service {
             script,
             counts: counts.clone(),
@@ -231,6 +260,7 @@ impl Server {
             tonic::transport::Server::builder()
                 .add_service(service)
                 .add_optional_service(pipelines)
+                .add_optional_service(watches)
                 .serve_with_incoming(incoming)
                 .await
                 .unwrap();
