@@ -59,7 +59,7 @@ def read_history(path):
             entry = json.loads(line)
             if "fault" in entry:
                 faults.append(in_seconds(entry["fault"], "began", "ended"))
-            else:
+            elif "operation" in entry:
                 one = in_seconds(entry["operation"], "invoked", "ended")
                 ended = one["invoked"] if one["ended"] is None else one["ended"]
                 operations.append((one["call"]["f"], one["outcome"]["type"], one["invoked"], ended))

@@ -1,7 +1,7 @@
 //! Reported corruption: a violation, unless an injected fault explains it.
 
 use super::{Findings, Options};
-use crate::history::{History, Outcome};
+use crate::history::{Canceled, Fault, History, Outcome};
 
 /// Part of the error message of kvd for corrupt data.
 const CORRUPT: &str = " is corrupt at offset ";
@@ -10,23 +10,27 @@ const EXPLAINED_BY: [&str; 2] = ["bit-rot", "fsync-errors"];
 
 pub(super) fn check(history: &History, options: &Options) -> Findings {
     let mut findings = Findings::new("corruption", options);
-    for (position, operation) in history.operations.iter().enumerate() {
-        let (Outcome::Fail { why } | Outcome::Unknown { why }) = &operation.outcome else {
-            continue;
-        };
-        let explains = |fault: &crate::history::Fault| {
+    let mut check_error = |why: &str, ended: Option<u64>, position: Option<usize>| {
+        let explains = |fault: &Fault| {
             EXPLAINED_BY.contains(&fault.kind.as_str())
-                && operation.ended.is_none_or(|ended| fault.began <= ended)
+                && ended.is_none_or(|ended| fault.began <= ended)
                 && fault
                     .members
                     .iter()
                     .any(|member| why.contains(&format!("{member}: ")))
         };
         if why.contains(CORRUPT) && !history.faults.iter().any(explains) {
-            findings.add(
-                format!("corrupt data without an injected fault: {why}"),
-                [position],
-            );
+            findings.add(format!("corrupt data without an injected fault: {why}"), position);
+        }
+    };
+    for (position, operation) in history.operations.iter().enumerate() {
+        if let Outcome::Fail { why } | Outcome::Unknown { why } = &operation.outcome {
+            check_error(why, operation.ended, Some(position));
+        }
+    }
+    for watch in &history.watches {
+        if let Some(Canceled::Failed(why)) = &watch.canceled {
+            check_error(why, None, None);
         }
     }
     findings
@@ -35,7 +39,7 @@ pub(super) fn check(history: &History, options: &Options) -> Findings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Call, Fault, Operation};
+    use crate::history::{Call, Operation};
 
     fn found(fault: Option<(&str, &str, u64)>) -> usize {
         let why = "DataLoss: n2: /d/log/7.log is corrupt at offset 12: CRC differs; read the value from another member";
@@ -48,6 +52,7 @@ mod tests {
                 call: Call::Read { key: "k".into() },
                 outcome: Outcome::Fail { why: why.into() },
             }],
+            watches: Vec::new(),
             faults: fault
                 .map(|(kind, member, began)| Fault {
                     kind: kind.into(),

@@ -3,8 +3,8 @@
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::timeline::{Effect, Loose, Seen, Timeline};
-use super::transactions;
-use crate::history::{Call, Operation, Outcome, Response, Stamp};
+use super::{transactions, watches};
+use crate::history::{Call, History, Operation, Outcome, Response, Stamp, Watch};
 
 /// Facts about a history.
 #[derive(Debug)]
@@ -15,7 +15,7 @@ pub(super) struct Facts<'a> {
     /// One timeline for each key, sorted by key.
     pub(super) lines: Vec<Timeline<'a>>,
     line_of: FxHashMap<&'a str, usize>,
-    /// Revisions of operations without a response whose value was seen.
+    /// Revisions of operations without a response whose value was seen by a read or a watch.
     pub(super) resolved: FxHashMap<usize, u64>,
     /// Revisions of the known effects on all keys.
     pub(super) taken: FxHashSet<u64>,
@@ -117,8 +117,9 @@ pub(super) fn proven(operation: &Operation, claims: bool) -> u64 {
 }
 
 impl<'a> Facts<'a> {
-    /// Collects the facts about `operations`.
-    pub(super) fn of(operations: &'a [Operation]) -> Facts<'a> {
+    /// Collects the facts about `history`.
+    pub(super) fn of(history: &'a History) -> Facts<'a> {
+        let operations = &history.operations;
         let mut facts = Facts {
             operations,
             revisioned: is_revisioned(operations),
@@ -134,8 +135,9 @@ impl<'a> Facts<'a> {
             facts.floor = Floor::new(responses.filter_map(|(position, operation)| {
                 Some((operation.ended?, proven(operation, false), position))
             }));
-            facts.resolve();
+            facts.resolve(&history.watches);
             facts.place();
+            facts.place_deletes(&history.watches);
         }
         for line in &mut facts.lines {
             line.seal();
@@ -189,7 +191,7 @@ impl<'a> Facts<'a> {
     }
 
     /// Finds the revisions of operations without a response whose effect was seen.
-    fn resolve(&mut self) {
+    fn resolve(&mut self, watches: &[Watch]) {
         self.taken = self.operations.iter().filter_map(written).collect();
         self.resolved = transactions::resolve(self.operations);
         for line in &mut self.lines {
@@ -214,6 +216,9 @@ impl<'a> Facts<'a> {
                 }
             }
         }
+        for (position, revision) in watches::resolve(self.operations, watches) {
+            self.resolved.entry(position).or_insert(revision);
+        }
         self.taken.extend(self.resolved.values());
     }
 
@@ -236,6 +241,19 @@ impl<'a> Facts<'a> {
                         value,
                     });
                 }
+            }
+        }
+    }
+
+    /// Adds the deletes that watches have received. [`Timeline::seal`] drops those that were known before.
+    fn place_deletes(&mut self, watches: &[Watch]) {
+        for event in watches.iter().flat_map(Watch::events) {
+            if let (None, Some(line)) = (&event.put, self.line_of.get(event.key.as_str())) {
+                self.lines[*line].effects.push(Effect {
+                    revision: event.revision,
+                    value: None,
+                    operation: None,
+                });
             }
         }
     }

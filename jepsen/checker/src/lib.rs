@@ -7,6 +7,7 @@
 //!   revision, so that one pass over the history checks all keys and scans.
 //! - [`transactions`]: verifies all transactions in the order of their revisions.
 //! - [`leases`]: checks that no key is deleted before its lease can have expired.
+//! - [`watches`]: compares the events of each watch with the writes, and with all other watches.
 //! - [`scans`]: searches a single revision at which all rows of a scan existed, without relying on the reported revision.
 //! - [`sets`], [`durability`], [`revisions`]: simple, independent checks for lost elements, lost writes and wrong metadata.
 //!
@@ -28,6 +29,7 @@ mod sets;
 mod shrink;
 mod timeline;
 mod transactions;
+mod watches;
 mod wgl;
 mod witness;
 
@@ -163,8 +165,12 @@ pub fn check(history: &History, options: &Options) -> Report {
     let mut report = Report::default();
     let until = Instant::now() + options.time_max;
     let operations = &history.operations;
-    let facts = Facts::of(operations);
+    let facts = Facts::of(history);
     tally(operations, &facts, &mut report);
+    if !history.watches.is_empty() {
+        watches::tally(&history.watches, &mut report);
+        watches::check(&facts, &history.watches, options).report(&mut report);
+    }
     if facts.revisioned {
         witness::check(&facts, options).report(&mut report);
         revisions::check(&facts, options).report(&mut report);

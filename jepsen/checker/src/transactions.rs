@@ -223,7 +223,7 @@ mod tests {
     fn checks(operations: Vec<Operation>) -> Vec<String> {
         let history = History {
             operations,
-            faults: Vec::new(),
+            ..History::default()
         };
         let report = crate::check(&history, &Options::default());
         assert_eq!(report.undecided, [""; 0]);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nezha_jepsen::run::finals::{self, Extent};
 use nezha_jepsen::run::load::{Load, Plan};
+use nezha_jepsen::run::watchers::Watchers;
 use nezha_jepsen::workload::{Recorder, Workload};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -42,6 +43,8 @@ pub struct Clients {
     pub workloads: Vec<Arc<dyn Workload>>,
     /// Number of clients.
     pub clients: usize,
+    /// Number of watchers.
+    pub watchers: usize,
     /// Operations per second of all clients together.
     pub rate: u32,
     /// Records all operations.
@@ -57,7 +60,8 @@ async fn until(flag: &AtomicBool) {
 }
 
 impl Clients {
-    /// Runs the workloads until the stop signal, then the final reads. Returns a description of each failed read.
+    /// Runs the workloads until the stop signal, then the final reads. Returns a description of each failed read and
+    /// each stalled watch.
     pub async fn run(self) -> anyhow::Result<Vec<String>> {
         let endpoints: Vec<String> = self.members.iter().map(|name| client_addr(name)).collect();
         let plan = Plan {
@@ -71,22 +75,26 @@ impl Clients {
             dialer: dialer(),
         };
         let load = Load::start(&Handle::current(), &plan, &self.recorder)?;
+        let watchers = Watchers::start(&Handle::current(), &plan, self.watchers, &self.recorder)?;
         until(&self.signals.stop).await;
         load.stop().await?;
         self.signals.stopped.store(true, Ordering::Relaxed);
         until(&self.signals.read).await;
+        let mut failures = watchers.stop().await?;
         let names = std::mem::take(&mut *self.signals.members.lock());
         let members: Vec<(String, String)> = names
             .into_iter()
             .map(|name| (name.clone(), client_addr(&name)))
             .collect();
-        finals::read(
+        let unread = finals::read(
             &self.recorder,
             &self.workloads,
             &members,
             Extent::Everything,
             &dialer(),
         )
-        .await
+        .await?;
+        failures.extend(unread);
+        Ok(failures)
     }
 }

@@ -31,6 +31,11 @@ const SEGMENT_BYTES: u64 = 1 << 20;
 const SCAN_CHUNK_BITS: std::ops::RangeInclusive<u32> = 12..=20;
 const SCAN_ROW_BITS: u32 = 10;
 
+/// Log2 of the bytes in the cache of watch events, drawn at each start: from less than a value to the events of many seconds.
+const WATCH_CACHE_BITS: std::ops::RangeInclusive<u32> = 12..=22;
+/// Interval of progress notifications, drawn at each start.
+const WATCH_PROGRESS_MILLIS: std::ops::Range<u64> = 50..2_000;
+
 /// Limit of the log's entry cache.
 pub const CACHE_BYTES: u64 = 1 << 20;
 
@@ -71,6 +76,7 @@ pub struct Running {
 pub struct Host {
     /// Name of the machine and of its node.
     pub name: String,
+    is_history_off: bool,
     state: Mutex<State>,
     stop: Notify,
 }
@@ -118,9 +124,10 @@ pub fn peer_addr(name: &str) -> String {
 
 impl Host {
     /// A machine with an empty disk.
-    pub fn new(name: &str, bootstrap: Bootstrap, seed: u64) -> Arc<Host> {
+    pub fn new(name: &str, bootstrap: Bootstrap, is_history_off: bool, seed: u64) -> Arc<Host> {
         Arc::new(Host {
             name: name.to_owned(),
+            is_history_off,
             state: Mutex::new(State {
                 rng: StdRng::seed_from_u64(seed),
                 fs: CrashFs::new(),
@@ -177,8 +184,10 @@ impl Host {
             rng.random_range(SCAN_CHUNK_BITS)
         };
         let history = HistoryConfig {
-            // The history starts when a member with `On` leads.
-            mode: if rng.random_ratio(2, 3) {
+            // The history starts with the first watch, or when a member with `On` leads.
+            mode: if self.is_history_off {
+                HistoryMode::Off
+            } else if rng.random_ratio(2, 3) {
                 HistoryMode::On
             } else {
                 HistoryMode::Auto
@@ -190,8 +199,15 @@ impl Host {
                 _ => Retention::Period(Duration::from_millis(rng.random_range(1..5000))),
             },
         };
+        let watch_cache_bytes = if !self.is_history_off && rng.random_ratio(1, 6) {
+            0
+        } else {
+            1 << rng.random_range(WATCH_CACHE_BITS)
+        };
         Config {
             history,
+            watch_cache_bytes,
+            watch_progress_interval: Duration::from_millis(rng.random_range(WATCH_PROGRESS_MILLIS)),
             scan_chunk_bytes: 1 << scan_chunk_bits,
             ..config
         }

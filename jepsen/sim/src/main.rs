@@ -177,9 +177,10 @@ fn play(args: &Args, load: Load) -> bool {
         }
     }
     nezha_api::outln!(
-        "seed {seed}: {} operations ({} ok), {:.1} s simulated, faults {:?}, trace {}",
+        "seed {seed}: {} operations ({} ok), {} watch events, {:.1} s simulated, faults {:?}, trace {}",
         line.operations,
         line.ok,
+        line.events,
         line.simulated,
         line.faults,
         line.trace

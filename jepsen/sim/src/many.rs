@@ -26,6 +26,8 @@ pub struct SeedResult {
     pub operations: u64,
     /// Number of successful operations.
     pub ok: u64,
+    /// Number of events that watches have received.
+    pub events: u64,
     /// Simulated seconds.
     pub simulated: f64,
     /// Number of injected faults by name.
@@ -44,6 +46,7 @@ impl SeedResult {
             violations: ran.violations.clone(),
             operations: ran.history.operations.len() as u64,
             ok: ran.ok as u64,
+            events: ran.history.watch_events() as u64,
             simulated: ran.simulated.as_secs_f64(),
             faults: ran.faults.clone(),
             planned: ran.planned,
@@ -109,6 +112,7 @@ pub struct Totals {
     pub failed: Vec<SeedResult>,
     operations: u64,
     ok: u64,
+    events: u64,
     simulated: f64,
     faults: BTreeMap<String, u64>,
 }
@@ -118,6 +122,7 @@ impl Totals {
         self.seeds += 1;
         self.operations += line.operations;
         self.ok += line.ok;
+        self.events += line.events;
         self.simulated += line.simulated;
         for (kind, count) in &line.faults {
             *self.faults.entry(kind.clone()).or_default() += count;
@@ -132,11 +137,12 @@ impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} seeds, {} failed; {} operations ({} ok), {:.2} h simulated",
+            "{} seeds, {} failed; {} operations ({} ok), {} watch events, {:.2} h simulated",
             self.seeds,
             self.failed.len(),
             self.operations,
             self.ok,
+            self.events,
             self.simulated / 3600.0,
         )
     }

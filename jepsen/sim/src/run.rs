@@ -36,6 +36,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// One of so many runs has large values in scans, which take as much CPU time as everything else.
 const LONG_ONE_IN: u32 = 8;
 
+/// One of so many runs has `--history off`. In all others, the first watch switches the history on.
+const HISTORY_OFF_ONE_IN: u32 = 6;
+
+/// A run with so many successful operations is invalid if its watches have received no event.
+const OK_WITHOUT_EVENTS_MAX: usize = 1000;
+
 /// Runs a simulation. Call it once per process: the sealed random sources continue from their last state.
 pub fn run(options: &RunOptions) -> RunResult {
     record_panics();
@@ -65,6 +71,7 @@ pub fn run(options: &RunOptions) -> RunResult {
         members: names.clone(),
         workloads: workloads(rng.random_ratio(1, LONG_ONE_IN)),
         clients: 16,
+        watchers: 3,
         rate: 200,
         recorder: recorder.clone(),
         signals: signals.clone(),
@@ -87,6 +94,7 @@ pub fn run(options: &RunOptions) -> RunResult {
         operator: queue.clone(),
         is_healed: false,
         invariants: Invariants::new(StdRng::seed_from_u64(rng.random())),
+        is_history_off: rng.random_ratio(1, HISTORY_OFF_ONE_IN),
         rng,
         steps: 0,
         trace: Sha256::new(),
@@ -221,6 +229,10 @@ impl Runner<'_> {
             let text = serde_json::to_string(operation).expect("operations can be written");
             self.trace.update(text);
         }
+        for watch in &history.watches {
+            self.trace
+                .update(serde_json::to_vec(watch).expect("watches can be written"));
+        }
         let trace = self.trace.clone().finalize();
         self.ran.trace = trace.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
         self.ran.ok = history
@@ -228,6 +240,12 @@ impl Runner<'_> {
             .iter()
             .filter(|operation| matches!(operation.outcome, nezha_checker::history::Outcome::Ok { .. }))
             .count();
+        if self.ran.violations.is_empty()
+            && self.ran.ok > OK_WITHOUT_EVENTS_MAX
+            && history.watch_events() == 0
+        {
+            self.violated("no watch has received an event".to_owned());
+        }
         self.ran.history = history;
         self.ran.simulated = self.sim.elapsed();
         self.ran

@@ -113,6 +113,8 @@ pub(crate) struct Runner<'a> {
     pub(crate) operator: OperatorQueue,
     /// Whether all faults are repaired and no new ones follow.
     pub(crate) is_healed: bool,
+    /// Whether all members run with `--history off`.
+    pub(crate) is_history_off: bool,
     pub(crate) invariants: Invariants,
     pub(crate) rng: StdRng,
     pub(crate) steps: u64,
@@ -123,7 +125,7 @@ pub(crate) struct Runner<'a> {
 impl<'a> Runner<'a> {
     /// Adds a host with an empty disk and its node.
     pub(crate) fn add(&mut self, name: &str, bootstrap: Bootstrap, seed: u64) {
-        let host = Host::new(name, bootstrap, seed);
+        let host = Host::new(name, bootstrap, self.is_history_off, seed);
         self.hosts.push(host.clone());
         self.alive.push(true);
         self.may_exit.push(false);

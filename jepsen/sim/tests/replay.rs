@@ -30,7 +30,7 @@ fn the_same_seed_does_the_same() {
         assert_eq!(first.trace, second.trace, "seed {seed}");
         assert_eq!(first.operations, second.operations);
         assert!(first.violations.is_empty(), "{:?}", first.violations);
-        assert!(first.ok > 100, "{first:?}");
+        assert!(first.ok > 100 && first.events > 0, "{first:?}");
         traces.push(first.trace);
     }
     traces.sort();

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! verdict.json    for machines: see `verdict.rs`
-//! history.jsonl   every operation and fault; `nezha-jepsen check` reads it
+//! history.jsonl   every operation, watch and fault; `nezha-jepsen check` reads it
 //! history.edn     the same in Jepsen's format, for other checkers
 //! schedule.txt    the planned and the injected faults
 //! logs/           of the members
@@ -134,6 +134,9 @@ pub(crate) fn write_history(
     let writer = jsonl::Writer::create(path, &jsonl::Header::new(seed, facts.collect()))?;
     for operation in &history.operations {
         writer.operation(operation)?;
+    }
+    for watch in &history.watches {
+        writer.watch(watch)?;
     }
     for fault in &history.faults {
         writer.fault(fault)?;

@@ -288,7 +288,7 @@ mod tests {
         ];
         let history = History {
             operations,
-            faults: Vec::new(),
+            ..History::default()
         };
         let gap = |from, until| longest_gap(&history, &Probe::prefix("0p1"), from, until);
         assert_eq!(gap(10, 55), 30);

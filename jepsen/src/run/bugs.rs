@@ -28,7 +28,7 @@ pub struct Recipe {
 const SMALL: &[&str] = &["--log-segment-bytes=1MiB", "--space-floor-bytes=8MiB"];
 /// All planted bugs of `kvd` except `vote-unordered`. Clients cannot notice that one, because Raft waits for each vote before
 /// it submits other writes. The crash tests of the log find it.
-pub const RECIPES: [Recipe; 16] = [
+pub const RECIPES: [Recipe; 20] = [
     Recipe {
         bug: "ack-before-fsync",
         about: "writes are acknowledged before they are synced",
@@ -159,11 +159,50 @@ pub const RECIPES: [Recipe; 16] = [
         kvd: &[],
         rate: 400,
     },
+    Recipe {
+        bug: "progress-overtakes-event",
+        about: "a progress notification is sent before the pending events of its watch",
+        workload: "register,churn",
+        only: "none",
+        kvd: &["--watch-cache-bytes=32MiB"],
+        rate: 800,
+    },
+    Recipe {
+        bug: "slow-watch-loses-event",
+        about: "a watch skips a revision when it falls back from the cache to the history",
+        workload: "register,churn",
+        only: "pause",
+        // The cache holds only a few values of the workload churn.
+        kvd: &["--watch-cache-bytes=16KiB"],
+        rate: 800,
+    },
+    Recipe {
+        bug: "event-before-commit",
+        about: "the leader sends the events of an entry before it is committed",
+        // The bug affects only a plain put that follows an applied entry, so it needs a leader that is often idle.
+        workload: "set",
+        only: "partition",
+        kvd: &["--watch-cache-bytes=1MiB"],
+        rate: 150,
+    },
+    Recipe {
+        bug: "watch-misses-start",
+        about: "a watch from a past revision starts at the current revision",
+        workload: "register,set",
+        only: "none",
+        kvd: &["--watch-cache-bytes=1MiB"],
+        rate: 400,
+    },
 ];
 
 impl Recipe {
     /// Options of the run with the bug, or of the control run without it.
     pub fn options(&self, kvd: &Path, dir: &Path, seed: u64, seconds: u64, planted: bool) -> Options {
+        let mut kvd_option: Vec<String> = self.kvd.iter().map(ToString::to_string).collect();
+        // For the other bugs, watchers only take CPU time from the clients, and a history would delay gc.
+        let tests_watches = self.kvd.iter().any(|option| option.starts_with("--watch"));
+        let (watchers, history) = if tests_watches { (8, "auto") } else { (1, "off") };
+        kvd_option.push(format!("--history={history}"));
         Options {
             seconds,
             nodes: 3,
@@ -174,8 +213,9 @@ impl Recipe {
             workload: self.workload.to_owned(),
             rate: self.rate,
             clients: 24,
+            watchers,
             kvd: Some(kvd.to_owned()),
-            kvd_option: self.kvd.iter().map(ToString::to_string).collect(),
+            kvd_option,
             kvd_env: if planted {
                 vec![format!("NEZHA_PLANTED_BUG={}", self.bug)]
             } else {
@@ -213,7 +253,8 @@ pub fn control(kvd: &Path, dir: &Path, seed: u64, seconds: u64) -> Options {
     Options {
         only: Some("all".to_owned()),
         workload: MIXED.to_owned(),
-        kvd_option: SMALL.iter().map(ToString::to_string).collect(),
+        watchers: 4,
+        kvd_option: [SMALL[0], SMALL[1], "--history=off"].map(str::to_owned).into(),
         ..RECIPES[0].options(kvd, dir, seed, seconds, false)
     }
 }

@@ -104,6 +104,7 @@ mod tests {
                 write(120, 100 + 2 * second, true),
                 write(130, 100 + second, true),
             ],
+            watches: Vec::new(),
             faults: vec![
                 fault("kill", &["n1"], "SIGKILL of the leader"),
                 fault("kill", &["n1"], "SIGKILL"),

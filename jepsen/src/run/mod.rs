@@ -13,6 +13,7 @@ mod progress;
 mod replicas;
 mod stage;
 mod validity;
+pub mod watchers;
 
 pub use attend::{AttendOptions, attend};
 pub use hunt::{Hunt, hunt};
@@ -131,7 +132,7 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
         nodes: options.nodes,
         kvd: kvd(options.kvd.as_ref()),
         dir: dir.join("cluster"),
-        options: options.kvd_option.clone(),
+        options: options.member_options(context.seed),
         env: options.env().map_err(anyhow::Error::msg)?,
         disk_mib: options.disk_mib,
     })?;
@@ -209,7 +210,7 @@ fn conclude(
         version: results.version,
         started_unix_ms,
         machine: machine::facts(),
-        options: facts(context.options),
+        options: facts(context.options, context.seed),
         members: results.members,
         history: &history,
         load_until: results.load_until,
@@ -279,7 +280,7 @@ fn conclude(
     })
 }
 
-fn facts(options: &Options) -> Vec<(String, String)> {
+fn facts(options: &Options, seed: u64) -> Vec<(String, String)> {
     let mut facts = vec![
         ("fault injection".to_owned(), format!("{} s", options.seconds)),
         ("workload".to_owned(), options.workload.clone()),
@@ -288,6 +289,7 @@ fn facts(options: &Options) -> Vec<(String, String)> {
             options.only.clone().unwrap_or_else(|| "all".into()),
         ),
         ("clients".to_owned(), options.clients.to_string()),
+        ("watchers".to_owned(), options.watchers.to_string()),
         (
             "target operations per second".to_owned(),
             options.rate.to_string(),
@@ -296,7 +298,10 @@ fn facts(options: &Options) -> Vec<(String, String)> {
     if options.endpoints.is_empty() {
         facts.push(("members".to_owned(), options.nodes.to_string()));
         facts.push(("disk per member".to_owned(), format!("{} MiB", options.disk_mib)));
-        facts.push(("member options".to_owned(), options.kvd_option.join(" ")));
+        facts.push((
+            "member options".to_owned(),
+            options.member_options(seed).join(" "),
+        ));
         facts.push(("member environment".to_owned(), options.kvd_env.join(" ")));
     } else {
         facts.push(("endpoints".to_owned(), options.endpoints.join(",")))

@@ -1,6 +1,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 use super::pick;
 use crate::nemesis::{FaultGroup, FaultKind};
@@ -44,10 +46,14 @@ pub struct Options {
     /// Number of clients
     #[arg(long, default_value_t = 24, value_name = "N")]
     pub clients: usize,
+    /// Number of clients that watch the keys of the workloads
+    #[arg(long, default_value_t = 4, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    pub watchers: u8,
     /// kvd binary [default: kvd in the directory of this program]
     #[arg(long, value_name = "PATH")]
     pub kvd: Option<PathBuf>,
-    /// Options of every member; replaces the defaults, which make segments small and snapshots frequent
+    /// Options of every member; replaces the defaults, which make segments small and snapshots frequent. The seed chooses
+    /// the missing options for the history and for watches
     #[arg(long, value_name = "OPTION", allow_hyphen_values = true, default_values = SNAPSHOTS)]
     pub kvd_option: Vec<String>,
     /// Use TLS with client certificates on all ports
@@ -87,6 +93,16 @@ pub fn kvd(given: Option<&PathBuf>) -> PathBuf {
     given.cloned().unwrap_or_else(default)
 }
 
+/// Adds the option `name` unless `options` has it.
+fn set_default(options: &mut Vec<String>, name: &str, value: &str) {
+    if !options
+        .iter()
+        .any(|option| option.split('=').next() == Some(name))
+    {
+        options.push(format!("{name}={value}"));
+    }
+}
+
 impl Options {
     /// The fault kinds of a run with this seed.
     ///
@@ -120,6 +136,25 @@ impl Options {
         ))
     }
 
+    /// Options of the members in a run with this seed.
+    pub fn member_options(&self, seed: u64) -> Vec<String> {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut options = self.kvd_option.clone();
+        // With `auto`, the first watch switches the history on.
+        let history = if rng.random_ratio(1, 4) { "off" } else { "auto" };
+        set_default(&mut options, "--history", history);
+        set_default(&mut options, "--watch-progress-notify-interval", "200ms");
+        // Small limits, so that watches read the history and meet compactions, and gc has work. Without a history, watches need
+        // the default cache.
+        if !options.iter().any(|option| option == "--history=off") {
+            let history_bytes = ["8MiB", "16MiB", "32MiB", "64MiB"][rng.random_range(0..4)];
+            set_default(&mut options, "--history-bytes-max", history_bytes);
+            let cache_bytes = ["0", "64KiB", "1MiB", "32MiB"][rng.random_range(0..4)];
+            set_default(&mut options, "--watch-cache-bytes", cache_bytes);
+        }
+        options
+    }
+
     /// Environment variables of the members.
     ///
     /// Errors: one without `=`.
@@ -134,8 +169,8 @@ impl Options {
     /// Command line that repeats the run with `seed`.
     pub fn command(&self, seed: u64) -> String {
         let mut words = vec![format!(
-            "nezha-jepsen run --seconds {} --seed {seed} --workload {} --rate {} --clients {}",
-            self.seconds, self.workload, self.rate, self.clients
+            "nezha-jepsen run --seconds {} --seed {seed} --workload {} --rate {} --clients {} --watchers {}",
+            self.seconds, self.workload, self.rate, self.clients, self.watchers
         )];
         if let Some(only) = &self.only {
             words.push(format!("--only {only}"));
@@ -220,6 +255,32 @@ mod tests {
         assert_eq!((kinds.len(), kinds.last()), (3, Some(&FaultKind::Gc)));
         assert_eq!(kinds, options.kinds(7).unwrap());
         assert_eq!(again.env().unwrap(), [("A".to_owned(), "b".to_owned())]);
+    }
+
+    #[test]
+    fn the_seed_chooses_the_history_unless_an_option_does() {
+        let is_off = |seed: &u64| {
+            parse(&[])
+                .member_options(*seed)
+                .contains(&"--history=off".to_owned())
+        };
+        assert!((10..40).contains(&(0..100).filter(is_off).count()));
+        for seed in 0..100 {
+            let options = parse(&["--kvd-option=--history=on"]).member_options(seed);
+            let names: Vec<&str> = options
+                .iter()
+                .filter_map(|option| option.split('=').next())
+                .collect();
+            assert_eq!(options[0], "--history=on");
+            assert_eq!(
+                names[1..],
+                [
+                    "--watch-progress-notify-interval",
+                    "--history-bytes-max",
+                    "--watch-cache-bytes"
+                ]
+            );
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use tokio::runtime::Handle;
 use super::converge::{self, BOUND};
 use super::load::{self, Load};
 use super::replicas::{self, Replicas};
+use super::watchers::Watchers;
 use super::{RunContext, finals};
 use crate::cluster::tls;
 use crate::nemesis::{Api, Executor, TargetCluster};
@@ -69,6 +70,7 @@ pub fn play<V: TargetCluster, A: Api>(
         dialer: tls::dialer(),
     };
     let load = Load::start(runtime, &plan, recorder)?;
+    let watchers = Watchers::start(runtime, &plan, context.options.watchers.into(), recorder)?;
     let progress = console.progress(recorder.clone());
     let say = {
         let (recorder, console) = (recorder.clone(), console.clone());
@@ -102,6 +104,12 @@ pub fn play<V: TargetCluster, A: Api>(
     }
     results.load_until = recorder.now();
     drop(progress);
+    match runtime.block_on(watchers.stop()) {
+        Ok(stalled) => results
+            .findings
+            .extend(stalled.into_iter().map(|text| finding("liveness", text))),
+        Err(error) => results.harness_failures.push(format!("{error:#}")),
+    }
     let names = nemesis.cluster().names();
     let endpoints = nemesis.cluster().endpoints();
     let members: Vec<(String, String)> = nemesis

@@ -12,6 +12,8 @@ const OK_MIN: u64 = 1000;
 const CALM_PERCENT_MIN: u64 = 95;
 /// Minimum percentage of successful operations in the whole run.
 const PERCENT_MIN: u64 = 20;
+/// Minimum number of events that the watches have received.
+const EVENTS_MIN: u64 = 100;
 
 /// The requirements of a run and how often each was met. `done` counts the injected faults by kind; `calm_until` is the end
 /// of the phase without faults.
@@ -37,6 +39,7 @@ pub fn requirements(
             PERCENT_MIN,
             percent(operations),
         ),
+        requirement("watch events", EVENTS_MIN, history.watch_events() as u64),
     ];
     for kind in FaultKind::all() {
         if schedule.faults.iter().any(|planned| planned.kind == kind) {
@@ -76,7 +79,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use nezha_checker::history::{Call, Response};
+    use nezha_checker::history::{Call, Event, Response, Update, Watch};
 
     fn read(ended: u64, ok: bool) -> Operation {
         Operation {
@@ -99,11 +102,26 @@ mod tests {
     }
 
     fn history(ok: u64, failed: u64) -> History {
+        let event = Event {
+            key: "k".into(),
+            revision: 2,
+            put: None,
+            previous: None,
+        };
+        let update = Update {
+            received: 1,
+            revision: 2,
+            events: vec![event; ok as usize / 10],
+        };
         let ok = (1..=ok).map(|at| read(at, true));
         History {
             operations: ok
                 .chain((1..=failed).map(|at| read(1_000_000 + at, false)))
                 .collect(),
+            watches: vec![Watch {
+                updates: vec![update],
+                ..Watch::default()
+            }],
             faults: Vec::new(),
         }
     }
@@ -115,14 +133,17 @@ mod tests {
     }
 
     #[test]
-    fn a_run_needs_operations_success_and_every_planned_kind() {
-        assert_eq!(met(&history(1000, 0), &[("kill", 1)]), [true, true, true, true]);
-        assert!(!met(&history(999, 0), &[("kill", 1)])[0]);
-        assert!(!met(&history(1000, 0), &[("pause", 1)])[3]);
+    fn a_run_needs_operations_success_events_and_every_planned_kind() {
+        assert_eq!(met(&history(1000, 0), &[("kill", 1)]), [true; 5]);
+        assert_eq!(
+            met(&history(999, 0), &[("kill", 1)]),
+            [false, true, true, false, true]
+        );
+        assert!(!met(&history(1000, 0), &[("pause", 1)])[4]);
         assert_eq!(
             met(&history(1000, 9000), &[("kill", 1)]),
-            [true, true, false, true]
+            [true, true, false, true, true]
         );
-        assert_eq!(met(&history(0, 0), &[]), [false, false, false, false]);
+        assert_eq!(met(&history(0, 0), &[]), [false; 5]);
     }
 }

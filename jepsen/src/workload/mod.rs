@@ -18,6 +18,7 @@ mod scan;
 mod set;
 pub(crate) mod txn;
 pub mod value;
+mod watcher;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,7 @@ pub use client::{Client, Collector, Parts};
 pub use lease::Lease;
 pub use recorder::{Counts, Recorder};
 pub use scan::Scan;
+pub use watcher::Watcher;
 
 /// A workload.
 pub trait Workload: Send + Sync {

@@ -1,15 +1,16 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use nezha_checker::history::{Call, Fault, History, Operation, Outcome};
+use nezha_checker::history::{Call, Fault, History, Operation, Outcome, Watch};
 use parking_lot::{Mutex, MutexGuard};
 
-/// Records operations and faults with one clock, in the order of invocation.
+/// Records operations, watches and faults with one clock, in the order of invocation.
 pub struct Recorder {
     started: Instant,
     next_process: AtomicU64,
     counts: Counts,
     operations: Mutex<Vec<Operation>>,
+    watches: Mutex<Vec<Watch>>,
     faults: Mutex<Vec<Fault>>,
 }
 
@@ -36,6 +37,7 @@ impl Default for Recorder {
             next_process: AtomicU64::new(0),
             counts: Counts::default(),
             operations: Mutex::default(),
+            watches: Mutex::default(),
             faults: Mutex::default(),
         }
     }
@@ -86,6 +88,13 @@ impl Recorder {
         operation.outcome = outcome;
     }
 
+    /// Records a watch that has ended.
+    pub fn watch(&self, watch: Watch) {
+        let mut watches = self.watches.lock();
+        let position = watches.partition_point(|other| other.invoked <= watch.invoked);
+        watches.insert(position, watch);
+    }
+
     /// Counts of completed operations.
     pub fn counts(&self) -> &Counts {
         &self.counts
@@ -122,6 +131,7 @@ impl Recorder {
         faults.sort_by_key(|fault| fault.began);
         History {
             operations: self.operations().clone(),
+            watches: self.watches.lock().clone(),
             faults,
         }
     }

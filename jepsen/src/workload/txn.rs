@@ -142,7 +142,8 @@ fn response(response: TxnResponse) -> Response {
     }
 }
 
-fn pair(pair: &KeyValue) -> Found {
+/// Converts a key of a response.
+pub(super) fn pair(pair: &KeyValue) -> Found {
     Found {
         value: value::identify(&pair.value),
         stamp: Some(Stamp {

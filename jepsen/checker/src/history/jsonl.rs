@@ -1,9 +1,10 @@
 //! History format of this harness: one JSON document per line. The first line contains format, version, seed and facts about the
-//! run. The other lines are operations and faults in any order.
+//! run. The other lines are operations, watches and faults in any order.
 //!
 //! ```text
 //! {"format":"nezha-jepsen-history","version":1,"seed":7,"run":{"nodes":3}}
 //! {"operation":{"process":0,"invoked":1200,"ended":5300,"call":{"f":"read","key":"r1"},"outcome":{...}}}
+//! {"watch":{"invoked":800,"start":"r","end":"s","start_revision":0,"updates":[...],...}}
 //! {"fault":{"kind":"kill","members":["n1"],"detail":"SIGKILL","began":900,"ended":null}}
 //! ```
 
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::error::ReadError;
-use super::{Fault, History, Operation};
+use super::{Fault, History, Operation, Watch};
 
 /// Name of the format in the first line.
 pub const FORMAT: &str = "nezha-jepsen-history";
@@ -51,6 +52,7 @@ impl Header {
 #[serde(rename_all = "kebab-case")]
 enum LineRef<'a> {
     Operation(&'a Operation),
+    Watch(&'a Watch),
     Fault(&'a Fault),
 }
 
@@ -58,6 +60,7 @@ enum LineRef<'a> {
 #[serde(rename_all = "kebab-case")]
 enum Line {
     Operation(Operation),
+    Watch(Watch),
     Fault(Fault),
 }
 
@@ -84,6 +87,11 @@ impl Writer {
     /// Appends an operation.
     pub fn operation(&self, operation: &Operation) -> io::Result<()> {
         self.line(&LineRef::Operation(operation))
+    }
+
+    /// Appends a watch.
+    pub fn watch(&self, watch: &Watch) -> io::Result<()> {
+        self.line(&LineRef::Watch(watch))
     }
 
     /// Appends a fault.
@@ -126,6 +134,7 @@ pub fn parse(text: &str) -> Result<(Header, History), ReadError> {
         };
         match serde_json::from_str(line).map_err(|error| ReadError::line(number, &error))? {
             Line::Operation(operation) => history.operations.push(operation),
+            Line::Watch(watch) => history.watches.push(watch),
             Line::Fault(fault) => history.faults.push(fault),
         }
     }
@@ -152,10 +161,11 @@ fn header(line: &str) -> Result<Header, ReadError> {
 }
 
 impl History {
-    /// Sorts operations by invocation and faults by their start.
+    /// Sorts operations and watches by invocation and faults by their start.
     pub fn sort(&mut self) {
         self.operations
             .sort_by_key(|operation| (operation.invoked, operation.ended.unwrap_or(u64::MAX)));
+        self.watches.sort_by_key(|watch| watch.invoked);
         self.faults.sort_by_key(|fault| (fault.began, fault.ended));
     }
 }

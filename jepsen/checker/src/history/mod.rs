@@ -1,4 +1,4 @@
-//! History of a run: client operations with their results, and injected faults.
+//! History of a run: client operations with their results, watches, and injected faults.
 //!
 //! Workloads record it, readers convert other formats into it, checkers and reports use it. Times are nanoseconds since the start
 //! of the run, on one monotonic clock.
@@ -11,16 +11,20 @@ mod events;
 pub mod jsonl;
 pub mod logs;
 pub mod read;
+mod watch;
 
 pub use error::ReadError;
+pub use watch::{Canceled, Event, Filter, Update, Watch};
 
 use serde::{Deserialize, Serialize};
 
-/// History of a run: operations in the order of invocation, faults in the order of their start.
+/// History of a run: operations and watches in the order of invocation, faults in the order of their start.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
     /// Client operations.
     pub operations: Vec<Operation>,
+    /// Watches with their updates.
+    pub watches: Vec<Watch>,
     /// Injected faults and unexpected exits.
     pub faults: Vec<Fault>,
 }
@@ -93,7 +97,7 @@ pub struct TxnKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LeaseStep {
-    /// Grants a lease, and writes the key with it.
+    /// Grants a lease, and writes the key with it. The name of the value starts with the key.
     Attach,
     /// Renews the lease.
     KeepAlive,

@@ -226,7 +226,7 @@ fn compare(
         };
         let history = History {
             operations,
-            faults: Vec::new(),
+            ..History::default()
         };
         let report = check(&history, &Options::default());
         if expected == Verdict::Violated && report.verdict() == Verdict::Linearizable && missed_max > 0 {

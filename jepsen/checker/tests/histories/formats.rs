@@ -2,7 +2,7 @@
 //! format of this harness and in EDN, and invalid files.
 
 use nezha_checker::history::jsonl::{self, Header, Writer};
-use nezha_checker::history::{Fault, edn, read};
+use nezha_checker::history::{Canceled, Event, Fault, Update, Watch, edn, read};
 use nezha_checker::{Options, Verdict, check};
 use serde_json::json;
 
@@ -25,6 +25,21 @@ fn json_format_keeps_the_whole_history() {
     let path = folder.path().join("history.jsonl");
     let mut history = simulate(&Shape::default(), 1).history;
     history.faults = vec![fault("kill", 5, None), fault("pause", 7, Some(9))];
+    let event = Event {
+        key: "k".to_owned(),
+        revision: 2,
+        put: None,
+        previous: None,
+    };
+    history.watches = vec![Watch {
+        updates: vec![Update {
+            received: 9,
+            revision: 2,
+            events: vec![event],
+        }],
+        canceled: Some(Canceled::Compacted),
+        ..Watch::default()
+    }];
     let run = json!({"nodes": 3}).as_object().unwrap().clone();
     let header = Header::new(7, run);
     let writer = Writer::create(&path, &header).unwrap();
@@ -53,6 +68,7 @@ fn json_format_keeps_the_whole_history() {
                 .for_each(|fault| writer.fault(fault).unwrap())
         });
     });
+    writer.watch(&history.watches[0]).unwrap();
     writer.flush().unwrap();
     let text = std::fs::read_to_string(&path).unwrap();
     let (read_header, _) = jsonl::parse(&text).unwrap();

@@ -426,7 +426,7 @@ impl Simulation {
         assert!(self.operations.is_sorted_by_key(|operation| operation.invoked));
         History {
             operations: self.operations.clone(),
-            faults: Vec::new(),
+            ..History::default()
         }
     }
 }
