@@ -12,6 +12,7 @@ REQUESTS = {
     "kv/deleterange": "DeleteRangeRequest",
     "kv/compaction": "CompactionRequest",
     "kv/txn": "TxnRequest",
+    "watch": "WatchRequest",
     "lease/grant": "LeaseGrantRequest",
     "lease/revoke": "LeaseRevokeRequest",
     "lease/keepalive": "LeaseKeepAliveRequest",
@@ -73,6 +74,22 @@ def time_to_live(lease):
 
 def maintenance(name, **body):
     return f"maintenance/{name}", body
+
+
+def create(key, end="", **options):
+    return {"create_request": {"key": key, "range_end": end, **options}}
+
+
+def cancel(watch_id):
+    return {"cancel_request": {"watch_id": watch_id}}
+
+
+def watch(*requests):
+    return "open", ("watch", requests)
+
+
+def steps(name, *calls):
+    return [(name, call) for call in calls]
 
 
 SERVER = [
@@ -287,6 +304,87 @@ LEASES = [
     ("after the expiry", time_to_live(6)),
 ]
 
+NEXT = ("next", "watch")
+PROGRESS = {"progress_request": {}}
+
+# No step causes responses of two watches, because their order is undefined.
+WATCHES = [
+    *steps("one key", watch(create("w")), NEXT, put("w", "1"), NEXT, put("wx"), put("w"), NEXT, delete("w"), NEXT),
+    *steps("prev_kv", watch(create("w", "x", prev_kv=True)), NEXT, put("w", "1"), NEXT, put("w", "2"), NEXT),
+    *steps("one response for a revision", txn(put("wz"), put("x"), delete("wx"), put("w", "3")), NEXT, delete("w", "x"), NEXT),
+    *steps("revoked lease", grant(5, 1000), txn(put("wb", lease=5), put("wa", lease=5)), NEXT, ("lease/revoke", {"ID": 5}), NEXT),
+    *steps("put and delete of a new key", txn(put("w", "4"), delete("w", "\0")), NEXT),
+    *steps("delete and put of a key", put("w", "5"), NEXT, txn(delete("w", "\0"), put("w", "6")), NEXT),
+    *steps("put and delete of a key", txn(put("w", "7"), delete("w", "\0")), NEXT),
+    *steps("large message in one chunk", put("w", "v" * 500_000), NEXT, delete("w"), NEXT),
+    *steps("NOPUT", watch(create("w", filters=["NOPUT"])), NEXT, put("w"), delete("w"), NEXT),
+    *steps("NODELETE", put("w"), watch(create("w", filters=["NODELETE"])), NEXT, delete("w"), put("w"), NEXT),
+    *steps("unknown filter", watch(create("w", filters=[9])), NEXT, put("w"), NEXT),
+    *steps("from a key on", watch(create("w", "\0", fragment=True)), NEXT, put("v"), put("\xff"), NEXT),
+    *steps("empty key", watch(create("")), NEXT, put("w"), put("\0"), NEXT),
+    *steps("empty key with an end", watch(create("", "\0")), NEXT, delete("\0"), NEXT),
+    *steps("empty range", watch(create("x", "w"), create("w", "w"), create("w")), NEXT, NEXT, NEXT),
+    *steps("ids", watch(create("a", watch_id=1), create("b"), create("w"), create("d", watch_id=-7)), *[NEXT] * 4, put("w"), NEXT),
+    *steps("duplicate id", watch(create("w", watch_id=3), create("x", watch_id=3)), NEXT, NEXT, put("x"), put("w"), NEXT),
+    *steps("cancel", watch(create("w"), create("x"), cancel(0)), NEXT, NEXT, NEXT, put("w"), put("x"), NEXT),
+    *steps("id of a canceled watch", watch(create("w", watch_id=3), cancel(3), create("x", watch_id=3)), NEXT, NEXT, NEXT),
+    *steps("cancel of an unknown id", watch(create("w"), cancel(9), create("x")), NEXT, NEXT),
+    *steps("empty request", watch({}, create("w")), NEXT),
+    *steps("progress request", watch(create("w"), PROGRESS), ("next two", "watch")),
+    *steps("progress_notify", watch(create("w", progress_notify=True)), NEXT),
+    *steps("current revision", put("w", "8"), watch(create("w", start_revision="now", prev_kv=True)), NEXT, NEXT),
+    *steps("future revision", watch(create("w", start_revision="now+2")), NEXT, put("w", "9"), put("w", "10"), NEXT),
+    *steps("past event", put("x"), watch(create("w", start_revision="now-1")), NEXT, NEXT),
+    *steps("before the compaction", put("w", "11"), ("kv/compaction", {"revision": "now", "physical": True})),
+    *steps("compacted revision", watch(create("w", start_revision="now-1")), NEXT, NEXT),
+    *steps("oldest revision", watch(create("w", start_revision="now", prev_kv=True)), NEXT, NEXT),
+    *steps("negative revision", watch(create("w", start_revision=-1)), NEXT),
+]
+
+OBSERVED = ("next", "election/observe")
+# The key of a caller ends with its lease id in hexadecimal.
+LEADER = {"name": "e", "key": "e/1a", "lease": 26}
+
+
+def lock(lease, name="l"):
+    return {"name": name, "lease": lease}
+
+
+def campaign(lease, value):
+    return {"name": "e", "lease": lease, "value": value}
+
+
+# The watch shows when a waiting call has written its key.
+LOCKS = [
+    *steps("for the locks", grant(26, 1000), grant(27, 2000), grant(28, 3000), watch(create("l/", "l0")), NEXT),
+    *steps("free", ("lock/lock", lock(26)), NEXT),
+    *steps("waits", ("open", ("lock/lock", [lock(28)])), NEXT),
+    *steps("disconnect deletes the key", ("close", "lock/lock"), NEXT),
+    *steps("waits", ("open", ("lock/lock", [lock(27)])), NEXT),
+    *steps("unlock", ("lock/unlock", {"key": "l/1a"}), NEXT, ("next", "lock/lock")),
+    *steps("absent key", ("lock/unlock", {"key": "l/1a"})),
+    *steps("waits", ("open", ("lock/lock", [lock(28)])), NEXT),
+    *steps("lease of the owner ends", ("lease/revoke", {"ID": 27}), NEXT, ("next", "lock/lock")),
+    *steps("waits", grant(27, 2000), ("open", ("lock/lock", [lock(27)])), NEXT),
+    *steps("lease of the waiter ends", ("lease/revoke", {"ID": 27}), NEXT, ("lock/unlock", {"key": "l/1c"}), NEXT),
+    *steps("error: lease of the waiter has ended", ("next", "lock/lock")),
+    *steps("error: unknown lease", ("lock/lock", lock(404)), ("election/campaign", campaign(404, "1"))),
+    *steps("error: empty key", ("lock/unlock", {})),
+    *steps("empty name", ("lock/lock", lock(26, ""))),
+    *steps("error: no leader", ("election/leader", {"name": "e"})),
+    *steps("error: no leader key", ("election/proclaim", {"value": "1"}), ("election/resign", {})),
+    *steps("first", watch(create("e/", "e0")), NEXT, ("election/campaign", campaign(26, "1")), NEXT),
+    *steps("first", ("election/leader", {"name": "e"}), ("open", ("election/observe", [{"name": "e"}])), OBSERVED),
+    *steps("error: wrong revision", ("election/proclaim", {"leader": LEADER | {"rev": "now-1"}, "value": "2"})),
+    *steps("wrong revision", ("election/resign", {"leader": LEADER | {"rev": "now-1"}})),
+    *steps("new value", ("election/proclaim", {"leader": LEADER | {"rev": "now"}, "value": "2"}), NEXT, OBSERVED),
+    *steps("repeated campaign", ("election/campaign", campaign(26, "3")), NEXT, OBSERVED),
+    *steps("waits", ("open", ("election/campaign", [campaign(28, "4")])), NEXT, ("election/leader", {"name": "e"})),
+    *steps("resign", ("election/resign", {"leader": LEADER | {"rev": "now-3"}}), NEXT, ("next", "election/campaign"), OBSERVED),
+    *steps("error: after the resignation", ("election/proclaim", {"leader": LEADER | {"rev": "now-4"}, "value": "5"})),
+    *steps("after the locks", get(*ALL), ("lease/revoke", {"ID": 26}), ("lease/revoke", {"ID": 28})),
+]
+
 NOSPACE = {"memberID": 4, "alarm": "NOSPACE"}
 CORRUPT = {"memberID": 5, "alarm": "CORRUPT"}
 
@@ -342,14 +440,20 @@ GATEWAY = [
     ("old path", ("kv/lease/revoke", {"ID": 404})),
     ("unknown path", ("kv/unknown", {})),
     ("GET instead of POST", ("kv/range", None)),
-    # Neither call changes a key, so that both stores stay equal.
+]
+
+# The revisions of the two stores differ after some of these calls.
+LAST = [
+    *steps("first lock", grant(26, 1000), ("lock/lock", lock(26))),
+    ("repeated lock", ("lock/lock", lock(26))),
     ("large request", txn(put("a", "v" * (3 << 19)), compare=[when("a", "VERSION", "LESS", 0)])),
     ("long key", put("k" * 9000)),
     ("33 levels", functools.reduce(lambda inner, _: txn(inner), range(32), txn())),
 ]
 
-# Named calls. The path `sleep` only waits for a number of seconds.
-FIXED = KEYS + TRANSACTIONS + DUPLICATES + COMPARES + SERVER + LEASES + ALARMS + GATEWAY
+# Named calls. The path `sleep` only waits for a number of seconds. `open`, `next` and `close` are methods of `Gateway`.
+# `next two` reads two messages in any order: the progress notification of etcd may overtake `created`.
+FIXED = KEYS + TRANSACTIONS + DUPLICATES + COMPARES + SERVER + LEASES + WATCHES + LOCKS + ALARMS + GATEWAY + LAST
 
 # Calls that end the process of etcd 3.5.16. Only Nezha receives them.
 CRASHES = [
@@ -385,7 +489,7 @@ def settings(message, body):
     for field, value in body.items():
         kind = MESSAGES[message][field]
         for each in value if isinstance(value, list) else [value]:
-            if each:
+            if each or each == {}:
                 yield f"{message}.{field}"
             if kind in ENUMS:
                 yield f"{kind}.{each}"
@@ -399,6 +503,8 @@ def never_set(calls):
     wanted = {*requests, *(f"{name}.{field}" for name in requests for field in MESSAGES[name])}
     wanted |= {f"{enum}.{value}" for enum, values in ENUMS.items() for value in values}
     for _, (path, body) in calls:
-        if path in REQUESTS and isinstance(body, dict):
-            wanted -= set(settings(REQUESTS[path], body))
+        path, requests = body if path == "open" else (path, [body])
+        for request in requests:
+            if path in REQUESTS and isinstance(request, dict):
+                wanted -= set(settings(REQUESTS[path], request))
     return sorted(wanted)

@@ -3,6 +3,7 @@
 
 Starts one node of each. Sends fixed calls, which use every field of every request, and then random calls. If the responses to
 random calls differ, the script searches for the shortest sequence of calls that shows the difference, and prints it.
+Finally, random watches must deliver the same events during further random calls.
 differences.py lists the differences that are allowed.
 """
 
@@ -17,9 +18,12 @@ from calls import CRASHES, FIXED, never_set
 from differences import Comparison, table
 from sequences import Generator, replay, shortest
 from servers import ROOT, Etcd, Nezha, call_all, clusters, find_etcd, start
+from watches import compare_watches
 
 # Further differences are usually consequences of the first ones.
 PRINTED = 5
+# Number of --calls for each round of random watches.
+CALLS_PER_ROUND = 200
 
 
 def describe(call, body, responses, fields):
@@ -28,6 +32,10 @@ def describe(call, body, responses, fields):
     messages = {"request": body, "etcd": responses[0], "Nezha": responses[1]}
     lines = [f"  {name:<8}{json.dumps(message)[:1500]}" for name, message in messages.items()]
     return "\n".join([f"{call} differs in {', '.join(names)}", *lines])
+
+
+def is_created(message):
+    return "created" in message.get("result", {})
 
 
 def run_fixed(servers, against_itself):
@@ -40,11 +48,28 @@ def run_fixed(servers, against_itself):
         if fields := comparison.differing(call, *responses):
             problems.append(describe(call, body, responses, fields))
 
-    for name, (path, body) in FIXED:
+    def step(name, path, body):
         if path == "sleep":
             time.sleep(body)
+        elif path == "open":
+            for server in servers:
+                server.open(*body)
+        elif path == "close":
+            for server in servers:
+                server.close(body)
+        elif path == "next":
+            check(name, body, path, [server.next(body) for server in servers])
+        elif path == "next two":
+            check(name, body, path, [sorted((server.next(body) for _ in range(2)), key=is_created) for server in servers])
         else:
             check(name, path, body, call_all(servers, path, body))
+
+    for name, call in FIXED:
+        try:
+            step(name, *call)
+        except clusters.Failed as failure:
+            # Further steps would also wait for messages that do not arrive.
+            return [f"{name}: {failure}", *problems]
     if not against_itself:
         if table() not in (ROOT / "docs/etcd.md").read_text():
             problems.append("docs/etcd.md does not contain the table of differences; --table prints it")
@@ -95,12 +120,14 @@ def run(options):
             generator = Generator(options.seed)
             calls = [generator.draw() for _ in range(options.calls)]
         found = run_sequence(servers, calls, options.against_itself)
-    print(f"{len(calls)} {'calls' if options.replay else f'random calls, --seed {options.seed}'}: ", end="")
-    if found:
-        calls, difference = found
-        print(f"{difference}\nCalls that show it, for --replay:", *map(json.dumps, calls), sep="\n")
-    else:
-        print("no difference")
+        print(f"{len(calls)} {'calls' if options.replay else f'random calls, --seed {options.seed}'}: ", end="")
+        if found:
+            calls, difference = found
+            print(f"{difference}\nCalls that show it, for --replay:", *map(json.dumps, calls), sep="\n")
+        else:
+            print("no difference", flush=True)
+        if not (found or options.replay):
+            print(compare_watches(servers, generator, max(1, options.calls // CALLS_PER_ROUND)))
     return bool(problems or found)
 
 

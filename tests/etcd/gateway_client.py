@@ -2,16 +2,18 @@
 """Uses Nezha as a program for etcd does, with the client etcd3gw from PyPI, which calls the JSON gateway.
 
 Concurrent workers increment one counter with compare-and-swap: no increment may be lost. Keys of a lease must exist until the
-lease expires, and be deleted soon after.
+lease expires, and be deleted soon after. A watch must deliver past and new events, and a lock must have one owner at a time.
 """
 
 import argparse
 import concurrent.futures
+import itertools
 import subprocess
 import sys
+import threading
 import time
 
-from servers import ROOT, Nezha, start
+from servers import ROOT, TIMEOUT, Nezha, start
 
 PACKAGE = "etcd3gw==2.8.0"
 WORKERS, INCREMENTS = 8, 50
@@ -71,6 +73,26 @@ def expire(connect):
     return text, seconds >= TTL and found == ([b"1"], [b"renewed"], -1)
 
 
+def watch(connect):
+    """Watches the key of a lock, from before its first owner on. Returns a description of the result, and whether it is right."""
+    client = connect()
+    first, second = client.lock("job"), client.lock("job")
+    start = int(client.status()["header"]["revision"]) + 1
+    acquired = [first.acquire(), second.acquire()]
+    events, cancel = client.watch(first.key, start_revision=start)
+    # The iterator has no timeout.
+    timer = threading.Timer(TIMEOUT, cancel)
+    timer.start()
+    try:
+        acquired += [first.release(), second.acquire()]
+        owners = [event["kv"].get("value", b"").decode() for event in itertools.islice(events, 3)]
+    finally:
+        timer.cancel()
+        cancel()
+    text = f"calls of two locks returned {acquired}, watch saw the owners {owners}"
+    return text, acquired == [True, False, True, True] and owners == [first.uuid, "", second.uuid]
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kvd", default=ROOT / "target/release/kvd", help="program of Nezha [default: %(default)s]")
@@ -80,7 +102,7 @@ def main():
 
     with start((Nezha, options.kvd)) as [server]:
         host, port = server.endpoint(0).split(":")
-        results = [check(lambda: etcd3gw.client(host, int(port), timeout=10)) for check in (count, expire)]
+        results = [check(lambda: etcd3gw.client(host, int(port), timeout=10)) for check in (count, expire, watch)]
     for text, right in results:
         print(text if right else f"WRONG: {text}")
     return int(not all(right for _, right in results))

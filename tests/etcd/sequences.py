@@ -4,7 +4,7 @@ import json
 import random
 import re
 
-from calls import ALL, RESULTS, SORT_ORDERS, SORT_TARGETS, TARGETS, delete, get, grant, put, time_to_live, txn, when
+from calls import ALL, RESULTS, SORT_ORDERS, SORT_TARGETS, TARGETS, create, delete, get, grant, put, time_to_live, txn, when
 from differences import Comparison
 from servers import PAST, call_all
 
@@ -14,6 +14,8 @@ VALUES = ("", "1", "2", "3")
 LEASES = {1: 10_000, 2: 20_000, 3: 30_000}
 # Nested transactions below a transaction.
 DEPTH = 2
+# Distance of the compacted revision when random watches start. None starts exactly there: see differences.py.
+COMPACTED = 15
 
 
 class Generator:
@@ -82,6 +84,13 @@ class Generator:
         kinds = [self.put, self.put, self.get, self.delete] + [lambda: self.nested(depth - 1)] * min(depth, 1) * 2
         success, failure = ([self.random.choice(kinds)() for _ in range(self.random.randrange(4))] for _ in range(2))
         return txn(*success, compare=[self.compare() for _ in range(self.random.randrange(3))], failure=failure)
+
+    def watch(self):
+        key, end = self.keys(0.3)
+        start = self.random.choice([distance for distance in range(-PAST, 5) if distance != -COMPACTED])
+        options = self.some(0.5, prev_kv=True, start_revision=f"now{start:+}")
+        options |= self.some(0.3, filters=[self.random.choice(["NOPUT", "NODELETE"])])
+        return create(key, end, **options)
 
     def lease(self):
         lease = self.random.choice(list(LEASES))

@@ -1,12 +1,14 @@
-"""Servers of one node, etcd or Nezha, that tests use through the JSON gateway."""
+"""Clusters of etcd or Nezha that tests use through the JSON gateway."""
 
 import base64
 import contextlib
 import http.client
+import itertools
 import json
 import os
 import pathlib
 import re
+import socket
 import sys
 import tempfile
 import time
@@ -22,26 +24,56 @@ GO = {"GO111MODULE": "off", "GOPATH": str(GOPATH), "GOCACHE": str(ROOT / "target
 # File system in memory, for the data of servers. Without it, the default directory for temporary files.
 MEMORY = "/dev/shm" if os.path.isdir("/dev/shm") else None
 # Fields of type bytes in requests. Calls contain them as text with one character per byte.
-BYTES = {"key", "range_end", "value"}
+BYTES = {"key", "range_end", "value", "name"}
 # Numbers in requests that depend on earlier responses of the same server, such as now-2: see `Gateway.known`.
 RELATIVE = re.compile(r"(now|member|lease)([+-]\d+)?")
-REVISIONS = {"revision", "create_revision", "mod_revision"}
+REVISIONS = {"revision", "create_revision", "mod_revision", "compact_revision"}
 # Number of revisions by which random calls may reach back.
 PAST = 20
+# Seconds after which a test stops waiting for a server or a client.
+TIMEOUT = 60
+
+
+class Stream:
+    """A call on its own HTTP/1.1 connection, for responses that arrive later or in several messages."""
+
+    def __init__(self, port, path, text):
+        self.socket = socket.create_connection(("127.0.0.1", port), TIMEOUT)
+        # Without `close`, etcd discards the requests that it has not read before its first response.
+        head = f"POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {len(text)}\r\n\r\n"
+        self.socket.sendall((head + text).encode())
+        self.response = http.client.HTTPResponse(self.socket)
+
+    def next(self):
+        """Returns the next chunk, or the whole body if it has no chunks. Clients decode each chunk as one message."""
+        self.response.begin()
+        if not self.response.chunked:
+            return self.response.read()
+        file = self.response.fp
+        chunk = file.read(int(file.readline(), 16) + len("\r\n"))
+        # etcd may send the line break after a message as a separate chunk.
+        return self.next() if chunk == b"\n\r\n" else chunk
+
+    def close(self):
+        self.response.close()
+        self.socket.close()
 
 
 class Gateway:
-    """Sends calls to the JSON gateway of a cluster with one node. A call is a path and a body.
+    """Sends calls to the JSON gateway of one member. A call is a path and a body.
 
     Paths are relative to /v3/. A body is a message, the text of one, or None for a GET request.
     """
 
-    def __init__(self, program, directory):
-        super().__init__(program, None, directory, node_count=1)
+    def __init__(self, program, directory, node_count=1):
+        super().__init__(program, None, directory, node_count)
+        self.node = 0
         self.connection = http.client.HTTPConnection(self.endpoint(0), timeout=30)
+        self.streams = {}
 
     def stop(self):
-        self.connection.close()
+        for connection in (self.connection, *self.streams.values()):
+            connection.close()
         super().stop()
 
     def wait_ready(self, wait=30):
@@ -49,12 +81,27 @@ class Gateway:
         self.base = 0
         # Current revision, id of the member, and the last lease id in a response.
         self.known = {"now": 1, "member": 0, "lease": 0}
+        for node in self.nodes:
+            self.use(node, wait)
+
+    def use(self, node, wait=30):
+        """Sends further calls to this member. Waits until it is healthy, which requires a leader."""
+        self.connection.close()
+        self.node, self.connection = node, http.client.HTTPConnection(self.endpoint(node), timeout=30)
         end = time.monotonic() + wait
         while self.call("/health", None).get("health") != "true":
-            self.check_running()
-            if time.monotonic() > end:
-                raise clusters.Failed(f"{self.store} is not ready after {wait} s\n{self.log_tails()}")
+            if self.processes[node].poll() is not None or time.monotonic() > end:
+                raise clusters.Failed(f"{self.store}: n{node + 1} has ended or is not ready after {wait} s\n{self.log_tails()}")
             time.sleep(0.05)
+
+    def leader(self):
+        """Returns the index of the leader. All members must run."""
+        for node in itertools.islice(itertools.cycle(self.nodes), 100):
+            self.use(node)
+            status = self.call("maintenance/status", {})
+            if status.get("leader") == status["header"]["member_id"]:
+                return node
+        raise clusters.Failed(f"{self.store} has no leader\n{self.log_tails()}")
 
     def call(self, path, body):
         self.send(path, body)
@@ -102,6 +149,25 @@ class Gateway:
         self.known["lease"] = int(message.get("ID", self.known["lease"]))
         return {"http_status": response.status, **message}
 
+    def open(self, path, requests):
+        """Starts a call with several requests in the background. Disconnects the previous such call with this path."""
+        self.close(path)
+        text = "".join(json.dumps(self.encoded(request)) for request in requests)
+        self.streams[path] = Stream(self.client_ports[self.node], path, text)
+
+    def close(self, path):
+        if path in self.streams:
+            self.streams.pop(path).close()
+
+    def next(self, path):
+        """Returns the next message of the call that `open` has started, with the HTTP status as `http_status`."""
+        stream = self.streams[path]
+        try:
+            message = json.loads(stream.next(), object_hook=self.rebased)
+        except (OSError, ValueError, http.client.HTTPException) as error:
+            raise clusters.Failed(f"{self.store}: no next message of {path}: {error!r}\n{self.log_tails()}") from None
+        return {"http_status": stream.response.status, **message}
+
     def rebased(self, message):
         if self.base:
             message |= {name: str(int(message[name]) - self.base) for name in REVISIONS & message.keys()}
@@ -132,9 +198,12 @@ class Nezha(Gateway, clusters.Nezha):
 
 @contextlib.contextmanager
 def start(*kinds):
-    """Starts a server of each class with its program, and stops them at the end. Keeps the data in memory if possible."""
+    """Starts a cluster for each class, program and optional number of nodes, and stops them at the end.
+
+    Keeps the data in memory if possible.
+    """
     with tempfile.TemporaryDirectory(dir=MEMORY) as directory, contextlib.ExitStack() as stack:
-        yield [stack.enter_context(kind(program, f"{directory}/{n}")) for n, (kind, program) in enumerate(kinds)]
+        yield [stack.enter_context(kind(program, f"{directory}/{n}", *more)) for n, (kind, program, *more) in enumerate(kinds)]
 
 
 def find_etcd():

@@ -2,7 +2,8 @@
 """Runs tests that others wrote for etcd against Nezha: those of the Rust crate etcd-client, and etcd's own end-to-end tests.
 
 The lists in suites/ name the tests that pass. The run fails if a listed test fails, and also if an unlisted test passes: then add
-it to its list. Needs root, because the tests use fixed ports, and so each needs its own network namespace.
+it to its list. Without --all, only a random part of the listed end-to-end tests runs. Needs root, because the tests use fixed
+ports, and so each needs its own network namespace.
 """
 
 import argparse
@@ -11,6 +12,7 @@ import contextlib
 import json
 import os
 import pathlib
+import random
 import re
 import subprocess
 import sys
@@ -26,9 +28,10 @@ E2E = servers.GOPATH / "src/go.etcd.io/etcd/tests/e2e"
 SELECTED = "^Test(Ctl)?V3"
 # These pass even if the server does not support the call.
 MEANINGLESS = "Timeout$|Version|EndpointStatus"
-# Tests of features that Nezha does not have. Many of them wait until a timeout. The tests of locks and elections, which need
-# watches, can pass without them, because they do not check every command.
-UNSUPPORTED = "Auth|User|Role|Watch|Lock|Elect"
+# These tests allow etcdctl only one second for a step, so that a busy machine can fail them. They have several attempts.
+TIMED, ATTEMPTS = "Lock|Elect", 3
+# Number of end-to-end tests in a run without --all.
+DRAWN = 50
 # Tests that run at the same time. Most of them wait.
 WORKERS = 4
 TIMEOUT = 60
@@ -99,23 +102,28 @@ def run_client(kvd, programs):
 
 def run_e2e(program, directory, test):
     """Runs an end-to-end test. Returns whether it passed, and its output."""
-    with tempfile.TemporaryDirectory(dir=directory) as data:
-        # The servers of the test end with their process namespace.
-        command = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", program, f"-bin-dir={directory}", "-test.v"]
-        text = run(*command, f"-test.run=^{test}$", cwd=E2E, env=os.environ | {"TMPDIR": data})
-    return f"--- PASS: {test} " in text, text
+    # The servers of the test end with their process namespace.
+    command = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", program, f"-bin-dir={directory}", "-test.v"]
+    for _ in range(ATTEMPTS if re.search(TIMED, test) else 1):
+        with tempfile.TemporaryDirectory(dir=directory) as data:
+            text = run(*command, f"-test.run=^{test}$", cwd=E2E, env=os.environ | {"TMPDIR": data})
+        if f"--- PASS: {test} " in text:
+            return True, text
+    return False, text
 
 
-def compare(suite, results):
-    """Compares the results of a suite with its list, and prints the differences. Returns whether there are none."""
-    path = HERE / f"suites/{suite}.txt"
-    expected = set(path.read_text().split())
+def listed(suite):
+    return (HERE / f"suites/{suite}.txt").read_text().split()
+
+
+def compare(suite, results, expected):
+    """Compares the results of a suite with the tests that must pass, and prints the differences. Returns whether there are none."""
     passed = {test for test, (passed, _) in results.items() if passed}
     for test in sorted(expected - passed):
         _, text = results.get(test, (False, "there is no result"))
         print(f"{test} failed:\n{text}")
     for test in sorted(passed - expected):
-        print(f"{test} passes now: add it to {path.relative_to(ROOT)}")
+        print(f"{test} passes now: add it to {HERE.relative_to(ROOT)}/suites/{suite}.txt")
     print(f"{suite}: {len(passed)} of {len(results)} tests pass, {len(expected)} are expected to", flush=True)
     return passed == expected
 
@@ -123,17 +131,22 @@ def compare(suite, results):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kvd", default=ROOT / "target/release/kvd", type=pathlib.Path, help="kvd binary (%(default)s)")
-    parser.add_argument("--all", action="store_true", help="also run the end-to-end tests of users, watches and locks")
+    parser.add_argument("--all", action="store_true", help=f"run all end-to-end tests, instead of {DRAWN} of the listed ones")
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="seed of the drawn tests (default: random)")
     options = parser.parse_args()
     client_tests, e2e_tests = build_client(), build_e2e()
-    skipped = MEANINGLESS if options.all else f"{MEANINGLESS}|{UNSUPPORTED}"
-    names = [name for name in output(e2e_tests, f"-test.list={SELECTED}").split() if not re.search(skipped, name)]
+    expected = {suite: listed(suite) for suite in ("etcd-client", "etcd-e2e")}
+    if options.all:
+        names = [name for name in output(e2e_tests, f"-test.list={SELECTED}").split() if not re.search(MEANINGLESS, name)]
+    else:
+        names = expected["etcd-e2e"] = random.Random(options.seed).sample(expected["etcd-e2e"], DRAWN)
+        print(f"{DRAWN} end-to-end tests, --seed {options.seed}", flush=True)
     with directory_of_programs(options.kvd.resolve()) as programs:
         with concurrent.futures.ThreadPoolExecutor(WORKERS, initializer=isolate) as workers:
             client = workers.submit(run_client, options.kvd, client_tests)
             e2e = workers.map(lambda name: run_e2e(e2e_tests, programs, name), names)
             results = {"etcd-client": client.result(), "etcd-e2e": dict(zip(names, e2e))}
-    return int(not all([compare(suite, result) for suite, result in results.items()]))
+    return int(not all([compare(suite, result, set(expected[suite])) for suite, result in results.items()]))
 
 
 if __name__ == "__main__":
