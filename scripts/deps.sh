@@ -1,14 +1,16 @@
 #!/bin/bash
-# Installs missing packages with apt, and sccache with pip. Needs no network if nothing is missing.
-# Usage: deps.sh build|cache|test|docker|bench...
+# Installs missing packages with apt, and sccache and Patroni with pip. Needs no network if nothing is missing.
+# Usage: deps.sh build|cache|test|postgresql|docker|bench...
 set -euo pipefail
 
 if [ "$#" -eq 0 ]; then
-    echo "usage: deps.sh build|cache|test|docker|bench..." >&2
+    echo "usage: deps.sh build|cache|test|postgresql|docker|bench..." >&2
     exit 2
 fi
 missing=()
 cache=
+patroni=
+PATRONI_VERSION=4.1.5
 need_command() { # command, Debian package
     if ! PATH="$PATH:/usr/sbin:/sbin" command -v "$1" >/dev/null; then missing+=("$2"); fi
 }
@@ -17,6 +19,12 @@ need_plots() {
     if ! "$(dirname "$0")/python.sh" -c "import jinja2, matplotlib" 2>/dev/null; then
         missing+=(python3-jinja2 python3-matplotlib)
     fi
+}
+# For docs/postgresql.md and tests/postgresql/. Patroni comes from PyPI: Debian 12 has only version 3.0.
+need_postgresql() {
+    if ! compgen -G "/usr/lib/postgresql/*/bin/postgres" >/dev/null; then missing+=(postgresql); fi
+    if ! /usr/bin/python3 -c "import ensurepip" 2>/dev/null; then missing+=(python3-venv); fi
+    patroni=$(dirname "$0")/../target/patroni
 }
 
 for group in "$@"; do
@@ -60,6 +68,10 @@ for group in "$@"; do
         if ! [ -e /usr/share/gocode/src/go.etcd.io/etcd/tests/e2e ]; then missing+=(golang-etcd-server-dev); fi
         if ! python3 -m pip --version >/dev/null 2>&1; then missing+=(python3-pip); fi
         need_plots
+        need_postgresql
+        ;;
+    postgresql)
+        need_postgresql
         ;;
     docker)
         # Debian's Docker engine, if none is installed.
@@ -92,8 +104,22 @@ if [ "${#missing[@]}" -gt 0 ]; then
         exit 1
     fi
     export DEBIAN_FRONTEND=noninteractive
+    if [[ " ${missing[*]} " = *" postgresql "* ]]; then
+        # Without this setting, the package creates and starts a server of its own.
+        setting=/etc/postgresql-common/createcluster.d/nezha.conf
+        trap 'rm -f "$setting"' EXIT
+        mkdir -p "$(dirname "$setting")"
+        echo "create_main_cluster = false" >"$setting"
+    fi
     apt-get update -qq
     apt-get install -y -qq --no-install-recommends "${missing[@]}"
+fi
+if [ -n "$patroni" ] && ! [ -e "$patroni/installed-$PATRONI_VERSION" ]; then
+    echo "installing: Patroni $PATRONI_VERSION"
+    /usr/bin/python3 -m venv --clear "$patroni"
+    "$patroni/bin/pip" install --quiet --disable-pip-version-check --use-pep517 \
+        "patroni[etcd3]==$PATRONI_VERSION" "psycopg[binary]"
+    touch "$patroni/installed-$PATRONI_VERSION"
 fi
 if [ -n "$cache" ] && mkdir -p "$cache"; then
     # Prevents concurrent installations and server starts.

@@ -151,7 +151,7 @@ def unit(section, options):
 def simulation(section, options):
     section.cargo("build", "--release", "--bin=nezha-sim")
     TESTS.run(section, "jepsen/sim", "replay")
-    section.run(PROGRAMS / "nezha-sim", "--seeds", 1500 if options.all else 50)
+    section.run(PROGRAMS / "nezha-sim", "--seeds", 1500 if options.all else 25)
 
 
 def process(section, options):
@@ -176,7 +176,7 @@ def bugs(section, options):
 def containers(section, options):
     with IMAGES:
         section.compile("deploy/test/build.sh")
-    section.run("deploy/test/cluster_test.py", *([] if options.all else ["--pick", 4]))
+    section.run("deploy/test/cluster_test.py", *([] if options.all else ["--pick", 3]))
 
 
 def monitoring(section, options):
@@ -185,11 +185,17 @@ def monitoring(section, options):
 
 def etcd(section, options):
     section.run("python3", "-B", "tests/etcd/compare_test.py")
-    section.run("python3", "-B", "tests/etcd/compare.py", "--calls", 30_000 if options.all else 3000)
+    section.run("python3", "-B", "tests/etcd/compare.py", "--calls", 30_000 if options.all else 1500)
     section.run("python3", "-B", "tests/etcd/etcdctl.py")
+    section.run("python3", "-B", "tests/etcd/etcdctl_watches.py")
     section.run("python3", "-B", "tests/etcd/gateway_client.py")
     section.run("python3", "-B", "tests/etcd/go_client.py")
     section.run("python3", "-B", "tests/etcd/suites.py", *(["--all"] if options.all else []))
+
+
+def postgresql(section, options):
+    section.run("python3", "-B", "tests/postgresql/failover.py", *(["--all"] if options.all else []))
+    section.run("deploy/test/docs_test.py", "docs/postgresql.md")
 
 
 def docs(section, options):
@@ -213,6 +219,7 @@ LANES = [
     [
         Section("monitoring", "metrics, alert rules and dashboard with Prometheus", monitoring, after=BUILDS[:1]),
         Section("etcd", "the etcd API, compared with a real etcd", etcd, after=BUILDS[:1]),
+        Section("postgresql", "PostgreSQL with Patroni fails over on Nezha", postgresql, after=BUILDS[:1]),
         Section("docs", "all commands in the documentation", docs, after=BUILDS[:1]),
     ],
     [

@@ -4,6 +4,8 @@
 The test runs all `sh` blocks of a file in one shell, and stops at the first command that fails. The output of a block must
 contain the lines of the `text` block that follows it, in the same order. A block `sh background` runs until the other
 blocks of the file are done. The next block starts when the cluster is ready.
+
+Arguments select other files than the default ones.
 """
 
 import os
@@ -17,7 +19,13 @@ import time
 
 from engine import COMPOSE, EVERYTHING, ROOT, Failed, require, run
 
-FILES = ["docs/quickstart.md", "docs/history.md", "docs/failures.md", "docs/recovery.md"]
+FILES = ["docs/quickstart.md", "docs/history.md", "docs/watches.md", "docs/failures.md", "docs/recovery.md"]
+# The section `postgresql` of the tests runs this file. It needs no Docker, and runs as another user with its own network.
+POSTGRESQL = "docs/postgresql.md"
+# `make build` keeps the existing programs. If a command fails, the shell prints the end of the logs.
+POSTGRESQL_PREAMBLE = """make() { command make --old-file=build "$@"; }
+trap 'tail -n 20 "$TMPDIR"/*/*.log "$TMPDIR"/*/*/*/kvd.log 2>/dev/null' EXIT
+"""
 # A separate project and subnet, so that the test does not affect a running cluster.
 PROJECT, SUBNET, IMAGE = "nezha-docs", "10.239.81.0/24", "nezha:dev"
 SERVES = "The cluster is ready"
@@ -86,7 +94,7 @@ def run_file(file):
     text = (ROOT / file).read_text().replace("nezha_", f"{PROJECT}_")
     commands, background = 0, None
     shell = subprocess.Popen(
-        BASH,
+        [ROOT / "tests/postgresql/isolate.sh", *BASH] if file == POSTGRESQL else BASH,
         cwd=ROOT,
         env=ENV,
         stdin=subprocess.PIPE,
@@ -98,7 +106,7 @@ def run_file(file):
     )
     watchdog = threading.Timer(PATIENCE, os.killpg, [shell.pid, signal.SIGKILL])
     watchdog.start()
-    shell.stdin.write(PREAMBLE)
+    shell.stdin.write(PREAMBLE + (POSTGRESQL_PREAMBLE if file == POSTGRESQL else ""))
     try:
         for number, (kind, body, expected) in enumerate(blocks(text)):
             if kind == "sh background":
@@ -133,8 +141,9 @@ def down():
 
 def main():
     failed = False
-    down()
-    for file in FILES:
+    for file in sys.argv[1:] or FILES:
+        clean_up = down if file != POSTGRESQL else lambda: None
+        clean_up()
         began = time.monotonic()
         # docs/failures.md needs a running cluster. The other files start their own.
         if file == "docs/failures.md":
@@ -146,7 +155,7 @@ def main():
         except Failed as error:
             failed = True
             print(f"FAILED: {error}", file=sys.stderr, flush=True)
-        down()
+        clean_up()
     return int(failed)
 
 

@@ -1,0 +1,224 @@
+#!/usr/bin/env python3
+"""Runs three PostgreSQL servers under Patroni on three members of Nezha, and injects one fault. Needs root.
+
+A case passes if PostgreSQL accepts writes again, no two servers were primaries at the same time, both replicas follow again,
+and no server lacks an acknowledged row. The check `log` passes if the store refused no call, no watches ended early, and
+Patroni logged no unexpected error about the store. NEZHA_SEED selects the case; the default is random.
+"""
+
+import argparse
+import itertools
+import os
+import pathlib
+import random
+import shutil
+import signal
+import sys
+import tempfile
+import time
+
+from clients import Clients, query
+from databases import NODES, PORTS, ROOT, TIMES, Databases, http_json
+
+sys.path.append(str(ROOT / "benches"))
+
+import clusters
+from clusters import Failed
+
+LOGS = ROOT / "target/test/postgresql"
+# Time limit of each wait, in seconds.
+PATIENCE = 120
+# Seconds by which an outage may exceed that with etcd. A busy machine can cause one more failover, which takes a TTL.
+OUTAGE_MARGIN = 2 * TIMES["ttl"]
+
+
+def wait(what, condition):
+    """Waits until `condition` returns a true value, and returns it."""
+    end, problem = time.monotonic() + PATIENCE, None
+    while time.monotonic() < end:
+        try:
+            if result := condition():
+                return result
+        except (OSError, ValueError, KeyError) as error:
+            problem = error
+        time.sleep(0.3)
+    raise Failed(f"timeout after {PATIENCE} s: {what}" + (f"; last error: {problem}" if problem else ""))
+
+
+class Store(clusters.Cluster):
+    """Asks the members for their state through the JSON gateway, instead of the load generator."""
+
+    def wait_ready(self):
+        def healthy():
+            self.check_running()
+            return all(http_json(endpoint, "/health")["health"] == "true" for endpoint in self.endpoints())
+
+        wait("all members of the store are healthy", healthy)
+
+    def leader(self):
+        def leaders():
+            statuses = [http_json(endpoint, "/v3/maintenance/status", b"{}") for endpoint in self.endpoints()]
+            return [node for node, status in enumerate(statuses) if status["leader"] == status["header"]["member_id"]]
+
+        return wait("the store has a leader", leaders)[0]
+
+    def restart(self, nodes, pause):
+        for node in nodes:
+            self.signal(node, signal.SIGKILL)
+        time.sleep(pause)
+        for node in nodes:
+            self.execute(node)
+        self.wait_ready()
+
+
+class Nezha(Store, clusters.Nezha):
+    pass
+
+
+class Etcd(Store, clusters.Etcd):
+    pass
+
+
+class Test:
+    def __init__(self, store, databases):
+        self.store, self.databases = store, databases
+        primary, _ = wait("PostgreSQL runs with two replicas", databases.roles)
+        query(PORTS[primary], "CREATE TABLE numbers (number bigint PRIMARY KEY)")
+        self.clients = Clients(PORTS)
+
+    def wait_commit(self, nodes=NODES):
+        """Waits until one of the nodes acknowledges a new commit."""
+        count = len(self.clients.commits)
+        wait(f"{' or '.join(nodes)} accepts writes", lambda: any(each.node in nodes for each in self.clients.commits[count:]))
+
+    def run(self, name):
+        """Runs one case and returns its outage in seconds."""
+        inject, etcd_outage = CASES[name]
+        self.wait_commit()
+        self.primary, self.replica = wait("both replicas follow before the fault", self.databases.roles)
+        self.others = [node for node in NODES if node != self.primary]
+        began = time.monotonic()
+        inject(self)
+        self.wait_commit()
+        outage, limit = self.clients.outage(began), etcd_outage + OUTAGE_MARGIN
+        self.store.check_running()
+        wait("both replicas follow after the fault", self.databases.roles)
+        for node, port in PORTS.items():
+            wait(f"{node} has all acknowledged rows", lambda: self.clients.check_rows(port))
+        problems = [*self.clients.two_writers()]
+        # Without Patroni, the old server remains a primary. Synchronous replication must prevent its commits.
+        if name != "patroni-killed":
+            problems += self.clients.two_primaries(began)
+        if outage > limit:
+            problems.append(f"outage too long: {outage:.1f} s, limit {limit} s")
+        if problems:
+            raise Failed("; ".join(problems[:3]))
+        return outage
+
+    def switchover(self):
+        def switched():
+            if self.databases.roles()[0] == self.replica:
+                return True
+            # Patroni refuses the switchover if the candidate does not respond within 2 s.
+            self.databases.switch_over(self.replica)
+
+        wait(f"{self.replica} is the primary", switched)
+
+    def primary_killed(self):
+        self.databases.kill(self.primary)
+        self.wait_commit(self.others)
+        self.databases.start(self.primary)
+
+    def patroni_killed(self):
+        self.databases.kill_patroni(self.primary)
+        self.wait_commit(self.others)
+        # Gives the old primary time to acknowledge a commit, which would be an error.
+        time.sleep(5)
+        self.databases.start(self.primary)
+
+    def primary_cut_off(self):
+        self.databases.cut_off(self.primary)
+        self.wait_commit(self.others)
+        time.sleep(5)
+        self.databases.reconnect()
+
+    def store_leader_killed(self):
+        self.store.restart([self.store.leader()], pause=TIMES["ttl"])
+
+    def store_majority_stopped(self):
+        leader = self.store.leader()
+        members = [leader, (leader + 1) % len(self.store.nodes)]
+        for member in members:
+            self.store.signal(member, signal.SIGSTOP)
+        stopped = time.monotonic()
+        time.sleep(TIMES["ttl"] + 10)
+        late = max(session.last_request for session in self.clients.sessions) - stopped
+        if late > TIMES["ttl"]:
+            raise Failed(f"a server was still a primary {late:.0f} s after the store had stopped")
+        for member in members:
+            self.store.signal(member, signal.SIGCONT)
+
+    def store_restarted(self):
+        self.store.restart(self.store.nodes, pause=3)
+        time.sleep(TIMES["loop_wait"] + TIMES["retry_timeout"])
+
+
+# The function that injects and repairs the fault of each case, and the outage with etcd in seconds.
+CASES = {
+    "switchover": (Test.switchover, 2),
+    "primary-killed": (Test.primary_killed, 20),
+    "patroni-killed": (Test.patroni_killed, 1),
+    "primary-cut-off": (Test.primary_cut_off, 14),
+    "store-leader-killed": (Test.store_leader_killed, 1),
+    "store-majority-stopped": (Test.store_majority_stopped, 25),
+    "store-restarted": (Test.store_restarted, 1),
+}
+
+
+def save_logs(directory):
+    """Copies the logs out of memory, and prints their last lines."""
+    shutil.rmtree(LOGS, ignore_errors=True)
+    LOGS.mkdir(parents=True)
+    for path in sorted([*directory.glob("*.log"), *directory.glob("*/*.log")]):
+        name = str(path.relative_to(directory)).replace("/", "-")
+        shutil.copyfile(path, LOGS / name)
+        lines = [line for line in path.read_text(errors="replace").splitlines() if " DEBUG " not in line]
+        print(f"--- {name}", *lines[-20:], sep="\n")
+    print(f"complete logs: {LOGS}")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--server", default=ROOT / "target/release/kvd", help="kvd or etcd [default: %(default)s]")
+    parser.add_argument("--all", action="store_true", help="run all cases")
+    options = parser.parse_args()
+    if os.getppid() != 1 or os.geteuid() == 0:
+        isolate = ROOT / "tests/postgresql/isolate.sh"
+        os.execv(isolate, [isolate, sys.executable, "-B", *sys.argv])
+    names = [*CASES]
+    if not options.all:
+        seed = int(os.environ.get("NEZHA_SEED", random.randrange(1 << 32)))
+        names = [names[seed % len(names)]]
+        print(f"seed {seed}: {names[0]} (replay: NEZHA_SEED={seed} tests/postgresql/failover.py)", flush=True)
+    directory = pathlib.Path(tempfile.mkdtemp())
+    store = (Etcd if os.path.basename(options.server) == "etcd" else Nezha)(options.server, None, directory / "store")
+    name = "start"
+    # The test stops no processes: they end with their namespace.
+    try:
+        databases = Databases(directory, store.start().endpoints())
+        test = Test(store, databases)
+        for name in names:
+            print(f"passed  {name}: outage {test.run(name):.1f} s", flush=True)
+        name = "log"
+        if problems := [*itertools.islice(databases.log_problems(), 5)]:
+            raise Failed("\n".join(problems))
+        print("passed  log")
+    except (Failed, OSError) as error:
+        save_logs(directory)
+        print(f"FAILED  {name}: {error}")
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
