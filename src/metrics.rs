@@ -123,13 +123,13 @@ metric! {
 metric! {
     /// Watch streams, waiting locks and observed elections.
     WATCH_STREAMS: IntGauge = register_int_gauge!(
-        "etcd_debugging_mvcc_watch_stream_total",
+        "nezha_watch_streams",
         "Number of watch streams, waiting locks and observed elections."
     )
 }
 metric! {
     /// Watches on all streams.
-    WATCHES: IntGauge = register_int_gauge!("etcd_debugging_mvcc_watcher_total", "Number of watches.")
+    WATCHES: IntGauge = register_int_gauge!("nezha_watches", "Number of watches.")
 }
 metric! {
     /// Events, counted for each watch that receives them.
