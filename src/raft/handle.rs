@@ -387,7 +387,8 @@ impl RaftHandle {
         let unknown = |e: &dyn std::fmt::Display| AdminError::Unknown {
             reason: e.to_string(),
         };
-        let applied = self.metrics().applied;
+        // The metrics may still lack a write that was already acknowledged.
+        let applied = self.store.index().state().applied.map_or(0, |id| id.index);
         if applied == 0 {
             return Err(AdminError::Refused {
                 reason: "no log entry has been applied yet".into(),
