@@ -424,7 +424,9 @@ fn a_wrapped_process_is_let_go() {
         .unwrap();
     let process = PathBuf::from(format!("/proc/{}", child.id()));
     let started = Instant::now();
-    while tracer_of(&process).unwrap() == 0 {
+    // strace attaches before the program starts. After a detach in between, the program never starts.
+    let has_started = || std::fs::read_to_string(process.join("comm")).unwrap() == "sleep\n";
+    while tracer_of(&process).unwrap() == 0 || !has_started() {
         assert!(started.elapsed() < ATTACH_PATIENCE, "it is not traced");
     }
     drop(Tracer::of_wrapped(child.id(), output));
