@@ -1,4 +1,4 @@
-//! Converts protobuf messages to JSON, chunk by chunk, so that a large response is never in memory twice. The JSON library
+//! Converts protobuf messages to JSON, chunk by chunk, so that a large response is never in memory completely. The JSON library
 //! would first decode the whole message, and needs several hundred bytes for each key.
 //!
 //! The JSON is the same as in etcd's gateway: fields have their names in the .proto files, 64-bit integers are strings, and fields with
@@ -6,101 +6,149 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use tonic::Status;
 
 /// Approximate size of a chunk.
-const CHUNK_BYTES: usize = 64 << 10;
+pub const CHUNK_BYTES: usize = 64 << 10;
 /// Number of bytes that are encoded at once: a multiple of 3, so that no padding is needed before the end.
 const BASE64_BYTES: usize = 48 << 10;
+/// Maximum size of the number of a field and of its value or length.
+const FIELD_PREFIX_BYTES_MAX: usize = 15;
 
 /// A message that is being converted.
 pub struct JsonEncoder {
     /// The message and the submessages around the current position.
     messages: Vec<OpenMessage>,
-    /// Rest of a field with bytes.
-    bytes: Option<Bytes>,
+    /// Received bytes that are not converted yet.
+    input: Bytes,
+    /// Number of bytes of the message that are not received yet.
+    missing: usize,
+    /// Remaining length of a field with bytes.
+    bytes_left: Option<usize>,
 }
 
 struct OpenMessage {
     descriptor: MessageDescriptor,
-    /// Fields that are not converted yet.
-    rest: Bytes,
+    /// Number of bytes of the outermost message that follow this one.
+    following: usize,
     /// The last converted field.
     last: Option<FieldDescriptor>,
 }
 
 impl OpenMessage {
-    fn new(descriptor: MessageDescriptor, encoded: Bytes) -> Self {
+    fn new(descriptor: MessageDescriptor, following: usize) -> Self {
         Self {
             descriptor,
-            rest: encoded,
+            following,
             last: None,
         }
     }
 }
 
+/// Why [`JsonEncoder::write`] has returned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Progress {
+    /// It has written a chunk.
+    Chunk,
+    /// It needs more of the message, up to this number of bytes.
+    Missing(usize),
+    /// It has converted the whole message.
+    Complete,
+}
+
 impl JsonEncoder {
-    /// Converts `encoded`, in which the items of each list are adjacent, as prost writes them.
-    pub fn new(descriptor: MessageDescriptor, encoded: Bytes) -> Self {
+    /// Converts a message of `len` bytes, in which the items of each list are adjacent, as prost writes them.
+    pub fn new(descriptor: MessageDescriptor, len: usize) -> Self {
         Self {
-            messages: vec![OpenMessage::new(descriptor, encoded)],
-            bytes: None,
+            messages: vec![OpenMessage::new(descriptor, 0)],
+            input: Bytes::new(),
+            missing: len,
+            bytes_left: None,
         }
     }
 
-    /// Appends the next chunk to `json`. Returns whether the message is complete. Errors: the message is invalid.
-    pub fn write(&mut self, json: &mut Vec<u8>) -> Result<bool, Status> {
+    /// Receives the next bytes of the message, after [`Progress::Missing`].
+    pub fn receive(&mut self, bytes: Bytes) {
+        self.missing -= bytes.len();
+        self.input = concat(&self.input, bytes);
+    }
+
+    /// Appends up to about [`CHUNK_BYTES`] to `json`. Errors: the message is invalid.
+    pub fn write(&mut self, json: &mut Vec<u8>) -> Result<Progress, Status> {
         let end = json.len() + CHUNK_BYTES;
-        while json.len() < end {
-            if let Some(bytes) = &mut self.bytes {
-                let next = bytes.split_to(bytes.len().min(BASE64_BYTES));
-                json.extend_from_slice(BASE64_STANDARD.encode(next).as_bytes());
-                if bytes.is_empty() {
-                    json.push(b'"');
-                    self.bytes = None;
-                }
-            } else if let Some(message) = self.messages.last_mut() {
-                if message.last.is_none() {
-                    json.push(b'{');
-                }
-                if message.rest.is_empty() {
-                    let was_list = message.last.as_ref().is_some_and(FieldDescriptor::is_list);
-                    json.extend_from_slice(if was_list { b"]}" } else { b"}" });
-                    self.messages.pop();
+        loop {
+            let left = self.input.len() + self.missing;
+            let Some(message) = self.messages.last() else {
+                return Ok(Progress::Complete);
+            };
+            if json.len() >= end {
+                return Ok(Progress::Chunk);
+            }
+            if self.missing > 0 && self.input.len() < FIELD_PREFIX_BYTES_MAX {
+                return Ok(Progress::Missing(self.missing));
+            }
+            if let Some(bytes_left) = self.bytes_left {
+                let len = BASE64_BYTES.min(self.input.len());
+                let len = if bytes_left <= len {
+                    bytes_left
                 } else {
-                    self.write_field(json)?;
+                    len - len % 3
+                };
+                json.extend_from_slice(BASE64_STANDARD.encode(self.input.split_to(len)).as_bytes());
+                self.bytes_left = Some(bytes_left - len).filter(|left| *left > 0);
+                if self.bytes_left.is_none() {
+                    json.push(b'"');
                 }
-            } else {
-                return Ok(true);
+            } else if left <= message.following {
+                json.extend_from_slice(match &message.last {
+                    None => b"{}",
+                    Some(last) if last.is_list() => b"]}",
+                    Some(_) => b"}",
+                });
+                self.messages.pop();
+            } else if !self.write_field(json)? {
+                return Ok(Progress::Missing(self.missing));
             }
         }
-        Ok(self.messages.is_empty())
     }
 
-    /// Converts the next field of the innermost message. The loop of [`JsonEncoder::write`] converts submessages and bytes.
-    fn write_field(&mut self, json: &mut Vec<u8>) -> Result<(), Status> {
-        let Some(message) = self.messages.last_mut() else {
-            return Ok(());
-        };
-        let (number, wire_type) = decode_key(&mut message.rest).map_err(invalid)?;
+    /// Converts the next field of the innermost message. The loop of [`JsonEncoder::write`] converts submessages and bytes. Returns
+    /// false if the field is a string that is not received completely.
+    fn write_field(&mut self, json: &mut Vec<u8>) -> Result<bool, Status> {
+        let message = self.messages.last_mut().expect("a message is open");
+        let mut rest = &self.input[..];
+        let (number, wire_type) = decode_key(&mut rest).map_err(invalid)?;
         let field = message.descriptor.get_field(number);
         let field = field.ok_or_else(|| invalid(format!("unknown field {number}")))?;
+        let (varint, kind) = (decode_varint(&mut rest).map_err(invalid)?, field.kind());
+        let len = match wire_type {
+            WireType::Varint => Some(0),
+            WireType::LengthDelimited => usize::try_from(varint).ok(),
+            _ => None,
+        };
+        let left = rest.len() + self.missing;
+        let len = len.filter(|len| len.saturating_add(message.following) <= left);
+        let len = len.ok_or_else(|| invalid("a field is truncated"))?;
+        if kind == Kind::String && rest.len() < len {
+            return Ok(false);
+        }
+        self.input.advance(self.input.len() - rest.len());
         if message.last.as_ref() == Some(&field) {
             json.push(b',');
         } else {
-            if let Some(last) = &message.last {
-                json.extend_from_slice(if last.is_list() { b"]," } else { b"," });
-            }
+            json.extend_from_slice(match &message.last {
+                None => b"{",
+                Some(last) if last.is_list() => b"],",
+                Some(_) => b",",
+            });
             json.extend_from_slice(format!("\"{}\":", field.name()).as_bytes());
             if field.is_list() {
                 json.push(b'[');
             }
         }
-        let varint = decode_varint(&mut message.rest).map_err(invalid)?;
-        let kind = field.kind();
         message.last = Some(field);
         if wire_type == WireType::Varint {
             let text = match kind {
@@ -115,26 +163,31 @@ impl JsonEncoder {
                 _ => return Err(invalid(format!("unexpected varint for {kind:?}"))),
             };
             json.extend_from_slice(text.as_bytes());
-            return Ok(());
+            return Ok(true);
         }
-        let len = usize::try_from(varint).unwrap_or(usize::MAX);
-        if wire_type != WireType::LengthDelimited || len > message.rest.len() {
-            return Err(invalid("a field is truncated"));
-        }
-        let content = message.rest.split_to(len);
         match kind {
-            Kind::Message(descriptor) => self.messages.push(OpenMessage::new(descriptor, content)),
+            Kind::Message(descriptor) => self.messages.push(OpenMessage::new(descriptor, left - len)),
             Kind::Bytes => {
                 json.push(b'"');
-                self.bytes = Some(content);
+                self.bytes_left = Some(len);
             }
             Kind::String => {
+                let content = self.input.split_to(len);
                 let text = serde_json::to_vec(&String::from_utf8_lossy(&content)).map_err(invalid)?;
                 json.extend_from_slice(&text);
             }
             _ => return Err(invalid(format!("unexpected bytes for {kind:?}"))),
         }
-        Ok(())
+        Ok(true)
+    }
+}
+
+/// Returns `first` followed by `second`. Copies nothing if `first` is empty.
+pub fn concat(first: &[u8], second: Bytes) -> Bytes {
+    if first.is_empty() {
+        second
+    } else {
+        [first, &second].concat().into()
     }
 }
 
@@ -151,30 +204,38 @@ mod tests {
 
     use super::*;
 
+    /// Converts a message that arrives in frames of `frame_bytes`.
+    fn convert(descriptor: MessageDescriptor, mut encoded: Bytes, frame_bytes: usize) -> Vec<u8> {
+        let (mut encoder, mut json) = (JsonEncoder::new(descriptor, encoded.len()), Vec::new());
+        loop {
+            let before = json.len();
+            let progress = encoder.write(&mut json).unwrap();
+            assert!(
+                json.len() - before <= 2 * CHUNK_BYTES + 100,
+                "{}",
+                json.len() - before
+            );
+            match progress {
+                Progress::Chunk => {}
+                Progress::Missing(len) => encoder.receive(encoded.split_to(len.min(frame_bytes))),
+                Progress::Complete => return json,
+            }
+        }
+    }
+
     fn check(name: &str, message: &impl Message) {
         let pool = DescriptorPool::decode(nezha_api::FILE_DESCRIPTOR_SET).unwrap();
         let descriptor = pool.get_message_by_name(&format!("etcdserverpb.{name}")).unwrap();
         let encoded = Bytes::from(message.encode_to_vec());
-        let mut chunks = JsonEncoder::new(descriptor.clone(), encoded.clone());
-        let mut json = Vec::new();
-        loop {
-            let mut chunk = Vec::new();
-            let is_complete = chunks.write(&mut chunk).unwrap();
-            assert!(chunk.len() <= 2 * CHUNK_BYTES + 100, "{}", chunk.len());
-            json.append(&mut chunk);
-            if is_complete {
-                break;
-            }
-        }
-        let message = DynamicMessage::decode(descriptor, encoded).unwrap();
+        let message = DynamicMessage::decode(descriptor.clone(), encoded.clone()).unwrap();
         let mut wanted = Vec::new();
         let options = SerializeOptions::new().use_proto_field_name(true);
         let mut serializer = serde_json::Serializer::new(&mut wanted);
         message.serialize_with_options(&mut serializer, &options).unwrap();
-        assert_eq!(
-            String::from_utf8(json).unwrap(),
-            String::from_utf8(wanted).unwrap()
-        );
+        for frame_bytes in [1, 7, 32 << 10, usize::MAX] {
+            let json = convert(descriptor.clone(), encoded.clone(), frame_bytes);
+            assert_eq!(str::from_utf8(&json), str::from_utf8(&wanted), "{frame_bytes}");
+        }
     }
 
     #[test]

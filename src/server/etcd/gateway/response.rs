@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
-use futures::{StreamExt, stream};
+use bytes::{Buf, Bytes};
+use futures::{StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost_reflect::MethodDescriptor;
@@ -13,7 +13,7 @@ use tonic::codegen::http::{HeaderMap, Response};
 use tonic::{Code, Status};
 
 use super::errors::stream_error_body;
-use super::json::JsonEncoder;
+use super::json::{CHUNK_BYTES, JsonEncoder, Progress, concat};
 use crate::server::admission::{Budget, PREFIX_BYTES, Permit};
 use crate::server::chunked_body::ChunkedBody;
 use crate::server::etcd::errors::convert;
@@ -28,7 +28,8 @@ const MEMORY_WAIT: Duration = Duration::from_secs(60);
 
 /// Returns the body with the messages of `response`. Each message of a stream is a line with a field `result`.
 ///
-/// Waits for the first message. Errors: the call has failed before it. A later error is the last line of the body.
+/// Waits for the first message. Errors: the call has failed before it. A later error is the last line of the body, or aborts
+/// the body if a part of its message was sent.
 /// `stream_messages` counts each large message of a stream until it was sent. A unary response already has a permit.
 pub async fn json_body(
     method: &MethodDescriptor,
@@ -54,13 +55,15 @@ pub async fn json_body(
     }
     let rest = stream::unfold(Some(body), |body| async {
         let mut body = body?;
+        let is_within_message = body.current.is_some();
         match body.next_chunk().await {
-            Ok(chunk) => Some((chunk?, Some(body))),
-            Err(status) => Some((stream_error_body(&status), None)),
+            Ok(chunk) => Some((Ok(chunk?), Some(body))),
+            Err(status) if is_within_message => Some((Err(status), None)),
+            Err(status) => Some((Ok(stream_error_body(&status)), None)),
         }
     });
-    let chunks = stream::iter([first]).chain(rest);
-    let frames = chunks.map(|chunk| Ok::<_, Status>(Frame::data(Bytes::from(chunk))));
+    let chunks = stream::iter([Ok(first)]).chain(rest);
+    let frames = chunks.map_ok(|chunk| Frame::data(Bytes::from(chunk)));
     let body = Body::new(StreamBody::new(frames));
     if method.is_server_streaming() {
         return Ok(body);
@@ -85,22 +88,31 @@ impl JsonBody {
             tokio::task::yield_now().await;
             current
         } else {
-            let Some(message) = self.messages.next().await? else {
+            let Some(len) = self.messages.start().await? else {
                 return Ok(None);
             };
             if is_stream {
                 json.extend_from_slice(b"{\"result\":");
             }
-            JsonEncoder::new(self.method.output(), message)
+            JsonEncoder::new(self.method.output(), len)
         };
-        let mut is_complete = current.write(&mut json)?;
-        while is_stream && !is_complete && json.len() < STREAM_CHUNK_BYTES_MAX {
-            tokio::task::yield_now().await;
-            is_complete = current.write(&mut json)?;
+        let chunk_bytes = if is_stream {
+            STREAM_CHUNK_BYTES_MAX
+        } else {
+            CHUNK_BYTES
+        };
+        loop {
+            match current.write(&mut json)? {
+                Progress::Complete => break,
+                _ if json.len() >= chunk_bytes => {
+                    self.current = Some(current);
+                    return Ok(Some(json));
+                }
+                Progress::Missing(len) => current.receive(self.messages.read(len).await?),
+                Progress::Chunk => tokio::task::yield_now().await,
+            }
         }
-        if !is_complete {
-            self.current = Some(current);
-        } else if is_stream {
+        if is_stream {
             json.extend_from_slice(b"}\n");
         }
         Ok(Some(json))
@@ -119,51 +131,51 @@ struct MessageReader {
 }
 
 impl MessageReader {
-    /// Waits for the next message. Returns `None` after the last one. Errors: the status of the call, once.
-    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+    /// Waits for the start of the next message, and returns its length; `None` after the last one. Errors: the status of the call, once.
+    async fn start(&mut self) -> Result<Option<usize>, Status> {
         self.permit = None;
-        loop {
-            if let Some((prefix, rest)) = self.received.split_first_chunk::<PREFIX_BYTES>() {
-                let len = (&prefix[1..]).get_u32() as usize;
-                if let Some(budget) = self
-                    .budget
-                    .as_ref()
-                    .filter(|_| len > UNCOUNTED_BYTES_MAX && self.permit.is_none())
-                {
-                    // The message, and one chunk of its JSON.
-                    let bytes = len + STREAM_CHUNK_BYTES_MAX.min(len / 3 * 4);
-                    let permit = budget.acquire(bytes as u64, Instant::now() + MEMORY_WAIT).await;
-                    self.permit = Some(permit.map_err(convert)?);
-                }
-                if rest.len() >= len {
-                    self.received.advance(PREFIX_BYTES);
-                    return Ok(Some(self.received.split_to(len)));
-                }
-            }
-            let Some(body) = &mut self.body else {
+        while self.received.len() < PREFIX_BYTES {
+            if !self.receive().await? {
                 return Ok(None);
-            };
-            let result = match body.frame().await {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) if self.received.is_empty() => {
-                        self.received = data;
-                        continue;
-                    }
-                    Ok(data) => {
-                        // Copies the received bytes only once: the buffer grows in place.
-                        let mut received = BytesMut::from(std::mem::take(&mut self.received));
-                        received.extend_from_slice(&data);
-                        self.received = received.freeze();
-                        continue;
-                    }
-                    Err(trailers) => trailers.trailers_ref().map_or(Ok(()), check_status),
-                },
-                Some(Err(status)) => Err(status),
-                None => Ok(()),
-            };
-            self.body = None;
-            result?;
+            }
         }
+        self.received.advance(1);
+        let len = self.received.get_u32() as usize;
+        if let Some(budget) = self.budget.as_ref().filter(|_| len > UNCOUNTED_BYTES_MAX) {
+            // One chunk of the JSON, and a message that the service has encoded completely.
+            let bytes = STREAM_CHUNK_BYTES_MAX.min(len / 3 * 4) + STREAM_CHUNK_BYTES_MAX.min(len);
+            let permit = budget.acquire(bytes as u64, Instant::now() + MEMORY_WAIT).await;
+            self.permit = Some(permit.map_err(convert)?);
+        }
+        Ok(Some(len))
+    }
+
+    /// Waits for the next bytes of the current message, of which `missing` bytes are left. Errors: the call has failed.
+    async fn read(&mut self, missing: usize) -> Result<Bytes, Status> {
+        if self.received.is_empty() && !self.receive().await? {
+            return Err(Status::internal("invalid response: a message is truncated"));
+        }
+        Ok(self.received.split_to(missing.min(self.received.len())))
+    }
+
+    /// Waits for the next frame. Returns false at the end of the body. Errors: the status of the call, once.
+    async fn receive(&mut self) -> Result<bool, Status> {
+        let Some(body) = &mut self.body else {
+            return Ok(false);
+        };
+        let result = match body.frame().await {
+            Some(Ok(frame)) => match frame.into_data() {
+                Ok(data) => {
+                    self.received = concat(&self.received, data);
+                    return Ok(true);
+                }
+                Err(trailers) => trailers.trailers_ref().map_or(Ok(()), check_status),
+            },
+            Some(Err(status)) => Err(status),
+            None => Ok(()),
+        };
+        self.body = None;
+        result.map(|()| false)
     }
 }
 
