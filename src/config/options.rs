@@ -50,7 +50,7 @@ pub struct Options {
     /// Limit on the bytes of client requests in flight [default: four values of --value-bytes-max, at least 64MiB]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub proposal_bytes_max: Option<u64>,
-    /// Limit on the bytes of values in responses in flight [default: four values of --value-bytes-max, at least 64MiB]
+    /// Limit on the bytes of values in responses in flight, except large ranges [default: four values of --value-bytes-max, at least 64MiB]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub read_bytes_max: Option<u64>,
     /// Maximum time that a request waits for admission before it is rejected [default: 5s]
@@ -63,7 +63,7 @@ pub struct Options {
     /// members [default: 128]
     #[arg(long, value_name = "N")]
     pub max_txn_ops: Option<usize>,
-    /// Maximum lifetime of a scan [default: 10m]
+    /// Maximum lifetime of a scan, and of the response to a large range [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub scan_lifetime: Option<Duration>,
     /// Memory for recent events; watches read older ones from the history [default: 32MiB]

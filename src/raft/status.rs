@@ -6,7 +6,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ServerState};
 
-use super::errors::AdminError;
+use super::errors::{AdminError, ReadError};
 use super::handle::RaftHandle;
 use super::network::PeerFailure;
 use super::types::{LogId, MemberAddrs, NodeId, TypeConfig};
@@ -66,6 +66,19 @@ impl MetricsWatcher {
 }
 
 impl RaftHandle {
+    /// Waits until this member has applied the entry `log_index`. Errors: Raft has stopped.
+    pub async fn wait_applied(&self, log_index: u64) -> Result<(), ReadError> {
+        // The metrics of Raft follow the store with a delay.
+        if self.store.applied_index() >= log_index {
+            return Ok(());
+        }
+        let wait = self.raft.wait(None);
+        let applied = wait.applied_index_at_least(Some(log_index), "a read").await;
+        applied.map(drop).map_err(|e| ReadError::Stopped {
+            reason: e.to_string(),
+        })
+    }
+
     /// Returns the current state.
     pub fn metrics(&self) -> RaftStatus {
         self.to_metrics(self.raft.metrics().borrow_watched().clone())

@@ -16,6 +16,8 @@ use super::watch_connection::WatchConnection;
 pub const FORWARDED: &str = "nezha-forwarded";
 /// Header of the response to a forwarded call: the revision of the leader after the call.
 pub const LEADER_REVISION: &str = "nezha-revision";
+/// Header of a forwarded call with [`CallContext::may_stream`].
+const MAY_STREAM: &str = "nezha-may-stream";
 /// Header of a client that wants the error NOT_LEADER instead of forwarding.
 pub const NO_FORWARD: &str = "nezha-no-forward";
 /// Header of an etcd client that wants an immediate error while there is no leader.
@@ -47,7 +49,9 @@ pub struct CallContext {
     /// Whether the client has set `hasleader`.
     pub requires_leader: bool,
     /// Whether another member has forwarded the call.
-    forwarded: bool,
+    pub forwarded: bool,
+    /// Whether the member that the client has called streams a large response itself, so that the handler must not create it.
+    pub may_stream: bool,
     /// Arrival of the request.
     pub arrived: Instant,
     /// Slightly before the deadline of the caller, so that it receives a specific error instead of its own timeout.
@@ -86,6 +90,7 @@ impl CallContext {
             is_etcd: false,
             requires_leader: metadata.contains_key(HAS_LEADER),
             forwarded: set(FORWARDED),
+            may_stream: set(FORWARDED) && set(MAY_STREAM),
             no_forward: set(NO_FORWARD),
             arrived,
             deadline: stated.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT),
@@ -127,6 +132,7 @@ impl CallContext {
             // As in etcd, an open stream survives an election.
             requires_leader: false,
             forwarded: self.forwarded,
+            may_stream: false,
             no_forward: self.no_forward,
             arrived,
             deadline: if stated {
@@ -159,6 +165,9 @@ impl CallContext {
         metadata.insert(FORWARDED, MetadataValue::from_static("1"));
         if self.requires_leader {
             metadata.insert(HAS_LEADER, MetadataValue::from_static("true"));
+        }
+        if self.may_stream {
+            metadata.insert(MAY_STREAM, MetadataValue::from_static("1"));
         }
         // Otherwise the leader uses its default, which is longer for scans.
         if self.deadline_stated {

@@ -27,6 +27,7 @@ mod node_state;
 mod peer_port;
 mod pipeline;
 mod refusal;
+mod response_writer;
 mod router;
 mod slow_requests;
 mod slow_uploads;

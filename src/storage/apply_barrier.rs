@@ -153,7 +153,7 @@ impl Store {
     }
 
     /// Returns the last applied log index of the live index; 0 before the first.
-    pub(super) fn applied_index(&self) -> u64 {
+    pub fn applied_index(&self) -> u64 {
         self.index().state().applied.map_or(0, |id| id.index)
     }
 }

@@ -14,6 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nezha_api::etcd::KeyValue;
 use nezha_vlog::{SegmentBytes, SegmentId, verify_record};
 
 use super::error::StoreError;
@@ -66,6 +67,12 @@ impl ValueRow {
             (ValueLocation::At(at), None) => unreachable!("the record at {at:?} was read"),
         }
     }
+
+    /// Returns the message for clients.
+    pub fn into_key_value(self) -> KeyValue {
+        let value = self.value();
+        self.entry.key_value(self.key, value)
+    }
 }
 
 impl ValueReader {
@@ -113,6 +120,25 @@ impl ValueReader {
         match self.submitted.front_mut() {
             Some(batch) if enough || batch.pending_reads == 0 => batch.pop(&self.super_version),
             _ => Ok(None),
+        }
+    }
+
+    /// Returns the next of `rows` with its verified value, and pushes as many as the read-ahead needs; `None` after the last one.
+    ///
+    /// Errors and blocking: as [`ValueReader::pop`].
+    pub fn next_of(
+        &mut self,
+        rows: &mut impl Iterator<Item = (Bytes, IndexEntry)>,
+    ) -> Result<Option<ValueRow>, StoreError> {
+        loop {
+            if let Some(row) = self.pop()? {
+                return Ok(Some(row));
+            }
+            let Some((key, entry)) = rows.next() else {
+                self.submit();
+                return self.pop();
+            };
+            self.push(key, entry);
         }
     }
 

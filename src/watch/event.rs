@@ -5,10 +5,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::{BufMut, Bytes};
+use nezha_api::codec::field_len;
 use nezha_api::etcd::event::EventType;
 use nezha_api::etcd::{self, KeyValue};
 use prost::Message;
-use prost::encoding::{self, WireType, encoded_len_varint};
+use prost::encoding::{self, WireType};
 use tokio::sync::Semaphore;
 
 use crate::platform::JoinError;
@@ -125,11 +126,9 @@ impl Event {
             if let Some(part) = part.get() {
                 return part.len();
             }
-            let metadata = self.key_value(entry, Bytes::new()).encoded_len();
-            match entry.map(IndexEntry::value_len) {
-                None => 2 + field_len(metadata),
-                Some(0) => field_len(metadata),
-                Some(len) => field_len(metadata + field_len(len)),
+            match entry {
+                Some(entry) => field_len(entry.key_value_len(&self.change.key, entry.value_len())),
+                None => 2 + field_len(self.key_value(None, Bytes::new()).encoded_len()),
             }
         };
         field_len(self.entries(prev_kv).zip(&self.parts).map(part_len).sum())
@@ -164,11 +163,6 @@ impl Event {
         }
         Ok(Some(encoded))
     }
-}
-
-/// Returns the size of a protobuf field with `len` bytes of content.
-fn field_len(len: usize) -> usize {
-    1 + encoded_len_varint(len as u64) + len
 }
 
 /// An item of the field `events` of a `WatchResponse`: its prefix, followed by its parts.

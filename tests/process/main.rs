@@ -29,6 +29,7 @@ mod history;
 mod history_space;
 mod idle;
 mod kills;
+mod large_ranges;
 mod large_values;
 mod last_write;
 mod local;

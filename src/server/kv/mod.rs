@@ -37,13 +37,13 @@ const SPACE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Limits from the configuration, see [`Config`].
 #[derive(Debug, Clone)]
-struct KvLimits {
+pub(super) struct KvLimits {
     value_bytes_max: u64,
     scan_lifetime: Duration,
     /// Approximate size of a message of a scan.
     scan_chunk_bytes: u64,
-    /// Maximum wait for a scan slot or for disk space.
-    admission_timeout: Duration,
+    /// Maximum wait for a scan slot, for disk space, or for the log of the leader.
+    pub(super) admission_timeout: Duration,
     scans_max: usize,
 }
 
@@ -52,7 +52,7 @@ pub struct KvHandler {
     pub(super) node: Arc<NodeState>,
     write_controller: Arc<WriteController>,
     compactor: Arc<Compactor>,
-    limits: KvLimits,
+    pub(super) limits: KvLimits,
     /// Limits the bytes of large responses in flight.
     pub(super) responses: Budget,
     /// Slots of open scans.

@@ -1,10 +1,12 @@
 //! One gRPC call: admits and decodes its request, runs a handler, and sends the response.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use futures::{Stream, TryFutureExt};
 use nezha_api::codec::SizedCodec;
 use nezha_api::{MESSAGE_BYTES_MAX, errors};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -39,6 +41,14 @@ const STREAM_MESSAGE_BYTES_MAX: u64 = 1 << 10;
 const COMPRESSED_BYTES_MAX: usize = 256 << 10;
 
 pub(super) type ResponseFuture = BoxFuture<Response<Body>, Infallible>;
+
+/// The response to a unary call.
+pub(super) enum UnaryResponse<A> {
+    /// The message.
+    Whole(Admitted<A>),
+    /// A body that the handler writes.
+    Streamed(Body),
+}
 
 /// Limits of requests, by their content.
 pub(super) struct RequestLimits {
@@ -124,6 +134,33 @@ impl GrpcCall {
         })
     }
 
+    /// Like [`GrpcCall::unary`], for a handler that may write the body of the response itself.
+    pub(super) fn unary_or_streamed<Q, A, F>(
+        self,
+        path: &'static str,
+        limit: &MessageLimit,
+        handler: impl FnOnce(Q, CallContext) -> F + Clone + Send + 'static,
+    ) -> ResponseFuture
+    where
+        Q: Message + Default + 'static,
+        A: Message + Default + 'static,
+        F: Future<Output = Result<UnaryResponse<A>, Status>> + Send,
+    {
+        // tonic creates the response with an empty message, and this body replaces it.
+        let streamed = Arc::new(Mutex::new(None));
+        let slot = streamed.clone();
+        let response = self.unary(path, limit, move |request, call| {
+            handler(request, call).map_ok(move |response| match response {
+                UnaryResponse::Whole(message) => message,
+                UnaryResponse::Streamed(body) => {
+                    *slot.lock() = Some(body);
+                    A::default().into()
+                }
+            })
+        });
+        Box::pin(response.map_ok(move |response| response.map(|body| streamed.lock().take().unwrap_or(body))))
+    }
+
     /// Serves a method with a stream of responses.
     pub(super) fn server_streaming<Q, A, S, F>(
         self,
@@ -162,13 +199,12 @@ impl GrpcCall {
         })
     }
 
-    /// Serves a method with a stream in each direction, whose handler encodes the responses itself. Its last argument is whether the
-    /// call comes from the JSON gateway.
+    /// Serves a method with a stream in each direction, whose handler encodes the responses itself.
     pub(super) fn encoded_streaming<Q, F>(
         self,
         path: &'static str,
         limit: &MessageLimit,
-        handler: impl FnOnce(Streaming<Q>, CallContext, bool) -> F,
+        handler: impl FnOnce(Streaming<Q>, CallContext) -> F,
     ) -> ResponseFuture
     where
         Q: Message + Default + 'static,
@@ -178,12 +214,12 @@ impl GrpcCall {
         self.serve(limit, |request| {
             let (parts, body) = request.into_parts();
             // Only the gateway has a permit. An endless call must not keep it.
-            let is_gateway = parts.extensions.get().and_then(PermitSlot::take).is_some();
+            drop(parts.extensions.get().and_then(PermitSlot::take));
             let is_gzip = parts.headers.get(ENCODING).is_some_and(|name| name == "gzip");
             let decoder = SizedCodec::<(), Q>::default().decoder();
             let requests = Streaming::new_request(decoder, body, is_gzip.then_some(Gzip), bytes_max);
             let call = CallContext::of_stream(&tonic::Request::from_http(Request::from_parts(parts, ())));
-            let body = handler(requests, call.with_path(path), is_gateway);
+            let body = handler(requests, call.with_path(path));
             Box::pin(async move {
                 let mut response = body.await.map_or_else(Status::into_http, Response::new);
                 response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);

@@ -1,14 +1,11 @@
 //! The table of all gRPC methods: the limit of the request, the member that serves it, and its handler.
 
-use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use nezha_api::etcd::alarm_request::AlarmAction;
-use nezha_api::etcd::{
-    self, AlarmRequest, AlarmResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest,
-};
+use nezha_api::etcd::{self, AlarmRequest, AlarmResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use nezha_api::v1::maintenance_service_server::MaintenanceServiceServer;
 use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::pipeline_service_server::PipelineServiceServer;
@@ -20,6 +17,7 @@ use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
 use super::grpc_call::{GrpcCall, RequestLimits, ResponseFuture};
+use super::large_reads;
 use crate::server::admission::{MessageLimit, Reply};
 use crate::server::call_context::CallContext;
 use crate::server::forward::Access::{self, LeaderRead, LeaderWrite, Local};
@@ -53,8 +51,6 @@ macro_rules! unary_methods {
                 $(if let Some(path) = [$($path),+].into_iter().find(|path| *path == called) {
                     let services = self.services.clone();
                     return call.unary(path, &self.limits.$limit, |request, call| async move {
-                        let txn = (&request as &dyn Any).downcast_ref();
-                        let _lists = txn.map(|txn| services.txn.admit_lists(txn)).transpose()?;
                         let access: fn(&_) -> Access = $access;
                         let handler = |request, call| services.$service.$handler(request, call);
                         services.forwarder.serve(access(&request), request, call, handler).await
@@ -72,9 +68,7 @@ unary_methods! {
     "/nezha.v1.KvService/Get" => small, |get: &v1::GetRequest| Access::from(get.consistency()), kv.get;
 
     "/etcdserverpb.KV/Put" => value, |_| LeaderWrite, txn.put;
-    "/etcdserverpb.KV/Range" | "/nezha.v1.TxnService/Range" => small, |read: &RangeRequest| Access::read(read.serializable), txn.range;
     "/etcdserverpb.KV/DeleteRange" | "/nezha.v1.TxnService/DeleteRange" => small, |_| LeaderWrite, txn.delete_range;
-    "/etcdserverpb.KV/Txn" | "/nezha.v1.TxnService/Txn" => txn, txn::access, txn.txn;
 
     "/etcdserverpb.KV/Compact" | "/nezha.v1.HistoryService/Compact" => small, |_| LeaderWrite, kv.compact;
     "/nezha.v1.HistoryService/Versions" => small, |_| LeaderRead, kv.versions;
@@ -108,10 +102,14 @@ fn pipeline_method(operation: &Operation) -> (&'static str, Access) {
         Operation::Put(_) => ("/nezha.v1.KvService/Put", LeaderWrite),
         Operation::Delete(_) => ("/nezha.v1.KvService/Delete", LeaderWrite),
         Operation::Get(get) => ("/nezha.v1.KvService/Get", get.consistency().into()),
-        Operation::Txn(request) => ("/nezha.v1.TxnService/Txn", txn::access(request)),
+        Operation::Txn(request) => (TXN, txn::access(request)),
     }
 }
 
+const RANGE: &str = "/nezha.v1.TxnService/Range";
+const ETCD_RANGE: &str = "/etcdserverpb.KV/Range";
+const TXN: &str = "/nezha.v1.TxnService/Txn";
+const ETCD_TXN: &str = "/etcdserverpb.KV/Txn";
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
@@ -144,15 +142,27 @@ impl Methods {
         F: Future<Output = Reply<A>> + Send + 'static,
     {
         let services = self.services.clone();
-        call.unary("/etcdserverpb.KV/Txn", limit, move |request, call| {
+        call.unary(ETCD_TXN, limit, move |request, call| {
             handler(LockCall::new(services, call), request)
         })
     }
 
-    /// Serves streams, locks, alarms, and the services whose calls are all local.
+    /// Serves ranges, transactions, streams, locks, alarms, and the services whose calls are all local.
     fn serve_other(&self, call: GrpcCall) -> ResponseFuture {
         let (services, limits) = (self.services.clone(), &self.limits);
         match call.request.uri().path() {
+            path @ (RANGE | ETCD_RANGE) => {
+                let path = if path == RANGE { RANGE } else { ETCD_RANGE };
+                call.unary_or_streamed(path, &limits.small, |request, call| {
+                    large_reads::range(services, request, call)
+                })
+            }
+            path @ (TXN | ETCD_TXN) => {
+                let path = if path == TXN { TXN } else { ETCD_TXN };
+                call.unary_or_streamed(path, &limits.txn, |request, call| {
+                    large_reads::txn(services, request, call)
+                })
+            }
             ALARM => call.unary(ALARM, &limits.small, |request, call| {
                 alarm(services, request, call)
             }),
@@ -162,8 +172,8 @@ impl Methods {
             }),
             path @ (WATCH | ETCD_WATCH) => {
                 let path = if path == WATCH { WATCH } else { ETCD_WATCH };
-                call.encoded_streaming(path, &limits.watch, |requests, call, is_gateway| {
-                    services.watches.clone().watch(requests, call, is_gateway)
+                call.encoded_streaming(path, &limits.watch, |requests, call| {
+                    services.watches.clone().watch(requests, call)
                 })
             }
             "/v3lockpb.Lock/Lock" => self.serve_lock(call.without_slot(), &limits.small, LockCall::lock),

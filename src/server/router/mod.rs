@@ -1,6 +1,7 @@
 //! Routes the calls of both ports to their handlers. `methods` has the table of all methods.
 
 mod grpc_call;
+mod large_reads;
 mod methods;
 mod peer;
 

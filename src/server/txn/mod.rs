@@ -4,6 +4,7 @@
 
 mod range_budget;
 mod response;
+mod streamed;
 pub(crate) mod validate;
 
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use crate::storage::txn::{
 use crate::storage::{ApplyResult, command};
 
 use range_budget::{RangeBudget, returned_ranges};
+pub use streamed::{ResponseType, streamed_log_index};
 
 /// Maximum number of attempts of a transaction whose compared values change while it is proposed.
 const ATTEMPTS_MAX: usize = 64;
@@ -46,6 +48,8 @@ pub struct TxnHandler {
     kv: Arc<KvHandler>,
     range_budget: RangeBudget,
     decoded_lists: Budget,
+    /// Counts the values of streamed responses.
+    streamed: Budget,
     counts: Arc<CountCache>,
     /// See [`Config`].
     max_txn_ops: usize,
@@ -86,6 +90,13 @@ pub fn unconditional_txn(operations: impl IntoIterator<Item = TxnOperation>) -> 
     }
 }
 
+/// Returns the transaction that is equivalent to a call of Range.
+pub fn range_txn(mut request: RangeRequest) -> TxnRequest {
+    // As in etcd, except within a transaction.
+    request.revision = request.revision.max(0);
+    unconditional_txn([TxnOperation::RequestRange(request)])
+}
+
 /// Returns the memory of the lists of a transaction, without keys and values, in bytes.
 fn list_bytes(txn: &TxnRequest) -> usize {
     let operations = txn.success.iter().chain(&txn.failure);
@@ -121,6 +132,12 @@ impl TxnHandler {
                 DECODED_BYTES_MAX,
                 Duration::ZERO,
             ),
+            streamed: Budget::new(
+                "streamed responses",
+                &config.name,
+                streamed::STREAMED_BYTES_MAX,
+                config.admission_timeout,
+            ),
             counts: Arc::default(),
             max_txn_ops: config.max_txn_ops,
             read_bytes_max: config.read_bytes_max,
@@ -137,8 +154,8 @@ impl TxnHandler {
     ///
     /// Errors: OVERLOADED, without a wait, because the lists are already in memory.
     pub fn admit_lists(&self, txn: &TxnRequest) -> Result<Permit, Status> {
-        // The forwarder may keep a copy.
-        let bytes = 2 * list_bytes(txn) as u64;
+        // The router and the forwarder may each keep a copy.
+        let bytes = 3 * list_bytes(txn) as u64;
         let permit = self.decoded_lists.try_acquire(bytes);
         permit.ok_or_else(|| self.decoded_lists.overloaded(bytes))
     }
@@ -150,19 +167,12 @@ impl TxnHandler {
     }
 
     /// Reads a range.
-    pub async fn range(
-        self: &Arc<Self>,
-        mut request: RangeRequest,
-        call: CallContext,
-    ) -> Reply<RangeResponse> {
-        // As in etcd, except within a transaction.
-        request.revision = request.revision.max(0);
+    pub async fn range(self: &Arc<Self>, request: RangeRequest, call: CallContext) -> Reply<RangeResponse> {
         validate::range(&request)?;
         if let Some(read) = self.try_read_key(&request, &call).await? {
             return Ok(read);
         }
-        let txn = unconditional_txn([TxnOperation::RequestRange(request)]);
-        let Admitted(mut txn, permit) = self.run(txn, call).await?;
+        let Admitted(mut txn, permit) = self.run(range_txn(request), call).await?;
         let Some(OperationResponse::ResponseRange(only)) = txn.responses.remove(0).response else {
             unreachable!("a response has the type of its operation")
         };
@@ -215,7 +225,7 @@ impl TxnHandler {
         request: &RangeRequest,
         call: &CallContext,
     ) -> Result<Option<Admitted<RangeResponse>>, Status> {
-        if !request.range_end.is_empty() || request.revision != 0 || txn::has_filters(request) {
+        if !request.range_end.is_empty() || request.revision > 0 || txn::has_filters(request) {
             return Ok(None);
         }
         if !request.serializable {
@@ -298,7 +308,13 @@ impl TxnHandler {
         let reads = unconditional_txn(ranges.into_iter().map(TxnOperation::RequestRange));
         for (share, bytes) in self.range_budget.reservations(Access::LeaderWrite) {
             let permit = share.acquire(bytes, call.deadline).await?;
-            if bound <= bytes || !is_too_large(&self.read_within(reads.clone(), bytes, call).await?) {
+            if bound <= bytes
+                || !is_too_large(
+                    &self
+                        .read_within(reads.clone(), RangeMemory::new(bytes), call)
+                        .await?,
+                )
+            {
                 return Ok(Some(permit));
             }
         }
@@ -306,6 +322,8 @@ impl TxnHandler {
     }
 
     /// Runs a transaction that only reads. Also returns the reservation for its ranges.
+    ///
+    /// Errors: also [`streamed::stream_instead`] if the call allows it.
     async fn read_txn(
         &self,
         request: TxnRequest,
@@ -323,19 +341,24 @@ impl TxnHandler {
             if has_ranges || step > 0 {
                 permit = Some(share.acquire(bytes, call.deadline).await?);
             }
-            let read = self.read_within(request.clone(), bytes, call).await?;
+            let mut memory = RangeMemory::new(bytes);
+            memory.counts_values = call.may_stream;
+            let read = self.read_within(request.clone(), memory, call).await?;
             if !is_too_large(&read) {
                 return Ok((read.map_err(|failure| self.failure_status(failure))?, permit));
+            }
+            if call.may_stream {
+                return Err(streamed::stream_instead(self.node.store.applied_index()));
             }
         }
         Err(self.failure_status(Failure::Range(RangeError::TooLarge(RANGES_BYTES_MAX))))
     }
 
-    /// Runs a transaction that only reads, with at most `bytes_max` of memory for its keys.
+    /// Runs a transaction that only reads, within `memory`.
     async fn read_within(
         &self,
         request: TxnRequest,
-        bytes_max: u64,
+        memory: RangeMemory,
         call: &CallContext,
     ) -> Result<Result<CommandResult, Failure>, Status> {
         let super_version = self.node.store.super_version();
@@ -343,9 +366,15 @@ impl TxnHandler {
         let read = self.kv.on_cancelable_reader(call, move |is_canceled| {
             for _ in 0..ATTEMPTS_MAX {
                 let prepared = txn::prepare(request.clone(), &super_version, is_canceled);
-                let (prepared, memory) = (prepared.map_err(Failure::Prepare)?, RangeMemory::new(bytes_max));
-                match txn::read(&prepared.txn, &super_version, &counts, memory, is_canceled)
-                    .map_err(Failure::Range)?
+                let prepared = prepared.map_err(Failure::Prepare)?;
+                match txn::read(
+                    &prepared.txn,
+                    &super_version,
+                    &counts,
+                    memory.clone(),
+                    is_canceled,
+                )
+                .map_err(Failure::Range)?
                 {
                     Err(Refusal::Conflict) => {}
                     result => return result.map_err(Failure::Refused),

@@ -51,7 +51,7 @@ impl TxnHandler {
             let (mut bytes, limit) = (size.values, self.read_bytes_max);
             if bytes > limit {
                 let text = format!(
-                    "response too large: {bytes} bytes of values, limit {limit} (--read-bytes-max); use `limit` or `keys_only`"
+                    "response too large: {bytes} bytes of values, limit {limit} (--read-bytes-max); use `limit`, or read the keys in a call of Range"
                 );
                 return Err(errors::refused(Reason::LimitExceeded, &text));
             }
@@ -175,26 +175,19 @@ impl TxnHandler {
             );
             return Ok(read);
         };
-        let mut reader = ValueReader::new(super_version.clone());
-        let mut add_read = |reader: &mut ValueReader| {
-            while let Some(row) = reader.pop().map_err(|error| self.node.store_error(&error))? {
-                let value = row.value();
-                read.push(row.entry.key_value(row.key, value));
-            }
-            Ok::<(), Status>(())
-        };
-        for (key, entry) in pairs {
-            reader.push(key, entry);
-            add_read(&mut reader)?;
+        let (mut reader, mut pairs) = (ValueReader::new(super_version.clone()), pairs.into_iter());
+        while let Some(row) = reader
+            .next_of(&mut pairs)
+            .map_err(|error| self.node.store_error(&error))?
+        {
+            read.push(row.into_key_value());
         }
-        reader.submit();
-        add_read(&mut reader)?;
         Ok(read)
     }
 }
 
 /// As in etcd, the headers inside of a transaction have only a revision.
-fn inner_header(revision: u64) -> ResponseHeader {
+pub(super) fn inner_header(revision: u64) -> ResponseHeader {
     ResponseHeader {
         revision: revision.cast_signed(),
         ..ResponseHeader::default()

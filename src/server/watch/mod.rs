@@ -1,6 +1,5 @@
 //! Serves the watch streams of both APIs on this member. `src/watch/` provides their events.
 
-mod output;
 mod slow_responses;
 mod stream;
 
@@ -10,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::errors::{self, ApiError, Reason};
 use nezha_api::etcd::{RangeRequest, WatchRequest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -22,18 +20,16 @@ use super::call_context::CallContext;
 use super::etcd;
 use super::internal_client::InternalClient;
 use super::node_state::NodeState;
+use super::response_writer::ResponseWriter;
 use super::watch_connection::WatchConnection;
 use crate::config::{Config, HistoryMode};
 use crate::watch::Watcher;
-use output::Output;
 use stream::{StreamContext, WatchStream};
 
 pub use stream::read_error;
 
 /// Maximum number of watch streams, waiting locks and observed elections on this member.
 const STREAMS_MAX: usize = 65_536;
-/// Maximum size of the events in one response, in bytes. Clients accept messages up to 2 GiB.
-const RESPONSE_BYTES_MAX: usize = (2 << 30) - (1 << 10);
 /// Minimum number of election timeouts without a leader after which streams that require one end, as in etcd.
 const LEADERLESS_TIMEOUTS: u32 = 3;
 /// Retry delay for clients above the limit of streams.
@@ -65,24 +61,18 @@ impl WatchHandler {
         handler
     }
 
-    /// Starts a watch stream, and returns the body of its response. `is_gateway`: the JSON gateway keeps each response in memory.
+    /// Starts a watch stream, and returns the body of its response.
     ///
     /// Errors: as [`WatchHandler::open`].
     pub async fn watch(
         self: Arc<Self>,
         requests: Streaming<WatchRequest>,
         call: CallContext,
-        is_gateway: bool,
     ) -> Result<Body, Status> {
         let (watcher, slot) = self.open(&call).await?;
-        let (mut output, body) = Output::new();
-        let bytes_max = if is_gateway {
-            MESSAGE_BYTES_MAX
-        } else {
-            RESPONSE_BYTES_MAX
-        };
+        let (mut writer, body) = ResponseWriter::new();
         tokio::spawn(async move {
-            let stream = WatchStream::new(&self.context, watcher, &mut output, bytes_max);
+            let stream = WatchStream::new(&self.context, watcher, &mut writer);
             // Polled only after it has woken this task, and not for each event.
             let mut interrupted = FuturesUnordered::from_iter([self.interrupted(&call)]);
             let status = tokio::select! {
@@ -90,13 +80,18 @@ impl WatchHandler {
                 Some(status) = interrupted.next() => status,
                 Err(status) = stream.run(requests) => status,
             };
-            output
-                .finish(if call.is_etcd {
-                    etcd::convert(status)
-                } else {
-                    status
-                })
-                .await;
+            if writer.is_within_message() {
+                // Clients then watch again from their last revision.
+                writer.reset(status).await;
+            } else {
+                writer
+                    .finish(if call.is_etcd {
+                        etcd::convert(status)
+                    } else {
+                        status
+                    })
+                    .await;
+            }
             drop(slot);
         });
         Ok(body)

@@ -11,18 +11,21 @@ use nezha_api::errors;
 use nezha_api::etcd::watch_create_request::FilterType;
 use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
+use prost::Message;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use tonic::{Status, Streaming};
 
-use super::output::Output;
 use super::slow_responses::SlowResponses;
 use crate::config::Config;
 use crate::server::admission::{Budget, Permit};
 use crate::server::node_state::NodeState;
+use crate::server::response_writer::{ResponseWriter, WRITTEN_BYTES_MAX};
 use crate::watch::{EncodedEvent, EventReader, KeyRange, ReadError, Update, Watch, WatchId, Watcher};
 
 /// Id in responses that belong to no single watch.
 const NO_WATCH: WatchId = -1;
+/// Maximum size of the events in one response, in bytes.
+const EVENTS_BYTES_MAX: usize = WRITTEN_BYTES_MAX + 1 - (1 << 10);
 /// Size from which the events of a revision are sent in fragments, if the watch allows that.
 const FRAGMENTED_BYTES_MIN: usize = 1 << 20;
 /// Maximum memory of all watches, without events, in bytes.
@@ -78,9 +81,7 @@ struct WatchOptions {
 pub(super) struct WatchStream<'a> {
     context: &'a StreamContext,
     watcher: Watcher,
-    output: &'a mut Output,
-    /// Maximum size of the events of one response, in bytes.
-    response_bytes_max: usize,
+    writer: &'a mut ResponseWriter,
     watches: BTreeMap<WatchId, WatchOptions>,
     next_id: WatchId,
     /// Remaining attempts to respond to a progress request.
@@ -88,17 +89,11 @@ pub(super) struct WatchStream<'a> {
 }
 
 impl<'a> WatchStream<'a> {
-    pub(super) fn new(
-        context: &'a StreamContext,
-        watcher: Watcher,
-        output: &'a mut Output,
-        response_bytes_max: usize,
-    ) -> Self {
+    pub(super) fn new(context: &'a StreamContext, watcher: Watcher, writer: &'a mut ResponseWriter) -> Self {
         Self {
             context,
             watcher,
-            output,
-            response_bytes_max,
+            writer,
             watches: BTreeMap::new(),
             next_id: 0,
             progress_attempts: 0,
@@ -120,14 +115,14 @@ impl<'a> WatchStream<'a> {
                 () = self.watcher.changed() => {}
                 _ = notifications.tick(), if wants_notifications => is_notification_due = true,
                 () = async { sleep(PROGRESS_RETRY_INTERVAL).await }, if self.progress_attempts > 0 => {}
-                status = self.output.closed() => return Err(status),
+                status = self.writer.closed() => return Err(status),
             }
             self.send_events().await?;
             if is_notification_due {
                 self.notify_progress().await?;
             }
             self.respond_progress().await?;
-            self.output.flush().await?;
+            self.writer.flush().await?;
         }
     }
 
@@ -143,7 +138,7 @@ impl<'a> WatchStream<'a> {
                     cancel_reason: added.err().unwrap_or_default().to_owned(),
                     ..self.response(added.unwrap_or(NO_WATCH), revision)
                 };
-                self.output.start(&response, 0).await?;
+                self.start(&response, 0).await?;
                 return Ok(create.progress_notify);
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
@@ -225,7 +220,7 @@ impl<'a> WatchStream<'a> {
             cancel_reason,
             ..self.response(id, self.context.node.known_revision())
         };
-        self.output.start(&response, 0).await
+        self.start(&response, 0).await
     }
 
     /// Runs one round of the watcher.
@@ -241,7 +236,7 @@ impl<'a> WatchStream<'a> {
             match update {
                 Update::Compacted(oldest) => self.cancel(id, oldest, String::new()).await?,
                 Update::Events(events) => {
-                    let (bytes, sent) = (events.memory_bytes, self.output.sent.clone());
+                    let (bytes, sent) = (events.memory_bytes, self.writer.sent.clone());
                     let cached_revision = events.is_cached.then_some(events.revision);
                     tokio::select! {
                         biased;
@@ -267,14 +262,14 @@ impl<'a> WatchStream<'a> {
         let is_fragmented = options.fragment && events.encoded_len >= FRAGMENTED_BYTES_MIN;
         let mut response = self.response(id, events.revision);
         if !is_fragmented {
-            if events.encoded_len > self.response_bytes_max {
+            if events.encoded_len > EVENTS_BYTES_MAX {
                 let reason = format!(
                     "the events of revision {} have {} bytes, limit {}; watch with `fragment`",
-                    events.revision, events.encoded_len, self.response_bytes_max
+                    events.revision, events.encoded_len, EVENTS_BYTES_MAX
                 );
                 return self.cancel(id, 0, reason).await;
             }
-            self.output.start(&response, events.encoded_len).await?;
+            self.start(&response, events.encoded_len).await?;
         }
         while !events.is_done() {
             let piece = events
@@ -284,9 +279,14 @@ impl<'a> WatchStream<'a> {
             if is_fragmented {
                 response.fragment = !events.is_done();
                 let len = piece.iter().map(EncodedEvent::field_len).sum();
-                self.output.start(&response, len).await?;
+                self.start(&response, len).await?;
             }
-            self.output.write(&piece).await?;
+            for event in &piece {
+                self.writer.write_with(|chunk| event.put_prefix(chunk));
+                for part in &event.parts {
+                    self.writer.write(part).await?;
+                }
+            }
         }
         Ok(())
     }
@@ -300,7 +300,7 @@ impl<'a> WatchStream<'a> {
             }
         }
         for (id, revision) in idle {
-            self.output.start(&self.response(id, revision), 0).await?;
+            self.start(&self.response(id, revision), 0).await?;
         }
         Ok(())
     }
@@ -313,9 +313,16 @@ impl<'a> WatchStream<'a> {
         let mut progress = self.watches.keys().map(|id| self.watcher.progress(*id));
         if let Some(Some(revision)) = progress.try_fold(None, |_, revision| revision.map(Some)) {
             self.progress_attempts = 0;
-            return self.output.start(&self.response(NO_WATCH, revision), 0).await;
+            return self.start(&self.response(NO_WATCH, revision), 0).await;
         }
         self.progress_attempts -= u32::from(!self.watcher.is_behind());
+        Ok(())
+    }
+
+    /// Starts a message with `response`. Events of `events_len` bytes must follow.
+    async fn start(&mut self, response: &WatchResponse, events_len: usize) -> Result<(), Status> {
+        self.writer.start(response.encoded_len() + events_len).await?;
+        self.writer.write_with(|chunk| response.encode_raw(chunk));
         Ok(())
     }
 

@@ -21,8 +21,10 @@ use std::ops::{Bound, ControlFlow, RangeBounds};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use nezha_api::codec::field_len;
 use nezha_api::etcd::{AlarmMember, AlarmType, KeyValue};
 use nezha_vlog::{LogId, SegmentId, ValueRef, record_len};
+use prost::Message;
 
 use super::feature_level::{self, UnsupportedLevel};
 
@@ -95,6 +97,12 @@ impl IndexEntry {
             value,
             lease: self.lease,
         }
+    }
+
+    /// Returns the encoded size of [`IndexEntry::key_value`] with a value of `value_len` bytes.
+    pub fn key_value_len(&self, key: &Bytes, value_len: usize) -> usize {
+        let value_field_len = if value_len == 0 { 0 } else { field_len(value_len) };
+        self.key_value(key.clone(), Bytes::new()).encoded_len() + value_field_len
     }
 
     /// Returns the metadata of the entry.

@@ -84,12 +84,6 @@ impl KvHandler {
             let what = format!("{} scans are open", self.limits.scans_max);
             return Err(errors::overloaded(&self.node.name, &what, RETRY_AFTER));
         };
-        let expiry = Instant::now() + self.limits.scan_lifetime;
-        let deadline = if call.deadline_stated {
-            expiry.min(call.deadline)
-        } else {
-            expiry
-        };
         let (queue, chunks) = mpsc::channel(QUEUE_CHUNKS);
         let end = Arc::new(Mutex::new(None));
         let super_version = self.node.store.super_version();
@@ -97,7 +91,7 @@ impl KvHandler {
             kv: self.clone(),
             reader: (!request.keys_only).then(|| ValueReader::new(super_version.clone())),
             queue,
-            deadline,
+            deadline: self.scan_deadline(&call),
             revision: request.revision,
             rows_left: limit(request.limit_rows),
             bytes_left: limit(request.limit_bytes),
@@ -114,6 +108,16 @@ impl KvHandler {
             .executor()
             .spawn_detached(move || scan.run(&super_version, &range, slot, &failed));
         Ok(Box::pin(rows(ReceiverStream::new(chunks), end)))
+    }
+
+    /// Returns when a scan or a streamed response that starts now must end, because it keeps gc from deleting files.
+    pub fn scan_deadline(&self, call: &CallContext) -> Instant {
+        let expiry = Instant::now() + self.limits.scan_lifetime;
+        if call.deadline_stated {
+            expiry.min(call.deadline)
+        } else {
+            expiry
+        }
     }
 }
 

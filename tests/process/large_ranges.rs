@@ -1,0 +1,341 @@
+//! Goal: each member sends ranges of up to 2 GiB with little memory. They are linearizable, and equal to responses that are not streamed.
+//! Method: calls of the etcd API. Some tests read the bytes of a response one frame at a time, to inject a fault within its message.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::{Buf, BufMut, Bytes};
+use http_body_util::{BodyExt, Full};
+use nezha_api::etcd::kv_client::KvClient;
+use nezha_api::etcd::range_request::{SortOrder, SortTarget};
+use nezha_api::etcd::request_op::Request as Operation;
+use nezha_api::etcd::{Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest};
+use nezha_jepsen::cluster::trace::Tracer;
+use prost::Message;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+use tower::ServiceExt;
+
+use crate::corruption::{find, log_files};
+use crate::harness::block_on;
+use crate::harness::client::Conn;
+use crate::harness::cluster::Cluster;
+use crate::harness::random::value_of;
+
+fn client(conn: &Conn) -> KvClient<Channel> {
+    KvClient::new(conn.channel()).max_decoding_message_size(usize::MAX)
+}
+
+fn key(number: usize) -> Bytes {
+    format!("k{number:05}").into()
+}
+
+fn value(number: usize, len: usize) -> Bytes {
+    value_of(1, &key(number), len).into()
+}
+
+fn all_keys() -> RangeRequest {
+    RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..RangeRequest::default()
+    }
+}
+
+fn txn_of(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
+    let operations = operations.into_iter().map(Some);
+    TxnRequest {
+        success: operations.map(|request| RequestOp { request }).collect(),
+        ..TxnRequest::default()
+    }
+}
+
+/// Writes `keys` keys. `len` returns the length of the value for each number.
+async fn fill(conn: &Conn, keys: usize, len: impl Fn(usize) -> usize) {
+    for first in (0..keys).step_by(100) {
+        let puts = (first..keys.min(first + 100)).map(|number| {
+            Operation::RequestPut(PutRequest {
+                key: key(number),
+                value: value(number, len(number)),
+                ..PutRequest::default()
+            })
+        });
+        client(conn).txn(txn_of(puts)).await.unwrap();
+    }
+}
+
+/// A response of which only the first frame was read.
+struct OpenResponse {
+    body: Body,
+    first: Bytes,
+}
+
+impl OpenResponse {
+    async fn start(conn: &Conn, method: &str, request: impl Message) -> Self {
+        let mut message = vec![0];
+        message.put_u32(request.encoded_len() as u32);
+        request.encode_raw(&mut message);
+        let request = http::Request::post(format!("/etcdserverpb.KV/{method}"))
+            .header("content-type", "application/grpc")
+            .body(Body::new(Full::from(message)));
+        let mut body = conn
+            .channel()
+            .oneshot(request.unwrap())
+            .await
+            .unwrap()
+            .into_body();
+        let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
+        Self { body, first }
+    }
+
+    /// Passes the message to `receive` in parts. Returns the status, and the number of bytes that are missing.
+    async fn finish(mut self, mut receive: impl FnMut(&[u8])) -> (Status, usize) {
+        self.first.advance(1);
+        let (mut missing, mut data) = (self.first.get_u32() as usize, self.first);
+        loop {
+            receive(&data);
+            missing -= data.len();
+            let frame = self.body.frame().await.unwrap().unwrap();
+            if let Some(trailers) = frame.trailers_ref() {
+                return (Status::from_header_map(trailers).unwrap(), missing);
+            }
+            data = frame.into_data().unwrap();
+        }
+    }
+}
+
+#[test]
+fn each_member_sends_a_range_of_any_size_with_little_memory() {
+    const KEYS: usize = 10_000;
+    const VALUE_BYTES: usize = 10_000;
+    let mut cluster = Cluster::serving_steadily(3);
+    block_on(async {
+        fill(&cluster.nodes[0].conn(), KEYS, |_| VALUE_BYTES).await;
+        cluster.wait_caught_up().await;
+        // Resets the peak of the resident memory.
+        cluster.stop_all();
+        cluster.start_all();
+        cluster.wait_serving().await;
+        let leader = cluster.leader().await;
+        let peaks = |cluster: &mut Cluster| {
+            [0, 1, 2].map(|i| cluster.nodes[i].process().peak_resident_bytes().unwrap())
+        };
+        let before = peaks(&mut cluster);
+        let follower = cluster.nodes[(leader + 1) % 3].conn();
+        let range = client(&cluster.nodes[leader].conn()).range(all_keys()).await;
+        let range = range.unwrap().into_inner();
+        assert_eq!(
+            (range.kvs.len(), range.count, range.more),
+            (KEYS, KEYS as i64, false)
+        );
+        for (number, pair) in range.kvs.iter().enumerate() {
+            assert!(
+                pair.key == key(number) && pair.value == value(number, VALUE_BYTES),
+                "{number}"
+            );
+        }
+
+        let repeated = |times| txn_of(vec![Operation::RequestRange(all_keys()); times]);
+        let almost_2_gib = OpenResponse::start(&follower, "Txn", repeated(21)).await;
+        let mut received = 0;
+        let (status, missing) = almost_2_gib.finish(|part| received += part.len()).await;
+        assert_eq!((status.code(), missing), (Code::Ok, 0), "{status}");
+        assert!(received > 21 * KEYS * VALUE_BYTES, "{received}");
+        let refused = client(&follower).txn(repeated(22)).await.unwrap_err();
+        assert!(refused.message().contains("limit 2147483647"), "{refused}");
+        for (before, after) in before.into_iter().zip(peaks(&mut cluster)) {
+            println!(
+                "peak of the resident memory: {} MiB, then {} MiB",
+                before >> 20,
+                after >> 20
+            );
+            // Most of it is for the 220,000 keys.
+            assert!(after < before + (128 << 20));
+        }
+
+        // As in etcd, a response depends only on the member that sends it.
+        let open = OpenResponse::start(&follower, "Range", all_keys()).await;
+        cluster.nodes[leader].kill();
+        let mut message = Vec::new();
+        let (status, _) = open.finish(|part| message.extend_from_slice(part)).await;
+        assert_eq!(status.code(), Code::Ok, "{status}");
+        assert!(RangeResponse::decode(Bytes::from(message)).unwrap().kvs == range.kvs);
+    });
+}
+
+/// Returns a request to which the leader responds with a message that it has encoded completely.
+fn not_streamed<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request
+        .metadata_mut()
+        .insert("nezha-forwarded", "1".parse().unwrap());
+    request
+}
+
+#[test]
+fn a_streamed_response_equals_one_that_is_not_streamed() {
+    const KEYS: usize = 20_000;
+    let cluster = Cluster::new(1).plaintext().start_and_serve();
+    block_on(async {
+        let conn = cluster.nodes[0].conn();
+        let len = |number| match number {
+            0..4 => 1 << 20,
+            _ => [0, 1, 100, 127, 128, 129, 1000][number % 7],
+        };
+        fill(&conn, KEYS, len).await;
+        let past = conn.put(key(0), "old").await.unwrap().header.unwrap().revision;
+        conn.put(key(0), "new").await.unwrap();
+        let options: [&dyn Fn(&mut RangeRequest); 7] = [
+            &|_| {},
+            &|range| range.limit = 10,
+            &|range| range.keys_only = true,
+            &|range| range.serializable = true,
+            &|range| range.revision = past.cast_signed(),
+            &|range| (range.sort_order, range.limit) = (SortOrder::Descend.into(), 15_000),
+            &|range| (range.sort_target, range.keys_only) = (SortTarget::Value.into(), true),
+        ];
+        let ranges = options.map(|set| {
+            let mut range = all_keys();
+            set(&mut range);
+            range
+        });
+        let mut client = client(&conn);
+        for range in &ranges {
+            let streamed = client.range(range.clone()).await.unwrap().into_inner();
+            let whole = client
+                .range(not_streamed(range.clone()))
+                .await
+                .unwrap()
+                .into_inner();
+            assert!(streamed == whole, "{range:?}");
+        }
+        let single = |key| RangeRequest {
+            key,
+            ..RangeRequest::default()
+        };
+        let reads = ranges.into_iter().chain([key(1), key(KEYS)].map(single));
+        let succeeding = txn_of(reads.map(Operation::RequestRange));
+        let failing = TxnRequest {
+            // The version of this key is not 0.
+            compare: vec![Compare {
+                key: key(1),
+                ..Compare::default()
+            }],
+            success: Vec::new(),
+            failure: succeeding.success.clone(),
+        };
+        for (txn, succeeds) in [(succeeding, true), (failing, false)] {
+            let streamed = client.txn(txn.clone()).await.unwrap().into_inner();
+            assert_eq!((streamed.succeeded, streamed.responses.len()), (succeeds, 9));
+            assert!(streamed == client.txn(not_streamed(txn)).await.unwrap().into_inner());
+        }
+
+        let mut http = TcpStream::connect(&cluster.nodes[0].client).await.unwrap();
+        let range = r#"{"key": "aw==", "range_end": "bA=="}"#;
+        let request = format!(
+            "POST /v3/kv/range HTTP/1.0\r\nContent-Length: {}\r\n\r\n{range}",
+            range.len()
+        );
+        http.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        http.read_to_string(&mut response).await.unwrap();
+        let json: serde_json::Value =
+            serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+        assert_eq!(json["count"], KEYS.to_string());
+        for number in 1..KEYS {
+            let encoded = json["kvs"][number]["value"].as_str().unwrap_or("");
+            assert!(
+                BASE64_STANDARD.decode(encoded).unwrap() == value(number, len(number)),
+                "{number}"
+            );
+        }
+    });
+}
+
+#[test]
+fn a_follower_sends_a_large_range_only_with_all_acknowledged_writes() {
+    let mut cluster = Cluster::new(3).steady();
+    for node in &mut cluster.nodes {
+        node.extra.push("--admission-timeout=1s".into());
+    }
+    let mut cluster = cluster.start_and_serve();
+    block_on(async {
+        let leader = cluster.leader().await;
+        let (conn, follower) = (cluster.nodes[leader].conn(), (leader + 1) % 3);
+        fill(&conn, 4, |_| 1 << 20).await;
+        cluster.wait_caught_up().await;
+        let (pid, output) = (
+            cluster.nodes[follower].process().pid(),
+            cluster.root().join("trace"),
+        );
+        let slow_disk = Tracer::attach(pid, output, &["fdatasync:delay_enter=8000000"]).unwrap();
+        conn.put(key(0), "new").await.unwrap();
+        let mut follower = client(&cluster.nodes[follower].conn());
+        let small = RangeRequest {
+            limit: 1,
+            ..all_keys()
+        };
+        assert_eq!(
+            follower.range(small).await.unwrap().into_inner().kvs[0].value,
+            "new"
+        );
+        let error = follower.range(all_keys()).await.map(drop).unwrap_err();
+        assert_eq!(
+            (error.code(), error.message()),
+            (Code::Unavailable, "etcdserver: request timed out")
+        );
+        drop(slow_disk);
+        cluster.wait_caught_up().await;
+        assert_eq!(
+            follower.range(all_keys()).await.unwrap().into_inner().kvs[0].value,
+            "new"
+        );
+    });
+}
+
+#[test]
+fn a_slow_client_or_a_corrupt_value_ends_a_response_with_an_error() {
+    const KEYS: usize = 400;
+    const VALUE_BYTES: usize = 100_000;
+    let mut cluster = Cluster::new(1).plaintext();
+    cluster.nodes[0].extra.push("--scan-lifetime=3s".into());
+    let mut cluster = cluster.start_and_serve();
+    block_on(async {
+        let conn = cluster.nodes[0].conn();
+        fill(&conn, KEYS, |_| VALUE_BYTES).await;
+        let unread = OpenResponse::start(&conn, "Range", all_keys()).await;
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        let (status, missing) = unread.finish(|_| {}).await;
+        assert!(
+            status.code() == Code::Unavailable && missing > 0,
+            "{status}, {missing}"
+        );
+
+        // Replaces the recent entries that the member has in memory.
+        cluster.stop_all();
+        cluster.start_all();
+        cluster.wait_serving().await;
+        let corrupt = value(50, VALUE_BYTES);
+        find(&log_files(&cluster.nodes[0].dir), &corrupt[..64])
+            .unwrap()
+            .flip();
+        let open = OpenResponse::start(&cluster.nodes[0].conn(), "Range", all_keys()).await;
+        let (status, missing) = open.finish(|_| {}).await;
+        assert_eq!(status.code(), Code::DataLoss, "{status}");
+        assert!(
+            status.message().contains("offset") && missing >= (KEYS - 50) * VALUE_BYTES,
+            "{status}"
+        );
+        let error = client(&cluster.nodes[0].conn())
+            .range(all_keys())
+            .await
+            .map(drop)
+            .unwrap_err();
+        assert_eq!(error.code(), Code::DataLoss, "{error}");
+    });
+}
