@@ -136,7 +136,12 @@ impl Budget {
     ///
     /// Errors: OVERLOADED with a retry delay; nothing was proposed.
     pub async fn acquire(&self, bytes: u64, until: Instant) -> Result<Permit, Status> {
-        let until = until.min(Instant::now() + self.wait);
+        self.acquire_until(bytes, until.min(Instant::now() + self.wait))
+            .await
+    }
+
+    /// Like [`Budget::acquire`], but ignores the maximum wait of the budget.
+    pub async fn acquire_until(&self, bytes: u64, until: Instant) -> Result<Permit, Status> {
         self.acquire_by(bytes, until)
             .await
             .ok_or_else(|| self.overloaded(bytes))

@@ -50,7 +50,7 @@ pub struct CallContext {
     pub requires_leader: bool,
     /// Whether another member has forwarded the call.
     pub forwarded: bool,
-    /// Whether the member that the client has called streams a large response itself, so that the handler must not create it.
+    /// Whether the handler returns `too_large_to_forward` instead of a response above 2 MiB: see `txn/streamed.rs`.
     pub may_stream: bool,
     /// Arrival of the request.
     pub arrived: Instant,

@@ -1,4 +1,4 @@
-//! Writes the messages of a gRPC response in small chunks, so that a large message is never in memory completely.
+//! Writes the messages of a gRPC response in small chunks, so that a large message is never held in memory as a whole.
 //!
 //! tonic's encoder would copy each complete message into a buffer of the stream, and keep this buffer.
 
@@ -15,7 +15,7 @@ use super::admission::PREFIX_BYTES;
 use super::chunked_body::SentChunks;
 
 /// Maximum size of a message in bytes. etcd's Go client accepts no larger one.
-pub const WRITTEN_BYTES_MAX: usize = (2 << 30) - 1;
+pub const RESPONSE_BYTES_MAX: usize = (2 << 30) - 1;
 /// Size at which a chunk is passed to the connection.
 const CHUNK_BYTES: usize = 32 << 10;
 
@@ -24,7 +24,7 @@ pub struct ResponseWriter {
     chunks: mpsc::Sender<Result<Frame<Bytes>, Status>>,
     chunk: Vec<u8>,
     /// Bytes of the current message that were not written yet.
-    missing: usize,
+    unwritten_bytes: usize,
     /// Counts the chunks that the connection has taken.
     pub sent: SentChunks,
 }
@@ -36,19 +36,19 @@ impl ResponseWriter {
         let writer = Self {
             chunks,
             chunk: Vec::new(),
-            missing: 0,
+            unwritten_bytes: 0,
             sent: SentChunks::default(),
         };
         (writer, Body::new(StreamBody::new(ReceiverStream::new(receiver))))
     }
 
-    /// Starts a message of `len` bytes, at most [`WRITTEN_BYTES_MAX`].
+    /// Starts a message of `len` bytes, at most [`RESPONSE_BYTES_MAX`].
     pub async fn start(&mut self, len: usize) -> Result<(), Status> {
         self.flush_if_full().await?;
         self.chunk.reserve(CHUNK_BYTES.min(PREFIX_BYTES + len));
         self.chunk.put_u8(0);
         self.chunk.put_u32(len as u32);
-        self.missing = len;
+        self.unwritten_bytes = len;
         Ok(())
     }
 
@@ -56,9 +56,9 @@ impl ResponseWriter {
     pub fn write_with(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
         let before = self.chunk.len();
         encode(&mut self.chunk);
-        self.missing = (self.missing + before)
+        self.unwritten_bytes = (self.unwritten_bytes + before)
             .checked_sub(self.chunk.len())
-            .expect("a message has the length in its prefix");
+            .expect("the message length must equal its prefix");
     }
 
     /// Continues the current message. Copies `bytes`, so that the buffers of the connection do not keep them in memory.
@@ -94,8 +94,8 @@ impl ResponseWriter {
     }
 
     /// Whether the current message is incomplete.
-    pub fn is_within_message(&self) -> bool {
-        self.missing > 0
+    pub fn has_partial_message(&self) -> bool {
+        self.unwritten_bytes > 0
     }
 
     /// Ends the call with `status`. Only an error may follow an incomplete message.

@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Buf, BufMut, Bytes};
 use http_body_util::{BodyExt, Full};
+use nezha_api::etcd::compare::{CompareTarget, TargetUnion};
 use nezha_api::etcd::kv_client::KvClient;
 use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use nezha_api::etcd::request_op::Request as Operation;
@@ -77,11 +78,17 @@ struct OpenResponse {
 
 impl OpenResponse {
     async fn start(conn: &Conn, method: &str, request: impl Message) -> Self {
+        Self::with_timeout(conn, method, request, "60S").await
+    }
+
+    /// States a timeout, and enforces it only until the response starts, like the Rust client.
+    async fn with_timeout(conn: &Conn, method: &str, request: impl Message, timeout: &str) -> Self {
         let mut message = vec![0];
         message.put_u32(request.encoded_len() as u32);
         request.encode_raw(&mut message);
         let request = http::Request::post(format!("/etcdserverpb.KV/{method}"))
             .header("content-type", "application/grpc")
+            .header("grpc-timeout", timeout)
             .body(Body::new(Full::from(message)));
         let mut body = conn
             .channel()
@@ -299,12 +306,90 @@ fn a_follower_sends_a_large_range_only_with_all_acknowledged_writes() {
 }
 
 #[test]
-fn a_slow_client_or_a_corrupt_value_ends_a_response_with_an_error() {
+fn a_large_range_waits_for_memory_until_its_deadline() {
+    let mut cluster = Cluster::new(1).plaintext();
+    cluster.nodes[0].extra.push("--admission-timeout=100ms".into());
+    let cluster = cluster.start_and_serve();
+    block_on(async {
+        let conn = cluster.nodes[0].conn();
+        for number in 0..2 {
+            conn.put_surely(key(number), vec![0; 16 << 20]).await;
+        }
+        // Each response reserves 33 of 256 MiB.
+        let mut unread = Vec::new();
+        for _ in 0..7 {
+            unread.push(OpenResponse::start(&cluster.nodes[0].conn(), "Range", all_keys()).await);
+        }
+        let waiting = tokio::spawn(async move { client(&conn).range(all_keys()).await });
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(!waiting.is_finished());
+        unread.pop();
+        assert_eq!(waiting.await.unwrap().unwrap().into_inner().kvs.len(), 2);
+    });
+}
+
+/// Regression: a response ended at the stated deadline, and kept the memory of its request, for which writes and a stop wait.
+#[test]
+fn a_slow_client_receives_its_response_and_delays_no_other_call() {
+    let mut cluster = Cluster::new(1).plaintext();
+    let limits = ["--value-bytes-max=1MiB", "--proposal-bytes-max=8MiB"];
+    cluster.nodes[0].extra.extend(limits.map(String::from));
+    let cluster = cluster.start_and_serve();
+    block_on(async {
+        let conn = cluster.nodes[0].conn();
+        for number in 0..20 {
+            conn.put_surely(key(number), vec![0; 1 << 20]).await;
+        }
+        let mut large_request = txn_of([Operation::RequestRange(all_keys())]);
+        large_request.failure = large_request.success.clone();
+        large_request.compare.push(Compare {
+            key: key(0),
+            target: CompareTarget::Value.into(),
+            target_union: Some(TargetUnion::Value(vec![0; 15 << 19].into())),
+            ..Compare::default()
+        });
+        let slow = OpenResponse::with_timeout(&cluster.nodes[0].conn(), "Txn", large_request, "2S").await;
+        conn.put("other", vec![0; 1 << 20]).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let (status, missing) = slow.finish(|_| {}).await;
+        assert_eq!((status.code(), missing), (Code::Ok, 0), "{status}");
+    });
+}
+
+/// Regression: a follower failed each large range with a corrupt value, although the leader had the value.
+#[test]
+fn a_follower_with_a_corrupt_file_forwards_large_ranges() {
+    let cluster = Cluster::serving_steadily(3);
+    block_on(async {
+        let leader = cluster.leader().await;
+        let follower = (leader + 1) % 3;
+        // More than the recent entries that a member has in memory.
+        fill(&cluster.nodes[leader].conn(), 500, |_| 100_000).await;
+        cluster.wait_caught_up().await;
+        let spot = find(
+            &log_files(&cluster.nodes[follower].dir),
+            &value(50, 100_000)[..64],
+        );
+        spot.unwrap().flip();
+        let mut client = client(&cluster.nodes[follower].conn());
+        let error = client.range(all_keys()).await.map(drop).unwrap_err();
+        assert_eq!(error.code(), Code::DataLoss, "{error}");
+        assert!(error.message().contains("offset"), "{error}");
+        let range = client.range(all_keys()).await.unwrap().into_inner();
+        assert!(range.kvs.len() == 500 && range.kvs[50].value == value(50, 100_000));
+        let twice = txn_of(vec![Operation::RequestRange(all_keys()); 2]);
+        let error = client.txn(twice).await.map(drop).unwrap_err();
+        assert_eq!(error.code(), Code::Unavailable, "{error}");
+    });
+}
+
+#[test]
+fn a_response_ends_with_an_error_after_its_lifetime() {
     const KEYS: usize = 400;
     const VALUE_BYTES: usize = 100_000;
     let mut cluster = Cluster::new(1).plaintext();
     cluster.nodes[0].extra.push("--scan-lifetime=3s".into());
-    let mut cluster = cluster.start_and_serve();
+    let cluster = cluster.start_and_serve();
     block_on(async {
         let conn = cluster.nodes[0].conn();
         fill(&conn, KEYS, |_| VALUE_BYTES).await;
@@ -315,27 +400,5 @@ fn a_slow_client_or_a_corrupt_value_ends_a_response_with_an_error() {
             status.code() == Code::Unavailable && missing > 0,
             "{status}, {missing}"
         );
-
-        // Replaces the recent entries that the member has in memory.
-        cluster.stop_all();
-        cluster.start_all();
-        cluster.wait_serving().await;
-        let corrupt = value(50, VALUE_BYTES);
-        find(&log_files(&cluster.nodes[0].dir), &corrupt[..64])
-            .unwrap()
-            .flip();
-        let open = OpenResponse::start(&cluster.nodes[0].conn(), "Range", all_keys()).await;
-        let (status, missing) = open.finish(|_| {}).await;
-        assert_eq!(status.code(), Code::DataLoss, "{status}");
-        assert!(
-            status.message().contains("offset") && missing >= (KEYS - 50) * VALUE_BYTES,
-            "{status}"
-        );
-        let error = client(&cluster.nodes[0].conn())
-            .range(all_keys())
-            .await
-            .map(drop)
-            .unwrap_err();
-        assert_eq!(error.code(), Code::DataLoss, "{error}");
     });
 }

@@ -14,6 +14,7 @@ use nezha_api::errors;
 use nezha_api::etcd::AlarmType;
 use nezha_vlog::Command;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::admission::Budget;
@@ -37,13 +38,13 @@ const SPACE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Limits from the configuration, see [`Config`].
 #[derive(Debug, Clone)]
-pub(super) struct KvLimits {
+struct KvLimits {
     value_bytes_max: u64,
     scan_lifetime: Duration,
     /// Approximate size of a message of a scan.
     scan_chunk_bytes: u64,
     /// Maximum wait for a scan slot, for disk space, or for the log of the leader.
-    pub(super) admission_timeout: Duration,
+    admission_timeout: Duration,
     scans_max: usize,
 }
 
@@ -52,7 +53,7 @@ pub struct KvHandler {
     pub(super) node: Arc<NodeState>,
     write_controller: Arc<WriteController>,
     compactor: Arc<Compactor>,
-    pub(super) limits: KvLimits,
+    limits: KvLimits,
     /// Limits the bytes of large responses in flight.
     pub(super) responses: Budget,
     /// Slots of open scans.
@@ -106,6 +107,11 @@ impl KvHandler {
         self.limits.value_bytes_max
     }
 
+    /// Returns the deadline of an admission wait that starts now (`--admission-timeout`).
+    pub fn admission_deadline(&self, call: &CallContext) -> Instant {
+        call.deadline.min(Instant::now() + self.limits.admission_timeout)
+    }
+
     /// Returns why a put would fail now: a write stall or an alarm. A lack of space comes first, because health checks report
     /// corruption separately.
     pub fn write_error(&self) -> Option<Status> {
@@ -133,9 +139,7 @@ impl KvHandler {
             // Apply would refuse the write, but its values would still fill the log.
             check_alarms(&self.node.store.index().state(), true).map_err(refusal_status)?;
         }
-        let until = call
-            .deadline
-            .min(tokio::time::Instant::now() + self.limits.admission_timeout);
+        let until = self.admission_deadline(call);
         let admitted = self
             .write_controller
             .admit(command.size(), write_kind(command), until)

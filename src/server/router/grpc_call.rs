@@ -22,9 +22,7 @@ use tonic::{Code, Status, Streaming};
 use tower::service_fn;
 
 use crate::config::KEY_BYTES_MAX;
-use crate::server::admission::{
-    Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, Permit, PermitSlot, Reply,
-};
+use crate::server::admission::{Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, Permit, PermitSlot};
 use crate::server::call_context::{Arrival, CallContext, ENCODING, is_etcd, upload_deadline};
 use crate::server::call_metrics::CallMetrics;
 use crate::server::chunked_body::{ChunkedBody, SentChunks};
@@ -42,12 +40,16 @@ const COMPRESSED_BYTES_MAX: usize = 256 << 10;
 
 pub(super) type ResponseFuture = BoxFuture<Response<Body>, Infallible>;
 
-/// The response to a unary call.
-pub(super) enum UnaryResponse<A> {
-    /// The message.
-    Whole(Admitted<A>),
-    /// A body that the handler writes.
-    Streamed(Body),
+/// The body of a streamed response, in the extensions of a response with an empty message.
+#[derive(Clone)]
+struct StreamedBody(Arc<Mutex<Option<Body>>>);
+
+/// Returns the response to a unary call whose handler writes `body` itself.
+pub(super) fn streamed_response<A: Default>(body: Body) -> tonic::Response<A> {
+    let mut response = tonic::Response::new(A::default());
+    let body = StreamedBody(Arc::new(Mutex::new(Some(body))));
+    response.extensions_mut().insert(body);
+    response
 }
 
 /// Limits of requests, by their content.
@@ -112,7 +114,7 @@ pub(super) struct GrpcCall {
 
 impl GrpcCall {
     /// Serves the unary method `path` with `handler`.
-    pub(super) fn unary<Q, A, F>(
+    pub(super) fn unary<Q, R, F>(
         self,
         path: &'static str,
         limit: &MessageLimit,
@@ -120,45 +122,18 @@ impl GrpcCall {
     ) -> ResponseFuture
     where
         Q: Message + Default + 'static,
-        A: Message + 'static,
-        F: Future<Output = Reply<A>> + Send,
+        R: UnaryResponse<Message: Message + 'static>,
+        F: Future<Output = Result<R, Status>> + Send,
     {
         let service = service_fn(move |request: tonic::Request<Q>| {
             let (call, handler) = (CallContext::of(&request).with_path(path), handler.clone());
             let message = request.into_inner();
-            async move { handler(message, call).await.map(with_permit) }
+            async move { handler(message, call).await.map(R::into_response) }
         });
         let mut grpc = self.codec(limit);
         self.serve(limit, |request| {
             Box::pin(async move { Ok(grpc.unary(service, request).await) })
         })
-    }
-
-    /// Like [`GrpcCall::unary`], for a handler that may write the body of the response itself.
-    pub(super) fn unary_or_streamed<Q, A, F>(
-        self,
-        path: &'static str,
-        limit: &MessageLimit,
-        handler: impl FnOnce(Q, CallContext) -> F + Clone + Send + 'static,
-    ) -> ResponseFuture
-    where
-        Q: Message + Default + 'static,
-        A: Message + Default + 'static,
-        F: Future<Output = Result<UnaryResponse<A>, Status>> + Send,
-    {
-        // tonic creates the response with an empty message, and this body replaces it.
-        let streamed = Arc::new(Mutex::new(None));
-        let slot = streamed.clone();
-        let response = self.unary(path, limit, move |request, call| {
-            handler(request, call).map_ok(move |response| match response {
-                UnaryResponse::Whole(message) => message,
-                UnaryResponse::Streamed(body) => {
-                    *slot.lock() = Some(body);
-                    A::default().into()
-                }
-            })
-        });
-        Box::pin(response.map_ok(move |response| response.map(|body| streamed.lock().take().unwrap_or(body))))
     }
 
     /// Serves a method with a stream of responses.
@@ -267,16 +242,36 @@ impl GrpcCall {
     }
 }
 
-/// Returns a response that holds its permit until it was sent.
-fn with_permit<A>(Admitted(message, permit): Admitted<A>) -> tonic::Response<A> {
-    let mut response = tonic::Response::new(message);
-    if let Some(permit) = permit {
-        if permit.bytes() > COMPRESSED_BYTES_MAX {
-            response.disable_compression();
-        }
-        response.extensions_mut().insert(permit);
+/// The result of the handler of a unary method.
+pub(super) trait UnaryResponse {
+    type Message;
+
+    fn into_response(self) -> tonic::Response<Self::Message>;
+}
+
+impl<A> UnaryResponse for tonic::Response<A> {
+    type Message = A;
+
+    fn into_response(self) -> Self {
+        self
     }
-    response
+}
+
+impl<A> UnaryResponse for Admitted<A> {
+    type Message = A;
+
+    /// Returns a response that holds the permit until it was sent.
+    fn into_response(self) -> tonic::Response<A> {
+        let Admitted(message, permit) = self;
+        let mut response = tonic::Response::new(message);
+        if let Some(permit) = permit {
+            if permit.bytes() > COMPRESSED_BYTES_MAX {
+                response.disable_compression();
+            }
+            response.extensions_mut().insert(permit);
+        }
+        response
+    }
 }
 
 /// Wraps the body of a request in an [`AdmittedBody`], and returns the slot from which its handler takes the permit.
@@ -308,7 +303,7 @@ async fn respond(
     permit: PermitSlot,
     is_gateway: bool,
 ) -> Result<Response<Body>, Infallible> {
-    let response = response.await?;
+    let mut response = response.await?;
     drop(slot);
     let status = Status::from_header_map(response.headers());
     if let Some(status) = status.as_ref().and_then(|status| decode_error(status, &permit)) {
@@ -316,7 +311,12 @@ async fn respond(
         return Ok(status.into_http());
     }
     let permit = response.extensions().get::<Permit>().cloned();
-    let stream = if call.has_response_stream() && status.is_none() {
+    let streamed = response.extensions_mut().remove::<StreamedBody>();
+    let is_streamed = streamed.is_some();
+    if let Some(body) = streamed.and_then(|body| body.0.lock().take()) {
+        *response.body_mut() = body;
+    }
+    let stream = if is_streamed || call.has_response_stream() && status.is_none() {
         Some(call)
     } else {
         call.finish(status.map_or(Code::Ok, |status| status.code()));

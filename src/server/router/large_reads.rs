@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use nezha_api::errors::{ApiError, Reason};
 use nezha_api::etcd::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use prost::Message;
-use tonic::Status;
+use tonic::{Response, Status};
 
-use super::grpc_call::UnaryResponse;
+use super::grpc_call::{UnaryResponse, streamed_response};
 use crate::server::Services;
 use crate::server::admission::Reply;
 use crate::server::call_context::CallContext;
-use crate::server::forward::Access;
+use crate::server::forward::{Access, Route};
 use crate::server::txn::{self, ResponseType};
 
 /// Serves a range.
@@ -18,7 +19,7 @@ pub(super) async fn range(
     services: Arc<Services>,
     request: RangeRequest,
     call: CallContext,
-) -> Result<UnaryResponse<RangeResponse>, Status> {
+) -> Result<Response<RangeResponse>, Status> {
     let access = Access::read(request.serializable);
     let read =
         (!request.range_end.is_empty()).then(|| (txn::range_txn(request.clone()), ResponseType::Range));
@@ -31,7 +32,7 @@ pub(super) async fn txn(
     services: Arc<Services>,
     request: TxnRequest,
     call: CallContext,
-) -> Result<UnaryResponse<TxnResponse>, Status> {
+) -> Result<Response<TxnResponse>, Status> {
     let _lists = services.txn.admit_lists(&request)?;
     let access = txn::access(&request);
     let read = (access != Access::LeaderWrite).then(|| (request.clone(), ResponseType::Txn));
@@ -39,7 +40,8 @@ pub(super) async fn txn(
     serve(&services, access, request, read, call, handler).await
 }
 
-/// Serves a call with `handler` or forwards it. If its response is large, streams the response to `read`, the same request.
+/// Serves a call with `handler` or forwards it. `read` is the same request as a transaction, if it only reads: this member
+/// streams its response if it is large.
 async fn serve<Q, A, F>(
     services: &Services,
     access: Access,
@@ -47,23 +49,33 @@ async fn serve<Q, A, F>(
     read: Option<(TxnRequest, ResponseType)>,
     call: CallContext,
     handler: impl Fn(Q, CallContext) -> F,
-) -> Result<UnaryResponse<A>, Status>
+) -> Result<Response<A>, Status>
 where
     Q: Message + Clone + 'static,
     A: Message + Default + 'static,
     F: Future<Output = Reply<A>>,
 {
-    let read = read.filter(|_| !call.forwarded).map(|read| (read, call.clone()));
-    let mut first = call;
-    first.may_stream |= read.is_some();
-    let status = match services.forwarder.serve(access, request, first, handler).await {
-        Ok(response) => return Ok(UnaryResponse::Whole(response)),
+    let (node, forwarder) = (&services.kv.node, &services.forwarder);
+    let Some((read, response_type)) = read.filter(|_| !call.forwarded) else {
+        return Ok(forwarder
+            .serve(access, request, call, handler)
+            .await?
+            .into_response());
+    };
+    // A follower with corrupt files uses the values of the leader, or makes the client try another member.
+    let is_corrupt_follower =
+        node.store.corruption().is_found() && matches!(forwarder.route(access, &call), Ok(Route::Forward(_)));
+    let mut routed_call = call.clone();
+    routed_call.may_stream = !is_corrupt_follower;
+    let status = match forwarder.serve(access, request, routed_call, handler).await {
+        Ok(response) => return Ok(response.into_response()),
         Err(status) => status,
     };
-    let Some((((read, response_type), call), log_index)) = read.zip(txn::streamed_log_index(&status)) else {
-        return Err(status);
-    };
+    if is_corrupt_follower && ApiError::from_status(&status).reason == Some(Reason::LimitExceeded) {
+        return Err(node.not_leader());
+    }
+    let log_index = txn::streamed_log_index(&status).ok_or(status)?;
     // Boxed, so that the future of other calls stays small.
     let body = Box::pin(services.txn.clone().stream(read, response_type, log_index, call));
-    Ok(UnaryResponse::Streamed(body.await?))
+    Ok(streamed_response(body.await?))
 }

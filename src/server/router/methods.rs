@@ -153,13 +153,13 @@ impl Methods {
         match call.request.uri().path() {
             path @ (RANGE | ETCD_RANGE) => {
                 let path = if path == RANGE { RANGE } else { ETCD_RANGE };
-                call.unary_or_streamed(path, &limits.small, |request, call| {
+                call.unary(path, &limits.small, |request, call| {
                     large_reads::range(services, request, call)
                 })
             }
             path @ (TXN | ETCD_TXN) => {
                 let path = if path == TXN { TXN } else { ETCD_TXN };
-                call.unary_or_streamed(path, &limits.txn, |request, call| {
+                call.unary(path, &limits.txn, |request, call| {
                     large_reads::txn(services, request, call)
                 })
             }

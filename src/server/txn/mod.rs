@@ -54,6 +54,7 @@ pub struct TxnHandler {
     /// See [`Config`].
     max_txn_ops: usize,
     read_bytes_max: u64,
+    scan_lifetime: Duration,
 }
 
 /// Returns which member may serve a transaction. As in etcd, a nested transaction counts as a write.
@@ -141,6 +142,7 @@ impl TxnHandler {
             counts: Arc::default(),
             max_txn_ops: config.max_txn_ops,
             read_bytes_max: config.read_bytes_max,
+            scan_lifetime: config.scan_lifetime,
         }
     }
 
@@ -276,7 +278,7 @@ impl TxnHandler {
             self.node
                 .read_point(access == Access::Local, call.deadline)
                 .await?;
-            let (result, permit) = self.read_txn(request, &call).await?;
+            let (result, permit) = self.read_txn(request, &call, false).await?;
             return self.txn_response(result, permit, &call).await;
         }
         let permit = self.admit_ranges(&request, &call).await?;
@@ -321,26 +323,28 @@ impl TxnHandler {
         unreachable!("the last reservation has the maximum size")
     }
 
-    /// Runs a transaction that only reads. Also returns the reservation for its ranges.
+    /// Runs a transaction that only reads. Also returns the reservation for its ranges. `is_streamed`: the response will be streamed.
     ///
-    /// Errors: also [`streamed::stream_instead`] if the call allows it.
+    /// Errors: also [`streamed::too_large_to_forward`] above 2 MiB if `call.may_stream` is set.
     async fn read_txn(
         &self,
         request: TxnRequest,
         call: &CallContext,
+        is_streamed: bool,
     ) -> Result<(CommandResult, Option<Permit>), Status> {
         let has_ranges = !returned_ranges(&request).is_empty();
-        for (step, (share, bytes)) in self
-            .range_budget
-            .reservations(Access::LeaderRead)
-            .into_iter()
-            .enumerate()
-        {
-            let mut permit = None;
-            // Reads of a few single keys do not wait behind ranges.
-            if has_ranges || step > 0 {
-                permit = Some(share.acquire(bytes, call.deadline).await?);
-            }
+        let reservations = self.range_budget.reservations(Access::LeaderRead);
+        // Small ranges must not wait for the slow clients of streamed responses.
+        for (step, (share, bytes)) in reservations.into_iter().enumerate().skip(is_streamed.into()) {
+            let permit = if is_streamed {
+                // etcd's Go client does not repeat a call after OVERLOADED.
+                Some(share.acquire_until(bytes, call.deadline).await?)
+            } else if has_ranges || step > 0 {
+                Some(share.acquire(bytes, call.deadline).await?)
+            } else {
+                // Reads of a few single keys do not wait behind ranges.
+                None
+            };
             let mut memory = RangeMemory::new(bytes);
             memory.counts_values = call.may_stream;
             let read = self.read_within(request.clone(), memory, call).await?;
@@ -348,7 +352,7 @@ impl TxnHandler {
                 return Ok((read.map_err(|failure| self.failure_status(failure))?, permit));
             }
             if call.may_stream {
-                return Err(streamed::stream_instead(self.node.store.applied_index()));
+                return Err(streamed::too_large_to_forward(self.node.store.applied_index()));
             }
         }
         Err(self.failure_status(Failure::Range(RangeError::TooLarge(RANGES_BYTES_MAX))))

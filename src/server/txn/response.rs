@@ -51,7 +51,7 @@ impl TxnHandler {
             let (mut bytes, limit) = (size.values, self.read_bytes_max);
             if bytes > limit {
                 let text = format!(
-                    "response too large: {bytes} bytes of values, limit {limit} (--read-bytes-max); use `limit`, or read the keys in a call of Range"
+                    "response too large: {bytes} bytes of values, limit {limit} (--read-bytes-max); use `limit`, or a separate Range call"
                 );
                 return Err(errors::refused(Reason::LimitExceeded, &text));
             }

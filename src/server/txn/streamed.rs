@@ -1,10 +1,10 @@
 //! Sends the response to a large read while it reads the values. The length of the message follows from the index entries. (I12)
 //!
-//! The member that the client has called reads the values, also if it is a follower. A response that has started can then only fail
-//! with this member, and clients repeat a read after a broken connection.
+//! The member that the client has called reads the values, also if it is a follower. A started response therefore fails only
+//! if this member fails, and clients repeat a read after a broken connection.
 //!
-//! 1. The read is routed like all others. The leader confirms its leadership, and reads the keys. If keys and values exceed the smallest
-//!    reservation, it stops, and returns [`stream_instead`] with its applied log index.
+//! 1. The read is routed like all others. The leader confirms its leadership, and reads the keys. If keys and values exceed 2 MiB, the
+//!    smallest reservation of `range_budget`, it stops, and returns [`too_large_to_forward`] with its applied log index.
 //! 2. [`TxnHandler::stream`] waits until this member has applied this index, and reads again.
 
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::server::admission::Permit;
 use crate::server::call_context::CallContext;
 use crate::server::chunked_body::SentChunks;
 use crate::server::etcd;
-use crate::server::response_writer::{ResponseWriter, WRITTEN_BYTES_MAX};
+use crate::server::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::storage::txn::{CommandResult, OperationResult, Pair, RangeRead, RangeResult, pair_bytes};
 use crate::storage::{StoreError, SuperVersion, ValueReader, ValueRow};
 
@@ -36,8 +36,8 @@ pub(super) const STREAMED_BYTES_MAX: u64 = 256 << 20;
 /// Size of the encoded keys and values that a thread reads at a time, in bytes. The last value may exceed it.
 const PIECE_BYTES: usize = 256 << 10;
 /// Memory of a response besides its keys and two copies of its largest value: a piece, and the batches of its [`ValueReader`].
-const RESPONSE_BYTES: u64 = 1 << 20;
-/// Metadata of the error [`stream_instead`].
+const RESPONSE_OVERHEAD_BYTES: u64 = 1 << 20;
+/// Metadata of the error [`too_large_to_forward`].
 const LOG_INDEX: &str = "nezha-log-index";
 
 // Numbers of fields: `kvs` of `RangeResponse`, `responses` of `TxnResponse`, and `response_range` of `ResponseOp`.
@@ -54,20 +54,20 @@ pub enum ResponseType {
     Txn,
 }
 
-/// Returns the result of a read that must be streamed from a state that includes `log_index`. Clients do not receive it.
-pub(super) fn stream_instead(log_index: u64) -> Status {
+/// Returns the internal error that makes the called member stream the response after it has applied `log_index`.
+pub(super) fn too_large_to_forward(log_index: u64) -> Status {
     let mut status = errors::refused(Reason::LimitExceeded, "response too large to forward");
     status.metadata_mut().insert(LOG_INDEX, log_index.into());
     status
 }
 
-/// Returns the log index of a [`stream_instead`]; `None` for other errors.
+/// Returns the log index of a [`too_large_to_forward`]; `None` for other errors.
 pub fn streamed_log_index(status: &Status) -> Option<u64> {
     status.metadata().get(LOG_INDEX)?.to_str().ok()?.parse().ok()
 }
 
 impl TxnHandler {
-    /// Runs a valid read-only transaction on this member, when it has applied `log_index`. Returns the body of the response.
+    /// Waits until this member has applied `log_index`, then runs a valid read-only transaction. Returns the body of the response.
     ///
     /// Errors: TIMED_OUT if this member lags; OVERLOADED; LIMIT_EXCEEDED above 2 GiB; those of the transaction. If a value is corrupt or
     /// the client is too slow, the body ends with an error.
@@ -76,28 +76,32 @@ impl TxnHandler {
         request: TxnRequest,
         response_type: ResponseType,
         log_index: u64,
-        call: CallContext,
+        mut call: CallContext,
     ) -> Result<Body, Status> {
-        let (node, limits) = (&self.node, &self.kv.limits);
-        let until = call.deadline.min(Instant::now() + limits.admission_timeout);
+        let (node, until) = (&self.node, self.kv.admission_deadline(&call));
         match timeout_at(until, node.raft.wait_applied(log_index)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(errors::stopping(&node.name)),
             Err(_) => {
                 return Err(errors::timed_out(
                     &node.name,
-                    "its log to catch up with the leader's",
+                    "this member to apply the leader's log",
                 ));
             }
         }
-        let (result, key_permit) = self.read_txn(request, &call).await?;
+        // The response keeps gc from deleting files, like a scan.
+        let expiry = Instant::now() + self.scan_lifetime;
+        call.deadline = call.deadline.min(expiry);
+        let (result, key_permit) = self.read_txn(request, &call, true).await?;
+        // The request is no longer in memory. Writes and a graceful stop wait for its permit.
+        call.permit = None;
         let header = node.etcd_header(result.revision);
-        // A million keys would block a thread that Raft also needs.
+        // Runs on a blocking thread, because a million keys would delay Raft.
         let layout = move || (Layout::new(result, header, response_type), key_permit);
         let (layout, mut key_permit) = self.kv.on_reader(&call, layout).await?;
-        if layout.len > WRITTEN_BYTES_MAX {
+        if layout.len > RESPONSE_BYTES_MAX {
             let text = format!(
-                "response too large: {} bytes, limit {WRITTEN_BYTES_MAX}; use `limit` or `keys_only`",
+                "response too large: {} bytes, limit {RESPONSE_BYTES_MAX}; use `limit` or `keys_only`",
                 layout.len
             );
             return Err(errors::refused(Reason::LimitExceeded, &text));
@@ -105,32 +109,33 @@ impl TxnHandler {
         if let Some(key_permit) = &mut key_permit {
             key_permit.shrink_to(layout.pair_bytes);
         }
-        let bytes = RESPONSE_BYTES + 2 * layout.largest_value_bytes as u64;
-        let permit = self.streamed.acquire(bytes, call.deadline).await?;
+        let bytes = RESPONSE_OVERHEAD_BYTES + 2 * layout.largest_value_bytes as u64;
+        let permit = self.streamed.acquire_until(bytes, call.deadline).await?;
+        // The Rust client waits beyond its stated deadline while bytes arrive. Other clients cancel the call at their deadline.
+        call.deadline = expiry;
         let (writer, body) = ResponseWriter::new();
         tokio::spawn(self.send(layout, writer, permit.with(key_permit), call));
         Ok(body)
     }
 
-    /// Sends a response. Releases its memory and its files when it was sent, or when the client is too slow.
+    /// Sends a response. Releases its memory and its files when it was sent, or when it times out.
     async fn send(
         self: Arc<Self>,
         layout: Layout,
         mut writer: ResponseWriter,
         permit: Permit,
-        mut call: CallContext,
+        call: CallContext,
     ) {
-        call.deadline = self.kv.scan_deadline(&call);
-        let sent = writer.sent.clone();
-        let too_slow = || {
-            tracing::warn!("aborted a large response: its client reads too slowly");
-            errors::timed_out(&self.node.name, "the client to read a large response")
+        let (bytes, sent) = (layout.len, writer.sent.clone());
+        let timed_out = |cause| {
+            tracing::warn!(bytes, cause, "streamed response timed out");
+            errors::timed_out(&self.node.name, "a large response to be sent")
         };
         let status = tokio::select! {
             biased;
             result = self.write(layout, &mut writer, permit, &call) => result.err().unwrap_or_else(|| Status::ok("")),
-            () = sleep_until(call.deadline) => too_slow(),
-            () = wait_stalled(&sent, PROGRESS_TIMEOUT) => too_slow(),
+            () = sleep_until(call.deadline) => timed_out("--scan-lifetime"),
+            () = wait_stalled(&sent, PROGRESS_TIMEOUT) => timed_out("no progress"),
         };
         let status = if call.is_etcd {
             etcd::convert(status)
@@ -165,14 +170,14 @@ impl TxnHandler {
             writer.write(&range.after).await?;
         }
         assert!(
-            !writer.is_within_message(),
-            "a message has the length in its prefix"
+            !writer.has_partial_message(),
+            "the message length must equal its prefix"
         );
         Ok(())
     }
 }
 
-/// Waits until the connection has taken no chunk for `timeout`, or up to twice as long.
+/// Returns after one to two `timeout`s without a sent chunk.
 async fn wait_stalled(sent: &SentChunks, timeout: Duration) {
     loop {
         let before = sent.get();
@@ -232,23 +237,23 @@ impl Layout {
                 ResponseType::Range => header,
                 ResponseType::Txn => inner_header(revision),
             };
-            let values = result.super_version.clone().filter(|_| !keys_only);
-            layout.add(selected, header, values, response_type);
+            let super_version = result.super_version.clone().filter(|_| !keys_only);
+            layout.add(selected, header, super_version, response_type);
         }
         layout
     }
 
-    /// Adds a range. `values`: the files of its values; `None` if the response has only its keys.
+    /// Adds a range. `super_version` is `None` if the response has only its keys.
     fn add(
         &mut self,
         selected: RangeResult,
         header: ResponseHeader,
-        values: Option<Arc<SuperVersion>>,
+        super_version: Option<Arc<SuperVersion>>,
         response_type: ResponseType,
     ) {
         let mut kvs_len = 0;
         for pair @ (key, entry) in &selected.pairs {
-            let value_len = values.as_ref().map_or(0, |_| entry.value_len());
+            let value_len = super_version.as_ref().map_or(0, |_| entry.value_len());
             kvs_len += field_len(entry.key_value_len(key, value_len));
             self.pair_bytes += pair_bytes(pair);
             self.largest_value_bytes = self.largest_value_bytes.max(value_len);
@@ -278,7 +283,7 @@ impl Layout {
         let pairs = PairEncoder {
             is_done: selected.pairs.is_empty(),
             unread: selected.pairs.into_iter(),
-            reader: values.map(ValueReader::new),
+            reader: super_version.map(ValueReader::new),
         };
         self.ranges.push(RangeLayout { before, pairs, after });
     }
@@ -312,5 +317,29 @@ impl PairEncoder {
             encoding::message::encode(KVS_FIELD, &item, &mut piece);
         }
         Ok(piece)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_stalls_only_after_its_last_chunk() {
+        let (sent, timeout) = (SentChunks::default(), Duration::from_secs(60));
+        let mut last_chunk = Instant::now();
+        let client = async {
+            for _ in 0..10 {
+                sleep(timeout * 9 / 10).await;
+                sent.add();
+                last_chunk = Instant::now();
+            }
+        };
+        let stalled = async {
+            wait_stalled(&sent, timeout).await;
+            Instant::now()
+        };
+        let ((), stalled) = tokio::join!(client, stalled);
+        assert!((timeout..=2 * timeout).contains(&(stalled - last_chunk)));
     }
 }

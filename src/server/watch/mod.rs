@@ -80,7 +80,7 @@ impl WatchHandler {
                 Some(status) = interrupted.next() => status,
                 Err(status) = stream.run(requests) => status,
             };
-            if writer.is_within_message() {
+            if writer.has_partial_message() {
                 // Clients then watch again from their last revision.
                 writer.reset(status).await;
             } else {

@@ -19,13 +19,13 @@ use super::slow_responses::SlowResponses;
 use crate::config::Config;
 use crate::server::admission::{Budget, Permit};
 use crate::server::node_state::NodeState;
-use crate::server::response_writer::{ResponseWriter, WRITTEN_BYTES_MAX};
+use crate::server::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::watch::{EncodedEvent, EventReader, KeyRange, ReadError, Update, Watch, WatchId, Watcher};
 
 /// Id in responses that belong to no single watch.
 const NO_WATCH: WatchId = -1;
 /// Maximum size of the events in one response, in bytes.
-const EVENTS_BYTES_MAX: usize = WRITTEN_BYTES_MAX + 1 - (1 << 10);
+const EVENTS_BYTES_MAX: usize = RESPONSE_BYTES_MAX + 1 - (1 << 10);
 /// Size from which the events of a revision are sent in fragments, if the watch allows that.
 const FRAGMENTED_BYTES_MIN: usize = 1 << 20;
 /// Maximum memory of all watches, without events, in bytes.

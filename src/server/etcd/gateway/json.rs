@@ -1,4 +1,4 @@
-//! Converts protobuf messages to JSON, chunk by chunk, so that a large response is never in memory completely. The JSON library
+//! Converts protobuf messages to JSON, chunk by chunk, so that a large response is never held in memory as a whole. The JSON library
 //! would first decode the whole message, and needs several hundred bytes for each key.
 //!
 //! The JSON is the same as in etcd's gateway: fields have their names in the .proto files, 64-bit integers are strings, and fields with
@@ -26,23 +26,23 @@ pub struct JsonEncoder {
     input: Bytes,
     /// Number of bytes of the message that are not received yet.
     missing: usize,
-    /// Remaining length of a field with bytes.
+    /// Unconverted length of the current `bytes` field.
     bytes_left: Option<usize>,
 }
 
 struct OpenMessage {
     descriptor: MessageDescriptor,
     /// Number of bytes of the outermost message that follow this one.
-    following: usize,
+    bytes_after: usize,
     /// The last converted field.
     last: Option<FieldDescriptor>,
 }
 
 impl OpenMessage {
-    fn new(descriptor: MessageDescriptor, following: usize) -> Self {
+    fn new(descriptor: MessageDescriptor, bytes_after: usize) -> Self {
         Self {
             descriptor,
-            following,
+            bytes_after,
             last: None,
         }
     }
@@ -102,7 +102,7 @@ impl JsonEncoder {
                 if self.bytes_left.is_none() {
                     json.push(b'"');
                 }
-            } else if left <= message.following {
+            } else if left <= message.bytes_after {
                 json.extend_from_slice(match &message.last {
                     None => b"{}",
                     Some(last) if last.is_list() => b"]}",
@@ -130,7 +130,7 @@ impl JsonEncoder {
             _ => None,
         };
         let left = rest.len() + self.missing;
-        let len = len.filter(|len| len.saturating_add(message.following) <= left);
+        let len = len.filter(|len| len.saturating_add(message.bytes_after) <= left);
         let len = len.ok_or_else(|| invalid("a field is truncated"))?;
         if kind == Kind::String && rest.len() < len {
             return Ok(false);

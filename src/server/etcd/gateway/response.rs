@@ -142,7 +142,7 @@ impl MessageReader {
         self.received.advance(1);
         let len = self.received.get_u32() as usize;
         if let Some(budget) = self.budget.as_ref().filter(|_| len > UNCOUNTED_BYTES_MAX) {
-            // One chunk of the JSON, and a message that the service has encoded completely.
+            // One chunk of the JSON, and the message itself if the service buffers it.
             let bytes = STREAM_CHUNK_BYTES_MAX.min(len / 3 * 4) + STREAM_CHUNK_BYTES_MAX.min(len);
             let permit = budget.acquire(bytes as u64, Instant::now() + MEMORY_WAIT).await;
             self.permit = Some(permit.map_err(convert)?);

@@ -78,11 +78,17 @@ impl KvHandler {
             self.enable_history(true, &call).await?;
         }
         self.node.read_point(is_stale, call.deadline).await?;
-        let wait = call.deadline.min(Instant::now() + self.limits.admission_timeout);
+        let wait = self.admission_deadline(&call);
         let slot = tokio::time::timeout_at(wait, self.scans.clone().acquire_owned()).await;
         let Ok(Ok(slot)) = slot else {
             let what = format!("{} scans are open", self.limits.scans_max);
             return Err(errors::overloaded(&self.node.name, &what, RETRY_AFTER));
+        };
+        let expiry = Instant::now() + self.limits.scan_lifetime;
+        let deadline = if call.deadline_stated {
+            expiry.min(call.deadline)
+        } else {
+            expiry
         };
         let (queue, chunks) = mpsc::channel(QUEUE_CHUNKS);
         let end = Arc::new(Mutex::new(None));
@@ -91,7 +97,7 @@ impl KvHandler {
             kv: self.clone(),
             reader: (!request.keys_only).then(|| ValueReader::new(super_version.clone())),
             queue,
-            deadline: self.scan_deadline(&call),
+            deadline,
             revision: request.revision,
             rows_left: limit(request.limit_rows),
             bytes_left: limit(request.limit_bytes),
@@ -108,16 +114,6 @@ impl KvHandler {
             .executor()
             .spawn_detached(move || scan.run(&super_version, &range, slot, &failed));
         Ok(Box::pin(rows(ReceiverStream::new(chunks), end)))
-    }
-
-    /// Returns when a scan or a streamed response that starts now must end, because it keeps gc from deleting files.
-    pub fn scan_deadline(&self, call: &CallContext) -> Instant {
-        let expiry = Instant::now() + self.limits.scan_lifetime;
-        if call.deadline_stated {
-            expiry.min(call.deadline)
-        } else {
-            expiry
-        }
     }
 }
 
