@@ -26,6 +26,8 @@ Exit codes:
   9    replicas are inconsistent
   10   not all replicas could be compared
   11   the lock was lost
+  12   the source of an import was changed
+  13   the target of an import was changed
   130  interrupted
 `lock` and `watch --exec` also pass on the exit code of their command.
 
@@ -81,7 +83,7 @@ pub struct Endpoints(pub Vec<String>);
 
 impl Endpoints {
     /// Parses a list with commas, which may end with one.
-    fn parse(list: &str) -> Result<Endpoints, String> {
+    pub fn parse(list: &str) -> Result<Endpoints, String> {
         let endpoints = list
             .split(',')
             .map(str::trim)
@@ -144,6 +146,8 @@ pub enum Command {
     History(cmd::history::HistoryArgs),
     /// Drop the history before a revision
     Compact(cmd::compact::CompactArgs),
+    /// Copy all keys and their leases from etcd into an empty cluster
+    Import(cmd::import::ImportArgs),
     /// Compare keys, and run one of two lists of requests atomically
     Txn(cmd::txn::TxnArgs),
     /// Grant, renew, list and revoke leases, which delete their keys when they end

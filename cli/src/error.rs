@@ -39,6 +39,10 @@ pub enum Exit {
     Inconclusive = 10,
     /// The lock was lost while its command ran.
     LockLost = 11,
+    /// The source was changed or compacted during an import.
+    SourceChanged = 12,
+    /// The target does not have exactly the imported keys.
+    TargetChanged = 13,
     /// Interrupted by the user.
     Interrupted = 130,
 }
@@ -161,7 +165,7 @@ fn is_unimplemented(error: &ClientError) -> bool {
 }
 
 /// Returns the exit code of an error of the client library.
-fn exit_of(error: &ClientError) -> Exit {
+pub fn exit_of(error: &ClientError) -> Exit {
     match error {
         ClientError::InvalidEndpoint { .. } | ClientError::Tls(_) => Exit::Usage,
         ClientError::Refused { error, .. } => match (error.reason, error.code) {

@@ -34,6 +34,7 @@ async fn main() -> ExitCode {
     let writes = match &cli.command {
         Command::Put(_)
         | Command::Compact(_)
+        | Command::Import(_)
         | Command::Del(_)
         | Command::Txn(_)
         | Command::Lock(_)
@@ -103,6 +104,7 @@ async fn run_command(context: &Context, command: Command) -> Result<ExitCode, Cl
         Command::Scan(args) => cmd::scan::run(context, args).await,
         Command::History(args) => cmd::history::run(context, args).await,
         Command::Compact(args) => cmd::compact::run(context, args).await,
+        Command::Import(args) => cmd::import::run(context, args).await,
         Command::Txn(args) => cmd::txn::run(context, args).await,
         Command::Lease(command) => cmd::lease::run(context, command).await,
         Command::Health(args) => cmd::health::run(context, args).await,

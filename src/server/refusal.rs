@@ -53,6 +53,11 @@ pub fn refusal_status(refusal: Refusal) -> Status {
             let text = format!("this revision does not exist yet: the current one is {current}");
             return errors::refused(Reason::RevisionInFuture, &text);
         }
+        Refusal::RevisionTooHigh => (Reason::LimitExceeded, "revision too high: limit 2^52"),
+        Refusal::NotEmpty => (
+            Reason::InvalidState,
+            "cannot bump the revision: the store has keys; use a new cluster, or delete all keys",
+        ),
         Refusal::Alarm(AlarmType::Corrupt) => (Reason::CorruptCluster, CORRUPT_ALARM),
         Refusal::Alarm(_) => (
             Reason::NoSpace,

@@ -46,6 +46,7 @@ pub fn needed_by(request: &Request) -> u32 {
         | Request::ClockMs(_)
         | Request::SetHistoryLimit(_)
         | Request::Compact(_)
+        | Request::BumpRevision(_)
         | Request::RaiseFeatureLevel(_) => FIRST,
     }
 }

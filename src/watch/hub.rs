@@ -132,7 +132,8 @@ impl Hub {
             return;
         }
         let first = std::mem::replace(published, revision) + 1;
-        if changes.first().is_none_or(|change| change.revision != first) {
+        // Counts the revisions, because a bump can leave a gap anywhere in the batch.
+        if changes.chunk_by(|a, b| a.revision == b.revision).count() as u64 != revision + 1 - first {
             self.cache.write().reset(revision);
             return watches
                 .values()

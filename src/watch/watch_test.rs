@@ -1,6 +1,8 @@
 //! Goal: each watch receives exactly its events, however slowly it reads, and whatever happens to cache, values and history. (I16)
 //! Method: watchers on a store without Raft are compared with a model.
 
+mod bump;
+
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::Path;

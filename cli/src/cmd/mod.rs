@@ -9,6 +9,7 @@ pub mod gc;
 pub mod get;
 pub mod health;
 pub mod history;
+pub mod import;
 pub mod leader;
 pub mod lease;
 pub mod lock;

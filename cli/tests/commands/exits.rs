@@ -204,6 +204,7 @@ fn every_help_has_examples() {
         &["leader", "show"],
         &["leader", "transfer"],
         &["purge"],
+        &["import"],
         &["gc", "status"],
         &["gc", "run"],
         &["gc", "pause"],

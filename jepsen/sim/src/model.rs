@@ -172,6 +172,7 @@ impl Model {
             | request::Request::SetHistoryLimit(_)
             | request::Request::Compact(_) => {}
             request::Request::Alarm(_) => unreachable!("simulated clients do not change alarms"),
+            request::Request::BumpRevision(_) => unreachable!("simulated clients do not bump the revision"),
         }
     }
 

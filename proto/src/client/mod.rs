@@ -13,6 +13,7 @@ mod connection;
 mod dial;
 mod endpoint;
 mod error;
+mod etcd;
 mod gc;
 mod hash;
 mod history;

@@ -71,6 +71,7 @@ unary_methods! {
     "/etcdserverpb.KV/DeleteRange" | "/nezha.v1.TxnService/DeleteRange" => small, |_| LeaderWrite, txn.delete_range;
 
     "/etcdserverpb.KV/Compact" | "/nezha.v1.HistoryService/Compact" => small, |_| LeaderWrite, kv.compact;
+    "/nezha.v1.HistoryService/BumpRevision" => small, |_| LeaderWrite, kv.bump_revision;
     "/nezha.v1.HistoryService/Versions" => small, |_| LeaderRead, kv.versions;
     "/nezha.v1.HistoryService/RevisionAt" => small, |_| LeaderRead, kv.revision_at;
 

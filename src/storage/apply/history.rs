@@ -17,6 +17,8 @@ use crate::storage::txn::{CommandError, Refusal, check_revision};
 const BUCKETS: u64 = 10;
 /// Maximum size of the changes that stay after a compaction at the current revision, in bytes.
 const KEPT_BYTES_MAX: u64 = 1 << 20;
+/// Highest revision that a bump can request. JSON parsers use 64-bit floats, which are exact only up to 2^53.
+const BUMPED_REVISION_MAX: u64 = 1 << 52;
 
 impl Batch<'_> {
     /// Moves the changes of the current log entry to the history, or discards them if it is off.
@@ -99,6 +101,23 @@ impl Batch<'_> {
         {
             self.drop_oldest_bucket();
         }
+        Ok(())
+    }
+
+    /// Raises the revision of a store without keys to at least `revision`, and drops the whole history, so that the revisions in the
+    /// history stay consecutive. Needs its own batch.
+    pub(super) fn bump_revision(&mut self, revision: u64) -> Result<(), Refusal> {
+        check_alarms(&self.state, false)?;
+        if revision > BUMPED_REVISION_MAX {
+            return Err(Refusal::RevisionTooHigh);
+        }
+        if self.state.keys > 0 {
+            return Err(Refusal::NotEmpty);
+        }
+        self.state.revision = self.state.revision.max(revision);
+        self.shrink_history(0);
+        let history = &mut self.state.history;
+        (history.compacted, history.start_ms) = (self.state.revision, history.time_ms);
         Ok(())
     }
 

@@ -169,7 +169,8 @@ fn records(entry: &Entry) -> &[RecordRef] {
 fn needs_own_batch(request: Option<&Request>, responds: &dyn Fn() -> bool) -> bool {
     match request {
         Some(Request::Txn(txn)) => txn::reads_committed_index(txn, responds),
-        Some(Request::LeaseRevoke(_) | Request::SetHistoryLimit(_) | Request::Compact(_)) => true,
+        Some(Request::LeaseRevoke(_) | Request::SetHistoryLimit(_)) => true,
+        Some(Request::Compact(_) | Request::BumpRevision(_)) => true,
         Some(Request::LeaseGrant(_) | Request::LeaseCheckpoint(_)) => false,
         Some(Request::Alarm(_) | Request::RaiseFeatureLevel(_) | Request::ClockMs(_)) | None => false,
     }
@@ -267,6 +268,7 @@ fn apply_entry(
         Some(Request::ClockMs(clock_ms)) => batch.advance_clock(*clock_ms),
         Some(Request::SetHistoryLimit(limit)) => batch.set_history_limit(limit),
         Some(Request::Compact(revision)) => batch.compact(*revision)?,
+        Some(Request::BumpRevision(revision)) => batch.bump_revision(*revision)?,
         Some(Request::RaiseFeatureLevel(raise)) => {
             // The leader has not asked a member that was added in the meantime.
             if batch.state.membership_log_id.map_or(0, |id| id.index) != raise.membership_index {

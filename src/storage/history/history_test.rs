@@ -1,6 +1,7 @@
 //! Goal: each revision that is not compacted can be read exactly as it was, and the live bytes stay exact.
 //! Method: a store on RocksDB is compared with a copy of its rows at each revision. `metamorphic_test.rs` adds crashes and snapshots.
 
+mod bump;
 mod counterexamples;
 
 use std::collections::BTreeMap;

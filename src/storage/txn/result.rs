@@ -144,6 +144,10 @@ pub enum Refusal {
     Compacted(u64),
     /// The requested revision does not exist yet. Contains the current revision.
     FutureRevision(u64),
+    /// A bump requests a revision above the limit.
+    RevisionTooHigh,
+    /// A bump needs a store without keys.
+    NotEmpty,
     /// An alarm forbids the change.
     Alarm(AlarmType),
     /// Too many alarms are active.
