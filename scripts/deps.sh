@@ -1,16 +1,19 @@
 #!/bin/bash
-# Installs missing packages with apt, and sccache and Patroni with pip. Needs no network if nothing is missing.
-# Usage: deps.sh build|cache|test|postgresql|docker|bench...
+# Installs missing packages with apt, sccache and Patroni with pip, and Kubernetes with micromamba.
+# Needs no network if nothing is missing.
+# Usage: deps.sh build|cache|test|postgresql|kubernetes|docker|bench...
 set -euo pipefail
 
 if [ "$#" -eq 0 ]; then
-    echo "usage: deps.sh build|cache|test|postgresql|docker|bench..." >&2
+    echo "usage: deps.sh build|cache|test|postgresql|kubernetes|docker|bench..." >&2
     exit 2
 fi
 missing=()
 cache=
 patroni=
 PATRONI_VERSION=4.1.5
+kubernetes=
+KUBERNETES_VERSION=1.34.3
 need_command() { # command, Debian package
     if ! PATH="$PATH:/usr/sbin:/sbin" command -v "$1" >/dev/null; then missing+=("$2"); fi
 }
@@ -26,6 +29,44 @@ need_postgresql() {
     if ! /usr/bin/python3 -c "import ensurepip" 2>/dev/null; then missing+=(python3-venv); fi
     patroni=$(dirname "$0")/../target/patroni
 }
+# For docs/kubernetes.md, tests/kubernetes/ and benches/kubernetes.py.
+need_kubernetes() {
+    need_command openssl openssl
+    kubernetes=$(dirname "$0")/../target/kubernetes
+}
+# Links target/kubernetes to $KUBERNETES_DIR, or to an installation in the cache. Debian has no package of the API server.
+install_kubernetes() (
+    folder=${KUBERNETES_DIR:-${XDG_CACHE_HOME:-${HOME:-}/.cache}/nezha/kubernetes-$KUBERNETES_VERSION}
+    programs=(kube-apiserver kube-controller-manager kube-scheduler kubeadm kubectl kubelet)
+    fail() {
+        echo "cannot install Kubernetes $KUBERNETES_VERSION: $1" >&2
+        echo "alternatively, set KUBERNETES_DIR to a folder with these programs in bin/: ${programs[*]}" >&2
+        exit 1
+    }
+    if [ -z "${KUBERNETES_DIR:-}" ]; then
+        # Prevents concurrent installations.
+        mkdir -p "$(dirname "$folder")" && exec 9>"$folder.lock" && flock 9 || fail "cannot lock $folder.lock"
+        # An interrupted installation has no file `installed`.
+        if ! [ -e "$folder/installed" ]; then
+            command -v micromamba >/dev/null ||
+                fail "micromamba not found: install it (https://mamba.readthedocs.io) and try again"
+            echo "installing: Kubernetes $KUBERNETES_VERSION (600 MB) in $folder"
+            rm -rf "$folder" "$folder.download"
+            micromamba create --yes --quiet --no-rc --root-prefix "$folder.download" --prefix "$folder" \
+                --override-channels --channel conda-forge kubernetes-{server,client,node}="$KUBERNETES_VERSION" ||
+                fail "download failed: check the connection to conda.anaconda.org and the free disk space, and try again"
+            rm -rf "$folder.download"
+            touch "$folder/installed"
+        fi
+    fi
+    for program in "${programs[@]}"; do
+        [ -x "$folder/bin/$program" ] || fail "$folder/bin/$program not found"
+    done
+    folder=$(realpath "$folder")
+    if [ "$(realpath -m "$kubernetes")" != "$folder" ]; then
+        mkdir -p "$(dirname "$kubernetes")" && ln -sfT "$folder" "$kubernetes"
+    fi
+)
 
 for group in "$@"; do
     case "$group" in
@@ -69,9 +110,13 @@ for group in "$@"; do
         if ! python3 -m pip --version >/dev/null 2>&1; then missing+=(python3-pip); fi
         need_plots
         need_postgresql
+        need_kubernetes
         ;;
     postgresql)
         need_postgresql
+        ;;
+    kubernetes)
+        need_kubernetes
         ;;
     docker)
         # Debian's Docker engine, if none is installed.
@@ -120,6 +165,10 @@ if [ -n "$patroni" ] && ! [ -e "$patroni/installed-$PATRONI_VERSION" ]; then
     "$patroni/bin/pip" install --quiet --disable-pip-version-check --use-pep517 \
         "patroni[etcd3]==$PATRONI_VERSION" "psycopg[binary]"
     touch "$patroni/installed-$PATRONI_VERSION"
+fi
+if [ -n "$kubernetes" ] && ! install_kubernetes; then
+    if [[ " $* " = *" kubernetes "* ]]; then exit 1; fi
+    echo "continuing without Kubernetes: the test section 'kubernetes' will fail" >&2
 fi
 if [ -n "$cache" ] && mkdir -p "$cache"; then
     # Prevents concurrent installations and server starts.

@@ -190,12 +190,19 @@ def etcd(section, options):
     section.run("python3", "-B", "tests/etcd/etcdctl_watches.py")
     section.run("python3", "-B", "tests/etcd/gateway_client.py")
     section.run("python3", "-B", "tests/etcd/go_client.py")
+    section.run("python3", "-B", "tests/etcd/kvctl_import.py")
     section.run("python3", "-B", "tests/etcd/suites.py", *(["--all"] if options.all else []))
 
 
 def postgresql(section, options):
     section.run("python3", "-B", "tests/postgresql/failover.py", *(["--all"] if options.all else []))
     section.run("deploy/test/docs_test.py", "docs/postgresql.md")
+
+
+def kubernetes(section, options):
+    section.compile("scripts/deps.sh", "kubernetes")
+    section.run("tests/kubernetes/run.py", *(["--all"] if options.all else []))
+    section.run("deploy/test/docs_test.py", "docs/kubernetes.md")
 
 
 def docs(section, options):
@@ -220,6 +227,7 @@ LANES = [
         Section("monitoring", "metrics, alert rules and dashboard with Prometheus", monitoring, after=BUILDS[:1]),
         Section("etcd", "the etcd API, compared with a real etcd", etcd, after=BUILDS[:1]),
         Section("postgresql", "PostgreSQL with Patroni fails over on Nezha", postgresql, after=BUILDS[:1]),
+        Section("kubernetes", "a Kubernetes control plane stores its state in Nezha", kubernetes, after=BUILDS[:1]),
         Section("docs", "all commands in the documentation", docs, after=BUILDS[:1]),
     ],
     [

@@ -3,7 +3,8 @@
 
 The test runs all `sh` blocks of a file in one shell, and stops at the first command that fails. The output of a block must
 contain the lines of the `text` block that follows it, in the same order. A block `sh background` runs until the other
-blocks of the file are done. The next block starts when the cluster is ready.
+blocks of the file are done. The next block starts when the cluster is ready. A block `sh shell` opens the shell
+that runs all later blocks.
 
 Arguments select other files than the default ones.
 """
@@ -20,11 +21,12 @@ import time
 from engine import COMPOSE, EVERYTHING, ROOT, Failed, require, run
 
 FILES = ["docs/quickstart.md", "docs/history.md", "docs/watches.md", "docs/failures.md", "docs/recovery.md"]
-# The section `postgresql` of the tests runs this file. It needs no Docker, and runs as another user with its own network.
-POSTGRESQL = "docs/postgresql.md"
+# Other sections of the tests run these files, which need no Docker and run with their own network. The values are the commands
+# that isolate the shell. docs/kubernetes.md has this command in its text.
+ISOLATED = {"docs/postgresql.md": [ROOT / "tests/postgresql/isolate.sh"], "docs/kubernetes.md": []}
 # `make build` keeps the existing programs. If a command fails, the shell prints the end of the logs.
-POSTGRESQL_PREAMBLE = """make() { command make --old-file=build "$@"; }
-trap 'tail -n 20 "$TMPDIR"/*/*.log "$TMPDIR"/*/*/*/kvd.log 2>/dev/null' EXIT
+ISOLATED_PREAMBLE = """make() { command make --old-file=build "$@"; }
+trap 'tail -n 20 ${demo:+"$demo"/*.log "$demo"/*/*/kvd.log} </dev/null 2>/dev/null' EXIT
 """
 # A separate project and subnet, so that the test does not affect a running cluster.
 PROJECT, SUBNET, IMAGE = "nezha-docs", "10.239.81.0/24", "nezha:dev"
@@ -52,7 +54,7 @@ def blocks(text):
         if kind == "text":
             require(found, "a block of output precedes the first command")
             found[-1][2].extend(body.splitlines())
-        elif kind in ("sh", "sh background"):
+        elif kind in ("sh", "sh background", "sh shell"):
             found.append((kind, body, []))
         else:
             raise Failed(f"unknown kind of block: {kind!r}")
@@ -94,7 +96,7 @@ def run_file(file):
     text = (ROOT / file).read_text().replace("nezha_", f"{PROJECT}_")
     commands, background = 0, None
     shell = subprocess.Popen(
-        [ROOT / "tests/postgresql/isolate.sh", *BASH] if file == POSTGRESQL else BASH,
+        [*ISOLATED.get(file, []), *BASH],
         cwd=ROOT,
         env=ENV,
         stdin=subprocess.PIPE,
@@ -106,11 +108,15 @@ def run_file(file):
     )
     watchdog = threading.Timer(PATIENCE, os.killpg, [shell.pid, signal.SIGKILL])
     watchdog.start()
-    shell.stdin.write(PREAMBLE + (POSTGRESQL_PREAMBLE if file == POSTGRESQL else ""))
+    preamble = PREAMBLE + (ISOLATED_PREAMBLE if file in ISOLATED else "")
+    shell.stdin.write(preamble)
     try:
         for number, (kind, body, expected) in enumerate(blocks(text)):
             if kind == "sh background":
                 background = Background(body)
+                continue
+            if kind == "sh shell":
+                shell.stdin.write(f"exec {body.strip()} {' '.join(BASH[1:])}\n{preamble}")
                 continue
             mark = f"--- end of block {number} ---"
             # Without /dev/null, a command could read the following commands from stdin.
@@ -142,7 +148,7 @@ def down():
 def main():
     failed = False
     for file in sys.argv[1:] or FILES:
-        clean_up = down if file != POSTGRESQL else lambda: None
+        clean_up = down if file not in ISOLATED else lambda: None
         clean_up()
         began = time.monotonic()
         # docs/failures.md needs a running cluster. The other files start their own.
