@@ -67,6 +67,8 @@ def run_checks(cluster, checks):
         began = time.monotonic()
         try:
             result, details = "passed", check.function(cluster)
+            # Two members would hide the crash of the third.
+            cluster.store.statuses()
             passed += 1
         except Exception as error:
             result, details = "FAILED", error if isinstance(error, Failed) else traceback.format_exc()

@@ -17,9 +17,11 @@ def events_expire(cluster):
     time.sleep(10)
     found = versions(api.get(path))
     # On a busy machine, the list may have ended after the TTL of the first Event.
-    if time.monotonic() - began < 14:
+    is_in_time = time.monotonic() - began < 14
+    if is_in_time:
         equal(found, created, "Events after 10 s")
     wait_for("the expiry of the Events", lambda: not versions(api.get(path)), 30)
+    return None if is_in_time else "the machine was too slow to check for an early expiry"
 
 
 # The API server compacts the revision of `first_page` about 60 s after its start. Other checks use a part of this time.

@@ -1,7 +1,8 @@
 """Checks that start and kill API servers and controllers."""
 
 from checks import check
-from client import METADATA, config_map, deployment, equal, equal_versions, expect, key_of, version_of, versions, wait_for
+from checks.objects import large_objects
+from client import METADATA, config_map, deployment, equal, equal_versions, expect, key_of, short, version_of, versions, wait_for
 from servers import ADDRESSES
 
 KINDS = [
@@ -18,9 +19,21 @@ KINDS = [
 ]
 
 
+def list_metadata(api, kind, **query):
+    """Lists a kind. Repeats the request only while a new API server fills its watch cache and returns 429."""
+
+    def attempt():
+        status, listing = api.call("GET", kind, accept=METADATA, **query)
+        return status != 429 and (status, listing)
+
+    status, listing = wait_for(f"the watch cache of {kind}", attempt, 60)
+    expect(status == 200, f"GET {kind}: status {status}: {short(listing)}")
+    return listing
+
+
 def state(api, **query):
-    """Returns the versions of all objects of KINDS. Waits while a new API server fills its watch caches and returns 429."""
-    listings = {kind: wait_for(f"a list of {kind}", lambda: api.get(kind, accept=METADATA, **query), 60) for kind in KINDS}
+    """Returns the versions of all objects of KINDS."""
+    listings = {kind: list_metadata(api, kind, **query) for kind in KINDS}
     return {(kind, *key): version for kind, listing in listings.items() for key, version in versions(listing).items()}
 
 
@@ -47,7 +60,7 @@ def second_apiserver(cluster):
     wait_for("the expiry of the killed API server's address", lambda: addresses() == {ADDRESSES["a"]}, 60)
 
 
-@check(seconds=7, mandatory=True)
+@check(seconds=7, mandatory=True, needs=large_objects)
 def restart_apiserver(cluster):
     """After SIGKILL, the API server reads the same state from the store, with all ConfigMaps in one response."""
     # The controller manager adds objects to each new namespace. It has processed all earlier namespaces after this one.
@@ -74,4 +87,5 @@ def restart_controller_manager(cluster):
     api.wait_for_rollout(f"{deployments}/web", 10)
     new = api.get(lease)["spec"]
     expect(new["holderIdentity"] != old["holderIdentity"], "the lease has the same holder")
-    equal(new["leaseTransitions"], old["leaseTransitions"] + 1, "lease transitions")
+    # On a busy machine, the new controller manager may lose the lease once more.
+    expect(new["leaseTransitions"] > old["leaseTransitions"], "the lease has no new transition")

@@ -5,7 +5,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from checks import check
-from client import annotation, config_map, equal, expect, pod_template, short, version_of
+from client import annotation, config_map, equal, expect, pod_template, short, version_of, wait_for
 
 
 @check(seconds=2)
@@ -62,6 +62,8 @@ def initial_events(cluster):
                 break
             equal(type_, "ADDED", f"type of the event {short(item)}")
             missing.discard(item["metadata"]["name"])
+        else:
+            expect(False, f"{path}: no bookmark after the initial events")
         expect(not missing, f"{path}: no events for {sorted(missing)}")
 
 
@@ -101,6 +103,7 @@ def bookmarks(cluster):
     start = api.current_version("/api/v1/limitranges")
     written = version_of(api.post("/api/v1/namespaces/default/configmaps", config_map("bookmark")))
     api.get("/api/v1/limitranges")
-    events = list(api.watch("/api/v1/limitranges", 5, resourceVersion=start, allowWatchBookmarks="true"))
-    expect(events and all(type_ == "BOOKMARK" for type_, _ in events), f"expected bookmarks, found {short(events)}")
+    # The API server sends the bookmark only in the last 2 s of a watch, which a busy machine can miss.
+    events = wait_for("a bookmark", lambda: list(api.watch("/api/v1/limitranges", 5, resourceVersion=start, allowWatchBookmarks="true")), 30)
+    expect(all(type_ == "BOOKMARK" for type_, _ in events), f"expected bookmarks, found {short(events)}")
     expect(version_of(events[-1][1]) >= written, "the bookmark is older than the last write")
