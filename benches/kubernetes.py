@@ -237,6 +237,8 @@ def parse():
     for given, known in ((options.only, [*WITH_CONTROLLERS, *WITH_OBJECTS, "capacity"]), (options.stores, ["nezha", "etcd"])):
         if unknown := set(given) - set(known):
             parser.error(f"unknown value {', '.join(unknown)}; choose from {', '.join(known)}")
+    if options.seconds > 50:
+        parser.error("--seconds too large: limit 50, because the watch streams never extend their flow-control window")
     return options
 
 

@@ -133,9 +133,15 @@ class Capacity:
         equal(done, self.count, "listed objects")
 
     def wait_applied(self):
-        """Waits until each member has responded to a linearizable read."""
+        """Waits until each member has responded to a linearizable read, and has applied all entries of the leader."""
         for member in self.store.nodes:
             wait_for(f"a read on n{member + 1}", lambda: self.store.call(member, "kv/range", {"key": "AA=="}), 600, 0.05)
+
+        def applied():
+            return [int(status["raftAppliedIndex"]) for status in self.store.statuses().values()]
+
+        newest = max(applied())
+        wait_for("all members to apply the log", lambda: min(applied()) >= newest, 600, 0.05)
 
     def run(self):
         cluster, store = self.cluster, self.store
@@ -151,13 +157,13 @@ class Capacity:
         with self.phase(f"read and verify, with SIGKILL of the leader n{leader + 1} during the second page"):
             self.read(killer.start)
             killer.join()
-        with self.phase(f"restart n{leader + 1} until it serves reads"):
+        with self.phase(f"restart n{leader + 1} until it has caught up"):
             store.restart(leader)
             self.wait_applied()
         cluster.kill("apiserver-a")
         for member in store.nodes:
             self.kill(member)
-        with self.phase("restart all members after SIGKILL until they serve reads"):
+        with self.phase("restart all members after SIGKILL until they have applied the log"):
             for member in store.nodes:
                 store.restart(member)
             self.wait_applied()
