@@ -142,10 +142,12 @@ fn a_client_that_reads_no_response_blocks_others_only_for_a_while() {
         }
         client.put("other", vec![7; 3 << 20], None).await.unwrap();
         let mut silent = tokio::net::TcpStream::connect(node).await.unwrap();
-        let range = r#"{"key": "bGFyZ2Uv", "range_end": "bGFyZ2Uw"}"#;
-        let length = range.len();
+        // The transaction writes, so that its response is not streamed.
+        let txn = r#"{"success": [{"request_put": {"key": "dw=="}},
+            {"request_range": {"key": "bGFyZ2Uv", "range_end": "bGFyZ2Uw"}}]}"#;
+        let length = txn.len();
         let request =
-            format!("POST /v3/kv/range HTTP/1.1\r\nHost: n1\r\nContent-Length: {length}\r\n\r\n{range}");
+            format!("POST /v3/kv/txn HTTP/1.1\r\nHost: n1\r\nContent-Length: {length}\r\n\r\n{txn}");
         silent.write_all(request.as_bytes()).await.unwrap();
         let began = Instant::now();
         while client.get("other", None).await.is_ok() {
