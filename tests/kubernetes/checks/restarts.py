@@ -87,5 +87,4 @@ def restart_controller_manager(cluster):
     api.wait_for_rollout(f"{deployments}/web", 10)
     new = api.get(lease)["spec"]
     expect(new["holderIdentity"] != old["holderIdentity"], "the lease has the same holder")
-    # On a busy machine, the new controller manager may lose the lease once more.
-    expect(new["leaseTransitions"] > old["leaseTransitions"], "the lease has no new transition")
+    equal(new["leaseTransitions"], old["leaseTransitions"] + 1, "lease transitions")

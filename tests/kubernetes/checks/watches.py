@@ -5,7 +5,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from checks import check
-from client import annotation, config_map, equal, expect, pod_template, short, version_of, wait_for
+from client import annotation, config_map, equal, expect, pod_template, short, version_of
 
 
 @check(seconds=2)
@@ -103,7 +103,6 @@ def bookmarks(cluster):
     start = api.current_version("/api/v1/limitranges")
     written = version_of(api.post("/api/v1/namespaces/default/configmaps", config_map("bookmark")))
     api.get("/api/v1/limitranges")
-    # The API server sends the bookmark only in the last 2 s of a watch, which a busy machine can miss.
-    events = wait_for("a bookmark", lambda: list(api.watch("/api/v1/limitranges", 5, resourceVersion=start, allowWatchBookmarks="true")), 30)
-    expect(all(type_ == "BOOKMARK" for type_, _ in events), f"expected bookmarks, found {short(events)}")
+    events = list(api.watch("/api/v1/limitranges", 5, resourceVersion=start, allowWatchBookmarks="true"))
+    expect(events and all(type_ == "BOOKMARK" for type_, _ in events), f"expected bookmarks, found {short(events)}")
     expect(version_of(events[-1][1]) >= written, "the bookmark is older than the last write")
