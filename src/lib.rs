@@ -4,10 +4,12 @@
 #![forbid(unsafe_code)]
 
 mod bootstrap;
+mod cluster_size;
 mod compactor;
 mod config;
 mod data_dir;
 mod gc;
+mod kubernetes;
 mod lease;
 mod local;
 mod logging;
@@ -26,6 +28,7 @@ mod test_seeds;
 mod watch;
 
 pub use config::{Config, Options};
+pub use kubernetes::{SecretsOptions, fill_secrets};
 pub use local::{LocalOptions, run_local};
 pub use logging::flush_and_exit;
 pub use node::exit;

@@ -4,7 +4,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-use nezha::{Config, DumpFormat, LocalOptions, NodeParts, OfflineError, Options, Recovered, exit};
+use nezha::{
+    Config, DumpFormat, LocalOptions, NodeParts, OfflineError, Options, Recovered, SecretsOptions, exit,
+};
 
 /// Returns freed memory to the system soon, RocksDB's memory included (feature `override`). With glibc's allocator, a leader that sends
 /// values of 16 MiB to a lagging follower needs twice the memory.
@@ -52,6 +54,15 @@ Examples:
 
 Exit codes: 0 recovered; 12 corrupt data; 13 not the data directory of a member; 14 data directory in use.";
 
+const FILL_SECRETS: &str = "\
+The Secrets must exist. Those that have a certificate stay unchanged. If only the Secret of the CA
+is empty, the certificates are from another source, and nothing changes. New certificates are
+valid for ten years.
+
+Example:
+  kvd fill-secrets --ca-secret nezha-ca --member-secret nezha-member-tls \\
+      --client-secret nezha-client-tls --hosts 'nezha,*.nezha-members'";
+
 #[derive(Parser)]
 #[command(
     name = "kvd",
@@ -85,6 +96,9 @@ enum KvdCommand {
     /// Print the contents of the files of a stopped node
     #[command(after_help = "Example:\n  kvd dump demo/n1 --json | less")]
     Dump(Offline),
+    /// In a Kubernetes pod: write a CA and certificates into empty Secrets
+    #[command(after_help = FILL_SECRETS)]
+    FillSecrets(SecretsOptions),
 }
 
 /// Arguments of the commands that read a stopped node.
@@ -106,6 +120,7 @@ fn main() {
         Some(KvdCommand::Check(offline)) => check(&offline),
         Some(KvdCommand::Recover(offline)) => recover(&offline),
         Some(KvdCommand::Dump(offline)) => dump(&offline),
+        Some(KvdCommand::FillSecrets(options)) => fill_secrets(&options),
     };
     // Do not return from main: threads that still run must not delay the exit, and no destructor may write.
     nezha::flush_and_exit(code);
@@ -152,7 +167,8 @@ fn recover(offline: &Offline) -> i32 {
     nezha_api::outln!(
         "{name} is now the only member of the new cluster {cluster_id}, with every write up to log index {last_index}.\n\
          Start it with the same options as before. Members of the old cluster {old_cluster_id} cannot join: give each an\n\
-         empty data directory and a new name, and add it with `kvctl member add`."
+         empty data directory and a new name, and add it with `kvctl member add`. With --auto-membership,\n\
+         the empty data directory is enough."
     );
     0
 }
@@ -170,6 +186,14 @@ fn dump(offline: &Offline) -> i32 {
         Err(OfflineError::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => 0,
         Err(error) => refuse(&error),
     }
+}
+
+fn fill_secrets(options: &SecretsOptions) -> i32 {
+    let Err(error) = nezha::fill_secrets(options) else {
+        return 0;
+    };
+    nezha_api::errln!("kvd: {error:#}");
+    exit::OTHER
 }
 
 fn refuse(error: &OfflineError) -> i32 {

@@ -33,9 +33,11 @@ pub(super) fn other_members<'m>(
 
 /// The response of another node to an Identify request.
 #[derive(Debug, Clone)]
-pub(super) struct IdentifiedPeer {
-    pub(super) addr: String,
-    pub(super) response: IdentifyResponse,
+pub struct IdentifiedPeer {
+    /// Peer address of the node.
+    pub addr: String,
+    /// Its response.
+    pub response: IdentifyResponse,
 }
 
 /// Waits until all other members of a new cluster have responded with the expected names.
@@ -147,7 +149,8 @@ pub(super) async fn find_member(
     }
 }
 
-pub(super) async fn identify(
+/// Sends one Identify request to the peer port at `addr`. Waits at most three seconds. Errors: why it failed.
+pub async fn identify(
     dialer: &Dialer,
     addr: &str,
     request: IdentifyRequest,
@@ -163,11 +166,13 @@ pub(super) async fn identify(
 
 /// Returns a client of the peer port at `addr`.
 pub(super) async fn peer(dialer: &Dialer, addr: &str) -> Result<PeerServiceClient<Channel>, String> {
-    Ok(PeerServiceClient::new(connect(dialer, addr).await?))
+    Ok(PeerServiceClient::new(
+        connect(dialer, addr, REQUEST_TIMEOUT).await?,
+    ))
 }
 
 async fn list_members(dialer: &Dialer, endpoint: &str) -> Result<(u64, Vec<Member>), String> {
-    let response = ClusterServiceClient::new(connect(dialer, endpoint).await?)
+    let response = ClusterServiceClient::new(connect(dialer, endpoint, REQUEST_TIMEOUT).await?)
         .member_list(MemberListRequest { local: false })
         .await;
     let hint = "not a port of kvd; set --join to the --listen-peer address of a member";
@@ -190,9 +195,10 @@ fn reason(status: &Status, wrong_port: &str) -> String {
     }
 }
 
-async fn connect(dialer: &Dialer, addr: &str) -> Result<Channel, String> {
+/// Connects to `addr`. Each request on the channel fails after `timeout`.
+pub(super) async fn connect(dialer: &Dialer, addr: &str, timeout: Duration) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|e| e.to_string())?;
-    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT);
+    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(timeout);
     dialer
         .connect(endpoint)
         .await

@@ -8,6 +8,7 @@
 //! A member must not run with an older copy of its data directory either: see [`announce`].
 
 pub mod announce;
+pub mod auto_join;
 mod discovery;
 mod error;
 
@@ -21,6 +22,7 @@ use crate::config::{Bootstrap, Config, InitialMember};
 use crate::data_dir::{DataDir, Identity, Peers};
 use crate::raft::{MemberAddrs, NodeId};
 
+pub use discovery::identify;
 use discovery::{IdentifiedPeer, find_member, identify_all, identify_members, other_members};
 pub use error::BootstrapError;
 
@@ -61,23 +63,24 @@ pub fn cluster_id(members: &[InitialMember], token: &str) -> u64 {
     hash.max(1)
 }
 
+/// Returns the id that the cluster had at its creation, if the configuration lists its first members.
+pub fn configured_cluster_id(config: &Config) -> Option<u64> {
+    match &config.bootstrap {
+        Bootstrap::InitialCluster(members) => Some(cluster_id(members, &config.cluster_token)),
+        Bootstrap::Join(_) | Bootstrap::None => None,
+    }
+}
+
 /// Returns the identity in `data`, after checking it against the configuration; `None` if the directory is new.
 ///
 /// Errors: the directory belongs to another node or cluster, or it is new and the configuration names no cluster.
 pub fn existing_identity(config: &Config, data: &DataDir) -> Result<Option<Identity>, BootstrapError> {
-    let cluster = match &config.bootstrap {
-        Bootstrap::InitialCluster(members) => Some(cluster_id(members, &config.cluster_token)),
-        Bootstrap::Join(_) | Bootstrap::None => None,
-    };
     match (data.identity()?, &config.bootstrap) {
         (Some(identity), _) => {
-            data.expect(&identity, Some(&config.name), cluster)?;
+            data.expect(&identity, Some(&config.name), configured_cluster_id(config))?;
             Ok(Some(identity))
         }
-        (None, Bootstrap::None) => Err(BootstrapError::NoCluster {
-            dir: config.data_dir.display().to_string(),
-            name: config.name.clone(),
-        }),
+        (None, Bootstrap::None) => Err(no_cluster(config)),
         (None, _) => Ok(None),
     }
 }
@@ -95,12 +98,7 @@ pub async fn establish(
     let (identity, others) = match &config.bootstrap {
         Bootstrap::InitialCluster(members) => form(dialer, config, members, incarnation).await?,
         Bootstrap::Join(endpoints) => join(dialer, config, endpoints, incarnation).await?,
-        Bootstrap::None => {
-            return Err(BootstrapError::NoCluster {
-                dir: config.data_dir.display().to_string(),
-                name: config.name.clone(),
-            });
-        }
+        Bootstrap::None => return Err(no_cluster(config)),
     };
     data.create_identity(&identity)?;
     tracing::info!(
@@ -122,10 +120,7 @@ pub async fn others(dialer: &Dialer, config: &Config) -> Result<Vec<String>, Boo
             let (_, me, members) = find_member(dialer, config, endpoints).await?;
             Ok(all_but(&me, members))
         }
-        Bootstrap::None => Err(BootstrapError::NoCluster {
-            dir: config.data_dir.display().to_string(),
-            name: config.name.clone(),
-        }),
+        Bootstrap::None => Err(no_cluster(config)),
     }
 }
 
@@ -150,6 +145,24 @@ fn all_but(me: &Member, members: Vec<Member>) -> Vec<String> {
     others.map(|member| member.peer_endpoint).collect()
 }
 
+fn no_cluster(config: &Config) -> BootstrapError {
+    BootstrapError::NoCluster {
+        dir: config.data_dir.display().to_string(),
+        name: config.name.clone(),
+    }
+}
+
+/// Returns the identity of this node in a new cluster of `members`; `None` if it is not one of them.
+fn initial_identity(config: &Config, members: &[InitialMember], incarnation: u64) -> Option<Identity> {
+    let position = members.iter().position(|member| member.name == config.name)?;
+    Some(Identity {
+        cluster_id: cluster_id(members, &config.cluster_token),
+        node_id: position as u64 + 1,
+        incarnation,
+        name: config.name.clone(),
+    })
+}
+
 /// Creates the identity of a member of a new cluster. All members must respond, so that each lost disk is detected.
 async fn form(
     dialer: &Dialer,
@@ -157,16 +170,7 @@ async fn form(
     members: &[InitialMember],
     incarnation: u64,
 ) -> Result<(Identity, Vec<String>), BootstrapError> {
-    let position = members
-        .iter()
-        .position(|member| member.name == config.name)
-        .unwrap_or(0);
-    let identity = Identity {
-        cluster_id: cluster_id(members, &config.cluster_token),
-        node_id: position as u64 + 1,
-        incarnation,
-        name: config.name.clone(),
-    };
+    let identity = initial_identity(config, members, incarnation).ok_or_else(|| no_cluster(config))?;
     let request = request(&identity);
     for identified in identify_members(dialer, config, members, &request).await {
         check(&identity, &identified)?;

@@ -38,11 +38,16 @@ impl Options {
         let advertise_peer = advertised("advertise-peer", self.advertise_peer, &listen_peer)?;
         let (client_tls, peer_tls) = self.tls.check()?;
         let listen_metrics = parse_metrics_urls(self.listen_metrics_urls, client_tls != PortTls::Disabled)?;
+        let auto_membership = self.membership.auto_membership.unwrap_or(false);
+        // Other nodes join the cluster through the listed members.
+        let listed_name = (!auto_membership).then_some(name.as_str());
         let bootstrap = match (self.initial_cluster, self.join) {
-            (Some(list), _) => Bootstrap::InitialCluster(parse_initial_cluster(&list, &name)?),
+            (Some(list), _) => Bootstrap::InitialCluster(parse_initial_cluster(&list, listed_name)?),
             (None, Some(list)) => Bootstrap::Join(parse_endpoints(&list)?),
             (None, None) => Bootstrap::None,
         };
+        self.membership
+            .check(&name, matches!(bootstrap, Bootstrap::InitialCluster(_)))?;
         let value_bytes_max = self.value_bytes_max.unwrap_or(16 * MIB);
         check_range("value-bytes-max", value_bytes_max, 1 << 10, VALUE_BYTES_CEILING)?;
         // Four values: one that arrives, one in the queue of the log, and two more so that these two never wait for
@@ -120,6 +125,8 @@ impl Options {
             peer_tls,
             bootstrap,
             cluster_token: self.cluster_token.unwrap_or_default(),
+            auto_membership,
+            cluster_size_from: self.membership.cluster_size_from,
             value_bytes_max,
             proposal_bytes_max,
             read_bytes_max,
@@ -153,7 +160,8 @@ impl Options {
     }
 }
 
-fn parse_initial_cluster(list: &str, name: &str) -> Result<Vec<InitialMember>, ConfigError> {
+/// Parses the list, which must contain `name`.
+fn parse_initial_cluster(list: &str, name: Option<&str>) -> Result<Vec<InitialMember>, ConfigError> {
     let invalid = |reason: String| ConfigError::Invalid {
         option: "initial-cluster",
         value: list.to_owned(),
@@ -193,8 +201,11 @@ fn parse_initial_cluster(list: &str, name: &str) -> Result<Vec<InitialMember>, C
     if let Some([addr, _]) = addrs.windows(2).find(|pair| matches!(pair, [a, b] if a == b)) {
         return Err(invalid(format!("duplicate peer address {addr}")));
     }
-    if !members.iter().any(|m| m.name == name) {
+    if let Some(name) = name.filter(|name| !members.iter().any(|m| m.name == *name)) {
         return Err(invalid(format!("this node ('{name}') is missing from the list")));
+    }
+    if members.is_empty() {
+        return Err(invalid("expected at least one NAME=PEER[/CLIENT]".to_owned()));
     }
     Ok(members)
 }

@@ -172,3 +172,29 @@ fn nodes_of_one_machine_share_the_memory_for_the_index() {
     assert_eq!(bytes(&["--machine-nodes=2", "--index-cache-bytes=5MiB"]), 5 * MIB);
     assert!(resolve(&["--machine-nodes=0"]).is_err());
 }
+
+#[test]
+fn the_cluster_size_needs_automatic_membership_and_an_ordinal() {
+    let resolve = |args: &[&str]| flags(&[&["--data-dir=d"], args].concat()).resolve(no_env);
+    let (list, auto) = ("--initial-cluster=db-0=h:1", "--auto-membership");
+    let size = "--cluster-size-from=statefulset:db";
+    assert!(!resolve(&["--name=db-0", list]).unwrap().auto_membership);
+    let config = resolve(&["--name=db-4", list, auto, size]).unwrap();
+    assert_eq!(
+        config.cluster_size_from,
+        Some(SizeSource::StatefulSet("db".into()))
+    );
+    for (args, text) in [
+        (&["--name=db-4", list][..], "missing from the list"),
+        (&["--name=db-4", "--initial-cluster=", auto], "at least one"),
+        (&["--name=db-0", list, size], "needs --auto-membership"),
+        (
+            &["--name=db-0", "--join=h:1", auto, size],
+            "needs --initial-cluster",
+        ),
+        (&["--name=other-0", list, auto, size], "such as db-0"),
+    ] {
+        let error = resolve(args).unwrap_err().to_string();
+        assert!(error.contains(text), "{error}");
+    }
+}

@@ -6,6 +6,7 @@
 mod check;
 mod error;
 mod history;
+mod membership;
 mod memory;
 mod options;
 mod tls;
@@ -21,6 +22,7 @@ use clap::ValueEnum;
 pub use check::{addr_problem, name_problem};
 pub use error::ConfigError;
 pub use history::{HISTORY_BYTES_MIN, HistoryConfig, HistoryMode, HistoryOptions, Retention};
+pub use membership::{MembershipOptions, SizeSource, split_ordinal};
 pub use options::{Options, parse_bytes};
 pub use tls::{PortTls, TlsOptions};
 
@@ -111,6 +113,10 @@ pub struct Config {
     pub bootstrap: Bootstrap,
     /// Distinguishes the id of a new cluster from others with the same members; default empty.
     pub cluster_token: String,
+    /// Whether members are added, promoted and replaced automatically; default false.
+    pub auto_membership: bool,
+    /// Source of the desired number of members; default none.
+    pub cluster_size_from: Option<SizeSource>,
     /// Maximum value size, bytes; default 16 MiB, range 1 KiB to 64 MiB.
     pub value_bytes_max: u64,
     /// Limit on requests in flight, bytes; default 64 MiB, at least four values.

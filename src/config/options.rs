@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser};
 
-use super::{Config, ConfigError, GcMode, HistoryOptions, LogFormat, TlsOptions};
+use super::{Config, ConfigError, GcMode, HistoryOptions, LogFormat, MembershipOptions, TlsOptions};
 
 /// Options of one source; an unset option is taken from the next source.
 #[derive(Debug, Clone, Default, PartialEq, Args)]
@@ -128,6 +128,9 @@ pub struct Options {
     /// Log level, or target=level,... [default: info, for openraft warn]
     #[arg(long, value_name = "LEVEL")]
     pub log_level: Option<String>,
+    /// Automatic changes of the members.
+    #[command(flatten)]
+    pub membership: MembershipOptions,
     /// Past revisions.
     #[command(flatten)]
     pub history: HistoryOptions,
@@ -275,6 +278,7 @@ impl Options {
             shutdown_timeout: self.shutdown_timeout.or(lower.shutdown_timeout),
             log_format: self.log_format.or(lower.log_format),
             log_level: self.log_level.or(lower.log_level),
+            membership: self.membership.over(lower.membership),
             history: self.history.over(lower.history),
             tls: self.tls.over(lower.tls),
             config: self.config.or(lower.config),

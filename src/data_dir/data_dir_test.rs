@@ -35,6 +35,29 @@ fn an_identity_is_created_once_and_read_back() {
     );
 }
 
+#[test]
+fn a_reset_deletes_only_the_data_of_the_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = DataDir::open(dir.path()).unwrap();
+    data.create_identity(&identity()).unwrap();
+    data.create_store_dir(1).unwrap();
+    data.write_current(1).unwrap();
+    data.peers().unwrap().record_start(1, 7, 0, 1, "h:1").unwrap();
+    for name in ["log", "lost+found", "store-backup"] {
+        fs::create_dir(dir.path().join(name)).unwrap();
+    }
+    let new = Identity::fresh(0xc2, 9, "n2");
+    data.reset(&new, Some(0xc1)).unwrap();
+    let mut names = data.fs().list(dir.path()).unwrap();
+    names.sort();
+    assert_eq!(
+        names,
+        ["IDENTITY", "LOCK", "lost+found", "store-backup"].map(PathBuf::from)
+    );
+    assert_eq!(data.identity().unwrap().as_ref(), Some(&new));
+    data.expect(&new, Some("n2"), Some(0xc1)).unwrap();
+}
+
 /// The file system may otherwise lose the whole directory in a power cut, with all acknowledged writes.
 #[test]
 fn every_created_parent_directory_is_synced() {

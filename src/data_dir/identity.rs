@@ -7,6 +7,8 @@ use super::error::{DataDirError, io_error};
 use super::{DataDir, Peers, checksummed_file};
 
 const IDENTITY: &str = "IDENTITY";
+/// Files that belong to an identity, besides the directories of the log and of the stores.
+const DATA_FILES: [&str; 2] = ["CURRENT", "PEERS"];
 const NAME_BYTES_MAX: usize = 128;
 
 /// Identity of a node. Written once, when its directory is created.
@@ -83,12 +85,15 @@ impl DataDir {
 
     fn write_identity(&self, identity: &Identity, is_recovering: bool) -> Result<(), DataDirError> {
         let old = self.read_identity()?;
-        let file = IdentityFile {
+        self.write_identity_file(&IdentityFile {
             identity: identity.clone(),
             first_cluster_id: old.map_or(identity.cluster_id, |old| old.first_cluster_id),
             is_recovering,
-        };
-        checksummed_file::write(self.fs.as_ref(), &self.path.join(IDENTITY), "identity", &file)
+        })
+    }
+
+    fn write_identity_file(&self, file: &IdentityFile) -> Result<(), DataDirError> {
+        checksummed_file::write(self.fs.as_ref(), &self.path.join(IDENTITY), "identity", file)
     }
 
     /// Like [`DataDir::identity`], but also returns the identity of an interrupted recovery.
@@ -118,7 +123,38 @@ impl DataDir {
             });
         }
         self.write_identity(identity, false)?;
-        // The process that created the directory may have been killed before it was durable.
+        self.sync_parent()
+    }
+
+    /// Deletes the data of a removed member, if there is any, and writes a new identity; durable on return. `first_cluster_id` is the
+    /// id that the configuration gives, if it lists the first members.
+    ///
+    /// After a crash, the directory may still have the old identity with a part of its data. The next start repeats this call.
+    pub fn reset(&self, identity: &Identity, first_cluster_id: Option<u64>) -> Result<(), DataDirError> {
+        identity.validate()?;
+        while let Some(name) = self.find_data()? {
+            let path = self.path.join(&name);
+            let removed = if DATA_FILES.contains(&name.as_str()) {
+                self.fs.remove(&path)
+            } else {
+                self.fs.remove_dir_all(&path)
+            };
+            removed.map_err(io_error("remove", &path))?;
+        }
+        // Old data must never appear with the new identity.
+        self.fs
+            .sync_dir(&self.path)
+            .map_err(io_error("sync", &self.path))?;
+        self.write_identity_file(&IdentityFile {
+            identity: identity.clone(),
+            first_cluster_id: first_cluster_id.unwrap_or(identity.cluster_id),
+            is_recovering: false,
+        })?;
+        self.sync_parent()
+    }
+
+    /// The process that created the directory may have been killed before it was durable.
+    fn sync_parent(&self) -> Result<(), DataDirError> {
         sync_parent(self.fs.as_ref(), &self.path)
             .map_err(io_error("sync the parent directory of", &self.path))
     }
@@ -152,7 +188,12 @@ impl DataDir {
 
     fn find_data(&self) -> Result<Option<String>, DataDirError> {
         let names = self.fs.list(&self.path).map_err(io_error("list", &self.path))?;
-        let is_data = |name: &str| matches!(name, "CURRENT" | "PEERS" | "log") || name.starts_with("store-");
+        let is_data = |name: &str| {
+            let is_store = name
+                .strip_prefix("store-")
+                .is_some_and(|number| number.parse::<u64>().is_ok());
+            DATA_FILES.contains(&name) || name == "log" || is_store
+        };
         Ok(names
             .iter()
             .filter_map(|name| name.to_str())

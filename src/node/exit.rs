@@ -8,6 +8,7 @@ use thiserror::Error;
 
 use crate::bootstrap::BootstrapError;
 use crate::data_dir::DataDirError;
+use crate::kubernetes::KubernetesError;
 use crate::offline::OfflineError;
 use crate::raft::{AdminError, StartError};
 use crate::storage::index::IndexError;
@@ -63,6 +64,9 @@ pub enum NodeError {
     /// A certificate file is missing or invalid.
     #[error(transparent)]
     Tls(#[from] nezha_tls::TlsError),
+    /// `--cluster-size-from` names a StatefulSet, but this process is not in a pod.
+    #[error("--cluster-size-from: {0}")]
+    Kubernetes(#[from] KubernetesError),
     /// Not enough disk space to start.
     #[error(
         "disk full: {free} bytes free on the file system of {dir}, kvd needs {needed} to start. Next: free space there, or \
@@ -119,7 +123,7 @@ impl NodeError {
             Self::Bootstrap(BootstrapError::NoCluster { .. } | BootstrapError::AddressMismatch { .. }) => {
                 USAGE
             }
-            Self::Tls(_) => USAGE,
+            Self::Tls(_) | Self::Kubernetes(_) => USAGE,
             Self::Bootstrap(_) => WRONG_DIRECTORY,
             Self::Store(error) if error.is_no_space() => NO_SPACE,
             // An I/O error does not mean that the data is corrupt.

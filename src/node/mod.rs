@@ -3,32 +3,30 @@
 pub mod exit;
 mod opening;
 mod parts;
+mod ports;
 mod serve;
 mod tls;
 
 pub(crate) mod signals;
 
-use std::convert::Infallible;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::client::Dialer;
-use nezha_tls::TlsAcceptor;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::bootstrap::BootstrapError;
 use crate::bootstrap::announce::Announcer;
-use crate::bootstrap::{self, Established};
+use crate::bootstrap::{self, auto_join};
+use crate::cluster_size::ClusterSize;
 use crate::compactor::Compactor;
 use crate::config::{Config, PortTls};
 use crate::data_dir::{DataDir, Identity};
 use crate::gc::{GcWorker, WriteController};
 use crate::lease::Lessor;
 use crate::logging;
-use crate::platform::{Listener, Platform, Transport};
+use crate::platform::Platform;
 use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
 use crate::server::{self, Certificates, Leadership, NodeState, PeerPort, PeerRouter, Router, Services};
 use crate::storage::Store;
@@ -38,13 +36,14 @@ pub use serve::run_process;
 
 use exit::NodeError;
 use opening::{check_space, gc_settings, open_store, raft_settings, run_blocking};
+use ports::{Port, listen, open_port};
 use signals::StopSignals;
 
 /// Maximum time to flush and close the files when the node stops. Then the process ends anyway: no acknowledged write
 /// depends on it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum time for connections to close when the node stops.
-const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum time that a surplus member waits for its removal after a signal to stop.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval of HTTP/2 pings between members. Forwarded calls of clients wait until a lost leader is noticed.
 const PEER_PING_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -94,6 +93,10 @@ async fn serve(config: Config, parts: NodeParts) -> Result<(), NodeError> {
                 tracing::warn!("second signal, ending immediately");
                 logging::flush_and_exit(exit::OTHER);
             });
+            let ended = match ended {
+                None => node.wait_removed_if_surplus().await,
+                failed => failed,
+            };
             // The client that removed this member may still be waiting for the response.
             if matches!(ended, None | Some(NodeError::Bootstrap(BootstrapError::Removed { .. }))) {
                 node.stop().await?;
@@ -104,20 +107,6 @@ async fn serve(config: Config, parts: NodeParts) -> Result<(), NodeError> {
             tracing::info!(signal, "stopped during startup");
             Ok(())
         }
-    }
-}
-
-/// The server of a port.
-struct Port {
-    serving: JoinHandle<()>,
-    stop: watch::Sender<bool>,
-}
-
-impl Port {
-    async fn close(self) {
-        self.stop.send_replace(true);
-        // Connections that do not close in time are closed when the process ends.
-        drop(tokio::time::timeout(CONNECTION_CLOSE_TIMEOUT, self.serving).await);
     }
 }
 
@@ -160,7 +149,11 @@ impl Node {
         };
         let data = run_blocking(&executor, "opening the data directory", move || open(fs, &dir)).await?;
         let data = Arc::new(data.map_err(BootstrapError::from)?);
-        let found = bootstrap::existing_identity(&config, &data)?;
+        let size = ClusterSize::new(&config)?.map(Arc::new);
+        let (found, removed) = match bootstrap::existing_identity(&config, &data)? {
+            Some(old) if auto_join::was_removed(&net.dialer, &config, &old).await => (None, Some(old)),
+            found => (found, None),
+        };
         let client_listener =
             listen(&net, &config.listen_client, "--listen-client", &config.client_tls).await?;
         let peer_listener = listen(&net, &config.listen_peer, "--listen-peer", &config.peer_tls).await?;
@@ -218,9 +211,14 @@ impl Node {
         let (identity, others) = match found {
             Some(identity) => (identity, None),
             None => {
-                let Established { identity, others } =
-                    bootstrap::establish(&net.dialer, &config, &data, incarnation).await?;
-                (identity, Some(others))
+                let (dialer, removed) = (&net.dialer, removed.as_ref());
+                let new = if config.auto_membership {
+                    auto_join::establish(dialer, &config, size.as_deref(), &data, removed, incarnation)
+                        .await?
+                } else {
+                    bootstrap::establish(dialer, &config, &data, incarnation).await?
+                };
+                (new.identity, Some(new.others))
             }
         };
         let (store, writer) = open_store(&config, &parts, &data).await?;
@@ -272,6 +270,7 @@ impl Node {
             gc.clone(),
             lessor,
             compactor,
+            size,
             net.dialer.clone(),
         );
         let services = Arc::new(services);
@@ -285,6 +284,9 @@ impl Node {
         tokio::spawn(become_ready(state.clone()));
         let leadership = Leadership::new(state.clone(), gc.write_controller().clone(), net.dialer);
         tokio::spawn(leadership.watch());
+        if config.auto_membership {
+            tokio::spawn(services.auto_membership.clone().run());
+        }
         // A simulation has its own comparison of the replicas.
         if !parts.platform.executor.is_simulated() {
             tokio::spawn(services.maintenance.replicas.clone().run());
@@ -313,6 +315,23 @@ impl Node {
                 Err(error) => self.fatal(task_ended(error)),
             },
         }
+    }
+
+    /// Keeps a surplus member running until the leader has removed it. Scaling stops all surplus members at once, and the others may not
+    /// be a majority without them. Returns the error if the node fails for another reason.
+    async fn wait_removed_if_surplus(&mut self) -> Option<NodeError> {
+        if !self.services.auto_membership.is_surplus().await {
+            return None;
+        }
+        tracing::info!("surplus member: waiting for its removal");
+        match tokio::time::timeout(REMOVAL_TIMEOUT, self.ended()).await {
+            Ok(NodeError::Bootstrap(BootstrapError::Removed { .. })) => {
+                tracing::info!("removed from the cluster")
+            }
+            Ok(error) => return Some(error),
+            Err(_) => tracing::warn!("stopping before the removal; the leader removes this member later"),
+        }
+        None
     }
 
     /// Returns the store, for simulations.
@@ -375,62 +394,6 @@ impl Node {
         tracing::info!("stopped");
         Ok(())
     }
-}
-
-async fn listen(
-    net: &Transport,
-    addr: &str,
-    option: &'static str,
-    tls: &PortTls,
-) -> Result<Listener, NodeError> {
-    let refused = |source: io::Error| {
-        let next = match source.kind() {
-            io::ErrorKind::AddrInUse => "stop the process that uses the port, or choose another port",
-            _ => "check that this machine has the address",
-        };
-        NodeError::Port {
-            addr: addr.to_owned(),
-            option,
-            source,
-            next,
-        }
-    };
-    let listener = net.bind(addr).await.map_err(refused)?;
-    let risk = match tls {
-        PortTls::Disabled => "without encryption and authentication",
-        PortTls::Files(options) if options.trusted_ca_file.is_some() => return Ok(listener),
-        PortTls::SelfSigned | PortTls::Files(_) => "without authentication",
-    };
-    for bound in listener
-        .local_addrs()
-        .iter()
-        .filter(|bound| !bound.ip().is_loopback())
-    {
-        tracing::warn!(
-            %bound,
-            "{option}: port is reachable from other machines, {risk}; use it only in a trusted network"
-        );
-    }
-    Ok(listener)
-}
-
-fn open_port<S>(listener: Listener, limits: server::PortLimits, tls: Option<TlsAcceptor>, service: S) -> Port
-where
-    S: tonic::codegen::Service<
-            tonic::codegen::http::Request<tonic::body::Body>,
-            Response = tonic::codegen::http::Response<tonic::body::Body>,
-            Error = Infallible,
-        > + Clone
-        + Send
-        + 'static,
-    S::Future: Send,
-{
-    let (stop, mut stopped) = watch::channel(false);
-    let serving = tokio::spawn(server::serve(listener, limits, tls, service, async move {
-        // An error means that the sender was dropped: stop as well.
-        drop(stopped.wait_for(|stop| *stop).await);
-    }));
-    Port { serving, stop }
 }
 
 /// Whether this node has never voted nor received an entry or a snapshot.

@@ -1,6 +1,7 @@
 //! Membership changes. A change is rejected if the new voters would have no live majority.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::ChangeMembers;
@@ -14,6 +15,18 @@ use super::types::{MemberAddrs, NodeId};
 
 /// Maximum lag of a learner that is promoted, in log entries.
 const PROMOTE_LAG_MAX: u64 = 1000;
+/// Time for a running change to append its second log entry.
+const SECOND_STEP_WAIT: Duration = Duration::from_secs(1);
+
+impl RaftStatus {
+    /// Returns whether the leader has reached `member`, and it lags by at most 1,000 entries. A voter that does not respond would
+    /// weaken the quorum.
+    pub fn has_caught_up(&self, member: &MemberInfo) -> bool {
+        let is_close =
+            |matched| matched > 0 && self.last_log_index.saturating_sub(matched) <= PROMOTE_LAG_MAX;
+        member.matched.is_some_and(is_close)
+    }
+}
 
 impl RaftHandle {
     /// Adds a learner, which starts to catch up immediately.
@@ -34,18 +47,18 @@ impl RaftHandle {
         let metrics = self.metrics();
         // For a member that is already a voter, this only waits until the change is committed.
         let learner = metrics.members.iter().find(|m| m.id == id && !m.voter);
-        if let Some(matched) = learner.and_then(|m| m.matched) {
+        if let Some(matched) = learner
+            .filter(|m| !metrics.has_caught_up(m))
+            .and_then(|m| m.matched)
+        {
             let lag = metrics.last_log_index.saturating_sub(matched);
-            // 0: the leader never reached this learner. A voter that does not respond would weaken the quorum.
-            if matched == 0 || lag > PROMOTE_LAG_MAX {
-                let reason = format!(
-                    "member {id} lags by {lag} log entries; start it if it is down, and wait until it has caught up"
-                );
-                return Err(AdminError::Refused {
-                    reason,
-                    lag: Some(lag),
-                });
-            }
+            let reason = format!(
+                "member {id} lags by {lag} log entries; start it if it is down, and wait until it has caught up"
+            );
+            return Err(AdminError::Refused {
+                reason,
+                lag: Some(lag),
+            });
         }
         self.check_majority(&metrics, &[id], &[]).await?;
         self.change(&metrics, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true)
@@ -64,6 +77,18 @@ impl RaftHandle {
         };
         self.check_majority(&metrics, &[], &[id]).await?;
         self.change(&metrics, change, false).await
+    }
+
+    /// Completes a promotion or removal whose leader has failed between its two log entries. Until then, each commit needs a
+    /// majority of the old voters and a majority of the new ones.
+    pub async fn complete_change(&self) -> Result<(), AdminError> {
+        let metrics = self.metrics();
+        tokio::time::sleep(SECOND_STEP_WAIT).await;
+        if self.metrics().membership_at != metrics.membership_at {
+            return Ok(());
+        }
+        self.change(&metrics, ChangeMembers::AddVoterIds(BTreeSet::new()), false)
+            .await
     }
 
     /// Changes the addresses of a member.

@@ -49,6 +49,8 @@ pub struct RaftStatus {
     pub members: Vec<MemberInfo>,
     /// Log id of this membership.
     pub(super) membership_at: Option<LogId>,
+    /// Whether this membership is a joint configuration, the first step of a promotion or removal.
+    pub is_joint: bool,
     /// Error that stopped Raft, if any.
     pub stopped: Option<String>,
 }
@@ -117,6 +119,7 @@ impl RaftHandle {
             purged: index(&m.purged),
             snapshot: index(&m.snapshot),
             membership_at: *m.membership_config.log_id(),
+            is_joint: membership.get_joint_config().len() > 1,
             members: membership
                 .nodes()
                 .map(|(id, node)| MemberInfo {

@@ -79,6 +79,8 @@ async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -
         }
         "/readyz" => {
             let mut checks = checks(member, is_local).await;
+            // An orchestrator that counts a learner as ready would stop a voter that the majority still needs.
+            checks.extend(member.is_some().then(|| non_learner(member)));
             checks.retain(|check| check.affects != Affects::Writes && is_included(check.name));
             readiness(&checks, query.contains("verbose"))
         }
@@ -88,15 +90,7 @@ async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -
             checks.retain(|check| member.is_none() || check.name == name);
             readiness(&checks, query.contains("verbose"))
         }
-        "/readyz/non_learner" => {
-            let problem = match member {
-                Some(member) if !member.is_learner() => "",
-                Some(_) => "this member is a learner",
-                None => STARTING,
-            };
-            let check = HealthCheck::new("non_learner", Affects::Reads, problem.to_owned());
-            readiness(&[check], query.contains("verbose"))
-        }
+        "/readyz/non_learner" => readiness(&[non_learner(member)], query.contains("verbose")),
         "/health" => {
             let mut checks = checks(member, is_local).await;
             // The names of etcd's alarms.
@@ -130,6 +124,15 @@ async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -
         },
         _ => text(StatusCode::NOT_FOUND, format!("unknown path: {path}\n\n{INDEX}")),
     }
+}
+
+fn non_learner(member: Option<&MaintenanceHandler>) -> HealthCheck {
+    let problem = match member {
+        Some(member) if !member.is_learner() => "",
+        Some(_) => "this member is a learner",
+        None => STARTING,
+    };
+    HealthCheck::new("non_learner", Affects::Reads, problem.to_owned())
 }
 
 /// Runs the checks of a member. With `is_local`, runs only those that need no majority.

@@ -39,12 +39,13 @@ use std::sync::Arc;
 
 use nezha_api::client::Dialer;
 
+use crate::cluster_size::ClusterSize;
 use crate::compactor::Compactor;
 use crate::config::{Config, PortTls};
 use crate::gc::GcWorker;
 use crate::lease::Lessor;
 use admission::Budget;
-use cluster::ClusterHandler;
+use cluster::{AutoMembership, ClusterHandler};
 use etcd::{EtcdCluster, EtcdMaintenance};
 use forward::Forwarder;
 use internal_client::InternalClient;
@@ -72,7 +73,9 @@ pub struct Services {
     leases: LeaseHandler,
     watches: Arc<WatchHandler>,
     client: InternalClient,
-    cluster: ClusterHandler,
+    cluster: Arc<ClusterHandler>,
+    /// Automatic changes of the members.
+    pub auto_membership: Arc<AutoMembership>,
     /// Status and maintenance of this member.
     pub maintenance: MaintenanceHandler,
     etcd_cluster: EtcdCluster,
@@ -84,7 +87,8 @@ pub struct Services {
 }
 
 impl Services {
-    /// Creates the services of `node`. `version` is the version of the program. `dialer` connects to the leader.
+    /// Creates the services of `node`. `version` is the version of the program. `dialer` connects to other members.
+    #[expect(clippy::too_many_arguments, reason = "the services use all parts of a node")]
     pub fn new(
         config: &Config,
         version: &str,
@@ -92,6 +96,7 @@ impl Services {
         gc: Arc<GcWorker>,
         lessor: Arc<Lessor>,
         compactor: Arc<Compactor>,
+        size: Option<Arc<ClusterSize>>,
         dialer: Dialer,
     ) -> Self {
         let kv = Arc::new(KvHandler::new(
@@ -102,7 +107,11 @@ impl Services {
         ));
         let hasher = Hasher::new(node.clone(), config.admission_timeout);
         let txn = Arc::new(TxnHandler::new(config, kv.clone()));
-        let forwarder = Arc::new(Forwarder::new(node.clone(), dialer, txn.forwarded_responses()));
+        let forwarder = Arc::new(Forwarder::new(
+            node.clone(),
+            dialer.clone(),
+            txn.forwarded_responses(),
+        ));
         let maintenance = MaintenanceHandler::new(version, kv.clone(), gc, hasher, forwarder.clone());
         let [client_tls, peer_tls] =
             [&config.client_tls, &config.peer_tls].map(|tls| *tls != PortTls::Disabled);
@@ -110,10 +119,13 @@ impl Services {
             forwarder: forwarder.clone(),
             txn: txn.clone(),
         };
+        let cluster = Arc::new(ClusterHandler::new(node.clone()));
+        let auto_membership = AutoMembership::new(config, size, cluster.clone(), maintenance.clone(), dialer);
         Self {
             watches: WatchHandler::spawn(config, node.clone(), client.clone()),
             client,
-            cluster: ClusterHandler::new(node.clone()),
+            cluster,
+            auto_membership: Arc::new(auto_membership),
             etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls),
             etcd_maintenance: EtcdMaintenance::new(kv.clone(), maintenance.clone()),
             maintenance,

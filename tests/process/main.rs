@@ -16,6 +16,7 @@ mod harness;
 
 mod alarms;
 mod api;
+mod auto_membership;
 mod bad_input;
 mod cli;
 mod corrupt_replica;

@@ -1,8 +1,9 @@
 //! Goal: the test harnesses detect errors. Each planted bug makes a harness fail that passes without the bug.
 //! Method: `NEZHA_PLANTED_BUG` enables one bug in a `kvd` that is built with debug assertions. Each harness runs with
 //! three seeds, and once with the same binary without a bug. The crash tests of the log (crate nezha-vlog) cover
-//! `vote-unordered`.
+//! `vote-unordered`. The scenarios of `auto_membership.rs` have no seed, and run without a bug there.
 
+use crate::auto_membership::{self, FIVE, FOUR};
 use crate::corruption::{self, Conduct};
 use crate::flush_order::fault_after_cut;
 use crate::harness::cluster::Cluster;
@@ -93,4 +94,24 @@ fn flush_without_log_is_caught_by_a_power_cut() {
         None,
         "failed without the bug"
     );
+}
+
+fn auto_cluster_with(bug: &str, initial: usize, count: usize) -> Cluster {
+    let mut cluster = auto_membership::describe(initial, count);
+    for node in &mut cluster.nodes {
+        (node.program, node.env) = (planted_kvd(), with_bug(bug));
+    }
+    cluster
+}
+
+#[test]
+fn replace_two_at_once_is_caught_by_two_lost_disks() {
+    let mut cluster = auto_cluster_with("replace-two-at-once", 5, 5);
+    assert_ne!(block_on(auto_membership::lose_two_of_five(&mut cluster)), FIVE);
+}
+
+#[test]
+fn remove_restarting_member_is_caught_by_a_stopped_member() {
+    let mut cluster = auto_cluster_with("remove-restarting-member", 3, 4);
+    assert_ne!(block_on(auto_membership::stop_added_member(&mut cluster)), FOUR);
 }

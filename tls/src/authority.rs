@@ -1,4 +1,4 @@
-//! Issues certificates for local clusters, for `--auto-tls` and for tests.
+//! Issues certificates for local clusters, for `--auto-tls`, for Kubernetes and for tests.
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -6,19 +6,22 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
-    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
+    IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
 };
 
 use crate::TlsError;
 
-/// Validity of CAs and certificates.
+/// Default validity of CAs and certificates.
 const VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Certificates are valid from this time before their creation, because clocks differ.
 const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(3600);
 
 /// A certificate authority that exists only in memory.
-pub struct Authority(CertifiedIssuer<'static, KeyPair>);
+pub struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    cert: String,
+}
 
 /// A certificate and its private key, both PEM.
 pub struct IssuedCertificate {
@@ -64,7 +67,7 @@ fn params(name: &str, hosts: &[&str], valid_until: SystemTime) -> Result<Certifi
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = (valid_until - VALIDITY - CLOCK_DIFFERENCE_MAX).into();
+    params.not_before = (SystemTime::now().min(valid_until - VALIDITY) - CLOCK_DIFFERENCE_MAX).into();
     params.not_after = valid_until.into();
     Ok(params)
 }
@@ -97,15 +100,36 @@ pub fn self_signed(hosts: &[&str]) -> Result<IssuedCertificate, TlsError> {
 impl Authority {
     /// Creates a CA with this common name.
     pub fn new(name: &str) -> Result<Self, TlsError> {
-        let mut params = params(name, &[], SystemTime::now() + VALIDITY)?;
+        Self::new_until(name, SystemTime::now() + VALIDITY)
+    }
+
+    /// As [`Authority::new`], with the end of the validity.
+    pub fn new_until(name: &str, valid_until: SystemTime) -> Result<Self, TlsError> {
+        let mut params = params(name, &[], valid_until)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        Ok(Self(CertifiedIssuer::self_signed(params, KeyPair::generate()?)?))
+        let key = KeyPair::generate()?;
+        let cert = params.self_signed(&key)?.pem();
+        let issuer = Issuer::new(params, key);
+        Ok(Self { issuer, cert })
+    }
+
+    /// Loads a CA from its certificate and its private key, both PEM.
+    pub fn from_pem(cert: &str, key: &str) -> Result<Self, TlsError> {
+        Ok(Self {
+            issuer: Issuer::from_ca_cert_pem(cert, KeyPair::from_pem(key)?)?,
+            cert: cert.to_owned(),
+        })
+    }
+
+    /// Returns the private key of the CA, PEM.
+    pub fn key_pem(&self) -> String {
+        self.issuer.key().serialize_pem()
     }
 
     /// Returns the certificate of the CA, PEM.
     pub fn pem(&self) -> String {
-        self.0.pem()
+        self.cert.clone()
     }
 
     /// Issues a certificate with this common name, for servers at `hosts` and for clients.
@@ -127,7 +151,7 @@ impl Authority {
         let serial = SerialNumber::from(unique.map_or(1, |since| since.as_nanos() as u64));
         params.serial_number = Some(serial.clone());
         Ok(IssuedCertificate {
-            cert: params.signed_by(&key, &self.0)?.pem(),
+            cert: params.signed_by(&key, &self.issuer)?.pem(),
             key: key.serialize_pem(),
             serial,
         })
@@ -150,6 +174,6 @@ impl Authority {
             revoked_certs: certificates.iter().map(revoked).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        replace(file, &params.signed_by(&self.0)?.pem()?)
+        replace(file, &params.signed_by(&self.issuer)?.pem()?)
     }
 }

@@ -121,6 +121,16 @@ async fn only_clients_with_a_valid_certificate_connect() {
 }
 
 #[tokio::test]
+async fn a_loaded_ca_issues_certificates_that_are_valid_now_and_for_years() {
+    let setup = Setup::new();
+    let loaded = Authority::from_pem(&setup.ca.pem(), &setup.ca.key_pem()).unwrap();
+    let valid_until = SystemTime::now() + Duration::from_hours(10 * 365 * 24);
+    setup.write("client", &loaded.issue_until("app", &[], valid_until).unwrap());
+    let acceptor = TlsAcceptor::new(setup.server()).unwrap();
+    request(Some(&acceptor), Some(setup.client())).await.unwrap();
+}
+
+#[tokio::test]
 async fn clients_verify_the_server() {
     let setup = Setup::new();
     let acceptor = || TlsAcceptor::new(setup.server()).unwrap();

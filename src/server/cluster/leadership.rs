@@ -8,12 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_api::client::Dialer;
-use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
 use nezha_api::v1::{GcSpace, GcStatusRequest, StatusRequest};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::transport::Endpoint;
-use tonic::{Request, Status};
+use tonic::Status;
 
+use super::member_client;
 use crate::gc::WriteController;
 use crate::raft::MemberInfo;
 use crate::server::node_state::NodeState;
@@ -133,14 +132,7 @@ impl Leadership {
 
     /// Returns whether `member` accepts writes and has no corrupt files.
     async fn can_lead(&self, member: &MemberInfo) -> Result<bool, String> {
-        let endpoint = Endpoint::from_shared(format!("http://{}", member.node.peer_addr));
-        let connecting = self.dialer.connect(endpoint.map_err(|error| error.to_string())?);
-        let channel = connecting.await.map_err(|error| error.to_string())?;
-        let sign = |mut request: Request<()>| {
-            self.node.raft.sign(request.metadata_mut(), member.id);
-            Ok(request)
-        };
-        let mut member = MaintenanceServiceClient::with_interceptor(channel, sign);
+        let mut member = member_client::connect(&self.dialer, &self.node.raft, member).await?;
         let refused = |status: Status| status.message().to_owned();
         let gc = member.gc_status(GcStatusRequest {}).await.map_err(refused)?;
         let has_space = |space: &GcSpace| !space.disk_low && space.state != "stopped";

@@ -1,6 +1,9 @@
 //! `ClusterService`: changes and lists the members, and transfers leadership.
 
+mod auto_membership;
 mod leadership;
+mod member_client;
+mod planted_bugs;
 
 use std::sync::Arc;
 
@@ -18,6 +21,7 @@ use crate::server::admission::{Admitted, Reply};
 use crate::server::call_context::CallContext;
 use crate::server::node_state::NodeState;
 
+pub use auto_membership::AutoMembership;
 pub use leadership::Leadership;
 
 /// Implements `ClusterService`, used by `kvctl member` and `kvctl leader`.
@@ -188,38 +192,39 @@ impl ClusterHandler {
 
     /// Adds a learner with a new id.
     pub async fn member_add(&self, request: MemberAddRequest, call: CallContext) -> Reply<MemberAddResponse> {
-        let Ok(_adding) = tokio::time::timeout_at(call.deadline, self.adding.lock()).await else {
-            return Err(errors::timed_out(&self.node.name, "another member to be added"));
-        };
-        // The id must be above all ids that were ever used. After the read barrier, this node has applied all of them.
-        let members = self.agreed_members(&call).await?;
         let node = MemberAddrs {
             name: request.name,
             peer_addr: request.peer_endpoint,
             client_addr: request.client_endpoint,
         };
+        let added = self.add(node, &call).await?;
+        Ok(Admitted::from(MemberAddResponse {
+            header: self.header(),
+            member: Some(to_proto(&added, None)),
+        }))
+    }
+
+    async fn add(&self, node: MemberAddrs, call: &CallContext) -> Result<MemberInfo, Status> {
+        let Ok(_adding) = tokio::time::timeout_at(call.deadline, self.adding.lock()).await else {
+            return Err(errors::timed_out(&self.node.name, "another member to be added"));
+        };
+        // The id must be above all ids that were ever used. After the read barrier, this node has applied all of them.
+        let members = self.agreed_members(call).await?;
         check_node(&members, &node)?;
         let highest = members.iter().map(|m| m.id).max().unwrap_or(0);
         let id = self.node.store.index().state().max_node_id.max(highest) + 1;
         let added = node.clone();
-        self.change(&call, &node.name, move |raft| async move {
+        self.change(call, &node.name, move |raft| async move {
             raft.add_learner(id, added).await
         })
         .await?;
         tracing::info!(id, member = %node, "member added as learner");
-        let member = to_proto(
-            &MemberInfo {
-                id,
-                node,
-                voter: false,
-                matched: None,
-            },
-            None,
-        );
-        Ok(Admitted::from(MemberAddResponse {
-            header: self.header(),
-            member: Some(member),
-        }))
+        Ok(MemberInfo {
+            id,
+            node,
+            voter: false,
+            matched: None,
+        })
     }
 
     /// Promotes a learner to a voter.
@@ -229,17 +234,22 @@ impl ClusterHandler {
         call: CallContext,
     ) -> Reply<MemberPromoteResponse> {
         let members = self.agreed_members(&call).await?;
-        let member = find(&members, request.id, &request.name)?;
         // Also for a voter: promoting it again changes nothing.
+        self.promote(find(&members, request.id, &request.name)?, &call)
+            .await?;
+        Ok(Admitted::from(MemberPromoteResponse {
+            header: self.header(),
+        }))
+    }
+
+    async fn promote(&self, member: &MemberInfo, call: &CallContext) -> Result<(), Status> {
         let id = member.id;
-        self.change(&call, &member.node.name, move |raft| async move {
+        self.change(call, &member.node.name, move |raft| async move {
             raft.promote(id).await
         })
         .await?;
         tracing::info!(id, name = member.node.name, "member promoted to voter");
-        Ok(Admitted::from(MemberPromoteResponse {
-            header: self.header(),
-        }))
+        Ok(())
     }
 
     /// Changes the addresses of a member.
@@ -290,15 +300,20 @@ impl ClusterHandler {
         let members = self.agreed_members(&call).await?;
         let member = find(&members, request.id, &request.name)?;
         check_remove(&members, member)?;
+        self.remove(member, &call).await?;
+        Ok(Admitted::from(MemberRemoveResponse {
+            header: self.header(),
+        }))
+    }
+
+    async fn remove(&self, member: &MemberInfo, call: &CallContext) -> Result<(), Status> {
         let id = member.id;
-        self.change(&call, &member.node.name, move |raft| async move {
+        self.change(call, &member.node.name, move |raft| async move {
             raft.remove(id).await
         })
         .await?;
         tracing::info!(id, name = member.node.name, "member removed");
-        Ok(Admitted::from(MemberRemoveResponse {
-            header: self.header(),
-        }))
+        Ok(())
     }
 
     /// Transfers leadership to a voter.
@@ -334,7 +349,7 @@ mod tests {
 
     use super::*;
 
-    fn member(id: u64, voter: bool) -> MemberInfo {
+    pub(super) fn member(id: u64, voter: bool) -> MemberInfo {
         let node = MemberAddrs {
             name: format!("n{id}"),
             peer_addr: format!("h{id}:7380"),

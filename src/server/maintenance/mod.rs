@@ -100,16 +100,7 @@ impl MaintenanceHandler {
         } else {
             "still replaying the Raft log"
         };
-        // Monitoring needs no client certificate, so the texts contain neither keys nor files.
-        let corruption = if self.node.store.corruption().is_found() {
-            "a file has corrupt records, see `kvctl status`"
-        } else if !self.replicas.inconsistency().is_empty() {
-            "keys differ from those of the leader, see `kvctl status`"
-        } else if self.node.store.index().state().has_alarm(AlarmType::Corrupt) {
-            CORRUPT_ALARM
-        } else {
-            ""
-        };
+        let corruption = self.corruption().unwrap_or_default();
         let write_error = self.kv.write_error();
         let write_error = write_error.map_or_else(String::new, |status| status.message().to_owned());
         vec![
@@ -117,6 +108,19 @@ impl MaintenanceHandler {
             HealthCheck::new("data_corruption", Affects::Reads, corruption.to_owned()),
             HealthCheck::new("write", Affects::Writes, write_error),
         ]
+    }
+
+    /// Describes the corruption that this member has found. Monitoring needs no client certificate, so the text contains neither keys
+    /// nor files.
+    pub fn corruption(&self) -> Option<&'static str> {
+        if self.node.store.corruption().is_found() {
+            Some("a file has corrupt records, see `kvctl status`")
+        } else if !self.replicas.inconsistency().is_empty() {
+            Some("keys differ from those of the leader, see `kvctl status`")
+        } else {
+            let state = self.node.store.index().state();
+            state.has_alarm(AlarmType::Corrupt).then_some(CORRUPT_ALARM)
+        }
     }
 
     /// Adds an alarm for each problem that this member has now. These alarms are not replicated.

@@ -87,6 +87,7 @@ unary_methods! {
     "/nezha.v1.ClusterService/MemberUpdate" => small, |_| LeaderWrite, cluster.member_update;
     "/nezha.v1.ClusterService/MemberRemove" => small, |_| LeaderWrite, cluster.member_remove;
     "/nezha.v1.ClusterService/LeaderTransfer" => small, |_| LeaderWrite, cluster.leader_transfer;
+    "/nezha.peer.v1.JoinService/Join" => small, |_| LeaderWrite, auto_membership.join;
     "/etcdserverpb.Cluster/MemberList" =>
         small, |list: &etcd::MemberListRequest| Access::read(!list.linearizable), etcd_cluster.member_list;
 

@@ -51,7 +51,12 @@ impl Service<Request<Body>> for PeerRouter {
             return self.raft.call(request);
         }
         // A node that joins is not a member yet.
-        if path == "/nezha.v1.ClusterService/MemberList" {
+        if [
+            "/nezha.v1.ClusterService/MemberList",
+            "/nezha.peer.v1.JoinService/Join",
+        ]
+        .contains(&path)
+        {
             return self.clients.call(request);
         }
         let (mut parts, body) = request.into_parts();

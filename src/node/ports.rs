@@ -1,0 +1,95 @@
+//! Opens and closes the ports of a node.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use nezha_tls::TlsAcceptor;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::exit::NodeError;
+use crate::config::PortTls;
+use crate::platform::{Listener, Transport};
+use crate::server;
+
+/// Maximum time for connections to close when the node stops.
+const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The server of a port.
+pub struct Port {
+    serving: JoinHandle<()>,
+    stop: watch::Sender<bool>,
+}
+
+impl Port {
+    /// Stops the server, and waits briefly for its connections.
+    pub async fn close(self) {
+        self.stop.send_replace(true);
+        // Connections that do not close in time are closed when the process ends.
+        drop(tokio::time::timeout(CONNECTION_CLOSE_TIMEOUT, self.serving).await);
+    }
+}
+
+/// Binds `addr` of `option`, and warns if other machines can reach it without authentication.
+pub async fn listen(
+    net: &Transport,
+    addr: &str,
+    option: &'static str,
+    tls: &PortTls,
+) -> Result<Listener, NodeError> {
+    let refused = |source: io::Error| {
+        let next = match source.kind() {
+            io::ErrorKind::AddrInUse => "stop the process that uses the port, or choose another port",
+            _ => "check that this machine has the address",
+        };
+        NodeError::Port {
+            addr: addr.to_owned(),
+            option,
+            source,
+            next,
+        }
+    };
+    let listener = net.bind(addr).await.map_err(refused)?;
+    let risk = match tls {
+        PortTls::Disabled => "without encryption and authentication",
+        PortTls::Files(options) if options.trusted_ca_file.is_some() => return Ok(listener),
+        PortTls::SelfSigned | PortTls::Files(_) => "without authentication",
+    };
+    for bound in listener
+        .local_addrs()
+        .iter()
+        .filter(|bound| !bound.ip().is_loopback())
+    {
+        tracing::warn!(
+            %bound,
+            "{option}: port is reachable from other machines, {risk}; use it only in a trusted network"
+        );
+    }
+    Ok(listener)
+}
+
+/// Serves `service` in the background until the port is closed.
+pub fn open_port<S>(
+    listener: Listener,
+    limits: server::PortLimits,
+    tls: Option<TlsAcceptor>,
+    service: S,
+) -> Port
+where
+    S: tonic::codegen::Service<
+            tonic::codegen::http::Request<tonic::body::Body>,
+            Response = tonic::codegen::http::Response<tonic::body::Body>,
+            Error = Infallible,
+        > + Clone
+        + Send
+        + 'static,
+    S::Future: Send,
+{
+    let (stop, mut stopped) = watch::channel(false);
+    let serving = tokio::spawn(server::serve(listener, limits, tls, service, async move {
+        // An error means that the sender was dropped: stop as well.
+        drop(stopped.wait_for(|stop| *stop).await);
+    }));
+    Port { serving, stop }
+}

@@ -1,0 +1,391 @@
+//! Goal: with `--auto-membership`, a lost disk and a changed size need no command, and no member is removed unless that is safe.
+//! Method: each test deletes data directories or changes the file with the size, and compares names and ids of the members.
+//! `planted_bugs.rs` runs two of the scenarios with bugs.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use nezha_jepsen::cluster::trace::Tracer;
+use rustix::process::Signal;
+
+use crate::corruption;
+use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
+use crate::harness::ledger::Ledger;
+use crate::harness::load::Load;
+use crate::harness::process::{kvd, run};
+use crate::harness::verify::assert_holds_on_every_node;
+use crate::harness::{block_on, eventually, random};
+use crate::monitoring::http;
+
+/// Exit code of a removed member.
+const REMOVED: i32 = 13;
+/// Time in which the leader checks the members several times.
+const SEVERAL_CHECKS: Duration = Duration::from_secs(4);
+
+/// Describes `count` nodes m-0, m-1, ..., of which the first `initial` create the cluster. The size is `initial`.
+pub fn describe(initial: usize, count: usize) -> Cluster {
+    let mut cluster = Cluster::new(count);
+    automate(&mut cluster, initial);
+    cluster
+}
+
+fn automate(cluster: &mut Cluster, initial: usize) {
+    resize(cluster, initial);
+    let size = format!("--cluster-size-from=file:{}", size_file(cluster).display());
+    let listed = cluster.nodes.iter().take(initial).enumerate();
+    let listed: Vec<String> = listed.map(|(i, node)| format!("m-{i}={}", node.peer)).collect();
+    for (i, node) in cluster.nodes.iter_mut().enumerate() {
+        node.name = format!("m-{i}");
+        node.origin = vec![format!("--initial-cluster={}", listed.join(","))];
+        node.extra.extend(["--auto-membership".to_owned(), size.clone()]);
+    }
+}
+
+fn size_file(cluster: &Cluster) -> PathBuf {
+    cluster.root().join("size")
+}
+
+fn resize(cluster: &Cluster, size: usize) {
+    std::fs::write(size_file(cluster), size.to_string()).unwrap();
+}
+
+/// Kills the node and deletes its data and its log.
+fn wipe(node: &mut Node) {
+    node.kill();
+    std::fs::remove_dir_all(&node.dir).unwrap();
+    std::fs::remove_file(&node.log).unwrap();
+}
+
+fn has_logged(node: &Node, text: &str) -> bool {
+    std::fs::read_to_string(&node.log).unwrap().contains(text)
+}
+
+async fn wait_logged(node: &Node, text: &str) {
+    eventually(text, SERVING_PATIENCE, || async {
+        let is_logged = has_logged(node, text);
+        is_logged
+            .then_some(())
+            .ok_or(format!("not in the log of {}", node.name))
+    })
+    .await;
+}
+
+/// Returns the members as NAME=ID, sorted by name, with a question mark after learners.
+async fn members(cluster: &Cluster) -> String {
+    let members = eventually("a member list", SERVING_PATIENCE, || async {
+        let conn = cluster.nodes[cluster.leader().await].conn();
+        conn.members().await.map_err(|status| status.to_string())
+    });
+    let mut members: Vec<String> = (members.await.members.iter())
+        .map(|m| format!("{}={}{}", m.name, m.id, if m.voter { "" } else { "?" }))
+        .collect();
+    members.sort();
+    members.join(" ")
+}
+
+async fn wait_members(cluster: &Cluster, wanted: &str) {
+    eventually(wanted, SERVING_PATIENCE, || async {
+        let members = members(cluster).await;
+        if members == wanted { Ok(()) } else { Err(members) }
+    })
+    .await;
+}
+
+async fn remove(cluster: &Cluster, name: &str) {
+    let leader = cluster.nodes[cluster.leader().await].conn();
+    // An unknown outcome is fine: the caller waits for the members that it expects.
+    println!("removal of {name}: {:?}", leader.remove_member(name).await);
+}
+
+/// Starts two clients that write to the first three nodes.
+fn load(cluster: &Cluster, ledger: &Ledger) -> Load {
+    Load::start(cluster.conns()[..3].to_vec(), ledger, 0, 2, |_| 100)
+}
+
+#[test]
+fn a_member_that_lost_its_disk_replaces_itself() {
+    let ledger = Ledger::new(random::seed("a_member_that_lost_its_disk_replaces_itself", 1));
+    let mut cluster = describe(3, 3).start_and_serve();
+    block_on(async {
+        let load = load(&cluster, &ledger);
+        // The first member created the cluster, and must not create it again. Its second replacement has a later id to remove.
+        for wanted in ["m-0=4 m-1=2 m-2=3", "m-0=5 m-1=2 m-2=3"] {
+            load.wait_acknowledged(200, SERVING_PATIENCE).await;
+            cluster.transfer_leader(1, 0).await;
+            wipe(&mut cluster.nodes[0]);
+            cluster.nodes[0].start();
+            wait_members(&cluster, wanted).await;
+        }
+        load.stop().await;
+        cluster.kill_all();
+        cluster.start_all();
+        cluster.wait_serving().await;
+        assert_eq!(members(&cluster).await, "m-0=5 m-1=2 m-2=3");
+        assert_holds_on_every_node(&cluster, &ledger).await;
+    });
+    cluster.kill_and_check();
+}
+
+/// Members of five after two of them lost their disks, if none was replaced.
+pub const FIVE: &str = "m-0=1 m-1=2 m-2=3 m-3=4 m-4=5";
+
+/// Starts five members, and wipes two at once. Returns the members when both have been refused, or when the members have changed.
+pub async fn lose_two_of_five(cluster: &mut Cluster) -> String {
+    cluster.start_all();
+    cluster.wait_serving().await;
+    cluster.wait_caught_up().await;
+    wipe(&mut cluster.nodes[3]);
+    wipe(&mut cluster.nodes[4]);
+    cluster.start_all();
+    let is_refused = |i: usize| has_logged(&cluster.nodes[i], "only while all other voters are alive");
+    eventually("a refusal or a replacement", SERVING_PATIENCE, || async {
+        let are_refused = is_refused(3) && is_refused(4);
+        let members = members(cluster).await;
+        if are_refused || members != FIVE {
+            Ok(members)
+        } else {
+            Err(members)
+        }
+    })
+    .await
+}
+
+#[test]
+fn two_members_that_lost_their_disks_wait_for_the_operator() {
+    let mut cluster = describe(5, 5);
+    block_on(async {
+        assert_eq!(lose_two_of_five(&mut cluster).await, FIVE);
+        // The command in the log. Without a running m-4, the order of the new ids is certain.
+        assert!(has_logged(&cluster.nodes[3], "`kvctl member remove m-4`"));
+        cluster.nodes[4].kill();
+        remove(&cluster, "m-4").await;
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=3 m-3=6").await;
+        cluster.nodes[4].start();
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=3 m-3=6 m-4=7").await;
+    });
+}
+
+#[test]
+fn a_lost_majority_creates_no_new_cluster_and_joins_the_recovered_one() {
+    let mut cluster = describe(3, 3).start_and_serve();
+    block_on(async {
+        cluster.nodes[2].conn().put_surely("kept", "value").await;
+        cluster.wait_caught_up().await;
+        cluster.nodes[2].stop();
+        wipe(&mut cluster.nodes[0]);
+        wipe(&mut cluster.nodes[1]);
+        cluster.nodes[0].start();
+        cluster.nodes[1].start();
+        wait_logged(
+            &cluster.nodes[0],
+            "all members must confirm that the cluster is new",
+        )
+        .await;
+        cluster.nodes[2].start();
+        wait_logged(&cluster.nodes[0], "no leader").await;
+        assert!(!cluster.nodes[0].dir.join("IDENTITY").exists());
+
+        cluster.nodes[1].kill();
+        cluster.nodes[2].stop();
+        let dir = cluster.nodes[2].dir.display().to_string();
+        assert_eq!(run(&kvd(), &["recover", &dir], SERVING_PATIENCE).0, 0);
+        cluster.nodes[2].start();
+        wait_members(&cluster, "m-0=4 m-2=3").await;
+        cluster.nodes[1].start();
+        wait_members(&cluster, "m-0=4 m-1=5 m-2=3").await;
+        // The options of the new members still give the id of the old cluster.
+        cluster.kill_all();
+        cluster.start_all();
+        cluster.wait_serving().await;
+        cluster.wait_caught_up().await;
+        assert_eq!(
+            cluster.nodes[1].conn().get_stale("kept").await.unwrap().value,
+            "value"
+        );
+    });
+}
+
+#[test]
+fn no_member_is_replaced_while_another_is_corrupt() {
+    let seed = random::seed("no_member_is_replaced_while_another_is_corrupt", 1);
+    let mut cluster = corruption::filled(seed, |cluster| automate(cluster, 3));
+    let key = corruption::key(0);
+    cluster.nodes[1].stop();
+    let files = corruption::log_files(&cluster.nodes[1].dir);
+    let mut spot = corruption::find(&files, &corruption::value(seed, &key)).unwrap();
+    spot.offset += 100;
+    spot.flip();
+    cluster.nodes[1].start();
+    block_on(async {
+        cluster.wait_caught_up().await;
+        assert!(cluster.nodes[1].conn().get_stale(&key).await.is_err());
+        wipe(&mut cluster.nodes[2]);
+        cluster.nodes[2].start();
+        wait_logged(&cluster.nodes[2], "while m-1 is corrupt").await;
+        assert_eq!(members(&cluster).await, "m-0=1 m-1=2 m-2=3");
+
+        // The operator removes the lost member, and then the corrupt one, which keeps its directory.
+        remove(&cluster, "m-2").await;
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=4").await;
+        remove(&cluster, "m-1").await;
+        assert_eq!(cluster.nodes[1].ends().0, REMOVED);
+        wait_members(&cluster, "m-0=1 m-2=4").await;
+        cluster.nodes[1].start();
+        wait_members(&cluster, "m-0=1 m-1=5 m-2=4").await;
+        cluster.wait_caught_up().await;
+        let got = cluster.nodes[1].conn().get_stale(&key).await.unwrap();
+        assert!(got.value == corruption::value(seed, &key));
+    });
+    cluster.kill_and_check();
+}
+
+#[test]
+fn a_node_at_another_address_or_of_another_cluster_replaces_no_member() {
+    let mut cluster = describe(3, 4);
+    (0..3).for_each(|i| cluster.nodes[i].start());
+    block_on(async {
+        cluster.wait_serving().await;
+        cluster.wait_caught_up().await;
+        cluster.nodes[2].stop();
+        cluster.nodes[3].name = "m-2".into();
+        cluster.nodes[3].start();
+        wait_logged(&cluster.nodes[3], "a member with this name has the peer address").await;
+        wipe(&mut cluster.nodes[3]);
+        cluster.nodes[3].name = "other-0".into();
+        cluster.nodes[3].extra.push("--cluster-token=other".into());
+        cluster.nodes[3].start();
+        wait_logged(
+            &cluster.nodes[3],
+            "has another --initial-cluster or --cluster-token",
+        )
+        .await;
+        assert_eq!(members(&cluster).await, "m-0=1 m-1=2 m-2=3");
+    });
+}
+
+#[test]
+fn a_learner_is_not_ready_and_blocks_a_replacement() {
+    let mut cluster = describe(3, 4);
+    let metrics = cluster.nodes[3].client.replace(":7379", ":2381");
+    cluster.nodes[3]
+        .extra
+        .push(format!("--listen-metrics-urls=http://{metrics}"));
+    (0..3).for_each(|i| cluster.nodes[i].start());
+    block_on(async {
+        cluster.wait_serving().await;
+        let (leader, absent) = (cluster.nodes[cluster.leader().await].conn(), &cluster.nodes[3]);
+        leader
+            .add_member("absent", &absent.peer, &absent.client)
+            .await
+            .unwrap();
+        cluster.wait_caught_up().await;
+        wipe(&mut cluster.nodes[2]);
+        cluster.nodes[2].start();
+        wait_logged(&cluster.nodes[2], "absent is still a learner").await;
+        assert_eq!(members(&cluster).await, "absent=4? m-0=1 m-1=2 m-2=3");
+
+        // A leader without the option promotes no learner.
+        cluster.kill_all();
+        for node in &mut cluster.nodes {
+            node.extra.retain(|option| option.starts_with("--listen"));
+        }
+        cluster.nodes[3].name = "absent".into();
+        cluster.nodes[3].origin = vec![format!("--join={}", cluster.nodes[0].peer)];
+        [0, 1, 3].into_iter().for_each(|i| cluster.nodes[i].start());
+        cluster.wait_serving().await;
+        let (code, text) = http(&metrics, "/readyz").await;
+        assert!(code == 503 && text.contains("[-]non_learner"), "{code}: {text}");
+    });
+}
+
+#[test]
+fn scaling_adds_and_removes_members_in_order() {
+    let ledger = Ledger::new(random::seed("scaling_adds_and_removes_members_in_order", 1));
+    let mut cluster = describe(3, 7);
+    cluster.start_all();
+    block_on(async {
+        wait_logged(&cluster.nodes[3], "cannot join the cluster yet").await;
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=3").await;
+        let load = load(&cluster, &ledger);
+        resize(&cluster, 7);
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=3 m-3=4 m-4=5 m-5=6 m-6=7").await;
+
+        // Like Kubernetes, stop all surplus members at once. They are a majority, and one of them is the leader.
+        cluster.transfer_leader(0, 3).await;
+        resize(&cluster, 3);
+        (3..7).for_each(|i| cluster.nodes[i].process().signal(Signal::TERM));
+        for node in &mut cluster.nodes[3..] {
+            assert_eq!(node.ends().0, 0, "{}", node.name);
+        }
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=3").await;
+
+        // A removed member keeps its data until it is added again.
+        cluster.nodes[3].start();
+        wait_logged(&cluster.nodes[3], "cannot join the cluster yet").await;
+        cluster.nodes[4].start();
+        assert!(cluster.nodes[3].dir.join("CURRENT").exists());
+        resize(&cluster, 5);
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=3 m-3=8 m-4=9").await;
+        load.wait_acknowledged(100, SERVING_PATIENCE).await;
+        load.stop().await;
+        assert_holds_on_every_node(&cluster, &ledger).await;
+    });
+    cluster.kill_and_check();
+}
+
+/// Members after scaling to four.
+pub const FOUR: &str = "m-0=1 m-1=2 m-2=3 m-3=4";
+
+/// Scales from three to four members, and stops the fourth for some time. Returns the members after that time.
+pub async fn stop_added_member(cluster: &mut Cluster) -> String {
+    resize(cluster, 4);
+    cluster.start_all();
+    wait_members(cluster, FOUR).await;
+    cluster.nodes[3].stop();
+    cluster.leader().await;
+    tokio::time::sleep(SEVERAL_CHECKS).await;
+    members(cluster).await
+}
+
+#[test]
+fn only_a_smaller_size_removes_a_member() {
+    let mut cluster = describe(3, 4);
+    block_on(async {
+        assert_eq!(stop_added_member(&mut cluster).await, FOUR);
+        cluster.nodes[3].start();
+        // The size 0 stops a cluster, and an unreadable size is not a smaller one.
+        resize(&cluster, 0);
+        tokio::time::sleep(SEVERAL_CHECKS / 2).await;
+        std::fs::remove_file(size_file(&cluster)).unwrap();
+        wait_logged(
+            &cluster.nodes[cluster.leader().await],
+            "reading the cluster size failed",
+        )
+        .await;
+        assert_eq!(members(&cluster).await, FOUR);
+        // The leader also removes a member that was killed.
+        cluster.nodes[3].kill();
+        resize(&cluster, 3);
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=3").await;
+    });
+}
+
+#[test]
+fn the_next_leader_completes_an_interrupted_removal() {
+    let mut cluster = describe(3, 3).steady().start_and_serve();
+    block_on(async {
+        cluster.transfer_leader(1, 0).await;
+        cluster.wait_caught_up().await;
+        let before = cluster.status(2).await.last_log_index;
+        // The joint configuration cannot be committed without m-1.
+        let (pid, trace) = (cluster.nodes[1].process().pid(), cluster.root().join("trace"));
+        let slow_disk = Tracer::attach(pid, trace, &["fdatasync:delay_enter=60000000"]).unwrap();
+        let leader = cluster.nodes[0].conn().patience(Duration::from_secs(3));
+        assert!(leader.remove_member("m-2").await.is_err());
+        assert!(cluster.status(2).await.last_log_index > before);
+        cluster.nodes[0].kill();
+        slow_disk.abandon();
+        cluster.nodes[0].start();
+        wait_members(&cluster, "m-0=1 m-1=2").await;
+    });
+}
