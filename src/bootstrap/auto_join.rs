@@ -12,30 +12,57 @@ use nezha_api::peer::{IdentifyResponse, JoinRequest, JoinResponse};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Status};
 
-use super::discovery::{RETRY_DELAY, WAIT_LOG_INTERVAL, connect, identify, other_members};
-use super::{
-    BootstrapError, Established, check, configured_cluster_id, initial_identity, request, stated_others,
-};
+use super::discovery::{WAIT_LOG_INTERVAL, connect, identify, other_members};
+use super::{BootstrapError, Established, check, configured_cluster_id, initial_identity, request};
 use crate::cluster_size::ClusterSize;
 use crate::config::{Bootstrap, Config};
 use crate::data_dir::{DataDir, Identity};
 
 /// Timeout of a request to join, for which the leader changes the membership up to twice.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// Delay after the leader has refused this node.
-const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Delay between two attempts to create or join the cluster.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Returns whether another member reports that the removal of `identity` is committed. Asks each member once. False without
-/// `--auto-membership`.
-pub async fn was_removed(dialer: &Dialer, config: &Config, identity: &Identity) -> bool {
-    if !config.auto_membership {
-        return false;
+/// Another node that the configuration names.
+struct Peer {
+    /// `None` for an address of `--join`.
+    name: Option<String>,
+    addr: String,
+}
+
+/// Returns whether another member reports that the removal of `identity`, the member in `data`, is committed. Asks each configured
+/// member once, and logs a warning if it belongs to another cluster.
+pub async fn was_removed(dialer: &Dialer, config: &Config, data: &DataDir, identity: &Identity) -> bool {
+    let peers = configured_peers(config);
+    let responses = join_all(
+        peers
+            .iter()
+            .map(|peer| identify(dialer, &peer.addr, request(identity))),
+    )
+    .await;
+    // A corrupt file must not prevent the replacement of this member. Opening the store reports it.
+    let records = data.peers().ok();
+    let mut is_removed = false;
+    for other in responses
+        .into_iter()
+        .flatten()
+        .filter(|other| other.response.node_id != 0)
+    {
+        // A cluster that was created again has the same id, but other incarnations.
+        let known = records
+            .as_ref()
+            .and_then(|records| records.known(other.response.node_id));
+        if check(identity, &other).is_ok() && known.is_none_or(|known| known == other.response.incarnation) {
+            is_removed |= other.response.removed;
+        } else {
+            tracing::warn!(
+                member = other.response.name,
+                "member belongs to another cluster than this data directory; after a recovery or a new installation, delete the \
+                 directory of the older cluster"
+            );
+        }
     }
-    let addrs = configured_addrs(config);
-    let responses = join_all(addrs.iter().map(|addr| identify(dialer, addr, request(identity)))).await;
-    // With another incarnation, the removed member belongs to a new cluster that has the same id.
-    let mut responses = responses.into_iter().flatten();
-    responses.any(|other| other.response.removed && check(identity, &other).is_ok())
+    is_removed
 }
 
 /// Creates the identity of this node with `incarnation`, and makes it durable. Waits for the cluster without a limit, and logs why.
@@ -52,9 +79,6 @@ pub async fn establish(
     removed: Option<&Identity>,
     incarnation: u64,
 ) -> Result<Established, BootstrapError> {
-    if removed.is_none() && is_first_start(dialer, config, size, incarnation).await {
-        return super::establish(dialer, config, data, incarnation).await;
-    }
     let request = JoinRequest {
         cluster_id: removed.map_or(0, |removed| removed.cluster_id),
         configured_cluster_id: configured_cluster_id(config).unwrap_or(0),
@@ -63,7 +87,30 @@ pub async fn establish(
         peer_addr: config.advertise_peer.clone(),
         client_addr: config.advertise_client.clone(),
     };
-    let joined = join(dialer, &configured_addrs(config), &request).await;
+    let mut logged: Option<Instant> = None;
+    let joined = loop {
+        let mut peers = configured_peers(config);
+        let is_complete = scalable_peers(config, size).await.map(|more| peers.extend(more));
+        let is_first = match removed {
+            Some(_) => Ok(false),
+            None => is_first_start(dialer, config, &peers, incarnation).await,
+        };
+        let reason = match (is_first, is_complete) {
+            (Ok(true), Ok(())) => return super::establish(dialer, config, data, incarnation).await,
+            (Ok(true), Err(problem)) | (Err(problem), _) => {
+                format!("cannot determine whether the cluster exists: {problem}")
+            }
+            (Ok(false), _) => match send_to_leader(dialer, &peers, &request).await {
+                Ok(joined) => break joined,
+                Err(reason) => reason,
+            },
+        };
+        if logged.is_none_or(|logged| logged.elapsed() > WAIT_LOG_INTERVAL) {
+            logged = Some(Instant::now());
+            tracing::warn!(reason, "cannot join the cluster yet, retrying");
+        }
+        sleep(RETRY_DELAY).await;
+    };
     let identity = Identity {
         cluster_id: joined.cluster_id,
         node_id: joined.node_id,
@@ -84,111 +131,95 @@ pub async fn establish(
     })
 }
 
-/// Returns the peer addresses of other members in the configuration.
-fn configured_addrs(config: &Config) -> Vec<String> {
+/// Returns the other members of `--initial-cluster` or `--join`.
+fn configured_peers(config: &Config) -> Vec<Peer> {
+    let peer = |name: Option<&String>, addr: &String| Peer {
+        name: name.cloned(),
+        addr: addr.clone(),
+    };
     match &config.bootstrap {
-        Bootstrap::InitialCluster(members) => stated_others(config, members),
-        Bootstrap::Join(addrs) => addrs.clone(),
+        Bootstrap::InitialCluster(members) => other_members(config, members)
+            .map(|member| peer(Some(&member.name), &member.peer_addr))
+            .collect(),
+        Bootstrap::Join(addrs) => addrs.iter().map(|addr| peer(None, addr)).collect(),
         Bootstrap::None => Vec::new(),
     }
 }
 
-/// Returns whether this node is an initial member that has never run. Waits until one member knows its initial id, or until all have
-/// responded that they do not.
-async fn is_first_start(
-    dialer: &Dialer,
-    config: &Config,
-    size: Option<&ClusterSize>,
-    incarnation: u64,
-) -> bool {
-    let Bootstrap::InitialCluster(members) = &config.bootstrap else {
-        return false;
-    };
-    let Some(identity) = initial_identity(config, members, incarnation) else {
-        return false;
-    };
-    // After `kvd recover`, the cluster has another id, and no records of its former members.
-    let has_run = |other: &IdentifyResponse| {
-        other.known_incarnation != 0
-            || other.removed
-            || other.initialized && other.cluster_id != identity.cluster_id
-    };
-    let mut log = WaitLog::default();
-    loop {
-        let mut others: Vec<(String, String)> = other_members(config, members)
-            .map(|member| (member.name.clone(), member.peer_addr.clone()))
-            .collect();
-        let mut problem = None;
-        match added_members(config, size).await {
-            Ok(added) => others.extend(added),
-            Err(reason) => problem = Some(reason),
-        }
-        let responses = join_all(
-            others
-                .iter()
-                .map(|(_, addr)| identify(dialer, addr, request(&identity))),
-        )
-        .await;
-        for ((name, addr), response) in others.iter().zip(responses) {
-            match response.map(|identified| identified.response) {
-                Ok(other) if other.name != *name => {
-                    problem = Some(format!("'{}' responds at {addr}, expected '{name}'", other.name));
-                }
-                Ok(other) if has_run(&other) => return false,
-                Ok(_) => {}
-                Err(reason) => problem = Some(format!("{name} does not respond at {addr}: {reason}")),
-            }
-        }
-        let Some(problem) = problem else {
-            return true;
-        };
-        log.report(&format!(
-            "all members must confirm that the cluster is new: {problem}"
-        ));
-        sleep(RETRY_DELAY * 3).await;
-    }
-}
-
-/// Returns name and peer address of the members that scaling adds. If all initial members have lost their disks, only these members
-/// can prevent a new, empty cluster. Their addresses are known if the address of this node contains its name.
-async fn added_members(config: &Config, size: Option<&ClusterSize>) -> Result<Vec<(String, String)>, String> {
+/// Returns the other members that scaling adds at the current size. If all initial members have lost their disks, only these members
+/// can prevent a new, empty cluster. Their addresses are known only if the address of this node contains its name.
+async fn scalable_peers(config: &Config, size: Option<&ClusterSize>) -> Result<Vec<Peer>, String> {
     let Some(size) = size.filter(|_| config.advertise_peer.contains(&config.name)) else {
         return Ok(Vec::new());
     };
-    let with_addr = |name: String| {
-        let addr = config.advertise_peer.replacen(&config.name, &name, 1);
-        (name, addr)
+    let peer = |name: String| Peer {
+        addr: config.advertise_peer.replacen(&config.name, &name, 1),
+        name: Some(name),
     };
-    let names = (0..size.read().await?).filter_map(|ordinal| size.name(ordinal));
-    Ok(names.map(with_addr).collect())
+    let names = (0..size.read().await?).filter_map(|ordinal| size.scalable_name(ordinal));
+    Ok(names.filter(|name| *name != config.name).map(peer).collect())
 }
 
-/// Sends `request` until the leader accepts it.
-async fn join(dialer: &Dialer, addrs: &[String], request: &JoinRequest) -> JoinResponse {
-    let mut log = WaitLog::default();
-    loop {
-        match send_to_leader(dialer, addrs, request).await {
-            Ok(joined) => return joined,
-            Err(reason) => log.report(&reason),
+/// Returns whether this node is an initial member that has never run: all `peers` respond, and none has a record of this node.
+///
+/// Errors: no peer has such a record, but one does not respond.
+async fn is_first_start(
+    dialer: &Dialer,
+    config: &Config,
+    peers: &[Peer],
+    incarnation: u64,
+) -> Result<bool, String> {
+    let Bootstrap::InitialCluster(members) = &config.bootstrap else {
+        return Ok(false);
+    };
+    let Some(identity) = initial_identity(config, members, incarnation) else {
+        return Ok(false);
+    };
+    // Members that were added, removed or recovered may have no record of the initial members.
+    let is_initial = |other: &IdentifyResponse| {
+        other.cluster_id == identity.cluster_id && (1..=members.len() as u64).contains(&other.node_id)
+    };
+    let has_run = |other: &IdentifyResponse| {
+        other.known_incarnation != 0 || other.removed || other.initialized && !is_initial(other)
+    };
+    let responses = join_all(
+        peers
+            .iter()
+            .map(|peer| identify(dialer, &peer.addr, request(&identity))),
+    )
+    .await;
+    let mut result = Ok(true);
+    for (Peer { name, addr }, response) in peers.iter().zip(responses) {
+        let name = name.as_deref().unwrap_or_default();
+        match response.map(|identified| identified.response) {
+            Ok(other) if other.name != name => {
+                result = Err(format!("'{}' responds at {addr}, expected '{name}'", other.name));
+            }
+            Ok(other) if has_run(&other) => return Ok(false),
+            Ok(_) => {}
+            Err(reason) => result = Err(format!("{name} does not respond at {addr}: {reason}")),
         }
-        sleep(JOIN_RETRY_DELAY).await;
     }
+    result
 }
 
-/// Sends `request` to the members at `addrs`, until one of them returns the decision of the leader.
+/// Sends `request` to `peers`, until one of them returns the decision of the leader.
 async fn send_to_leader(
     dialer: &Dialer,
-    addrs: &[String],
+    peers: &[Peer],
     request: &JoinRequest,
 ) -> Result<JoinResponse, String> {
     let mut problems = Vec::new();
-    for addr in addrs {
-        match send(dialer, addr, request.clone()).await {
+    for Peer { addr, .. } in peers {
+        let status = match send(dialer, addr, request.clone()).await {
             Ok(joined) => return Ok(joined),
-            Err(status) if ApiError::from_status(&status).reason == Some(Reason::InvalidState) => {
+            Err(status) => status,
+        };
+        match ApiError::from_status(&status).reason {
+            Some(Reason::InvalidState | Reason::InvalidRequest | Reason::MemberExists) => {
                 return Err(status.message().to_owned());
             }
-            Err(status) => problems.push(format!("{addr}: {}", status.message())),
+            _ => problems.push(format!("{addr}: {}", status.message())),
         }
     }
     Err(format!(
@@ -203,17 +234,4 @@ async fn send(dialer: &Dialer, addr: &str, request: JoinRequest) -> Result<JoinR
     request.set_timeout(JOIN_TIMEOUT);
     let mut client = JoinServiceClient::new(channel.map_err(Status::unavailable)?);
     Ok(client.join(request).await?.into_inner())
-}
-
-/// Logs why this node waits, at most once in [`WAIT_LOG_INTERVAL`].
-#[derive(Default)]
-struct WaitLog(Option<Instant>);
-
-impl WaitLog {
-    fn report(&mut self, reason: &str) {
-        if self.0.is_none_or(|logged| logged.elapsed() > WAIT_LOG_INTERVAL) {
-            self.0 = Some(Instant::now());
-            tracing::warn!(reason, "cannot join the cluster yet, retrying");
-        }
-    }
 }

@@ -129,7 +129,8 @@ impl DataDir {
     /// Deletes the data of a removed member, if there is any, and writes a new identity; durable on return. `first_cluster_id` is the
     /// id that the configuration gives, if it lists the first members.
     ///
-    /// After a crash, the directory may still have the old identity with a part of its data. The next start repeats this call.
+    /// After a crash, the directory may still have the old identity with a part of its data. The cluster has removed that identity, so
+    /// the node repeats this call when another member responds at its start.
     pub fn reset(&self, identity: &Identity, first_cluster_id: Option<u64>) -> Result<(), DataDirError> {
         identity.validate()?;
         while let Some(name) = self.find_data()? {
@@ -153,7 +154,7 @@ impl DataDir {
         self.sync_parent()
     }
 
-    /// The process that created the directory may have been killed before it was durable.
+    /// Syncs the parent directory. The process that created the directory may have been killed before it was durable.
     fn sync_parent(&self) -> Result<(), DataDirError> {
         sync_parent(self.fs.as_ref(), &self.path)
             .map_err(io_error("sync the parent directory of", &self.path))

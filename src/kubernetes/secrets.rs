@@ -70,7 +70,7 @@ async fn fill(api: &KubernetesApi, options: &SecretsOptions) -> anyhow::Result<(
     let authority = if is_filled(&ca) {
         load_authority(&ca).with_context(|| format!("invalid CA in Secret {}", options.ca_secret))?
     } else if is_filled(&member) || is_filled(&client) {
-        outln!("changed nothing: the certificates are from another CA");
+        outln!("Secrets unchanged: certificates exist, and the Secret of the CA is empty");
         return Ok(());
     } else {
         let authority = Authority::new_until("nezha-ca", valid_until)?;

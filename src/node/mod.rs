@@ -28,7 +28,9 @@ use crate::lease::Lessor;
 use crate::logging;
 use crate::platform::Platform;
 use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
-use crate::server::{self, Certificates, Leadership, NodeState, PeerPort, PeerRouter, Router, Services};
+use crate::server::{
+    self, Certificates, DirContents, Leadership, NodeState, PeerPort, PeerRouter, Router, Services,
+};
 use crate::storage::Store;
 use crate::storage::index::NO_SPACE_LEFT;
 pub use parts::NodeParts;
@@ -151,7 +153,12 @@ impl Node {
         let data = Arc::new(data.map_err(BootstrapError::from)?);
         let size = ClusterSize::new(&config)?.map(Arc::new);
         let (found, removed) = match bootstrap::existing_identity(&config, &data)? {
-            Some(old) if auto_join::was_removed(&net.dialer, &config, &old).await => (None, Some(old)),
+            Some(old)
+                if config.auto_membership
+                    && auto_join::was_removed(&net.dialer, &config, &data, &old).await =>
+            {
+                (None, Some(old))
+            }
             found => (found, None),
         };
         let client_listener =
@@ -161,12 +168,12 @@ impl Node {
             .as_ref()
             .map_or_else(|| rand::random_range(1..=u64::MAX), |found| found.incarnation);
         let router = Router::new(&config.name);
-        let peer_port = PeerPort::new(
-            &config.name,
-            &config.advertise_client,
-            incarnation,
-            found.is_some(),
-        );
+        let contents = match (&found, &removed) {
+            (Some(_), _) => DirContents::Member,
+            (None, Some(_)) => DirContents::RemovedMember,
+            (None, None) => DirContents::Empty,
+        };
+        let peer_port = PeerPort::new(&config.name, &config.advertise_client, incarnation, contents);
         let certificates = Certificates::new(client_tls.clone(), peer_tls.clone());
         let (client_limits, peer_limits) = server::port_limits(server::raise_open_files_limit());
         let mut clients = Vec::new();
@@ -317,7 +324,7 @@ impl Node {
         }
     }
 
-    /// Keeps a surplus member running until the leader has removed it. Scaling stops all surplus members at once, and the others may not
+    /// Keeps a surplus member running until the leader has removed it. Scaling stops all surplus members at once, and the others might not
     /// be a majority without them. Returns the error if the node fails for another reason.
     async fn wait_removed_if_surplus(&mut self) -> Option<NodeError> {
         if !self.services.auto_membership.is_surplus().await {

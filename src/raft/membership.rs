@@ -16,7 +16,7 @@ use super::types::{MemberAddrs, NodeId};
 /// Maximum lag of a learner that is promoted, in log entries.
 const PROMOTE_LAG_MAX: u64 = 1000;
 /// Time for a running change to append its second log entry.
-const SECOND_STEP_WAIT: Duration = Duration::from_secs(1);
+const JOINT_CONFIG_GRACE: Duration = Duration::from_secs(1);
 
 impl RaftStatus {
     /// Returns whether the leader has reached `member`, and it lags by at most 1,000 entries. A voter that does not respond would
@@ -83,7 +83,7 @@ impl RaftHandle {
     /// majority of the old voters and a majority of the new ones.
     pub async fn complete_change(&self) -> Result<(), AdminError> {
         let metrics = self.metrics();
-        tokio::time::sleep(SECOND_STEP_WAIT).await;
+        tokio::time::sleep(JOINT_CONFIG_GRACE).await;
         if self.metrics().membership_at != metrics.membership_at {
             return Ok(());
         }

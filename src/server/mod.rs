@@ -59,7 +59,7 @@ pub use certificates::Certificates;
 pub use cluster::Leadership;
 pub use listener::{METRICS_PORT, PortLimits, port_limits, raise_open_files_limit, serve};
 pub use node_state::NodeState;
-pub use peer_port::PeerPort;
+pub use peer_port::{DirContents, PeerPort};
 pub use router::{PeerRouter, Router};
 
 /// Limit of [`Services::json_messages`].

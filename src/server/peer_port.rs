@@ -24,19 +24,28 @@ struct OwnIdentity {
     name: String,
     client_addr: String,
     incarnation: u64,
-    /// The node has an identity, so its file PEERS may contain records, which are not loaded yet.
-    has_identity: bool,
+    contents: DirContents,
+}
+
+/// Contents of the data directory when the node starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum DirContents {
+    /// No identity.
+    Empty,
+    /// The identity of this member. Its file PEERS may contain records, which are not loaded yet.
+    Member,
+    /// The data of a removed member, which the node keeps until it joins again.
+    RemovedMember,
 }
 
 impl PeerPort {
-    /// Creates the service of a node that is starting. `has_identity`: it has run before. `incarnation`: the existing
-    /// or future one.
-    pub fn new(name: &str, client_addr: &str, incarnation: u64, has_identity: bool) -> Self {
+    /// Creates the service of a node that is starting. `incarnation`: the existing or future one.
+    pub fn new(name: &str, client_addr: &str, incarnation: u64, contents: DirContents) -> Self {
         let own = OwnIdentity {
             name: name.to_owned(),
             client_addr: client_addr.to_owned(),
             incarnation,
-            has_identity,
+            contents,
         };
         Self {
             own: Arc::new(own),
@@ -77,11 +86,13 @@ impl PeerService for PeerPort {
         let mut response = match self.server.get() {
             Some(server) => server.identify(request).await?,
             // The response "no record of this member" would be wrong, and could accept a member whose disk was wiped.
-            None if self.own.has_identity => {
+            None if self.own.contents == DirContents::Member => {
                 return Err(self.starting());
             }
             None => Response::new(peer::IdentifyResponse {
                 incarnation: self.own.incarnation,
+                // Empty nodes must not create a new cluster: this node would join it, and delete the last copy of the data.
+                initialized: self.own.contents == DirContents::RemovedMember,
                 ..Default::default()
             }),
         };
@@ -145,17 +156,17 @@ impl PeerService for PeerPort {
 mod tests {
     use super::*;
 
-    async fn identify(has_identity: bool) -> Result<Response<peer::IdentifyResponse>, Status> {
-        let port = PeerPort::new("n1", "127.0.0.1:1", 7, has_identity);
+    async fn identify(contents: DirContents) -> Result<Response<peer::IdentifyResponse>, Status> {
+        let port = PeerPort::new("n1", "127.0.0.1:1", 7, contents);
         port.identify(Request::new(peer::IdentifyRequest::default()))
             .await
     }
 
     #[tokio::test]
     async fn a_node_whose_records_are_not_loaded_does_not_respond_to_identify() {
-        let blank = identify(false).await.unwrap().into_inner();
+        let blank = identify(DirContents::Empty).await.unwrap().into_inner();
         assert_eq!((blank.incarnation, blank.known_incarnation), (7, 0));
-        let refused = identify(true).await.unwrap_err();
+        let refused = identify(DirContents::Member).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::Unavailable, "{refused}");
     }
 }

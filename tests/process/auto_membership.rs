@@ -91,10 +91,21 @@ async fn wait_members(cluster: &Cluster, wanted: &str) {
     .await;
 }
 
-async fn remove(cluster: &Cluster, name: &str) {
-    let leader = cluster.nodes[cluster.leader().await].conn();
-    // An unknown outcome is fine: the caller waits for the members that it expects.
-    println!("removal of {name}: {:?}", leader.remove_member(name).await);
+/// Removes the member NAME=ID. Retries only while it has this id, because its node may join again immediately.
+async fn remove(cluster: &Cluster, member: &str) {
+    let (name, _) = member.split_once('=').unwrap();
+    eventually("a removal", SERVING_PATIENCE, || async {
+        if !members(cluster).await.split(' ').any(|each| each == member) {
+            return Ok(());
+        }
+        let leader = cluster.nodes[cluster.leader().await].conn();
+        leader
+            .remove_member(name)
+            .await
+            .map(drop)
+            .map_err(|status| status.to_string())
+    })
+    .await;
 }
 
 /// Starts two clients that write to the first three nodes.
@@ -158,7 +169,7 @@ fn two_members_that_lost_their_disks_wait_for_the_operator() {
         // The command in the log. Without a running m-4, the order of the new ids is certain.
         assert!(has_logged(&cluster.nodes[3], "`kvctl member remove m-4`"));
         cluster.nodes[4].kill();
-        remove(&cluster, "m-4").await;
+        remove(&cluster, "m-4=5").await;
         wait_members(&cluster, "m-0=1 m-1=2 m-2=3 m-3=6").await;
         cluster.nodes[4].start();
         wait_members(&cluster, "m-0=1 m-1=2 m-2=3 m-3=6 m-4=7").await;
@@ -176,11 +187,7 @@ fn a_lost_majority_creates_no_new_cluster_and_joins_the_recovered_one() {
         wipe(&mut cluster.nodes[1]);
         cluster.nodes[0].start();
         cluster.nodes[1].start();
-        wait_logged(
-            &cluster.nodes[0],
-            "all members must confirm that the cluster is new",
-        )
-        .await;
+        wait_logged(&cluster.nodes[0], "cannot determine whether the cluster exists").await;
         cluster.nodes[2].start();
         wait_logged(&cluster.nodes[0], "no leader").await;
         assert!(!cluster.nodes[0].dir.join("IDENTITY").exists());
@@ -225,9 +232,9 @@ fn no_member_is_replaced_while_another_is_corrupt() {
         assert_eq!(members(&cluster).await, "m-0=1 m-1=2 m-2=3");
 
         // The operator removes the lost member, and then the corrupt one, which keeps its directory.
-        remove(&cluster, "m-2").await;
+        remove(&cluster, "m-2=3").await;
         wait_members(&cluster, "m-0=1 m-1=2 m-2=4").await;
-        remove(&cluster, "m-1").await;
+        remove(&cluster, "m-1=2").await;
         assert_eq!(cluster.nodes[1].ends().0, REMOVED);
         wait_members(&cluster, "m-0=1 m-2=4").await;
         cluster.nodes[1].start();
@@ -265,7 +272,7 @@ fn a_node_at_another_address_or_of_another_cluster_replaces_no_member() {
 
 #[test]
 fn a_learner_is_not_ready_and_blocks_a_replacement() {
-    let mut cluster = describe(3, 4);
+    let mut cluster = describe(3, 4).steady();
     let metrics = cluster.nodes[3].client.replace(":7379", ":2381");
     cluster.nodes[3]
         .extra
@@ -320,8 +327,9 @@ fn scaling_adds_and_removes_members_in_order() {
         wait_members(&cluster, "m-0=1 m-1=2 m-2=3").await;
 
         // A removed member keeps its data until it is added again.
+        std::fs::remove_file(&cluster.nodes[3].log).unwrap();
         cluster.nodes[3].start();
-        wait_logged(&cluster.nodes[3], "cannot join the cluster yet").await;
+        wait_logged(&cluster.nodes[3], "the cluster size is 3").await;
         cluster.nodes[4].start();
         assert!(cluster.nodes[3].dir.join("CURRENT").exists());
         resize(&cluster, 5);
@@ -387,5 +395,69 @@ fn the_next_leader_completes_an_interrupted_removal() {
         slow_disk.abandon();
         cluster.nodes[0].start();
         wait_members(&cluster, "m-0=1 m-1=2").await;
+    });
+}
+
+/// Regression: the removed member looked empty. The others created a new cluster, and it deleted the last copy of the data.
+#[test]
+fn the_data_of_a_removed_member_prevents_a_new_cluster() {
+    let mut cluster = describe(3, 3).start_and_serve();
+    block_on(async {
+        cluster.wait_caught_up().await;
+        cluster.nodes[1].stop();
+        remove(&cluster, "m-1=2").await;
+        wait_members(&cluster, "m-0=1 m-2=3").await;
+        cluster.wait_caught_up().await;
+        wipe(&mut cluster.nodes[2]);
+        std::fs::remove_file(&cluster.nodes[1].log).unwrap();
+        cluster.nodes[1].start();
+        wait_logged(&cluster.nodes[1], "no leader has responded").await;
+        wipe(&mut cluster.nodes[0]);
+        cluster.start_all();
+        for i in [0, 2] {
+            wait_logged(&cluster.nodes[i], "no leader has responded").await;
+        }
+        assert!(cluster.nodes[1].dir.join("CURRENT").exists());
+
+        // The waiting nodes create a cluster when no data remains.
+        wipe(&mut cluster.nodes[1]);
+        cluster.nodes[1].start();
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=3").await;
+    });
+}
+
+/// Regression: the leader tried only the highest ordinal, whose removal would have left no live majority.
+#[test]
+fn a_surplus_member_that_is_down_is_removed_first() {
+    let mut cluster = describe(3, 5);
+    resize(&cluster, 5);
+    cluster.start_all();
+    block_on(async {
+        wait_members(&cluster, FIVE).await;
+        cluster.nodes[3].kill();
+        wipe(&mut cluster.nodes[2]);
+        cluster.nodes[2].start();
+        resize(&cluster, 3);
+        assert_eq!(cluster.nodes[4].ends().0, REMOVED);
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=6").await;
+    });
+}
+
+/// Regression: the learner waited for the lost voter, and the voter for the learner.
+#[test]
+fn an_unfinished_join_and_a_lost_disk_do_not_block_each_other() {
+    let mut cluster = describe(3, 4).steady();
+    resize(&cluster, 4);
+    (0..3).for_each(|i| cluster.nodes[i].start());
+    block_on(async {
+        cluster.wait_serving().await;
+        cluster.wait_caught_up().await;
+        let (leader, new) = (cluster.nodes[cluster.leader().await].conn(), &cluster.nodes[3]);
+        leader.add_member("m-3", &new.peer, &new.client).await.unwrap();
+        wipe(&mut cluster.nodes[2]);
+        cluster.nodes[3].start();
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=3 m-3=5").await;
+        cluster.nodes[2].start();
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=6 m-3=5").await;
     });
 }

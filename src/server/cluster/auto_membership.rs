@@ -37,7 +37,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Implements `JoinService`, and changes the membership in the background.
 pub struct AutoMembership {
     is_enabled: bool,
-    /// Id that `--initial-cluster` and `--cluster-token` of this member give.
+    /// Cluster id derived from `--initial-cluster` and `--cluster-token` of this member.
     configured_cluster_id: Option<u64>,
     size: Option<Arc<ClusterSize>>,
     cluster: Arc<ClusterHandler>,
@@ -86,15 +86,23 @@ impl AutoMembership {
         let members = self.cluster.agreed_members(&call).await?;
         let (lost, others): (Vec<_>, Vec<_>) = members.iter().partition(|m| m.node.name == node.name);
         check_node(others.iter().copied(), &node)?;
-        self.check_size(&node.name, &others).await.map_err(refused)?;
-        self.check_empty(&request).await.map_err(refused)?;
+        // After `kvd recover`, the leader must first record its own addresses.
+        if others.iter().any(|other| other.node.peer_addr.is_empty()) {
+            return Err(errors::not_ready(
+                &self.cluster.node.name,
+                "recording its addresses",
+            ));
+        }
+        self.check_ordinal(&node.name, &others).await.map_err(refused)?;
+        self.check_no_identity(&request).await.map_err(refused)?;
         if !planted(Bug::ReplaceTwoAtOnce) {
             check_no_learner(&others).map_err(refused)?;
         }
         if let Some(lost) = lost.first() {
             check_address(lost, &node).map_err(refused)?;
-            if !planted(Bug::ReplaceTwoAtOnce) {
-                self.check_others(lost, &others).await.map_err(refused)?;
+            // No majority depends on a learner. If it had to wait for a lost voter, each would block the other.
+            if lost.voter && !planted(Bug::ReplaceTwoAtOnce) {
+                self.check_other_voters(lost, &others).await.map_err(refused)?;
             }
             tracing::warn!(
                 id = lost.id,
@@ -113,24 +121,24 @@ impl AutoMembership {
 
     async fn lock(&self, call: &CallContext) -> Result<MutexGuard<'_, ()>, Status> {
         let locked = timeout_at(call.deadline, self.changing.lock()).await;
-        locked.map_err(|_| errors::timed_out(&self.cluster.node.name, "another change of the members"))
+        locked.map_err(|_| errors::timed_out(&self.cluster.node.name, "another membership change"))
     }
 
     fn check_cluster(&self, request: &JoinRequest) -> Result<(), String> {
         let leader = &self.cluster.node.name;
         let cluster_id = self.cluster.node.local_header().cluster_id;
-        let is_configured_alike = |ours| [0, ours].contains(&request.configured_cluster_id);
+        let has_same_config = |ours| [0, ours].contains(&request.configured_cluster_id);
         if !self.is_enabled {
             Err(format!(
                 "the leader {leader} runs without --auto-membership. Next: set it on all members"
             ))
-        } else if !self.configured_cluster_id.is_none_or(is_configured_alike) {
+        } else if !self.configured_cluster_id.is_none_or(has_same_config) {
             Err(format!(
                 "the leader {leader} has another --initial-cluster or --cluster-token. Next: use the same values on all members"
             ))
         } else if ![0, cluster_id].contains(&request.cluster_id) {
             Err(format!(
-                "its data belongs to cluster {:016x}, not to {cluster_id:016x}. Next: delete its data directory",
+                "the data of this node belongs to cluster {:016x}, not to {cluster_id:016x}. Next: delete its data directory",
                 request.cluster_id
             ))
         } else {
@@ -139,11 +147,11 @@ impl AutoMembership {
     }
 
     /// Checks that the desired size includes the node, and that it is the next one to add.
-    async fn check_size(&self, name: &str, others: &[&MemberInfo]) -> Result<(), String> {
+    async fn check_ordinal(&self, name: &str, others: &[&MemberInfo]) -> Result<(), String> {
         let Some((size, ordinal)) = self
             .size
             .as_ref()
-            .and_then(|size| Some((size, size.ordinal(name)?)))
+            .and_then(|size| Some((size, size.scalable_ordinal(name)?)))
         else {
             return Ok(());
         };
@@ -153,7 +161,10 @@ impl AutoMembership {
                 "the cluster size is {desired} (--cluster-size-from). Next: raise it, or stop this node"
             ));
         }
-        match ordinal.checked_sub(1).and_then(|previous| size.name(previous)) {
+        match ordinal
+            .checked_sub(1)
+            .and_then(|previous| size.scalable_name(previous))
+        {
             Some(previous) if !others.iter().any(|other| other.node.name == previous) => {
                 Err(format!("{previous} must join first"))
             }
@@ -162,8 +173,8 @@ impl AutoMembership {
     }
 
     /// Checks that the sender of `request` responds at its peer address, and has no identity. A delayed copy of a request therefore
-    /// cannot remove the member that the first copy has added.
-    async fn check_empty(&self, request: &JoinRequest) -> Result<(), String> {
+    /// cannot remove a member that has received log entries.
+    async fn check_no_identity(&self, request: &JoinRequest) -> Result<(), String> {
         let addr = &request.peer_addr;
         match bootstrap::identify(&self.dialer, addr, IdentifyRequest::default()).await {
             Ok(found) if (found.response.node_id, found.response.incarnation) == (0, request.incarnation) => {
@@ -172,13 +183,13 @@ impl AutoMembership {
             Ok(_) => Err(format!(
                 "another node responds at {addr}. Next: check --advertise-peer"
             )),
-            Err(reason) => Err(format!("the leader cannot reach it at {addr}: {reason}")),
+            Err(reason) => Err(format!("the leader cannot reach this node at {addr}: {reason}")),
         }
     }
 
     /// Checks that the other voters can replace `lost` safely: they are a majority, and all are alive and without corruption.
-    async fn check_others(&self, lost: &MemberInfo, others: &[&MemberInfo]) -> Result<(), String> {
-        check_majority(lost, others)?;
+    async fn check_other_voters(&self, lost: &MemberInfo, others: &[&MemberInfo]) -> Result<(), String> {
+        check_majority(others)?;
         if let Some(corruption) = self.maintenance.corruption() {
             return Err(format!(
                 "the leader {} reports corruption: {corruption}",
@@ -227,7 +238,7 @@ impl AutoMembership {
     pub async fn is_surplus(&self) -> bool {
         let name = &self.cluster.node.name;
         match &self.size {
-            Some(size) if size.ordinal(name).is_some() => size
+            Some(size) if size.scalable_ordinal(name).is_some() => size
                 .read()
                 .await
                 .is_ok_and(|desired| size.is_surplus(name, desired)),
@@ -260,25 +271,29 @@ impl AutoMembership {
             let complete = |raft: RaftHandle| async move { raft.complete_change().await };
             return self.cluster.change(&call, "cluster", complete).await;
         }
-        // Learners are also promoted while the size is unknown.
-        let surplus = self.surplus(&metrics.members).await;
-        if let Ok(surplus) = &surplus
-            && let Some(last) = surplus.last()
-        {
-            if surplus
-                .iter()
-                .any(|member| member.id == self.cluster.node.node_id)
-            {
-                return self.transfer_leadership(&metrics.members, surplus).await;
-            }
-            return self.cluster.remove(last, &call).await;
-        }
+        // Promotions come first: the size may be unknown, and a removal may need the new voter.
         for learner in metrics.members.iter().filter(|member| !member.voter) {
             if metrics.has_caught_up(learner) && self.status(learner).await.is_ok() {
                 return self.cluster.promote(learner, &call).await;
             }
         }
-        surplus.map(drop).map_err(Status::unavailable)
+        let surplus = self
+            .surplus(&metrics.members)
+            .await
+            .map_err(Status::unavailable)?;
+        if surplus
+            .iter()
+            .any(|member| member.id == self.cluster.node.node_id)
+        {
+            return self.transfer_leadership(&metrics.members, &surplus).await;
+        }
+        // A member that is down is removed first, because the majority may depend on the other surplus members until then.
+        let statuses = join_all(surplus.iter().map(|member| self.status(member))).await;
+        let down = statuses.iter().rposition(Result::is_err);
+        match down.map(|at| &surplus[at]).or(surplus.last()) {
+            Some(member) => self.cluster.remove(member, &call).await,
+            None => Ok(()),
+        }
     }
 
     /// Returns the surplus members, by ordinal. Reads the size only if scaling has added a member.
@@ -286,24 +301,24 @@ impl AutoMembership {
         let Some(size) = &self.size else {
             return Ok(Vec::new());
         };
-        let mut added: Vec<&MemberInfo> = members
+        let mut scalable: Vec<&MemberInfo> = members
             .iter()
-            .filter(|m| size.ordinal(&m.node.name).is_some())
+            .filter(|m| size.scalable_ordinal(&m.node.name).is_some())
             .collect();
-        added.sort_by_key(|member| size.ordinal(&member.node.name));
+        scalable.sort_by_key(|member| size.scalable_ordinal(&member.node.name));
         if planted(Bug::RemoveRestartingMember)
-            && let Some(last) = added
+            && let Some(last) = scalable
                 .last()
                 .filter(|last| last.voter && last.id != self.cluster.node.node_id)
             && self.status(last).await.is_err()
         {
             return Ok(vec![last]);
         }
-        if !added.is_empty() {
+        if !scalable.is_empty() {
             let desired = size.read().await?;
-            added.retain(|member| size.is_surplus(&member.node.name, desired));
+            scalable.retain(|member| size.is_surplus(&member.node.name, desired));
         }
-        Ok(added)
+        Ok(scalable)
     }
 
     /// Transfers leadership to the most up-to-date voter that stays, because removing the leader would cost an election timeout.
@@ -354,10 +369,10 @@ fn check_address(lost: &MemberInfo, node: &MemberAddrs) -> Result<(), String> {
     ))
 }
 
-/// Checks that the other voters are a majority of all voters.
-fn check_majority(lost: &MemberInfo, others: &[&MemberInfo]) -> Result<(), String> {
+/// Checks that the other voters are a majority of all voters, including the lost one.
+fn check_majority(others: &[&MemberInfo]) -> Result<(), String> {
     let remaining = others.iter().filter(|other| other.voter).count();
-    let all = remaining + usize::from(lost.voter);
+    let all = remaining + 1;
     if remaining * 2 > all {
         return Ok(());
     }
@@ -374,8 +389,7 @@ mod tests {
     #[test]
     fn the_other_voters_must_be_a_majority_of_the_old_voters() {
         let (voter, other, learner) = (member(1, true), member(2, true), member(3, false));
-        assert!(check_majority(&member(4, true), &[&voter, &other]).is_ok());
-        assert!(check_majority(&member(4, true), &[&voter, &learner]).is_err());
-        assert!(check_majority(&member(4, false), &[&voter]).is_ok());
+        assert!(check_majority(&[&voter, &other]).is_ok());
+        assert!(check_majority(&[&voter, &learner]).is_err());
     }
 }
