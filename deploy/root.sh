@@ -1,13 +1,17 @@
 #!/bin/bash
 # Creates the root file system of the image: the two programs, and the libraries that they load, at their original paths. Runs
-# in the build stage. Usage: root.sh ROOT VOLUME. In VOLUME, it creates an empty directory `data` with the mode of new volumes.
+# in the build stage. Usage: root.sh ROOT VOLUME [BINARIES]. In VOLUME, it creates an empty directory `data` with the mode of new
+# volumes.
 #
-# If cargo is installed, the script compiles the programs. Otherwise it copies them from target/image (see deploy/image.sh).
+# The script copies the programs from the directory BINARIES. Without this argument, it compiles them if cargo is installed, and
+# otherwise copies them from target/image (see deploy/image.sh).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 root=${1:?directory for the root file system is missing} volume=${2:?directory for the volume is missing}
-if command -v cargo >/dev/null; then
+if [ "$#" -gt 2 ]; then
+    binaries=$3
+elif command -v cargo >/dev/null; then
     scripts/deps.sh build
     cargo build --release --workspace --locked --bin kvd --bin kvctl
     binaries=target/release

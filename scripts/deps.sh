@@ -32,12 +32,20 @@ need_postgresql() {
 # For docs/kubernetes.md, tests/kubernetes/ and benches/kubernetes.py.
 need_kubernetes() {
     need_command openssl openssl
+    need_command jq jq
+    # For the real node of tests/kubernetes/node/.
+    need_command containerd containerd
+    need_command ip iproute2
+    need_command iptables iptables
+    need_command strip binutils
+    if ! [ -x /usr/lib/cni/bridge ]; then missing+=(containernetworking-plugins); fi
     kubernetes=$(dirname "$0")/../target/kubernetes
 }
 # Links target/kubernetes to $KUBERNETES_DIR, or to an installation in the cache. Debian has no package of the API server.
 install_kubernetes() (
     folder=${KUBERNETES_DIR:-${XDG_CACHE_HOME:-${HOME:-}/.cache}/nezha/kubernetes-$KUBERNETES_VERSION}
-    programs=(kube-apiserver kube-controller-manager kube-scheduler kubeadm kubectl kubelet)
+    programs=(kube-apiserver kube-controller-manager kube-scheduler kubeadm kubectl kubelet kube-proxy coredns helm)
+    packages=(kubernetes-{server,client,node}="$KUBERNETES_VERSION" coredns=1.8.4 kubernetes-helm=4.2.0)
     fail() {
         echo "cannot install Kubernetes $KUBERNETES_VERSION: $1" >&2
         echo "alternatively, set KUBERNETES_DIR to a folder with these programs in bin/: ${programs[*]}" >&2
@@ -46,17 +54,17 @@ install_kubernetes() (
     if [ -z "${KUBERNETES_DIR:-}" ]; then
         # Prevents concurrent installations.
         mkdir -p "$(dirname "$folder")" && exec 9>"$folder.lock" && flock 9 || fail "cannot lock $folder.lock"
-        # An interrupted installation has no file `installed`.
-        if ! [ -e "$folder/installed" ]; then
+        # The file `installed` lists the packages of a complete installation.
+        if [ "$(cat "$folder/installed" 2>/dev/null)" != "${packages[*]}" ]; then
             command -v micromamba >/dev/null ||
                 fail "micromamba not found: install it (https://mamba.readthedocs.io) and try again"
-            echo "installing: Kubernetes $KUBERNETES_VERSION (600 MB) in $folder"
+            echo "installing: Kubernetes $KUBERNETES_VERSION (750 MB) in $folder"
             rm -rf "$folder" "$folder.download"
             micromamba create --yes --quiet --no-rc --root-prefix "$folder.download" --prefix "$folder" \
-                --override-channels --channel conda-forge kubernetes-{server,client,node}="$KUBERNETES_VERSION" ||
+                --override-channels --channel conda-forge "${packages[@]}" ||
                 fail "download failed: check the connection to conda.anaconda.org and the free disk space, and try again"
             rm -rf "$folder.download"
-            touch "$folder/installed"
+            echo "${packages[*]}" >"$folder/installed"
         fi
     fi
     for program in "${programs[@]}"; do
@@ -168,7 +176,7 @@ if [ -n "$patroni" ] && ! [ -e "$patroni/installed-$PATRONI_VERSION" ]; then
 fi
 if [ -n "$kubernetes" ] && ! install_kubernetes; then
     if [[ " $* " = *" kubernetes "* ]]; then exit 1; fi
-    echo "continuing without Kubernetes: the test section 'kubernetes' will fail" >&2
+    echo "continuing without Kubernetes: the test sections 'kubernetes' and 'pods' will fail" >&2
 fi
 if [ -n "$cache" ] && mkdir -p "$cache"; then
     # Prevents concurrent installations and server starts.

@@ -202,7 +202,14 @@ def postgresql(section, options):
 def kubernetes(section, options):
     section.compile("scripts/deps.sh", "kubernetes")
     section.run("tests/kubernetes/run.py", *(["--all"] if options.all else []))
-    section.run("deploy/test/docs_test.py", "docs/kubernetes.md")
+    section.run("deploy/test/docs_test.py", "docs/kubernetes.md#kubernetes-on-nezha")
+
+
+def pods(section, options):
+    section.compile("scripts/deps.sh", "kubernetes")
+    section.run("python3", "-B", "deploy/test/manifests_test.py")
+    section.run("tests/kubernetes/pods/run.py", *(["--all"] if options.all else []))
+    section.run("deploy/test/docs_test.py", "docs/kubernetes.md#nezha-on-kubernetes")
 
 
 def docs(section, options):
@@ -228,6 +235,7 @@ LANES = [
         Section("etcd", "the etcd API, compared with a real etcd", etcd, after=BUILDS[:1]),
         Section("postgresql", "PostgreSQL with Patroni fails over on Nezha", postgresql, after=BUILDS[:1]),
         Section("kubernetes", "a Kubernetes control plane stores its state in Nezha", kubernetes, after=BUILDS[:1]),
+        Section("pods", "Nezha runs as pods on a real Kubernetes node", pods, after=BUILDS[:1]),
         Section("docs", "all commands in the documentation", docs, after=BUILDS[:1]),
     ],
     [

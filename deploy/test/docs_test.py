@@ -6,7 +6,8 @@ contain the lines of the `text` block that follows it, in the same order. A bloc
 blocks of the file are done. The next block starts when the cluster is ready. A block `sh shell` opens the shell
 that runs all later blocks.
 
-Arguments select other files than the default ones.
+Arguments select other files than the default ones. Each section of docs/kubernetes.md has its own shell; add its anchor
+to the name of the file to run only this section.
 """
 
 import os
@@ -22,8 +23,12 @@ from engine import COMPOSE, EVERYTHING, ROOT, Failed, require, run
 
 FILES = ["docs/quickstart.md", "docs/history.md", "docs/watches.md", "docs/failures.md", "docs/recovery.md"]
 # Other sections of the tests run these files, which need no Docker and run with their own network. The values are the commands
-# that isolate the shell. docs/kubernetes.md has this command in its text.
-ISOLATED = {"docs/postgresql.md": [ROOT / "tests/postgresql/isolate.sh"], "docs/kubernetes.md": []}
+# that isolate the shell. The first section of docs/kubernetes.md has this command in its text.
+ISOLATED = {
+    "docs/postgresql.md": [ROOT / "tests/postgresql/isolate.sh"],
+    "docs/kubernetes.md#kubernetes-on-nezha": [],
+    "docs/kubernetes.md#nezha-on-kubernetes": [ROOT / "tests/kubernetes/node/run.py", "--"],
+}
 # `make build` keeps the existing programs. If a command fails, the shell prints the end of the logs.
 ISOLATED_PREAMBLE = """make() { command make --old-file=build "$@"; }
 trap 'tail -n 20 ${demo:+"$demo"/*.log "$demo"/*/*/kvd.log} </dev/null 2>/dev/null' EXIT
@@ -92,8 +97,20 @@ class Background:
             self.process.wait(60)
 
 
-def run_file(file):
+def parts(argument):
+    """Returns the texts that an argument selects, by name. Each one runs in its own shell."""
+    file = argument.partition("#")[0]
     text = (ROOT / file).read_text().replace("nezha_", f"{PROJECT}_")
+    expected = {name for name in ISOLATED if name.startswith(f"{file}#")}
+    if not expected:
+        return {file: text}
+    introduction, *rest = re.split(r"(?m)^## (.*)\n", text)
+    sections = {f"{file}#{title.lower().replace(' ', '-')}": body for title, body in zip(rest[::2], rest[1::2])}
+    require(set(sections) == expected and not blocks(introduction), f"{file}: all commands must be in {sorted(expected)}")
+    return sections if argument == file else {argument: sections[argument]}
+
+
+def run_file(file, text):
     commands, background = 0, None
     shell = subprocess.Popen(
         [*ISOLATED.get(file, []), *BASH],
@@ -147,7 +164,7 @@ def down():
 
 def main():
     failed = False
-    for file in sys.argv[1:] or FILES:
+    for file, text in [part for argument in sys.argv[1:] or FILES for part in parts(argument).items()]:
         clean_up = down if file not in ISOLATED else lambda: None
         clean_up()
         began = time.monotonic()
@@ -155,7 +172,7 @@ def main():
         if file == "docs/failures.md":
             run("make", "up", cwd=ROOT, env=ENV, timeout=300)
         try:
-            commands = run_file(file)
+            commands = run_file(file, text)
             require(commands > 5, f"{file}: found only {commands} lines of commands")
             print(f"{file}: ran {commands} lines of commands in {time.monotonic() - began:.0f} s", flush=True)
         except Failed as error:

@@ -6,12 +6,10 @@ the selection. As root, it runs in its own network namespace and keeps all files
 """
 
 import argparse
-import contextlib
 import importlib
 import os
 import pathlib
 import random
-import shutil
 import sys
 import tempfile
 import time
@@ -21,7 +19,7 @@ sys.dont_write_bytecode = True
 
 from checks import CHECKS
 from client import ROOT, Failed
-from servers import Cluster, install_kubernetes
+from servers import Cluster, install_kubernetes, raise_priority
 
 import common
 
@@ -54,12 +52,6 @@ def select(seed):
     return selected
 
 
-def raise_priority():
-    """Runs in each member of the store: a member without CPU time causes an election, which fails requests."""
-    with contextlib.suppress(PermissionError):
-        os.nice(-5)
-
-
 def run_checks(cluster, checks):
     """Prints one line for each check, and returns the numbers of passed and failed checks."""
     passed = failed = 0
@@ -78,14 +70,6 @@ def run_checks(cluster, checks):
         if failed and check.group == "start":
             break
     return passed, failed
-
-
-def save_logs(directory):
-    shutil.rmtree(LOGS, ignore_errors=True)
-    LOGS.mkdir(parents=True)
-    for path in [*directory.glob("*.log"), *directory.glob("store/*.log")]:
-        shutil.copy(path, LOGS)
-    print(f"logs: {LOGS}")
 
 
 def parse():
@@ -130,7 +114,7 @@ def main():
         cluster.store.join = raise_priority
         passed, failed = run_checks(cluster, checks)
         if failed:
-            save_logs(directory)
+            cluster.save_logs(LOGS)
     print(f"{passed} passed, {failed} failed, {len(checks) - passed - failed} not run, in {time.monotonic() - began:.0f} s")
     sys.exit(1 if failed else 0)
 

@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import json
+import os
 import pathlib
 import shutil
 import signal
@@ -19,12 +20,19 @@ PROGRAMS = ROOT / "target/kubernetes/bin"
 CONTROLLERS = ("kube-controller-manager", "kube-scheduler")
 # The advertised address of each API server. These addresses are reserved for documentation, and no client connects to them.
 ADDRESSES = {"a": "192.0.2.1", "b": "192.0.2.2"}
+SERVICE_NETWORK = "10.96.0.0/16"
 
 
 def install_kubernetes():
     """Installs Kubernetes if it is missing. Exits after the script's error message if that fails."""
     if code := subprocess.run([ROOT / "scripts/deps.sh", "kubernetes"]).returncode:
         raise SystemExit(code)
+
+
+def raise_priority():
+    """Runs in each member of the store: a member without CPU time causes an election, which fails requests."""
+    with contextlib.suppress(PermissionError):
+        os.nice(-5)
 
 
 class Store:
@@ -96,6 +104,7 @@ class Cluster:
         self.directory = pathlib.Path(directory).resolve()
         self.store = (Etcd if pathlib.Path(found).name == "etcd" else Nezha)(found, self.directory / "store")
         self.apiserver_options = apiserver_options
+        self.controller_manager_options = {}
         ports = [port for port in clusters.free_ports(8) if port not in self.store.client_ports + self.store.peer_ports]
         self.apis = {name: Api(port) for name, port in zip(ADDRESSES, ports)}
         self.api = self.apis["a"]
@@ -151,7 +160,7 @@ class Cluster:
             "service_account_issuer": "https://kubernetes.default.svc",
             "service_account_key_file": self.key,
             "service_account_signing_key_file": self.key,
-            "service_cluster_ip_range": "10.96.0.0/16",
+            "service_cluster_ip_range": SERVICE_NETWORK,
         }
         self.spawn(process, "kube-apiserver", fixed | self.apiserver_options | options)
 
@@ -173,9 +182,13 @@ class Cluster:
         for name in CONTROLLERS:
             lease = f"/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{name}"
             wait_for(f"the lease of {name}", lambda: api.get(lease)["spec"]["holderIdentity"])
-        self.nodes = Nodes(api)
+        self.start_nodes()
         wait_for("nodes without taints", lambda: not any(node["spec"].get("taints") for node in api.get("/api/v1/nodes")["items"]))
         self.wait_for_service_account("default")
+
+    def start_nodes(self):
+        """Returns when the nodes are registered."""
+        self.nodes = Nodes(self.api)
 
     def wait_for_service_account(self, namespace):
         """Waits until the controller manager has prepared a namespace for pods."""
@@ -194,6 +207,7 @@ class Cluster:
         options |= {"kube_api_qps": 300, "kube_api_burst": 600}
         if name == "kube-controller-manager":
             options |= {"use_service_account_credentials": "true", "service_account_private_key_file": self.key}
+            options |= self.controller_manager_options
         self.spawn(name, name, options)
 
     def kubectl(self, *words, stdin=None):
@@ -201,6 +215,13 @@ class Cluster:
         result = subprocess.run([PROGRAMS / "kubectl", *options, *words], input=stdin, capture_output=True, text=True, timeout=120)
         expect(result.returncode == 0, f"kubectl {' '.join(words)}: {short(result.stderr.strip())}")
         return result.stdout
+
+    def save_logs(self, target):
+        shutil.rmtree(target, ignore_errors=True)
+        target.mkdir(parents=True)
+        for path in [*self.directory.glob("*.log"), *self.directory.glob("store/*.log")]:
+            shutil.copy(path, target)
+        print(f"logs: {target}", flush=True)
 
     def __enter__(self):
         return self

@@ -1,0 +1,91 @@
+# Generated from deploy/monitoring/rules.yml by `deploy/test/manifests_test.py --update`. Do not edit.
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: nezha
+  labels: {app.kubernetes.io/name: nezha}
+spec:
+  groups:
+    - name: nezha
+      rules:
+        - alert: NezhaMemberDown
+          expr: up{job="nezha"} == 0
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "{{ $labels.instance }} does not respond"
+
+        - alert: NezhaNoLeader
+          expr: etcd_server_has_leader{job="nezha"} == 0
+          for: 1m
+          labels: {severity: critical}
+          annotations:
+            summary: "{{ $labels.instance }} knows no leader, and serves neither writes nor linearizable reads"
+
+        - alert: NezhaManyLeaderChanges
+          expr: increase(etcd_server_leader_changes_seen_total{job="nezha"}[15m]) > 4
+          labels: {severity: warning}
+          annotations:
+            summary: "{{ $labels.instance }} saw {{ $value }} leader changes in 15 minutes"
+
+        - alert: NezhaCorruptFiles
+          expr: nezha_corrupt_files > 0
+          labels: {severity: critical}
+          annotations:
+            summary: "{{ $labels.instance }} has {{ $value }} corrupt files"
+
+        - alert: NezhaCertificateExpires
+          expr: nezha_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+          labels: {severity: warning}
+          annotations:
+            summary: "The certificate of the {{ $labels.port }} port of {{ $labels.instance }} expires within 30 days"
+
+        - alert: NezhaInconsistentReplica
+          expr: nezha_replica_inconsistent > 0
+          labels: {severity: critical}
+          annotations:
+            summary: "The keys of {{ $labels.instance }} differ from those of the leader"
+
+        - alert: NezhaDiskAlmostFull
+          expr: nezha_disk_free_bytes / nezha_disk_reserve_bytes < 3
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: "{{ $labels.instance }} will soon reject writes for lack of disk space"
+
+        - alert: NezhaWritesRejected
+          expr: rate(nezha_write_stalls_total{action="rejected"}[5m]) > 0
+          for: 1m
+          labels: {severity: critical}
+          annotations:
+            summary: "{{ $labels.instance }} rejects writes for lack of space"
+
+        - alert: NezhaSlowDisk
+          expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job="nezha"}[5m])) > 0.5
+          for: 10m
+          labels: {severity: warning}
+          annotations:
+            summary: "1 % of the log writes on {{ $labels.instance }} take more than {{ $value }} s"
+
+        - alert: NezhaSlowCommits
+          expr: nezha_raft_pending_commit_seconds > 5
+          for: 1m
+          labels: {severity: critical}
+          annotations:
+            summary: "Writes wait: the oldest log entry on {{ $labels.instance }} has waited {{ $value }} s for its commit"
+
+        - alert: NezhaMemberLags
+          expr: nezha_raft_member_lag_entries > 100000
+          for: 15m
+          labels: {severity: warning}
+          annotations:
+            summary: "{{ $labels.member }} lacks {{ $value }} log entries"
+
+        - alert: NezhaFailingRequests
+          expr: >-
+            1 - sum by (instance) (rate(grpc_server_handled_total{job="nezha",grpc_code!~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
+            / sum by (instance) (rate(grpc_server_handled_total{job="nezha"}[5m])) > 0.05
+          for: 10m
+          labels: {severity: warning}
+          annotations:
+            summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} fail"
