@@ -55,9 +55,9 @@ Examples:
 Exit codes: 0 recovered; 12 corrupt data; 13 not the data directory of a member; 14 data directory in use.";
 
 const FILL_SECRETS: &str = "\
-The Secrets must exist. Those that have a certificate stay unchanged. If only the Secret of the CA
-is empty, the certificates are from another source, and nothing changes. New certificates are
-valid for ten years.
+The Secrets must exist. Those that have a certificate stay unchanged. If the Secret of the CA is
+empty and another one has a certificate, the command changes nothing. New certificates are valid
+for ten years.
 
 Example:
   kvd fill-secrets --ca-secret nezha-ca --member-secret nezha-member-tls \\

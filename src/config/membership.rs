@@ -15,7 +15,7 @@ pub struct MembershipOptions {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub auto_membership: Option<bool>,
     /// Read the number N of members from statefulset:NAME or file:PATH, and remove the members named PREFIX-ORDINAL whose
-    /// ordinal is N or above. The members of --initial-cluster stay, and an N below their number removes no member. Needs
+    /// ordinal is N or above. The members of --initial-cluster stay, and no member is removed if N is smaller than the initial cluster. Needs
     /// --auto-membership
     #[arg(long, value_name = "SOURCE", value_parser = parse_source)]
     pub cluster_size_from: Option<SizeSource>,

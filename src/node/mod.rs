@@ -336,7 +336,9 @@ impl Node {
                 tracing::info!("removed from the cluster")
             }
             Ok(error) => return Some(error),
-            Err(_) => tracing::warn!("stopping before the removal; the leader removes this member later"),
+            Err(_) => tracing::warn!(
+                "stopping before the removal; if the others have no majority, start this member again"
+            ),
         }
         None
     }

@@ -17,7 +17,7 @@ metadata:
   name: nezha-client-tls
   labels: {app.kubernetes.io/name: nezha}
 ---
-# The empty fields are set from values.yaml.
+# values.yaml replaces the empty fields.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -26,7 +26,7 @@ metadata:
 spec:
   # The image of a Job cannot change, so the Job must be deleted before the next upgrade.
   ttlSecondsAfterFinished: 0
-  # A Job that fails remains for about an hour, with its log.
+  # A failing Job retries for about an hour, and is then deleted.
   backoffLimit: 15
   template:
     metadata:

@@ -1,4 +1,4 @@
-# The members. The empty fields are set from values.yaml.
+# The members. values.yaml replaces the empty fields and the zeros.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

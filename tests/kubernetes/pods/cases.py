@@ -22,13 +22,15 @@ def case(function):
 
 
 @contextlib.contextmanager
-def member_changes(nezha, expected):
-    """Checks that the leaders log these changes during the block, in this order."""
+def member_changes(nezha, expected, is_ordered=True):
+    """Checks that the leaders log these changes during the block, by default in this order."""
     before = len(nezha.logs.member_changes())
     yield
 
     def logged():
         found = list(dict.fromkeys(nezha.logs.member_changes()[before:]))
+        if not is_ordered and sorted(found) == sorted(expected):
+            return True
         # A leader does not log a change if it loses leadership before the commit.
         allowed = [expected, *([each for each in expected if each != missing] for missing in expected)]
         return expect(found in allowed, f"expected {expected}, found {found}")
@@ -43,10 +45,12 @@ def scale_up(nezha, during=lambda: None):
         nezha.wait_for_members(new=[3, 4])
 
 
-def scale_down(nezha, during=lambda: None):
-    with member_changes(nezha, ["removed 4", "removed 3"]):
+def scale_down(nezha, during=None):
+    # During a fault of the API server, a pod may stop without waiting for its removal. The leader removes such a member first.
+    with member_changes(nezha, ["removed 4", "removed 3"], is_ordered=not during):
         nezha.scale(3)
-        during()
+        if during:
+            during()
         nezha.wait_for_members(removed=[3, 4])
 
 
