@@ -242,14 +242,21 @@ class Installation:
         equal(self.lost_writes(), [key], "lost writes after the deliberate deletion of a key")
 
     def diagnose(self):
-        """Prints the state after a failure, and adds all lines of the pods to the logs of the cluster."""
-        for words in (["get", "pods,persistentvolumeclaims,jobs", "--output=wide"], ["events"]):
-            try:
-                print(*self.kubectl(*words).splitlines()[-40:], sep="\n")
-            except (Failed, subprocess.TimeoutExpired, *NETWORK_ERRORS) as error:
-                print(error)
+        """Prints the state after a failure, and adds all lines of the pods to the logs of the cluster.
+
+        The summary comes last, because CI may show only the end of the output.
+        """
         lines = self.logs.lines()
         print(*lines[-80:], sep="\n")
         self.cluster.write("pods.log", "\n".join(lines))
         if self.ledger:
             print("last failed writes:", *self.ledger.failures[-3:], sep="\n  ")
+        try:
+            print(*self.kubectl("events").splitlines()[-40:], sep="\n")
+            print(self.kubectl("get", "pods,persistentvolumeclaims,jobs"), end="")
+            for ordinal, pod in self.pods().items():
+                if not is_ready(pod):
+                    event = self.kubectl("events", f"--for=pod/{pod_name(ordinal)}", "--no-headers").splitlines()[-1:]
+                    print(f"{pod_name(ordinal)} is not ready:", *event, *self.logs.lines(pod["metadata"]["uid"])[-1:], sep="\n  ")
+        except (Failed, subprocess.TimeoutExpired, *NETWORK_ERRORS) as error:
+            print(error)
