@@ -37,7 +37,7 @@ pub use parts::NodeParts;
 pub use serve::run_process;
 
 use exit::NodeError;
-use opening::{check_space, gc_settings, open_store, raft_settings, run_blocking};
+use opening::{OpenedDir, gc_settings, open_data_dir, open_store, raft_settings};
 use ports::{Port, listen, open_port};
 use signals::StopSignals;
 
@@ -142,25 +142,13 @@ impl Node {
         let peer_tls = tls::acceptor(&config.peer_tls, &config.advertise_peer)?;
         let dialer = tls::peer_dialer(&config.peer_tls)?.unwrap_or(net.dialer);
         net.dialer = dialer.with_ping_interval(PEER_PING_INTERVAL);
-        let disk_reserve_bytes = check_space(&config, parts.fs.as_ref())?;
-        let (dir, fs) = (config.data_dir.clone(), parts.fs.clone());
-        let open = if parts.lock {
-            DataDir::open_on
-        } else {
-            DataDir::unlocked
-        };
-        let data = run_blocking(&executor, "opening the data directory", move || open(fs, &dir)).await?;
-        let data = Arc::new(data.map_err(BootstrapError::from)?);
+        let OpenedDir {
+            data,
+            found,
+            removed,
+            disk_reserve_bytes,
+        } = open_data_dir(&config, &parts, &net.dialer).await?;
         let size = ClusterSize::new(&config)?.map(Arc::new);
-        let (found, removed) = match bootstrap::existing_identity(&config, &data)? {
-            Some(old)
-                if config.auto_membership
-                    && auto_join::was_removed(&net.dialer, &config, &data, &old).await =>
-            {
-                (None, Some(old))
-            }
-            found => (found, None),
-        };
         let client_listener =
             listen(&net, &config.listen_client, "--listen-client", &config.client_tls).await?;
         let peer_listener = listen(&net, &config.listen_peer, "--listen-peer", &config.peer_tls).await?;

@@ -1,16 +1,18 @@
-//! Checks the disk space, opens the store, and derives the settings of the parts of a node.
+//! Checks the disk space, opens the data directory and the store, and derives the settings of the parts of a node.
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nezha_api::client::Dialer;
 use nezha_values::gc_plan::Limits;
 use nezha_vlog::fs::{DiskSpace, Fs};
 
 use super::NodeParts;
+use crate::bootstrap::{self, BootstrapError, auto_join};
 use crate::config::{Config, GcMode, MIB};
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, Identity};
 use crate::gc;
 use crate::node::exit::NodeError;
 use crate::platform::Executor;
@@ -22,7 +24,7 @@ const START_FREE_BYTES_MIN: u64 = 64 * MIB;
 /// Maximum of the default for `--disk-reserve-bytes`, which is a twentieth of the disk.
 const DISK_RESERVE_BYTES_MAX: u64 = 512 * MIB;
 
-pub(super) async fn run_blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     executor: &Executor,
     what: &'static str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -34,16 +36,61 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     })
 }
 
-/// Returns the free disk space reserved for gc, in bytes.
+/// The data directory of a starting node, and the member in it.
+pub(super) struct OpenedDir {
+    pub data: Arc<DataDir>,
+    /// The member that continues with this directory.
+    pub found: Option<Identity>,
+    /// With `--auto-membership`: the member in this directory, if the cluster has removed it.
+    pub removed: Option<Identity>,
+    /// Free disk space that is reserved for gc.
+    pub disk_reserve_bytes: u64,
+}
+
+/// Opens the data directory, and creates it if needed. With `--auto-membership`, asks the other members about its identity.
 ///
-/// Errors: `NoSpace` if the disk is full, before anything is written to it. An existing node needs less free space than
-/// a new one, because gc may free some.
-pub(super) fn check_space(config: &Config, fs: &dyn Fs) -> Result<u64, NodeError> {
-    let mut dir = config.data_dir.as_path();
-    let exists = |dir: &Path| fs.exists(dir).unwrap_or(false);
-    let was_here = exists(dir);
-    // The directory may not exist yet: check the file system on which it will be created.
-    while !dir.as_os_str().is_empty() && !exists(dir) {
+/// Errors: `NoSpace` if the disk is full; the directory is locked, or belongs to another node or cluster.
+pub(super) async fn open_data_dir(
+    config: &Config,
+    parts: &NodeParts,
+    dialer: &Dialer,
+) -> Result<OpenedDir, NodeError> {
+    let (dir, fs) = (config.data_dir.clone(), parts.fs.clone());
+    let space = disk_space(&dir, fs.as_ref())?;
+    let exists = fs.exists(&dir).unwrap_or(false);
+    // A removed member may start with a full disk, because it deletes its data when it joins again.
+    let may_be_removed = config.auto_membership && exists;
+    if !may_be_removed {
+        check_space(config, space, exists)?;
+    }
+    let open = if parts.lock {
+        DataDir::open_on
+    } else {
+        DataDir::unlocked
+    };
+    let executor = &parts.platform.executor;
+    let data = run_blocking(executor, "opening the data directory", move || open(fs, &dir)).await?;
+    let data = Arc::new(data.map_err(BootstrapError::from)?);
+    let (found, removed) = match bootstrap::existing_identity(config, &data)? {
+        Some(old) if may_be_removed && auto_join::was_removed(dialer, config, &data, &old).await => {
+            (None, Some(old))
+        }
+        found => {
+            check_space(config, space, exists)?;
+            (found, None)
+        }
+    };
+    Ok(OpenedDir {
+        data,
+        found,
+        removed,
+        disk_reserve_bytes: disk_reserve_bytes(config, space),
+    })
+}
+
+/// Returns the space of the file system that contains `dir`, or on which `dir` will be created.
+fn disk_space(mut dir: &Path, fs: &dyn Fs) -> Result<DiskSpace, NodeError> {
+    while !dir.as_os_str().is_empty() && !fs.exists(dir).unwrap_or(false) {
         let Some(parent) = dir.parent() else { break };
         dir = parent;
     }
@@ -52,25 +99,33 @@ pub(super) fn check_space(config: &Config, fs: &dyn Fs) -> Result<u64, NodeError
     } else {
         dir
     };
-    let DiskSpace { total, free } = fs.space(dir).map_err(|source| NodeError::System {
+    fs.space(dir).map_err(|source| NodeError::System {
         what: format!("getting the free space of {} failed", dir.display()),
         source,
-    })?;
-    let default = (total / 20).min(DISK_RESERVE_BYTES_MAX);
-    let reserve = config.disk_reserve_bytes.unwrap_or(default);
-    let needed = if was_here {
-        START_FREE_BYTES_MIN.min(reserve / 4)
+    })
+}
+
+fn disk_reserve_bytes(config: &Config, space: DiskSpace) -> u64 {
+    let default = (space.total / 20).min(DISK_RESERVE_BYTES_MAX);
+    config.disk_reserve_bytes.unwrap_or(default)
+}
+
+/// Returns `NoSpace` if the disk is too full for a start. A directory that `exists` needs less free space than a new one, because gc
+/// may free some.
+fn check_space(config: &Config, space: DiskSpace, exists: bool) -> Result<(), NodeError> {
+    let needed = if exists {
+        START_FREE_BYTES_MIN.min(disk_reserve_bytes(config, space) / 4)
     } else {
         START_FREE_BYTES_MIN
     };
-    if free < needed {
+    if space.free < needed {
         return Err(NodeError::NoSpace {
             dir: config.data_dir.display().to_string(),
-            free,
+            free: space.free,
             needed,
         });
     }
-    Ok(reserve)
+    Ok(())
 }
 
 pub(super) async fn open_store(
@@ -149,21 +204,29 @@ mod tests {
     #[test]
     fn free_space_is_checked_on_the_file_system_of_the_future_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let check = |data_dir: &Path, reserve: u64| {
+        let total = |dir: &Path| disk_space(dir, &OsFs).unwrap().total;
+        assert_eq!(total(&dir.path().join("not/there/yet")), total(dir.path()));
+        assert_eq!(total(Path::new("relative/not/there")), total(Path::new(".")));
+    }
+
+    #[test]
+    fn an_existing_directory_needs_a_quarter_of_its_reserve_and_at_most_as_much_as_a_new_one() {
+        let starts = |reserve: u64, free: u64, exists: bool| {
             let options = Options {
                 name: Some("n1".into()),
-                data_dir: Some(data_dir.to_path_buf()),
+                data_dir: Some("data".into()),
                 disk_reserve_bytes: Some(reserve),
                 ..Options::default()
             };
-            check_space(&options.resolve(|_| None).unwrap(), &OsFs)
+            let space = DiskSpace { total: 1 << 40, free };
+            check_space(&options.resolve(|_| None).unwrap(), space, exists).is_ok()
         };
-        assert_eq!(
-            check(&dir.path().join("not/there/yet"), 16 * MIB).unwrap(),
-            16 * MIB
-        );
-        check(Path::new("relative/not/there"), 0).unwrap();
-        // An existing directory needs only a quarter of its reserve, 64 MiB at most.
-        check(dir.path(), 1 << 50).unwrap();
+        for (reserve, exists, needed) in [
+            (16 * MIB, true, 4 * MIB),
+            (16 * MIB, false, 64 * MIB),
+            (1 << 50, true, 64 * MIB),
+        ] {
+            assert!(starts(reserve, needed, exists) && !starts(reserve, needed - 1, exists));
+        }
     }
 }

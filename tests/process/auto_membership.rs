@@ -2,9 +2,12 @@
 //! Method: each test deletes data directories or changes the file with the size, and compares names and ids of the members.
 //! `planted_bugs.rs` runs two of the scenarios with bugs.
 
+use std::fs::File;
+use std::io;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use nezha_jepsen::cluster::disk::TinyDisk;
 use nezha_jepsen::cluster::trace::Tracer;
 use rustix::process::Signal;
 
@@ -19,12 +22,15 @@ use crate::monitoring::http;
 
 /// Exit code of a removed member.
 const REMOVED: i32 = 13;
+/// Exit code if the disk is full.
+const DISK_FULL: i32 = 10;
 /// Time in which the leader checks the members several times.
 const SEVERAL_CHECKS: Duration = Duration::from_secs(4);
 
 /// Describes `count` nodes m-0, m-1, ..., of which the first `initial` create the cluster. The size is `initial`.
 pub fn describe(initial: usize, count: usize) -> Cluster {
-    let mut cluster = Cluster::new(count);
+    // The tests expect exact ids, and a join that an election interrupts uses two ids.
+    let mut cluster = Cluster::new(count).steady();
     automate(&mut cluster, initial);
     cluster
 }
@@ -167,7 +173,7 @@ fn two_members_that_lost_their_disks_wait_for_the_operator() {
     block_on(async {
         assert_eq!(lose_two_of_five(&mut cluster).await, FIVE);
         // The command in the log. Without a running m-4, the order of the new ids is certain.
-        assert!(has_logged(&cluster.nodes[3], "`kvctl member remove m-4`"));
+        wait_logged(&cluster.nodes[3], "`kvctl member remove m-4`").await;
         cluster.nodes[4].kill();
         remove(&cluster, "m-4=5").await;
         wait_members(&cluster, "m-0=1 m-1=2 m-2=3 m-3=6").await;
@@ -272,7 +278,7 @@ fn a_node_at_another_address_or_of_another_cluster_replaces_no_member() {
 
 #[test]
 fn a_learner_is_not_ready_and_blocks_a_replacement() {
-    let mut cluster = describe(3, 4).steady();
+    let mut cluster = describe(3, 4);
     let metrics = cluster.nodes[3].client.replace(":7379", ":2381");
     cluster.nodes[3]
         .extra
@@ -319,8 +325,12 @@ fn scaling_adds_and_removes_members_in_order() {
 
         // Like Kubernetes, stop all surplus members at once. They are a majority, and one of them is the leader.
         cluster.transfer_leader(0, 3).await;
+        // Without the pause, the leader could remove a member before the signal reaches it.
+        (3..7).for_each(|i| cluster.nodes[i].process().signal(Signal::STOP));
         resize(&cluster, 3);
-        (3..7).for_each(|i| cluster.nodes[i].process().signal(Signal::TERM));
+        for signal in [Signal::TERM, Signal::CONT] {
+            (3..7).for_each(|i| cluster.nodes[i].process().signal(signal));
+        }
         for node in &mut cluster.nodes[3..] {
             assert_eq!(node.ends().0, 0, "{}", node.name);
         }
@@ -344,22 +354,29 @@ fn scaling_adds_and_removes_members_in_order() {
 /// Members after scaling to four.
 pub const FOUR: &str = "m-0=1 m-1=2 m-2=3 m-3=4";
 
-/// Scales from three to four members, and stops the fourth for some time. Returns the members after that time.
-pub async fn stop_added_member(cluster: &mut Cluster) -> String {
+/// Scales from three to four members, and stops the fourth. Returns the members when they have changed, or after `patience`.
+pub async fn stop_added_member(cluster: &mut Cluster, patience: Duration) -> String {
     resize(cluster, 4);
     cluster.start_all();
     wait_members(cluster, FOUR).await;
     cluster.nodes[3].stop();
     cluster.leader().await;
-    tokio::time::sleep(SEVERAL_CHECKS).await;
-    members(cluster).await
+    let end = Instant::now() + patience;
+    loop {
+        let is_last = Instant::now() > end;
+        let members = members(cluster).await;
+        if is_last || members != FOUR {
+            return members;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
 }
 
 #[test]
 fn only_a_smaller_size_removes_a_member() {
     let mut cluster = describe(3, 4);
     block_on(async {
-        assert_eq!(stop_added_member(&mut cluster).await, FOUR);
+        assert_eq!(stop_added_member(&mut cluster, SEVERAL_CHECKS).await, FOUR);
         cluster.nodes[3].start();
         // The size 0 stops a cluster, and an unreadable size is not a smaller one.
         resize(&cluster, 0);
@@ -380,7 +397,7 @@ fn only_a_smaller_size_removes_a_member() {
 
 #[test]
 fn the_next_leader_completes_an_interrupted_removal() {
-    let mut cluster = describe(3, 3).steady().start_and_serve();
+    let mut cluster = describe(3, 3).start_and_serve();
     block_on(async {
         cluster.transfer_leader(1, 0).await;
         cluster.wait_caught_up().await;
@@ -389,8 +406,13 @@ fn the_next_leader_completes_an_interrupted_removal() {
         let (pid, trace) = (cluster.nodes[1].process().pid(), cluster.root().join("trace"));
         let slow_disk = Tracer::attach(pid, trace, &["fdatasync:delay_enter=60000000"]).unwrap();
         let leader = cluster.nodes[0].conn().patience(Duration::from_secs(3));
-        assert!(leader.remove_member("m-2").await.is_err());
-        assert!(cluster.status(2).await.last_log_index > before);
+        // The leader refuses the removal if a member responds too slowly.
+        eventually("an uncommitted removal", SERVING_PATIENCE / 2, || async {
+            let status = leader.remove_member("m-2").await.unwrap_err();
+            let is_appended = cluster.status(2).await.last_log_index > before;
+            is_appended.then_some(()).ok_or(status.to_string())
+        })
+        .await;
         cluster.nodes[0].kill();
         slow_disk.abandon();
         cluster.nodes[0].start();
@@ -446,7 +468,7 @@ fn a_surplus_member_that_is_down_is_removed_first() {
 /// Regression: the learner waited for the lost voter, and the voter for the learner.
 #[test]
 fn an_unfinished_join_and_a_lost_disk_do_not_block_each_other() {
-    let mut cluster = describe(3, 4).steady();
+    let mut cluster = describe(3, 4);
     resize(&cluster, 4);
     (0..3).for_each(|i| cluster.nodes[i].start());
     block_on(async {
@@ -460,4 +482,32 @@ fn an_unfinished_join_and_a_lost_disk_do_not_block_each_other() {
         cluster.nodes[2].start();
         wait_members(&cluster, "m-0=1 m-1=2 m-2=6 m-3=5").await;
     });
+}
+
+/// Regression: the check of the free space ended the node before it could delete its old data.
+#[test]
+fn a_removed_member_with_a_full_disk_joins_again() {
+    let mut cluster = describe(3, 4);
+    let disk = TinyDisk::new(cluster.root().join("tiny"), 256 << 10).unwrap();
+    cluster.nodes[3].dir = disk.path().join("data");
+    resize(&cluster, 4);
+    cluster.start_all();
+    block_on(async {
+        wait_members(&cluster, FOUR).await;
+        cluster.nodes[3].stop();
+        let mut filler = File::create(cluster.nodes[3].dir.join("log/filler")).unwrap();
+        let error = io::copy(&mut io::repeat(1), &mut filler).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+        drop(filler);
+        cluster.nodes[3].start();
+        assert_eq!(cluster.nodes[3].ends().0, DISK_FULL);
+
+        resize(&cluster, 3);
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=3").await;
+        cluster.wait_caught_up().await;
+        resize(&cluster, 4);
+        cluster.nodes[3].start();
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=3 m-3=5").await;
+    });
+    cluster.kill_and_check();
 }
