@@ -58,11 +58,15 @@ impl DataDir {
             Err(_) => io_error("create", path)(error),
         })?;
         let lock = lock(path)?;
-        // The process id is only for error messages, so it is not synced.
+        // The process id is only for error messages, so it is not synced, and a full disk does not prevent the start.
         let noted = lock
             .set_len(0)
             .and_then(|()| writeln!(&lock, "{}", std::process::id()));
-        noted.map_err(io_error("write", &path.join(LOCK)))?;
+        if let Err(error) = noted
+            && error.kind() != io::ErrorKind::StorageFull
+        {
+            return Err(io_error("write", &path.join(LOCK))(error));
+        }
         Ok(DataDir {
             fs: on,
             path: path.into(),

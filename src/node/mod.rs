@@ -144,7 +144,7 @@ impl Node {
         net.dialer = dialer.with_ping_interval(PEER_PING_INTERVAL);
         let OpenedDir {
             data,
-            found,
+            identity: found,
             removed,
             disk_reserve_bytes,
         } = open_data_dir(&config, &parts, &net.dialer).await?;

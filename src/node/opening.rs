@@ -39,17 +39,18 @@ async fn run_blocking<T: Send + 'static>(
 /// The data directory of a starting node, and the member in it.
 pub(super) struct OpenedDir {
     pub data: Arc<DataDir>,
-    /// The member that continues with this directory.
-    pub found: Option<Identity>,
+    /// `None` if the directory is new, or if its member was removed.
+    pub identity: Option<Identity>,
     /// With `--auto-membership`: the member in this directory, if the cluster has removed it.
     pub removed: Option<Identity>,
     /// Free disk space that is reserved for gc.
     pub disk_reserve_bytes: u64,
 }
 
-/// Opens the data directory, and creates it if needed. With `--auto-membership`, asks the other members about its identity.
+/// Opens the data directory, and creates it if needed. With `--auto-membership`, asks the other members whether the cluster
+/// has removed this member.
 ///
-/// Errors: `NoSpace` if the disk is full; the directory is locked, or belongs to another node or cluster.
+/// Errors: `NoSpace` if the disk is full, unless the member was removed; the directory is locked, or belongs to another node or cluster.
 pub(super) async fn open_data_dir(
     config: &Config,
     parts: &NodeParts,
@@ -58,9 +59,9 @@ pub(super) async fn open_data_dir(
     let (dir, fs) = (config.data_dir.clone(), parts.fs.clone());
     let space = disk_space(&dir, fs.as_ref())?;
     let exists = fs.exists(&dir).unwrap_or(false);
-    // A removed member may start with a full disk, because it deletes its data when it joins again.
-    let may_be_removed = config.auto_membership && exists;
-    if !may_be_removed {
+    // A removed member needs no free space, because it deletes its data when it joins again.
+    let checks_removal = config.auto_membership && exists;
+    if !checks_removal {
         check_space(config, space, exists)?;
     }
     let open = if parts.lock {
@@ -71,18 +72,18 @@ pub(super) async fn open_data_dir(
     let executor = &parts.platform.executor;
     let data = run_blocking(executor, "opening the data directory", move || open(fs, &dir)).await?;
     let data = Arc::new(data.map_err(BootstrapError::from)?);
-    let (found, removed) = match bootstrap::existing_identity(config, &data)? {
-        Some(old) if may_be_removed && auto_join::was_removed(dialer, config, &data, &old).await => {
+    let (identity, removed) = match bootstrap::existing_identity(config, &data)? {
+        Some(old) if checks_removal && auto_join::was_removed(dialer, config, &data, &old).await => {
             (None, Some(old))
         }
-        found => {
+        identity => {
             check_space(config, space, exists)?;
-            (found, None)
+            (identity, None)
         }
     };
     Ok(OpenedDir {
         data,
-        found,
+        identity,
         removed,
         disk_reserve_bytes: disk_reserve_bytes(config, space),
     })
@@ -110,7 +111,7 @@ fn disk_reserve_bytes(config: &Config, space: DiskSpace) -> u64 {
     config.disk_reserve_bytes.unwrap_or(default)
 }
 
-/// Returns `NoSpace` if the disk is too full for a start. A directory that `exists` needs less free space than a new one, because gc
+/// Returns `NoSpace` if the disk is too full for a start. An existing directory needs less free space than a new one, because gc
 /// may free some.
 fn check_space(config: &Config, space: DiskSpace, exists: bool) -> Result<(), NodeError> {
     let needed = if exists {
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn an_existing_directory_needs_a_quarter_of_its_reserve_and_at_most_as_much_as_a_new_one() {
+    fn required_space_depends_on_the_reserve_and_on_whether_the_directory_exists() {
         let starts = |reserve: u64, free: u64, exists: bool| {
             let options = Options {
                 name: Some("n1".into()),

@@ -25,11 +25,11 @@ const REMOVED: i32 = 13;
 /// Exit code if the disk is full.
 const DISK_FULL: i32 = 10;
 /// Time in which the leader checks the members several times.
-const SEVERAL_CHECKS: Duration = Duration::from_secs(4);
+const SEVERAL_CHECKS: Duration = Duration::from_secs(2);
 
 /// Describes `count` nodes m-0, m-1, ..., of which the first `initial` create the cluster. The size is `initial`.
 pub fn describe(initial: usize, count: usize) -> Cluster {
-    // The tests expect exact ids, and a join that an election interrupts uses two ids.
+    // A long election timeout keeps the ids predictable: an election during a join consumes an extra id.
     let mut cluster = Cluster::new(count).steady();
     automate(&mut cluster, initial);
     cluster
@@ -325,7 +325,7 @@ fn scaling_adds_and_removes_members_in_order() {
 
         // Like Kubernetes, stop all surplus members at once. They are a majority, and one of them is the leader.
         cluster.transfer_leader(0, 3).await;
-        // Without the pause, the leader could remove a member before the signal reaches it.
+        // SIGSTOP prevents the leader from removing a member before that member receives SIGTERM.
         (3..7).for_each(|i| cluster.nodes[i].process().signal(Signal::STOP));
         resize(&cluster, 3);
         for signal in [Signal::TERM, Signal::CONT] {
@@ -354,18 +354,18 @@ fn scaling_adds_and_removes_members_in_order() {
 /// Members after scaling to four.
 pub const FOUR: &str = "m-0=1 m-1=2 m-2=3 m-3=4";
 
-/// Scales from three to four members, and stops the fourth. Returns the members when they have changed, or after `patience`.
-pub async fn stop_added_member(cluster: &mut Cluster, patience: Duration) -> String {
+/// Scales from three to four members, and stops the fourth. Returns the members when they have changed, or after 10 s.
+pub async fn stop_added_member(cluster: &mut Cluster) -> String {
     resize(cluster, 4);
     cluster.start_all();
     wait_members(cluster, FOUR).await;
     cluster.nodes[3].stop();
     cluster.leader().await;
-    let end = Instant::now() + patience;
+    let end = Instant::now() + Duration::from_secs(10);
     loop {
-        let is_last = Instant::now() > end;
+        let is_expired = Instant::now() > end;
         let members = members(cluster).await;
-        if is_last || members != FOUR {
+        if is_expired || members != FOUR {
             return members;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -376,11 +376,11 @@ pub async fn stop_added_member(cluster: &mut Cluster, patience: Duration) -> Str
 fn only_a_smaller_size_removes_a_member() {
     let mut cluster = describe(3, 4);
     block_on(async {
-        assert_eq!(stop_added_member(&mut cluster, SEVERAL_CHECKS).await, FOUR);
+        assert_eq!(stop_added_member(&mut cluster).await, FOUR);
         cluster.nodes[3].start();
         // The size 0 stops a cluster, and an unreadable size is not a smaller one.
         resize(&cluster, 0);
-        tokio::time::sleep(SEVERAL_CHECKS / 2).await;
+        tokio::time::sleep(SEVERAL_CHECKS).await;
         std::fs::remove_file(size_file(&cluster)).unwrap();
         wait_logged(
             &cluster.nodes[cluster.leader().await],
@@ -406,7 +406,7 @@ fn the_next_leader_completes_an_interrupted_removal() {
         let (pid, trace) = (cluster.nodes[1].process().pid(), cluster.root().join("trace"));
         let slow_disk = Tracer::attach(pid, trace, &["fdatasync:delay_enter=60000000"]).unwrap();
         let leader = cluster.nodes[0].conn().patience(Duration::from_secs(3));
-        // The leader refuses the removal if a member responds too slowly.
+        // Retry, because the leader refuses the removal if a member responds too slowly.
         eventually("an uncommitted removal", SERVING_PATIENCE / 2, || async {
             let status = leader.remove_member("m-2").await.unwrap_err();
             let is_appended = cluster.status(2).await.last_log_index > before;
@@ -484,7 +484,7 @@ fn an_unfinished_join_and_a_lost_disk_do_not_block_each_other() {
     });
 }
 
-/// Regression: the check of the free space ended the node before it could delete its old data.
+/// Regression: the node exited with a full disk before it could delete its old data.
 #[test]
 fn a_removed_member_with_a_full_disk_joins_again() {
     let mut cluster = describe(3, 4);
@@ -495,12 +495,15 @@ fn a_removed_member_with_a_full_disk_joins_again() {
     block_on(async {
         wait_members(&cluster, FOUR).await;
         cluster.nodes[3].stop();
+        // Otherwise the next start could reuse the block of this file.
+        std::fs::remove_file(cluster.nodes[3].dir.join("LOCK")).unwrap();
         let mut filler = File::create(cluster.nodes[3].dir.join("log/filler")).unwrap();
         let error = io::copy(&mut io::repeat(1), &mut filler).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         drop(filler);
         cluster.nodes[3].start();
-        assert_eq!(cluster.nodes[3].ends().0, DISK_FULL);
+        let (code, log) = cluster.nodes[3].ends();
+        assert!(code == DISK_FULL && log.contains("kvd needs"), "{code}: {log}");
 
         resize(&cluster, 3);
         wait_members(&cluster, "m-0=1 m-1=2 m-2=3").await;

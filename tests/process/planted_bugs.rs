@@ -6,7 +6,7 @@
 use crate::auto_membership::{self, FIVE, FOUR};
 use crate::corruption::{self, Conduct};
 use crate::flush_order::fault_after_cut;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
+use crate::harness::cluster::Cluster;
 use crate::harness::process::planted_kvd;
 use crate::harness::{block_on, random};
 use crate::sync_trace::early_acknowledgements;
@@ -113,6 +113,5 @@ fn replace_two_at_once_is_caught_by_two_lost_disks() {
 #[test]
 fn remove_restarting_member_is_caught_by_a_stopped_member() {
     let mut cluster = auto_cluster_with("remove-restarting-member", 3, 4);
-    let members = block_on(auto_membership::stop_added_member(&mut cluster, SERVING_PATIENCE));
-    assert_ne!(members, FOUR);
+    assert_ne!(block_on(auto_membership::stop_added_member(&mut cluster)), FOUR);
 }

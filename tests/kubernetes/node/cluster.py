@@ -143,8 +143,8 @@ class RealCluster(Cluster):
 
     def start_provisioner(self):
         metadata = {"name": STORAGE_CLASS, "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}
-        # Not Immediate: the scheduler of Kubernetes 1.34 can miss that a claim has been bound, and then retries the pod only after
-        # five minutes (https://github.com/kubernetes/kubernetes/issues/93552). In this mode, it polls the claim.
+        # With Immediate, the scheduler of Kubernetes 1.34 can miss that a claim has been bound, and retry the pod only after five
+        # minutes (https://github.com/kubernetes/kubernetes/issues/93552). With WaitForFirstConsumer, it polls the claim.
         storage_class = {"metadata": metadata, "provisioner": "nezha.test/local", "volumeBindingMode": "WaitForFirstConsumer"}
         self.api.post("/apis/storage.k8s.io/v1/storageclasses", storage_class)
         Informer(self.api, "/api/v1/persistentvolumeclaims", self.provision)
@@ -156,7 +156,7 @@ class RealCluster(Cluster):
     def provision(self, claim):
         """Creates a volume with an empty directory for a new claim. After a failure, the informer calls it again.
 
-        Does not wait for the scheduler, which selects no node for a claim if its cache still has an older claim with this name.
+        It does not wait for the annotation selected-node. The scheduler omits it if its cache has an older claim with this name.
         """
         metadata, spec = claim["metadata"], claim["spec"]
         if spec.get("volumeName") or spec.get("storageClassName") != STORAGE_CLASS:

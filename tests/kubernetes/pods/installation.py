@@ -46,6 +46,15 @@ def restarts_of(pod):
     return sum(container["restartCount"] for container in pod["status"].get("containerStatuses", []))
 
 
+@contextlib.contextmanager
+def printed_errors():
+    """Prints the error of a failed request, and continues after the block."""
+    try:
+        yield
+    except (Failed, subprocess.TimeoutExpired, *NETWORK_ERRORS) as error:
+        print(error)
+
+
 class Installation:
     def __init__(self, cluster):
         self.cluster, self.api = cluster, cluster.api
@@ -251,12 +260,11 @@ class Installation:
         self.cluster.write("pods.log", "\n".join(lines))
         if self.ledger:
             print("last failed writes:", *self.ledger.failures[-3:], sep="\n  ")
-        try:
-            print(*self.kubectl("events").splitlines()[-40:], sep="\n")
-            print(self.kubectl("get", "pods,persistentvolumeclaims,jobs"), end="")
+        for words in (["events"], ["get", "pods,persistentvolumeclaims,jobs", "--output=wide"]):
+            with printed_errors():
+                print(*self.kubectl(*words).splitlines()[-40:], sep="\n")
+        with printed_errors():
             for ordinal, pod in self.pods().items():
                 if not is_ready(pod):
                     event = self.kubectl("events", f"--for=pod/{pod_name(ordinal)}", "--no-headers").splitlines()[-1:]
                     print(f"{pod_name(ordinal)} is not ready:", *event, *self.logs.lines(pod["metadata"]["uid"])[-1:], sep="\n  ")
-        except (Failed, subprocess.TimeoutExpired, *NETWORK_ERRORS) as error:
-            print(error)
