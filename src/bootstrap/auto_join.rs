@@ -22,6 +22,8 @@ use crate::data_dir::{DataDir, Identity};
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between two attempts to create or join the cluster.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Attempts to ask for a removal while no other member responds. Each one waits up to three seconds.
+const REMOVAL_CHECK_ATTEMPTS: usize = 5;
 
 /// Another node that the configuration names.
 struct Peer {
@@ -30,16 +32,21 @@ struct Peer {
     addr: String,
 }
 
-/// Returns whether another member reports that the removal of `identity`, the member in `data`, is committed. Asks each configured
-/// member once, and logs a warning if it belongs to another cluster.
+/// Returns whether another member reports that the removal of `identity`, the member in `data`, is committed. Asks the configured
+/// members, and logs a warning for each one that belongs to another cluster.
 pub async fn was_removed(dialer: &Dialer, config: &Config, data: &DataDir, identity: &Identity) -> bool {
     let peers = configured_peers(config);
-    let responses = join_all(
-        peers
+    let mut responses = Vec::new();
+    // A short stall of this process or of the network makes all requests time out.
+    for _ in 0..REMOVAL_CHECK_ATTEMPTS {
+        let requests = peers
             .iter()
-            .map(|peer| identify(dialer, &peer.addr, request(identity))),
-    )
-    .await;
+            .map(|peer| identify(dialer, &peer.addr, request(identity)));
+        responses = join_all(requests).await;
+        if responses.iter().any(Result::is_ok) {
+            break;
+        }
+    }
     // A corrupt file must not prevent the replacement of this member. Opening the store reports it.
     let records = data.peers().ok();
     let mut is_removed = false;

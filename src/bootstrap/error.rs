@@ -57,9 +57,9 @@ pub enum BootstrapError {
     },
     /// The cluster has removed this member.
     #[error(
-        "{name} was removed from the cluster. Next: delete its data directory; to add this machine again, `kvctl member \
-         add NEWNAME --peer-addr HOST:PORT --client-addr HOST:PORT`, then start kvd with --name NEWNAME, --join PEER_ADDRESS \
-         and an empty --data-dir"
+        "{name} was removed from the cluster. Next: with --auto-membership, start kvd again to rejoin. Otherwise delete its \
+         data directory; to add this machine again, `kvctl member add NEWNAME --peer-addr HOST:PORT --client-addr \
+         HOST:PORT`, then start kvd with --name NEWNAME, --join PEER_ADDRESS and an empty --data-dir"
     )]
     Removed {
         /// Name of this member.

@@ -514,3 +514,22 @@ fn a_removed_member_with_a_full_disk_joins_again() {
     });
     cluster.kill_and_check();
 }
+
+/// Regression: the node asked only once. After a timeout, it started as the removed member and exited.
+#[test]
+fn a_removed_member_joins_again_if_the_others_respond_late() {
+    let mut cluster = describe(3, 3).start_and_serve();
+    block_on(async {
+        cluster.transfer_leader(1, 0).await;
+        cluster.wait_caught_up().await;
+        cluster.nodes[2].stop();
+        remove(&cluster, "m-2=3").await;
+        cluster.wait_caught_up().await;
+        (0..2).for_each(|i| cluster.nodes[i].process().signal(Signal::STOP));
+        cluster.nodes[2].start();
+        // Longer than the timeout of one connection.
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        (0..2).for_each(|i| cluster.nodes[i].process().signal(Signal::CONT));
+        wait_members(&cluster, "m-0=1 m-1=2 m-2=4").await;
+    });
+}
