@@ -4,7 +4,7 @@
 //! connections that send 16 MiB each would already be in memory. Therefore [`AdmittedBody`] first reads only the five
 //! bytes with the length of the message, and the rest when the budget has enough free bytes. Until then, the rest
 //! remains in the flow-control window of the sender. A message may arrive slowly, unless others wait for its memory: see
-//! `uploads`. The response to a forwarded call is admitted in the same way. (I12)
+//! `slow_uploads`. The response to a forwarded call is admitted in the same way. (I12)
 
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};

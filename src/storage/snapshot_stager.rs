@@ -82,7 +82,7 @@ pub struct SnapshotStager {
 }
 
 impl Store {
-    /// Creates a store for a new snapshot. Several snapshots may be received at the same time.
+    /// Creates a store for a new snapshot. Each call uses a new directory.
     pub fn stage(&self) -> Result<SnapshotStager, StoreError> {
         let number = self.next_store_number();
         let dir_guard = StoreDirGuard {

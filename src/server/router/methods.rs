@@ -1,4 +1,5 @@
-//! The table of all gRPC methods: the limit of the request, the member that serves it, and its handler.
+//! Passes each gRPC call to its handler. A table has the limit of the request and the serving member of most unary calls;
+//! `serve_other` has the remaining calls.
 
 use std::sync::Arc;
 use std::time::Duration;
