@@ -23,17 +23,22 @@ export NEZHA_IMAGE ?= nezha:dev
 
 # Sections that `make test` runs, separated by commas. scripts/test.py --help lists them.
 ONLY ?=
-TEST := scripts/test.py $(if $(ONLY),--only "$(ONLY)")
+# With STRICT=1, a test that this machine cannot run is a failure.
+STRICT ?=
+TEST := scripts/test.py $(if $(ONLY),--only "$(ONLY)") $(if $(STRICT),--strict)
+
+# The programs that scripts/deps.sh has installed for a user without root.
+export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
 .PHONY: help run up down test test-all verify fix build tools jepsen jepsen-bugs sim sim-bugs bench paper scale report \
-    deps-build deps-test deps-bench deps-docker
+    deps-build deps-test deps-bench
 
 help:
 	@echo "make run          build and run a three-node cluster on 127.0.0.1 (DATA_DIR, CLIENT_PORT, PEER_PORT)"
 	@echo "make up           build the image and run a three-node cluster in containers (docs/quickstart.md)"
 	@echo "make down         remove the containers and keep their data"
-	@echo "make test         run all checks and tests, long ones in part (needs root); ONLY=process,unit selects sections"
-	@echo "make test-all     run all checks and tests completely (needs root, about two hours)"
+	@echo "make test         run all tests that this machine allows, long ones in part; ONLY=process,unit selects sections"
+	@echo "make test-all     the same, with the long tests completely (about two hours)"
 	@echo "make verify       check formatting, lints, licences and crate dependencies; changes no source file"
 	@echo "make fix          format the code and apply the fixes of clippy"
 	@echo "make jepsen       inject faults into clusters for HOURS=n (1) and check the responses to clients (needs root)"
@@ -54,10 +59,10 @@ up:
 down:
 	deploy/compose.sh --profile spare --profile ycsb --profile tools --profile monitoring down
 
-test: deps-test deps-docker
+test: deps-test
 	$(TEST)
 
-test-all: deps-test deps-docker
+test-all: deps-test
 	$(TEST) --all
 
 verify: deps-build
@@ -112,9 +117,6 @@ deps-build:
 
 deps-test:
 	scripts/deps.sh build cache test
-
-deps-docker:
-	scripts/deps.sh docker
 
 deps-bench:
 	scripts/deps.sh build cache bench

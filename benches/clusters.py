@@ -410,28 +410,11 @@ def find_etcd(cache):
         say("downloading etcd from Debian 13")
         directory.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=directory.parent) as temporary:
-            unpack_etcd(pathlib.Path(temporary))
-            (pathlib.Path(temporary) / "root").rename(directory)
+            root = pathlib.Path(temporary, "root")
+            script = pathlib.Path(__file__).resolve().parents[1] / "scripts/debian.sh"
+            command = [script, "unpack-from", "trixie", root, "etcd-server", "etcd-client"]
+            done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=300)
+            if done.returncode != 0:
+                raise Failed(f"cannot download etcd from Debian 13: {done.stdout.strip()[-500:]}")
+            root.rename(directory)
     return directory / "usr/bin/etcd"
-
-
-def unpack_etcd(directory):
-    """Unpacks the packages with etcd and etcdctl into `directory`/root, with package lists of its own."""
-    keys = "/usr/share/keyrings/debian-archive-keyring.gpg"
-    (directory / "sources.list").write_text(f"deb [signed-by={keys}] http://deb.debian.org/debian trixie main\n")
-    for name in ("lists/partial", "archives/partial"):
-        (directory / name).mkdir(parents=True)
-    settings = {
-        "Dir::Etc::sourcelist": directory / "sources.list",
-        "Dir::Etc::sourceparts": "/dev/null",
-        "Dir::State::lists": directory / "lists",
-        "Dir::Cache": directory,
-        "APT::Sandbox::User": "root",
-    }
-    apt = ["apt-get", "--quiet", *[f"--option={name}={value}" for name, value in settings.items()]]
-    for command in ([*apt, "update"], [*apt, "download", "etcd-server", "etcd-client"]):
-        done = subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=300)
-        if done.returncode != 0:
-            raise Failed(f"cannot download etcd from Debian 13: {done.stdout.strip()[-500:]}")
-    for package in directory.glob("*.deb"):
-        subprocess.run(["dpkg-deb", "--extract", package, directory / "root"], check=True)

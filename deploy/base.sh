@@ -19,8 +19,12 @@ if ! docker image inspect "$base" >/dev/null 2>&1; then
     root=$(mktemp -d)
     trap 'rm -rf "$root"' EXIT
     echo "creating $base from Debian packages (takes about a minute)" >&2
+    mirror=$("$(dirname "$0")/../scripts/debian.sh" mirror)
+    # debootstrap does not read the settings of apt.
+    eval "$(apt-config shell http_proxy Acquire::http::Proxy https_proxy Acquire::https::Proxy)"
+    export http_proxy https_proxy
     # binutils contains strip.
-    if ! debootstrap --variant=minbase --include=binutils,libstdc++6 "$release" "$root" >"$root.log" 2>&1; then
+    if ! debootstrap --variant=minbase --include=binutils,libstdc++6 "$release" "$root" "$mirror" >"$root.log" 2>&1; then
         tail -20 "$root.log" >&2
         exit 1
     fi

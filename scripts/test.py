@@ -1,6 +1,6 @@
-#!/usr/bin/env python3
+#!/usr/bin/env -S python3 -B
 """Runs the checks and tests of this project, and prints how many seconds each section took to compile and to test.
-Needs root, because tests create network namespaces and loop mounts, and trace system calls.
+It runs all tests that this machine allows, and ends with a list of the others and what each of them needs.
 
 The script first builds everything. It then runs three lanes of sections in parallel: clusters of real processes, the
 commands of the documentation, and, at low priority, sections that only need CPU time. It prints the output of a section
@@ -8,23 +8,27 @@ when the section ends, and keeps it in target/test/SECTION.log.
 """
 
 import argparse
+import collections
 import json
 import os
 import pathlib
 import re
-import shutil
 import subprocess
 import sys
 import threading
 import time
 import traceback
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
+import machine
+from machine import ROOT
+
 LOGS = ROOT / "target/test"
 # The release build, which the process tests start.
 PROGRAMS = ROOT / "target/release"
 # The fault harness, the simulation, and a kvd with planted bugs.
 TOOLS = ROOT / "target/debug"
+# These variables of the user's shell, and those that make passes on, could lead a test to the user's own cluster or data.
+USER_SETTINGS = re.compile(r"(KVD|KVCTL|ETCD|ETCDCTL|PATRONI|COMPOSE)_.*|KUBECONFIG|MAKEFLAGS")
 
 
 # Set by Ctrl-C. No further command starts.
@@ -35,19 +39,32 @@ STOPPING = threading.Event()
 IMAGES = threading.Lock()
 
 
+# The part of a section that stands for all its tests.
+WHOLE = "all tests"
+
+
 class Failed(Exception):
     pass
 
 
 class Section:
-    """A named group of checks: its steps, the sections that it depends on, and its result."""
+    """A named group of checks: its steps, its requirements, the sections that it depends on, and its result."""
 
-    def __init__(self, name, about, steps, idle=False, after=()):
-        self.name, self.about, self.steps, self.idle, self.after = name, about, steps, idle, after
+    def __init__(self, name, about, steps, needs=(), idle=False, after=()):
+        self.name, self.about, self.steps, self.needs, self.idle, self.after = name, about, steps, needs, idle, after
+        # The parts that this machine cannot run, each with the requirements that it does not meet.
+        self.left_out = {}
         self.log = LOGS / f"{name}.log"
         self.seconds = {"compiling": 0.0, "testing": 0.0}
         self.passed = None
         self.ended = threading.Event()
+
+    def can_run(self, part, *needs):
+        """Returns whether this machine meets the requirements of a part. If not, records the part for the final list."""
+        unmet = [need for need in needs if need.problem()]
+        if unmet:
+            self.left_out[part] = unmet
+        return not unmet
 
     def run(self, *words, spent="testing", cwd=ROOT, out=None, **env):
         """Runs a command, appends its output to the section's log, and raises Failed if its exit code is not 0."""
@@ -74,7 +91,8 @@ class Section:
     def play(self, options):
         self.log.write_text("")
         try:
-            self.steps(self, options)
+            if self.can_run(WHOLE, *self.needs):
+                self.steps(self, options)
             self.passed = True
         except Exception as failure:
             self.passed = False
@@ -84,6 +102,13 @@ class Section:
                 print(f"FAILED: {failure}", file=log)
         finally:
             self.ended.set()
+
+    def result(self):
+        if self.passed is None or WHOLE in self.left_out:
+            return "not run"
+        if not self.passed:
+            return "FAILED"
+        return "passed in part" if self.left_out else "passed"
 
     def output(self):
         return self.log.read_text(errors="replace")
@@ -100,18 +125,37 @@ class TestPrograms:
             message = json.loads(line)
             if message.get("executable") and message["profile"]["test"]:
                 package = pathlib.Path(message["manifest_path"]).parent
-                self.found[package.relative_to(ROOT).as_posix(), message["target"]["name"]] = message["executable"]
+                self.found[package.relative_to(ROOT).as_posix(), message["target"]["name"]] = message
 
     def run(self, section, package, target, *words, **env):
-        section.run(self.found[package, target], *words, cwd=ROOT / package, NEZHA_BIN_DIR=str(PROGRAMS), **env)
+        """Runs a test program, without the modules whose requirements this machine does not meet."""
+        message = self.found[package, target]
+        program = message["executable"]
+        needs = machine.needs_of_rust_modules(pathlib.Path(message["target"]["src_path"]).parent)
+        listed = subprocess.run([program, "--list"], check=True, capture_output=True, text=True).stdout
+        modules = collections.defaultdict(list)
+        for name, module in re.findall(r"^((?:\w+::)*?(\w+)::(?:tests::)?\w+): test$", listed, re.MULTILINE):
+            modules[module].append(name)
+        for module, names in modules.items():
+            if not section.can_run(f"{target}::{module} ({len(names)} tests)", *needs.get(module, ())):
+                words += tuple(f"--skip={name}" for name in names)
+        section.run(program, "--exact", *words, cwd=ROOT / package, NEZHA_BIN_DIR=str(PROGRAMS), **env)
 
 
 TESTS = TestPrograms()
 # Test programs that start the release build of kvd and kvctl.
-PROCESS = [("cli", "commands"), ("benches/baselines", "cluster"), ("jepsen", "mechanisms"), (".", "process")]
+MECHANISMS = ("jepsen", "mechanisms")
+PROCESS = [("cli", "commands"), ("benches/baselines", "cluster"), MECHANISMS, (".", "process")]
 ARCHITECTURE = ("tests/architecture", "nezha_architecture")
 # Test programs that `unit` does not run, because other sections run them.
 ELSEWHERE = [*PROCESS, ARCHITECTURE, ("jepsen/sim", "replay")]
+# Requirements of sections.
+HARNESS = [machine.NAMESPACES, machine.MOUNTS, machine.TRACING, machine.CGROUPS]
+CONTAINERS = [machine.DOCKER, machine.MOUNTS]
+MONITORING = [machine.PROMETHEUS, machine.TRACING, machine.OPENSSL]
+PATRONI = [machine.POSTGRESQL, machine.NAMESPACES]
+CONTROL_PLANE = [machine.KUBERNETES, machine.OPENSSL]
+PODS = [*CONTROL_PLANE, machine.NODE, machine.ISOLATION, machine.NAMESPACES, machine.CGROUPS]
 
 
 def programs(section, options):
@@ -131,16 +175,19 @@ def tests(section, options):
 
 
 def verify(section, options):
-    section.run("cargo", "fmt", "--all", "--check")
-    section.cargo("clippy", "--all-targets", "--", "--deny=warnings")
-    if TESTS.found:
-        TESTS.run(section, *ARCHITECTURE)
-    else:
-        section.compile("cargo", "test", "--locked", "--package=nezha-architecture")
-    for each in sorted([*ROOT.glob("benches/*_test.py"), *ROOT.glob("html_reports/*_test.py")]):
+    if section.can_run("formatting", machine.RUSTFMT):
+        section.run("cargo", "fmt", "--all", "--check")
+    if section.can_run("lints", machine.CLIPPY):
+        section.cargo("clippy", "--all-targets", "--", "--deny=warnings")
+    if section.can_run("tests/architecture", machine.GIT):
+        if TESTS.found:
+            TESTS.run(section, *ARCHITECTURE)
+        else:
+            section.compile("cargo", "test", "--locked", "--package=nezha-architecture")
+    # These programs skip their tests of plots without the libraries.
+    section.can_run("plots of reports", machine.PLOTS)
+    for each in sorted(file for folder in ("benches", "html_reports", "scripts") for file in ROOT.glob(f"{folder}/*_test.py")):
         section.run("scripts/python.sh", each)
-    if shutil.which("cargo-deny"):
-        section.run("cargo", "deny", "--offline", "check", "bans", "licenses", "sources")
 
 
 def unit(section, options):
@@ -156,7 +203,8 @@ def simulation(section, options):
 
 def process(section, options):
     for program in PROCESS:
-        TESTS.run(section, *program, "--test-threads=3", **({"NEZHA_TEST_ALL": "1"} if options.all else {}))
+        if program != MECHANISMS or section.can_run("jepsen/tests/mechanisms.rs", *HARNESS):
+            TESTS.run(section, *program, "--test-threads=3", **({"NEZHA_TEST_ALL": "1"} if options.all else {}))
 
 
 def faults(section, options):
@@ -180,41 +228,46 @@ def containers(section, options):
 
 
 def monitoring(section, options):
-    section.run("deploy/monitoring/test.py", PROGRAMS)
+    section.run("deploy/monitoring/test.py")
 
 
 def etcd(section, options):
-    section.run("python3", "-B", "tests/etcd/compare_test.py")
-    section.run("python3", "-B", "tests/etcd/compare.py", "--calls", 30_000 if options.all else 1500)
-    section.run("python3", "-B", "tests/etcd/etcdctl.py")
-    section.run("python3", "-B", "tests/etcd/etcdctl_watches.py")
-    section.run("python3", "-B", "tests/etcd/gateway_client.py")
-    section.run("python3", "-B", "tests/etcd/go_client.py")
-    section.run("python3", "-B", "tests/etcd/kvctl_import.py")
-    section.run("python3", "-B", "tests/etcd/suites.py", *(["--all"] if options.all else []))
+    def script(name, needs, *words):
+        if section.can_run(f"tests/etcd/{name}", *needs):
+            section.run("python3", "-B", f"tests/etcd/{name}", *words)
+
+    script("compare_test.py", [machine.ETCD])
+    script("compare.py", [machine.ETCD], "--calls", 30_000 if options.all else 1500)
+    script("etcdctl.py", [machine.ETCD, machine.ETCDCTL])
+    script("etcdctl_watches.py", [machine.ETCD])
+    script("gateway_client.py", [machine.ETCD3GW])
+    script("go_client.py", [machine.ETCD, machine.GO])
+    script("kvctl_import.py", [machine.ETCD])
+    script("suites.py", [machine.ETCD, machine.GO, machine.ISOLATION], *(["--all"] if options.all else []))
 
 
 def postgresql(section, options):
     section.run("python3", "-B", "tests/postgresql/failover.py", *(["--all"] if options.all else []))
-    section.run("deploy/test/docs_test.py", "docs/postgresql.md")
+    section.run("deploy/test/docs_test.py", "postgresql")
 
 
 def kubernetes(section, options):
-    section.compile("scripts/deps.sh", "kubernetes")
+    section.run("python3", "-B", "deploy/test/manifests_test.py")
     section.run("tests/kubernetes/run.py", *(["--all"] if options.all else []))
-    section.run("deploy/test/docs_test.py", "docs/kubernetes.md#kubernetes-on-nezha")
+    if section.can_run("commands of docs/kubernetes.md", machine.ISOLATION, machine.ETCD):
+        section.run("deploy/test/docs_test.py", "kubernetes")
 
 
 def pods(section, options):
-    section.compile("scripts/deps.sh", "kubernetes")
-    section.run("python3", "-B", "deploy/test/manifests_test.py")
     section.run("tests/kubernetes/pods/run.py", *(["--all"] if options.all else []))
-    section.run("deploy/test/docs_test.py", "docs/kubernetes.md#nezha-on-kubernetes")
+    section.run("deploy/test/docs_test.py", "pods")
 
 
 def docs(section, options):
     with IMAGES:
-        section.run("deploy/test/docs_test.py")
+        section.run("deploy/test/docs_test.py", "local")
+        if section.can_run("commands that use containers", machine.DOCKER):
+            section.run("deploy/test/docs_test.py", "containers")
 
 
 BUILDS = [
@@ -226,16 +279,16 @@ BUILDS = [
 LANES = [
     [
         Section("process", "real processes: kills, network partitions, power cuts, full disks", process, after=BUILDS),
-        Section("faults", "random faults on a real cluster, and a check of its responses", faults, after=BUILDS),
-        Section("bugs", "planted bugs that the fault harness must find", bugs, after=BUILDS),
-        Section("containers", "the image, and faults on three nodes in Docker Compose", containers, after=BUILDS),
+        Section("faults", "random faults on a real cluster, and a check of its responses", faults, HARNESS, after=BUILDS),
+        Section("bugs", "planted bugs that the fault harness must find", bugs, HARNESS, after=BUILDS),
+        Section("containers", "the image, and faults on three nodes in Docker Compose", containers, CONTAINERS, after=BUILDS),
     ],
     [
-        Section("monitoring", "metrics, alert rules and dashboard with Prometheus", monitoring, after=BUILDS[:1]),
         Section("etcd", "the etcd API, compared with a real etcd", etcd, after=BUILDS[:1]),
-        Section("postgresql", "PostgreSQL with Patroni fails over on Nezha", postgresql, after=BUILDS[:1]),
-        Section("kubernetes", "a Kubernetes control plane stores its state in Nezha", kubernetes, after=BUILDS[:1]),
-        Section("pods", "Nezha runs as pods on a real Kubernetes node", pods, after=BUILDS[:1]),
+        Section("monitoring", "each alert rule fires; metrics and dashboard", monitoring, MONITORING, after=BUILDS),
+        Section("postgresql", "PostgreSQL with Patroni fails over on Nezha", postgresql, PATRONI, after=BUILDS[:1]),
+        Section("kubernetes", "a Kubernetes control plane stores its state in Nezha", kubernetes, CONTROL_PLANE, after=BUILDS[:1]),
+        Section("pods", "Nezha runs as pods on a real Kubernetes node", pods, PODS, after=BUILDS[:1]),
         Section("docs", "all commands in the documentation", docs, after=BUILDS[:1]),
     ],
     [
@@ -254,6 +307,7 @@ def parse():
     )
     parser.add_argument("--all", action="store_true", help="run long checks completely, instead of a random part")
     parser.add_argument("--only", default=",".join(names), help="sections to run, separated by commas (default: all)")
+    parser.add_argument("--strict", action="store_true", help="fail if this machine cannot run a test")
     options = parser.parse_args()
     options.only = options.only.split(",")
     unknown = set(options.only) - set(names)
@@ -277,8 +331,7 @@ def side_by_side(lanes, options, began):
             if not STOPPING.is_set() and all(other.passed for other in section.after):
                 say(f"[{time.monotonic() - began:5.0f} s] {section.name} started: {section.about}")
                 section.play(options)
-                result = "passed" if section.passed else "FAILED"
-                say(f"\n=== {section.name}\n{section.output()}=== {section.name} {result}\n")
+                say(f"\n=== {section.name}\n{section.output()}=== {section.name} {section.result()}\n")
             section.ended.set()
 
     threads = [threading.Thread(target=run, args=[lane]) for lane in lanes]
@@ -298,22 +351,36 @@ def conclude(sections, began):
     print(f"{'section':<12}{'compiling':>10}{'testing':>10}  seconds")
     counts = [0, 0]
     for section in sections:
-        if section.passed is None:
-            print(f"{section.name:<12}{'not run':>20}")
-            continue
         compiling, testing = (f"{seconds:.0f}" if seconds else "" for seconds in section.seconds.values())
-        print(f"{section.name:<12}{compiling:>10}{testing:>10}  {'' if section.passed else 'FAILED'}")
+        print(f"{section.name:<12}{compiling:>10}{testing:>10}  {section.result()}")
+        if section.passed is None:
+            continue
         for found in re.findall(r"^test result:.* (\d+) passed; (\d+) failed", section.output(), re.MULTILINE):
             counts = [count + int(more) for count, more in zip(counts, found)]
     print(f"total{time.monotonic() - began:27.0f}\n\n{counts[0]} passed, {counts[1]} failed")
+
+
+def list_left_out(sections):
+    """Prints the tests that this machine cannot run, what each one needs, and why the probes failed."""
+    print("\nThis machine cannot run these tests:")
+    unmet = {}
+    for section in sections:
+        for part, needs in section.left_out.items():
+            print(f"  {section.name:<12}{part}: needs {'; '.join(need.what for need in needs)}")
+            unmet |= dict.fromkeys(needs)
+    print("\nResults of the probes in scripts/machine.py:")
+    for need in unmet:
+        print(f"  {need.what}: {need.problem()}")
 
 
 def main():
     options = parse()
     lanes = [[section for section in lane if section.name in options.only] for lane in LANES]
     builds = [[build] for build in BUILDS if options.only != ["verify"]]
-    if builds and os.geteuid() != 0:
-        sys.exit("make test needs root: tests create network namespaces and loop mounts, and trace system calls")
+    for name in list(filter(USER_SETTINGS.fullmatch, os.environ)):
+        del os.environ[name]
+    # After `su`, PATH lacks the programs for root.
+    os.environ["PATH"] += ":/usr/sbin:/sbin"
     if "CI" in os.environ:
         # Incremental compilation only costs time in CI, which builds once.
         os.environ.setdefault("CARGO_INCREMENTAL", "0")
@@ -322,6 +389,10 @@ def main():
     sections = [section for lane in builds + lanes for section in lane]
     side_by_side(builds + lanes, options, began)
     conclude(sections, began)
+    if any(section.left_out for section in sections):
+        list_left_out(sections)
+        if options.strict:
+            sys.exit("FAILED: with --strict, all tests must run")
     sys.exit(0 if all(section.passed for section in sections) else 1)
 
 

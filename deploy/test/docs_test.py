@@ -6,13 +6,14 @@ contain the lines of the `text` block that follows it, in the same order. A bloc
 blocks of the file are done. The next block starts when the cluster is ready. A block `sh shell` opens the shell
 that runs all later blocks.
 
-Arguments select other files than the default ones. Each section of docs/kubernetes.md has its own shell; add its anchor
-to the name of the file to run only this section.
+The clusters of this test have their own data, ports, volumes and image: it never touches those of `make run` and `make up`.
+
+Usage: docs_test.py GROUP. See GROUPS.
 """
 
 import os
-import pathlib
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -21,9 +22,16 @@ import time
 
 from engine import COMPOSE, EVERYTHING, ROOT, Failed, require, run
 
-FILES = ["docs/quickstart.md", "docs/history.md", "docs/watches.md", "docs/failures.md", "docs/recovery.md"]
-# Other sections of the tests run these files, which need no Docker and run with their own network. The values are the commands
-# that isolate the shell. The first section of docs/kubernetes.md has this command in its text.
+# The files, or their sections, by what their commands need. Each one has its own shell.
+GROUPS = {
+    "local": ["docs/quickstart.md#without-containers", "docs/history.md", "docs/watches.md"],
+    "containers": ["docs/quickstart.md#with-containers", "docs/failures.md", "docs/recovery.md"],
+    "postgresql": ["docs/postgresql.md"],
+    "kubernetes": ["docs/kubernetes.md#kubernetes-on-nezha"],
+    "pods": ["docs/kubernetes.md#nezha-on-kubernetes"],
+}
+# These parts run with their own network. The values are the commands that isolate the shell. The first section of
+# docs/kubernetes.md has this command in its text.
 ISOLATED = {
     "docs/postgresql.md": [ROOT / "tests/postgresql/isolate.sh"],
     "docs/kubernetes.md#kubernetes-on-nezha": [],
@@ -33,8 +41,15 @@ ISOLATED = {
 ISOLATED_PREAMBLE = """make() { command make --old-file=build "$@"; }
 trap 'tail -n 20 ${demo:+"$demo"/*.log "$demo"/*/*/kvd.log} </dev/null 2>/dev/null' EXIT
 """
-# A separate project and subnet, so that the test does not affect a running cluster.
-PROJECT, SUBNET, IMAGE = "nezha-docs", "10.239.81.0/24", "nezha:dev"
+# The settings of `make up` and of `make run` in this test.
+PROJECT, SUBNET, IMAGE = "nezha-docs", "10.239.81.0/24", "nezha:docs"
+DATA_DIR, CLIENT_PORT, PEER_PORT = "target/test/docs-cluster", 18379, 18479
+# The commands of the documentation name the default settings.
+REPLACEMENTS = {
+    "nezha_": f"{PROJECT}_",
+    "target/local-cluster": DATA_DIR,
+    **{f"127.0.0.1:{7379 + node}": f"127.0.0.1:{CLIENT_PORT + node}" for node in range(3)},
+}
 SERVES = "The cluster is ready"
 # Time limit for one file in seconds. It includes the wait for the lock of cargo, which another section of the tests may hold.
 PATIENCE = 600
@@ -44,7 +59,12 @@ BASH = ["bash", "-euo", "pipefail"]
 PREAMBLE = 'kill() { command kill "$@"; while command kill -0 "${@: -1}" 2>/dev/null; do sleep 0.05; done; }\n'
 BLOCK = re.compile(r"^```([a-z ]+)\n(.*?)^```\n", re.DOTALL | re.MULTILINE)
 ENV = {
-    **os.environ,
+    # The variables in MAKEFLAGS would override the following ones.
+    **{name: value for name, value in os.environ.items() if name != "MAKEFLAGS"},
+    "DATA_DIR": str(ROOT / DATA_DIR),
+    "CLIENT_PORT": str(CLIENT_PORT),
+    "PEER_PORT": str(PEER_PORT),
+    "KVCTL_ENDPOINTS": f"127.0.0.1:{CLIENT_PORT}",
     "COMPOSE_PROJECT_NAME": PROJECT,
     "NEZHA_PEERS_SUBNET": SUBNET,
     "NEZHA_IMAGE": IMAGE,
@@ -97,17 +117,20 @@ class Background:
             self.process.wait(60)
 
 
-def parts(argument):
-    """Returns the texts that an argument selects, by name. Each one runs in its own shell."""
-    file = argument.partition("#")[0]
-    text = (ROOT / file).read_text().replace("nezha_", f"{PROJECT}_")
-    expected = {name for name in ISOLATED if name.startswith(f"{file}#")}
-    if not expected:
-        return {file: text}
+def text_of(part):
+    """Returns the text of a file or section, with the settings of this test. Fails if GROUPS omits commands of the file."""
+    file = part.partition("#")[0]
+    text = (ROOT / file).read_text()
+    if part not in ISOLATED:
+        for default, own in REPLACEMENTS.items():
+            text = text.replace(default, own)
+    if part == file:
+        return text
     introduction, *rest = re.split(r"(?m)^## (.*)\n", text)
     sections = {f"{file}#{title.lower().replace(' ', '-')}": body for title, body in zip(rest[::2], rest[1::2])}
-    require(set(sections) == expected and not blocks(introduction), f"{file}: all commands must be in {sorted(expected)}")
-    return sections if argument == file else {argument: sections[argument]}
+    for name, body in {file: introduction, **sections}.items():
+        require(not blocks(body) or any(name in parts for parts in GROUPS.values()), f"no group runs the commands of {name}")
+    return sections[part]
 
 
 def run_file(file, text):
@@ -158,27 +181,31 @@ def run_file(file, text):
     return commands
 
 
-def down():
-    run(COMPOSE, *EVERYTHING, "down", "--volumes", "--remove-orphans", "--timeout", "5", env=ENV, check=False)
+def clean_up(group):
+    if group == "local":
+        shutil.rmtree(ROOT / DATA_DIR, ignore_errors=True)
+    elif group == "containers":
+        run(COMPOSE, *EVERYTHING, "down", "--volumes", "--remove-orphans", "--timeout", "5", env=ENV, check=False)
 
 
 def main():
-    failed = False
-    for file, text in [part for argument in sys.argv[1:] or FILES for part in parts(argument).items()]:
-        clean_up = down if file not in ISOLATED else lambda: None
-        clean_up()
+    if len(sys.argv) != 2 or sys.argv[1] not in GROUPS:
+        return f"usage: docs_test.py {'|'.join(GROUPS)}"
+    group, failed = sys.argv[1], False
+    for file in GROUPS[group]:
+        clean_up(group)
         began = time.monotonic()
         # docs/failures.md needs a running cluster. The other files start their own.
         if file == "docs/failures.md":
             run("make", "up", cwd=ROOT, env=ENV, timeout=300)
         try:
-            commands = run_file(file, text)
+            commands = run_file(file, text_of(file))
             require(commands > 5, f"{file}: found only {commands} lines of commands")
             print(f"{file}: ran {commands} lines of commands in {time.monotonic() - began:.0f} s", flush=True)
         except Failed as error:
             failed = True
             print(f"FAILED: {error}", file=sys.stderr, flush=True)
-        clean_up()
+        clean_up(group)
     return int(failed)
 
 

@@ -10,6 +10,7 @@ import importlib
 import os
 import pathlib
 import random
+import subprocess
 import sys
 import tempfile
 import time
@@ -104,8 +105,9 @@ def choose(options):
 def main():
     options = parse()
     install_kubernetes()
-    if os.geteuid() == 0 and os.getppid() != 1:
-        isolate = ROOT / "scripts/isolate.sh"
+    isolate = ROOT / "scripts/isolate.sh"
+    # The checks also work without namespaces, on free ports.
+    if os.getppid() != 1 and subprocess.run([isolate, "true"], capture_output=True).returncode == 0:
         os.execv(isolate, [isolate, sys.executable, *sys.argv])
     checks = choose(options)
     began = time.monotonic()

@@ -1,0 +1,128 @@
+"""Requirements of the tests, and the probes that find out which ones this machine meets.
+
+A probe does what the tests do, because the user id says little: root in a container may not mount, and a kernel may lack a module.
+"""
+
+import functools
+import pathlib
+import re
+import subprocess
+import tempfile
+import threading
+
+ROOT = pathlib.Path(__file__).resolve().parents[1]
+
+
+class Need:
+    """A requirement of tests. The machine meets it if the Bash script `probe` succeeds. `$tmp` is an empty directory."""
+
+    def __init__(self, what, probe):
+        self.what, self.probe = what, probe
+        self.probing = threading.Lock()
+
+    def problem(self):
+        """Returns the last message of a failed probe, or None if the machine meets the requirement."""
+        with self.probing:
+            return self.run_probe()
+
+    @functools.cache
+    def run_probe(self):
+        with tempfile.TemporaryDirectory() as directory:
+            command = ["bash", "-euo", "pipefail", "-c", f"exec 2>&1; tmp=$1\n{self.probe}", "probe", directory]
+            done = subprocess.run(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
+        if done.returncode == 0:
+            return None
+        # Indented lines continue a message.
+        messages = re.findall(r"^(?:probe: line \d+: )?(\S.*)", done.stdout, re.MULTILINE)
+        return messages[-1] if messages else f"exit code {done.returncode}"
+
+
+def in_etcd_tests(statement):
+    return f"cd tests/etcd; python3 -B -c '{statement}'"
+
+
+NAMESPACES = Need(
+    "root with network namespaces, bridges and nftables",
+    """ip netns add nezha-probe-$$
+    trap 'ip netns del nezha-probe-$$' EXIT
+    ip -n nezha-probe-$$ link add bridge0 type bridge
+    ip -n nezha-probe-$$ link add veth0 type veth peer name veth1
+    ip netns exec nezha-probe-$$ nft 'add table ip probe; add chain ip probe output { type nat hook output priority 0; }
+        add rule ip probe output ct mark 1 drop'""",
+)
+ISOLATION = Need("root with namespaces for processes, mounts and the network", "scripts/isolate.sh true")
+MOUNTS = Need(
+    "root with loop mounts",
+    """mkdir "$tmp/disk"
+    mount -t tmpfs tmpfs "$tmp/disk"
+    umount "$tmp/disk"
+    truncate -s 8M "$tmp/image"
+    mkfs.ext4 -q "$tmp/image"
+    mount -o loop "$tmp/image" "$tmp/disk"
+    umount "$tmp/disk"
+    """,
+)
+# The tests attach strace to processes that it has not started.
+TRACING = Need("strace, and the permission to attach it", 'sleep 1 & strace -qq -o "$tmp/trace" -p $!')
+CGROUPS = Need(
+    "root with writable cgroups, and their block controller",
+    """root=/sys/fs/cgroup
+    if [ -e $root/blkio/blkio.throttle.write_bps_device ]; then root+=/blkio; else echo +io >$root/cgroup.subtree_control; fi
+    mkdir $root/nezha-probe-$$
+    rmdir $root/nezha-probe-$$""",
+)
+DOCKER = Need(
+    "root with a running Docker engine, Compose and debootstrap",
+    """docker ps --quiet
+    deploy/compose.sh version
+    docker run --rm "$(deploy/base.sh)" true""",
+)
+RUSTFMT = Need("rustfmt (rustup component add rustfmt)", "cargo fmt --version")
+CLIPPY = Need("clippy (rustup component add clippy)", "cargo clippy --version")
+GIT = Need("git, and a clone instead of an archive", "git ls-files --error-unmatch Makefile")
+OPENSSL = Need("the package openssl", "openssl version")
+PLOTS = Need("the packages python3-jinja2 and python3-matplotlib", "scripts/python.sh -c 'import jinja2, matplotlib'")
+PROMETHEUS = Need("the package prometheus", "prometheus --version; promtool --version")
+ETCD = Need("etcd 3.5 from a mirror that has Debian 13", in_etcd_tests("import servers; servers.find_etcd()"))
+ETCD3GW = Need("etcd3gw from PyPI", in_etcd_tests("import gateway_client; gateway_client.install()"))
+ETCDCTL = Need("the package etcd-client", "command -v etcdctl || etcdctl")
+GO = Need("the packages golang-go and golang-etcd-server-dev", "go version; ls /usr/share/gocode/src/go.etcd.io/etcd/tests/e2e")
+POSTGRESQL = Need(
+    "the package postgresql, Patroni from PyPI, and root that can become the user postgres",
+    "tests/postgresql/isolate.sh true; ls target/patroni/installed-*",
+)
+KUBERNETES = Need(
+    "micromamba, which installs Kubernetes, or KUBERNETES_DIR (docs/testing.md)",
+    "target/kubernetes/bin/kube-apiserver --version",
+)
+NODE = Need(
+    "containerd, iptables and 12 GiB of memory",
+    """containerd --version
+    scripts/isolate.sh iptables --table nat --list
+    awk '/^MemTotal/ { print; exit $2 < 12 * 2 ^ 20 }' /proc/meminfo""",
+)
+
+# The folders with Rust tests that have requirements, and the calls that show each requirement.
+RUST_FOLDERS = ["tests/process", "jepsen/src/cluster", "tls/src"]
+RUST_CALLS = {
+    NAMESPACES: r"\bNetwork::new\(",
+    MOUNTS: r"\b(Loop|Tiny)Disk::new\(",
+    TRACING: r"\bTracer::\w+\(",
+    OPENSSL: r"\bopenssl\(",
+}
+
+
+def needs_of_rust_modules(folder):
+    """Returns the requirements of the Rust modules below a folder, by their names.
+
+    A module has the requirements of its calls, and those of the modules that it uses. New tests therefore need no list.
+    """
+    folders = [ROOT / name for name in RUST_FOLDERS if (ROOT / name).is_relative_to(folder)]
+    sources = {file.stem: file.read_text() for each in folders for file in each.glob("*.rs")}
+
+    def needs(module, seen):
+        used = (set(re.findall(r"\bcrate::(\w+)", sources[module])) & sources.keys()) - seen
+        own = {need for need, call in RUST_CALLS.items() if re.search(call, sources[module])}
+        return own.union(*(needs(other, seen | used) for other in used))
+
+    return {module: needs(module, {module}) for module in sources}
