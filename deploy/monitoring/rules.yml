@@ -36,10 +36,16 @@ groups:
           summary: "The certificate of the {{ $labels.port }} port of {{ $labels.instance }} expires within 30 days"
 
       - alert: NezhaInconsistentReplica
-        expr: nezha_replica_inconsistent > 0
+        expr: nezha_replica_in_minority > 0
         labels: {severity: critical}
         annotations:
-          summary: "The keys of {{ $labels.instance }} differ from those of the leader"
+          summary: "The keys of {{ $labels.instance }} differ from those of the majority"
+
+      - alert: NezhaReplicasDisagree
+        expr: nezha_replica_inconsistent > nezha_replica_in_minority
+        labels: {severity: critical}
+        annotations:
+          summary: "The keys of {{ $labels.instance }} differ from others, and no majority shows which are correct; keep all data"
 
       - alert: NezhaDiskAlmostFull
         expr: nezha_disk_free_bytes / nezha_disk_reserve_bytes < 3

@@ -18,6 +18,10 @@ tests:
       - {series: 'nezha_certificate_expiry_timestamp_seconds{instance="n2",port="peer"}', values: '2700000x30'}
       - {series: 'nezha_replica_inconsistent{instance="n1"}', values: '1x30'}
       - {series: 'nezha_replica_inconsistent{instance="n2"}', values: '0x30'}
+      - {series: 'nezha_replica_inconsistent{instance="n3"}', values: '1x30'}
+      - {series: 'nezha_replica_in_minority{instance="n1"}', values: '1x30'}
+      - {series: 'nezha_replica_in_minority{instance="n2"}', values: '0x30'}
+      - {series: 'nezha_replica_in_minority{instance="n3"}', values: '0x30'}
       - {series: 'nezha_disk_free_bytes{instance="n1"}', values: '200x30'}
       - {series: 'nezha_disk_free_bytes{instance="n2"}', values: '900x30'}
       - {series: 'nezha_disk_reserve_bytes{instance="n1"}', values: '100x30'}
@@ -66,7 +70,12 @@ tests:
         alertname: NezhaInconsistentReplica
         exp_alerts:
           - exp_labels: {severity: critical, instance: n1}
-            exp_annotations: {summary: "The keys of n1 differ from those of the leader"}
+            exp_annotations: {summary: "The keys of n1 differ from those of the majority"}
+      - eval_time: 20m
+        alertname: NezhaReplicasDisagree
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: n3}
+            exp_annotations: {summary: "The keys of n3 differ from others, and no majority shows which are correct; keep all data"}
       - eval_time: 20m
         alertname: NezhaDiskAlmostFull
         exp_alerts:

@@ -5,6 +5,7 @@ pub mod client;
 pub mod codec;
 pub mod errors;
 mod print_macros;
+pub mod replicas;
 pub mod version;
 
 pub use client::{Client, ClientError, ClientOptions};

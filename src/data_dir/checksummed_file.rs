@@ -29,11 +29,15 @@ pub(super) fn write(
     kind: &str,
     content: &impl Serialize,
 ) -> Result<(), DataDirError> {
-    let bytes = encode(kind, content);
+    replace(fs, path, &encode(kind, content))
+}
+
+/// Like [`write`], for encoded content.
+pub(super) fn replace(fs: &dyn Fs, path: &Path, bytes: &[u8]) -> Result<(), DataDirError> {
     remove_temporary(fs, path)?;
     let temporary = temporary_path(path);
     let file = fs.create(&temporary).map_err(io_error("create", &temporary))?;
-    file.write_all_at(&bytes, 0)
+    file.write_all_at(bytes, 0)
         .map_err(io_error("write", &temporary))?;
     file.sync_data().map_err(io_error("sync", &temporary))?;
     fs.rename(&temporary, path)
@@ -58,6 +62,12 @@ pub(super) fn read<T: DeserializeOwned>(
     path: &Path,
     kind: &str,
 ) -> Result<Option<T>, DataDirError> {
+    let bytes = read_bytes(fs, path)?;
+    bytes.map(|bytes| decode(path, kind, &bytes)).transpose()
+}
+
+/// Like [`read`], without decoding.
+pub(super) fn read_bytes(fs: &dyn Fs, path: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
     let file = match fs.open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -70,10 +80,10 @@ pub(super) fn read<T: DeserializeOwned>(
     let mut bytes = vec![0; usize::try_from(len).expect("bounded above")];
     file.read_exact_at(&mut bytes, 0)
         .map_err(io_error("read", path))?;
-    decode(path, kind, &bytes).map(Some)
+    Ok(Some(bytes))
 }
 
-fn encode(kind: &str, content: &impl Serialize) -> Vec<u8> {
+pub(super) fn encode(kind: &str, content: &impl Serialize) -> Vec<u8> {
     let json = serde_json::to_string_pretty(content).expect("the content has only numbers and text");
     let mut text = format!("nezha {kind} {VERSION}\n{json}\n");
     let crc = crc32fast::hash(text.as_bytes());
@@ -81,7 +91,7 @@ fn encode(kind: &str, content: &impl Serialize) -> Vec<u8> {
     text.into_bytes()
 }
 
-fn decode<T: DeserializeOwned>(path: &Path, kind: &str, bytes: &[u8]) -> Result<T, DataDirError> {
+pub(super) fn decode<T: DeserializeOwned>(path: &Path, kind: &str, bytes: &[u8]) -> Result<T, DataDirError> {
     // Verify the checksum before parsing anything.
     let body_len = bytes.len().saturating_sub("crc32 00000000\n".len());
     let (body, seal) = bytes.split_at(body_len);

@@ -14,6 +14,7 @@ mod data_dir_test;
 mod error;
 mod identity;
 mod lock;
+mod marks_file;
 mod peers;
 mod stores;
 
@@ -28,6 +29,7 @@ pub(crate) use error::io_error;
 pub use error::{DataDirError, REPLACE_NODE};
 pub use identity::Identity;
 use lock::{LOCK, lock};
+pub use marks_file::MarksFile;
 pub use peers::{OlderCopy, PeerError, PeerRecords, Peers, RecordError, StartRecord};
 
 /// Data directory of a node, locked until it is dropped.

@@ -226,7 +226,8 @@ fn look_up(
     }
 }
 
-fn scan(
+/// Calls `visit` with each index entry in `range` that refers to one of `inputs`, until it breaks.
+pub(super) fn scan(
     super_version: &SuperVersion,
     inputs: &BTreeSet<SegmentId>,
     range: ScanRange,

@@ -8,12 +8,15 @@ mod catch_up_controller;
 mod key_batch;
 mod live_entries;
 mod rate_controller;
+mod recheck;
 mod rewrite;
 mod space_monitor;
 mod status;
 mod worker;
 mod write_stall;
 
+#[cfg(test)]
+pub use recheck::Recheck;
 pub use rewrite::rewrite;
 #[cfg(test)]
 pub use rewrite::{GcStep, RewriteStats};

@@ -128,7 +128,7 @@ impl Rewriter<'_> {
         on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
         search: impl FnOnce(&mut dyn FnMut(SearchEvent) -> ControlFlow<()>) -> Result<(), StoreError>,
     ) -> Result<ControlFlow<()>, StoreError> {
-        let mut records = ValueReader::new(Arc::clone(self.super_version));
+        let mut records = ValueReader::local(Arc::clone(self.super_version));
         let mut flow = Ok(ControlFlow::Continue(()));
         search(&mut |found| {
             flow = match found {

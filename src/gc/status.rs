@@ -116,7 +116,7 @@ impl GcWorker {
             })
         })??;
         let pinned = self.store.pinned_segments();
-        let corrupt = self.store.corruption().quarantined();
+        let corrupt = self.store.marks().quarantined();
         let mut levels = [LevelStats::default(); 4];
         for stat in &stats {
             let level = &mut levels[usize::from(stat.level)];

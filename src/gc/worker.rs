@@ -20,6 +20,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::blocking_rate_limiter::BlockingRateLimiter;
+use super::recheck::Recheck;
 use super::rewrite::{GcStep, RewriteStats, rewrite};
 use super::write_stall::WriteController;
 use crate::raft::{AdminError, Purgeable, RaftHandle};
@@ -141,10 +142,13 @@ impl GcWorker {
     }
 
     async fn run(self: Arc<Self>) {
+        let recheck = Arc::default();
         loop {
             let _ = tokio::time::timeout(PLAN_INTERVAL, self.wake.notified()).await;
             self.delete_obsolete_files().await;
-            while let Some(limits) = self.job_limits() {
+            loop {
+                self.recheck_marks(&recheck).await;
+                let Some(limits) = self.job_limits() else { break };
                 match self.run_next_job(limits).await {
                     Ok(true) => self.delete_obsolete_files().await,
                     Ok(false) => {
@@ -152,7 +156,7 @@ impl GcWorker {
                         break;
                     }
                     // The planner excludes the corrupt segment from now on, so there is no reason to wait.
-                    Err(JobError::Store(error)) if self.store.corruption().is_quarantined(&error) => {
+                    Err(JobError::Store(error)) if self.store.marks().is_quarantined(&error) => {
                         tracing::warn!(%error, "gc job stopped at a corrupt segment, continuing with other segments");
                         self.state().last_error = Some(error.to_string());
                     }
@@ -168,6 +172,17 @@ impl GcWorker {
             if let Err(error) = self.purge_long_log().await {
                 tracing::warn!(%error, "cannot purge the Raft log, retrying");
             }
+        }
+    }
+
+    async fn recheck_marks(&self, recheck: &Arc<Mutex<Recheck>>) {
+        let (store, recheck) = (self.store.clone(), recheck.clone());
+        let checking = self
+            .store
+            .executor()
+            .spawn_blocking(move || recheck.lock().run(&store));
+        if let Ok(Err(error)) = checking.await {
+            tracing::warn!(%error, "checking the corrupt files failed");
         }
     }
 

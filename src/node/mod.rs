@@ -277,14 +277,15 @@ impl Node {
         let announcer = tokio::spawn(announcer.run(state.raft.clone(), others));
         tokio::spawn(state.raft.clone().complete_upgrade());
         tokio::spawn(become_ready(state.clone()));
-        let leadership = Leadership::new(state.clone(), gc.write_controller().clone(), net.dialer);
+        let leadership = Leadership::new(state.clone(), gc.write_controller().clone(), net.dialer.clone());
         tokio::spawn(leadership.watch());
         if config.auto_membership {
             tokio::spawn(services.auto_membership.clone().run());
         }
-        // A simulation has its own comparison of the replicas.
+        // A simulation has its own comparison of the replicas, and its readers cannot wait for the network.
         if !parts.platform.executor.is_simulated() {
-            tokio::spawn(services.maintenance.replicas.clone().run());
+            tokio::spawn(services.maintenance.clone().check_replicas(net.dialer));
+            state.raft.pass_on_corrupt_reads();
         }
         Ok(Self {
             state,

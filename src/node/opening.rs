@@ -147,7 +147,8 @@ pub(super) async fn open_store(
     let (data, engine) = (data.clone(), parts.engine.clone());
     let executor = &parts.platform.executor;
     let opened = run_blocking(executor, "opening the store", move || {
-        Store::open(data, engine, options)
+        // The file of the marks must exist before the disk is full.
+        Store::open(data, engine, options).inspect(|(store, ..)| store.marks().save())
     });
     let (store, writer, recovered) = opened.await??;
     if let Some(cut) = &recovered.truncated {

@@ -271,7 +271,7 @@ impl RaftHandle {
         self.corruption.get()
     }
 
-    /// Transfers leadership to `target`, or to the voter with the most log entries. Returns the new leader.
+    /// Transfers leadership to `target`, or to the unmarked voter with the most log entries. Returns the new leader.
     pub async fn transfer_leader(&self, target: Option<NodeId>) -> Result<NodeId, AdminError> {
         let metrics = self.metrics();
         let me = *self.raft.node_id();
@@ -280,30 +280,14 @@ impl RaftHandle {
                 leader: metrics.leader,
             });
         }
-        let furthest = || {
-            metrics
-                .members
-                .iter()
-                .filter(|m| m.voter && m.id != me)
-                .max_by_key(|m| m.matched)
-        };
-        let Some(to) = target.or_else(|| furthest().map(|m| m.id)) else {
-            let reason = "the cluster has no other voter".into();
-            return Err(AdminError::Refused { reason, lag: None });
-        };
-        if to == me {
+        if target == Some(me) {
             return Ok(me);
         }
         let refused = |reason| Err(AdminError::Refused { reason, lag: None });
-        let Some(member) = metrics.members.iter().find(|m| m.id == to && m.voter) else {
-            return refused(format!("member {to} is not a voter; promote it first"));
+        let to = match self.choose_successor(&metrics, target).await {
+            Ok(to) => to,
+            Err(reason) => return refused(reason),
         };
-        if !self.network.is_reachable(to, &member.node).await {
-            return refused(format!(
-                "{} is unreachable; start it, or choose another member",
-                member.node.name
-            ));
-        }
         self.raft
             .trigger()
             .transfer_leader(to)

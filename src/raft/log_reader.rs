@@ -17,6 +17,7 @@ use super::codec::{entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vl
 use super::log_writer::to_io;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use crate::platform::Executor;
+use crate::storage::{Store, StoreError};
 
 /// Maximum number of entries that apply reads at once.
 const APPLY_ENTRIES: u64 = 512;
@@ -33,34 +34,56 @@ pub struct LogReader {
 }
 
 /// First corruption that a reader found in the log. openraft stops on it, but keeps only its text.
-#[derive(Clone, Default)]
-pub(crate) struct FirstCorruption(Arc<OnceLock<String>>);
+#[derive(Clone)]
+pub(crate) struct FirstCorruption {
+    text: Arc<OnceLock<String>>,
+    /// Receives a mark, so that this member does not lead after its restart.
+    store: Option<Arc<Store>>,
+}
 
 impl FirstCorruption {
     /// Returns file and offset of the corruption, if any.
     pub(crate) fn get(&self) -> Option<&str> {
-        self.0.get().map(String::as_str)
+        self.text.get().map(String::as_str)
     }
 
     fn record(&self, error: nezha_vlog::Error) -> io::Error {
         use nezha_vlog::Error;
-        if matches!(
+        if !matches!(
             error,
             Error::Corruption { .. } | Error::MissingSegment { .. } | Error::NoSuchSegment(_)
         ) {
-            let _ = self.0.set(error.to_string());
+            return to_io(error);
         }
-        to_io(error)
+        let text = error.to_string();
+        let _ = self.text.set(text.clone());
+        if let Some(store) = &self.store {
+            let error = StoreError::log(&store.data().log_dir(), error);
+            store.marks().record_other(&error);
+        }
+        io::Error::other(text)
     }
 }
 
 impl LogReader {
-    pub(crate) fn new(log: Log, durable: watch::Receiver<Seq>, inline_max: u32, executor: Executor) -> Self {
+    pub(crate) fn new(
+        log: Log,
+        durable: watch::Receiver<Seq>,
+        inline_max: u32,
+        store: Option<Arc<Store>>,
+    ) -> Self {
+        let executor = store
+            .as_ref()
+            .map(|store| store.executor().clone())
+            .unwrap_or_default();
         Self {
             log,
             durable,
             inline_max,
-            corruption: FirstCorruption::default(),
+            corruption: FirstCorruption {
+                text: Arc::default(),
+                store,
+            },
             executor,
             catch_up_limiter: CatchUpLimiter::new(),
         }

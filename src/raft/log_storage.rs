@@ -37,10 +37,9 @@ impl LogStore {
     /// inline in the index.
     pub fn new(log: Log, durable: watch::Receiver<Seq>, inline_max: u32, guard: Option<Arc<Store>>) -> Self {
         let (purged, _) = watch::channel(log.purged().map(|id| id.index));
-        let executor = guard.as_ref().map(|store| store.executor().clone());
         Self {
             durable_term: Arc::new(AtomicU64::new(log.vote().map_or(0, |vote| vote.term))),
-            reader: LogReader::new(log.clone(), durable, inline_max, executor.unwrap_or_default()),
+            reader: LogReader::new(log.clone(), durable, inline_max, guard.clone()),
             log,
             guard,
             purged,

@@ -1,5 +1,6 @@
 //! Membership changes. A change is rejected if the new voters would have no live majority.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -115,6 +116,47 @@ impl RaftHandle {
     /// Returns whether member `id` responds at this peer address. Waits at most one second.
     pub async fn is_reachable_at(&self, id: NodeId, peer_addr: &str) -> bool {
         self.network.is_reachable_at(id, peer_addr).await
+    }
+
+    /// Returns `target`, or else the voter with the most log entries, if it can take over leadership. Errors: why none can.
+    pub(super) async fn choose_successor(
+        &self,
+        metrics: &RaftStatus,
+        target: Option<NodeId>,
+    ) -> Result<NodeId, String> {
+        let is_wanted = |m: &&MemberInfo| m.id != *self.raft.node_id() && target.is_none_or(|id| id == m.id);
+        let mut voters: Vec<&MemberInfo> = metrics
+            .members
+            .iter()
+            .filter(|m| m.voter)
+            .filter(is_wanted)
+            .collect();
+        voters.sort_by_key(|voter| Reverse(voter.matched));
+        let mut problems = Vec::new();
+        for voter in voters {
+            let state = self.network.describe(voter.id, &voter.node).await;
+            let problem = if !state.initialized {
+                "is unreachable; start it, or choose another member"
+            } else if state.is_minority {
+                "has other keys than the majority; choose another member"
+            // A leader in the minority serves nothing, while a corrupt one still has the right keys.
+            } else if state.is_corrupt && !self.store.is_minority() {
+                "has corrupt files; choose another member"
+            } else {
+                return Ok(voter.id);
+            };
+            problems.push(format!("{} {problem}", voter.node.name));
+        }
+        Err(match target {
+            _ if !problems.is_empty() => problems.join(". "),
+            Some(id) => format!("member {id} is not a voter; promote it first"),
+            None => "the cluster has no other voter".to_owned(),
+        })
+    }
+
+    /// Sets whether this member starts elections. It votes in any case.
+    pub fn set_campaigns(&self, campaigns: bool) {
+        self.raft.runtime_config().elect(campaigns);
     }
 
     /// Returns whether a committed change has removed this member.

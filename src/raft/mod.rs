@@ -24,6 +24,7 @@ mod pending_commit;
 mod planted_bugs;
 mod purge_limit;
 mod read_index;
+mod remote_records;
 mod responder;
 mod settings;
 mod snapshot;

@@ -93,7 +93,7 @@ impl Forwarder {
 
     /// Returns which member serves a call.
     ///
-    /// Errors: STOPPING; NO_LEADER; NOT_LEADER if the call may not be forwarded; TIMED_OUT.
+    /// Errors: STOPPING; NO_LEADER; NOT_LEADER if the call may not be forwarded; TIMED_OUT; NOT_READY on a leader in the minority.
     pub fn route(&self, access: Access, call: &CallContext) -> Result<Route, Status> {
         let node = &self.node;
         node.check_not_stopping()?;
@@ -108,7 +108,7 @@ impl Forwarder {
             ));
         }
         match &node.leader_info().leader {
-            Some(leader) if leader.id == node.node_id => Ok(Route::Local),
+            Some(leader) if leader.id == node.node_id => node.check_not_minority().map(|()| Route::Local),
             Some(leader) if call.may_forward() => Ok(Route::Forward(leader.clone())),
             _ => Err(node.not_leader()),
         }

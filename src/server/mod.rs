@@ -23,6 +23,7 @@ mod lease;
 mod listener;
 mod lock;
 mod maintenance;
+mod member_client;
 mod node_state;
 mod peer_port;
 mod pipeline;

@@ -161,11 +161,20 @@ impl NodeState {
         }
     }
 
+    /// Checks that no majority has other keys than this node. Errors: NOT_READY.
+    pub fn check_not_minority(&self) -> Result<(), Status> {
+        if self.store.is_minority() {
+            return Err(errors::in_minority(&self.name));
+        }
+        Ok(())
+    }
+
     /// Waits until this node may serve a read, at most until `deadline`. Returns a revision: the read sees all writes
     /// up to it.
     ///
     /// Errors: NOT_LEADER, NO_LEADER, TIMED_OUT, NOT_READY, STOPPING.
     pub async fn read_point(&self, stale: bool, deadline: tokio::time::Instant) -> Result<u64, Status> {
+        self.check_not_minority()?;
         if stale {
             self.check_local_read()?;
             return Ok(self.store.index().revision());
@@ -285,7 +294,7 @@ impl NodeState {
                 false,
             );
         };
-        self.store.corruption().record_other(error);
+        self.store.marks().record_other(error);
         errors::data_corrupt(&self.name, &file.display().to_string(), *offset, reason)
     }
 }

@@ -144,6 +144,13 @@ impl PeerService for PeerPort {
         self.server()?.transfer_leader(request).await
     }
 
+    async fn read_record(
+        &self,
+        request: Request<peer::ReadRecordRequest>,
+    ) -> Result<Response<peer::ReadRecordResponse>, Status> {
+        self.server()?.read_record(request).await
+    }
+
     async fn install_snapshot(
         &self,
         request: Request<Streaming<peer::SnapshotPart>>,

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use super::store_test::Node;
 use super::*;
-use crate::gc::{RewriteStats, rewrite};
+use crate::gc::{Recheck, RewriteStats, rewrite};
 use crate::storage::index::{MapEngine, ValueLocation};
 
 const VALUE_BYTES: usize = 1500;
@@ -112,10 +112,10 @@ fn gc_job_quarantines_a_corrupt_segment() {
     let (segment, path, offset) = flip(&fs, &node, &key(10));
     assert!(stat(&node, segment).eligible, "not detected yet");
     let error = run_gc(&node, LEVEL_LOG).unwrap_err();
-    assert!(node.store.corruption().is_quarantined(&error), "{error}");
-    let found = node.store.corruption().list();
+    assert!(node.store.marks().is_quarantined(&error), "{error}");
+    let found = node.store.marks().corrupt_files();
     assert_eq!(found.len(), 1, "{found:?}");
-    assert_eq!((&found[0].file, found[0].segment), (&path, Some(segment)));
+    assert_eq!((&found[0].file, found[0].segment()), (&path, Some(segment)));
     assert_eq!((found[0].offset, found[0].count), (offset, 1));
     assert!(found[0].first_seen_ms > 0);
 
@@ -133,7 +133,7 @@ fn gc_job_quarantines_a_corrupt_segment() {
     // No corrupt record was copied.
     node.store.super_version().values().verify().unwrap();
     assert_eq!(
-        node.store.corruption().list()[0].count,
+        node.store.marks().corrupt_files()[0].count,
         2,
         "detected again by the read"
     );
@@ -170,7 +170,7 @@ fn corrupt_key_stops_gc_only_if_its_record_is_live() {
     node.put(&key(10), &[10; VALUE_BYTES]);
     purge(&mut node);
     assert!(run_gc(&node, LEVEL_LOG).unwrap().finished);
-    assert!(!node.store.corruption().is_found());
+    assert!(!node.store.marks().is_corrupt());
     assert_only_corrupt(&node, &[]);
 }
 
@@ -189,11 +189,7 @@ fn read_quarantines_a_value_segment() {
     );
     assert_only_corrupt(&node, &[(key(20), path)]);
     assert_eq!(
-        node.store
-            .corruption()
-            .quarantined()
-            .into_iter()
-            .collect::<Vec<_>>(),
+        node.store.marks().quarantined().into_iter().collect::<Vec<_>>(),
         [segment]
     );
     assert!(!stat(&node, segment).eligible);
@@ -216,7 +212,7 @@ fn corrupt_table_does_not_prevent_planning() {
     assert!(result.is_err(), "the flipped bit is not in the table: {result:?}");
     let found = stat(&node, summary.id);
     assert!(!found.eligible);
-    assert_eq!(node.store.corruption().list()[0].segment, Some(summary.id));
+    assert_eq!(node.store.marks().corrupt_files()[0].segment(), Some(summary.id));
     assert_only_corrupt(&node, &[]);
 }
 
@@ -228,12 +224,61 @@ fn index_corruption_is_recorded_without_a_segment() {
         offset: 4096,
         reason: "block checksum".to_owned(),
     };
-    node.store.corruption().record_other(&error);
-    node.store.corruption().record_other(&error);
+    node.store.marks().record_other(&error);
+    node.store.marks().record_other(&error);
     assert!(
-        !node.store.corruption().is_quarantined(&error),
+        !node.store.marks().is_quarantined(&error),
         "gc must not retry immediately"
     );
-    assert_eq!(node.store.corruption().list()[0].count, 2);
-    assert!(node.store.corruption().quarantined().is_empty());
+    assert_eq!(node.store.marks().corrupt_files()[0].count, 2);
+    assert!(node.store.marks().quarantined().is_empty());
+}
+
+/// Regression: a restart cleared the marks.
+#[test]
+fn marks_survive_a_crash_on_a_full_disk() {
+    let fs = CrashFs::new();
+    let node = filled(&fs);
+    node.store.marks().save();
+    fs.fill(0);
+    let (_, path, _) = flip(&fs, &node, &key(10));
+    assert_only_corrupt(&node, &[(key(10), path.clone())]);
+    let difference = Some(Difference {
+        is_minority: true,
+        description: "other keys".to_owned(),
+    });
+    let reopen = |fs: CrashFs| {
+        let data = DataDir::unlocked(Arc::new(fs), node.store.data().path()).unwrap();
+        Marks::open(&data, 1).unwrap()
+    };
+    // A crash at any step of a change keeps the earlier marks.
+    for step in 0..4 {
+        let halted = fs.fork();
+        let marks = reopen(halted.clone());
+        halted.halt_after(step);
+        marks.set_difference(difference.clone());
+        for seed in 0..8 {
+            assert_eq!(reopen(halted.crash(seed)).corrupt_files()[0].file, path);
+        }
+    }
+    node.store.set_difference(1, difference.clone());
+    let marks = reopen(fs.crash(0));
+    assert!(marks.is_minority() && marks.difference() == difference);
+    assert_eq!(marks.quarantined(), node.store.marks().quarantined());
+}
+
+#[test]
+fn a_mark_is_cleared_when_no_live_record_is_corrupt() {
+    let fs = CrashFs::new();
+    let mut node = filled(&fs);
+    let (segment, path, _) = flip(&fs, &node, &key(10));
+    assert_only_corrupt(&node, &[(key(10), path)]);
+    Recheck::default().run(&node.store).unwrap();
+    assert!(node.store.marks().is_corrupt());
+    node.put(&key(10), &[10; VALUE_BYTES]);
+    purge(&mut node);
+    Recheck::default().run(&node.store).unwrap();
+    assert!(!node.store.marks().is_corrupt());
+    let segment = stat(&node, segment);
+    assert!(segment.eligible && segment.live_bytes > 0, "{segment:?}");
 }

@@ -244,7 +244,7 @@ impl RangeHasher<'_> {
         }
         if let Some(entry) = entry {
             let value = (!self.options.keys_only)
-                .then(|| self.super_version.read(entry, key))
+                .then(|| self.super_version.read_local(entry, key))
                 .transpose()?;
             self.hash.add(key, entry, value.as_deref());
         }

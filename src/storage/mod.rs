@@ -7,12 +7,12 @@ mod apply;
 mod apply_barrier;
 pub mod command;
 mod consistency;
-mod corruption;
 mod error;
 pub mod feature_level;
 mod hash;
 pub mod history;
 pub mod index;
+mod marks;
 mod obsolete_files;
 mod planted_bugs;
 mod segment_stats;
@@ -51,7 +51,7 @@ use nezha_values::ValueSegments;
 use nezha_vlog::fs::DiskSpace;
 use nezha_vlog::{Log, LogId, RecoveryReport, SegmentId, Writer};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::data_dir::{DataDir, io_error};
 use crate::platform::Executor;
@@ -61,9 +61,9 @@ use crate::storage::index::{Engine, Index, IndexEntry};
 pub use apply::apply_entries;
 pub use apply::{ApplyContext, ApplyResult, Change, Relocation, check_alarms};
 pub use consistency::{Inconsistency, LogFacts, check_order, check_segments};
-pub use corruption::CorruptFile;
 pub use error::{StoreError, caused_by_no_space};
 pub use hash::{HashError, HashOptions};
+pub use marks::{CorruptFile, Difference, Marks};
 pub use obsolete_files::PinnedBy;
 pub use segment_stats::StoreStats;
 pub use snapshot_pins::{SnapshotPin, SnapshotPins};
@@ -72,10 +72,10 @@ pub use super_version::SuperVersion;
 pub use value_reader::{ValueReader, ValueRow};
 
 use apply_barrier::ApplyBarrier;
-use corruption::CorruptFiles;
 use obsolete_files::ObsoleteFiles;
 use planted_bugs::{Bug, planted};
 use snapshot_stager::AbandonedStores;
+use super_version::{ReadRemote, RemoteRecords};
 
 /// Settings of a store.
 #[derive(Debug, Clone)]
@@ -118,8 +118,9 @@ pub struct Store {
     options: StoreOptions,
     log: Log,
     super_version: ArcSwap<SuperVersion>,
-    /// Corrupt files found by readers of all SuperVersions.
-    corrupt_files: CorruptFiles,
+    remote_records: RemoteRecords,
+    /// Notified by [`Store::set_difference`].
+    difference_changed: Notify,
     /// Serializes changes of the index, and of which index is live: apply, relocation, install. (I6)
     commits: Mutex<()>,
     /// Number of applies that wait for `commits`. Relocations yield to them.
@@ -158,8 +159,8 @@ impl Store {
             Some(number) => number,
             None => create_first(&data, engine.as_ref(), &recovered)?,
         };
-        let corrupt_files = CorruptFiles::default();
-        let super_version = open_super_version(&data, engine.as_ref(), number, &log, &corrupt_files)?;
+        let remote_records = RemoteRecords::default();
+        let super_version = open_super_version(&data, engine.as_ref(), number, &log, &remote_records)?;
         check_consistency(&super_version).map_err(|inconsistency| StoreError::Inconsistent {
             dir: data.path().to_path_buf(),
             inconsistency,
@@ -184,7 +185,8 @@ impl Store {
             log,
             next_value_segment: AtomicU64::new(first_free_value_segment(&super_version)),
             super_version: ArcSwap::from_pointee(super_version),
-            corrupt_files,
+            remote_records,
+            difference_changed: Notify::new(),
             commits: Mutex::default(),
             waiting_applies: AtomicUsize::new(0),
             apply_barrier: ApplyBarrier::default(),
@@ -230,9 +232,39 @@ impl Store {
         self.accepts_appends.subscribe()
     }
 
-    /// Returns the corrupt files that readers have found.
-    pub fn corruption(&self) -> &CorruptFiles {
-        &self.corrupt_files
+    /// Returns the marks of the live store.
+    pub fn marks(&self) -> Arc<Marks> {
+        Arc::clone(&self.super_version.load().marks)
+    }
+
+    /// Whether a majority of the replicas has other keys than the live store. Cheap enough for each request.
+    pub fn is_minority(&self) -> bool {
+        self.super_version.load().marks.is_minority()
+    }
+
+    /// Waits until [`Store::is_minority`] is true.
+    pub async fn wait_minority(&self) {
+        loop {
+            let changed = self.difference_changed.notified();
+            if self.is_minority() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Sets or clears the difference of store `number`, unless a snapshot has replaced it. Blocking.
+    pub fn set_difference(&self, number: u64, difference: Option<Difference>) {
+        let super_version = self.super_version();
+        if super_version.number == number {
+            super_version.marks.set_difference(difference);
+            self.difference_changed.notify_waiters();
+        }
+    }
+
+    /// Sets the function that reads a corrupt record from other members. Later calls change nothing.
+    pub fn set_remote_records(&self, read: ReadRemote) {
+        let _ = self.remote_records.set(read);
     }
 
     /// Returns the pins of outgoing snapshots.
@@ -375,7 +407,7 @@ fn open_super_version(
     engine: &dyn Engine,
     number: u64,
     log: &Log,
-    corrupt_files: &CorruptFiles,
+    remote_records: &RemoteRecords,
 ) -> Result<SuperVersion, StoreError> {
     let values_dir = data.values_dir(number);
     let values =
@@ -387,7 +419,8 @@ fn open_super_version(
         values: Arc::new(values),
         log: log.clone(),
         log_dir: data.log_dir(),
-        corrupt_files: corrupt_files.clone(),
+        marks: Marks::open(data, number)?,
+        remote_records: remote_records.clone(),
     })
 }
 

@@ -48,7 +48,7 @@ impl Store {
         // The two numbers may be from different commits.
         let history_of = |id: &SegmentId| history.get(id).map_or(0, |bytes| live_of(id).min(*bytes));
         let obsolete = self.obsolete_files().segments();
-        let corrupt = self.corruption().quarantined();
+        let corrupt = self.marks().quarantined();
         let is_eligible =
             |id: &SegmentId| !obsolete.contains(id) && (live_of(id) == 0 || !corrupt.contains(id));
         let mut stats = Vec::new();

@@ -12,10 +12,10 @@ use nezha_vlog::{Log, LogId, SegmentId, decode_record};
 use parking_lot::Mutex;
 
 use super::apply::account;
-use super::corruption::CorruptFiles;
 use super::error::StoreError;
 use super::history::{HistoryWriter, PastChange};
 use super::planted_bugs::{Bug, planted};
+use super::super_version::RemoteRecords;
 use super::super_version::SuperVersion;
 use super::{Store, StoreOptions, open_super_version};
 use crate::data_dir::DataDir;
@@ -65,7 +65,7 @@ pub struct SnapshotStager {
     data: Arc<DataDir>,
     engine: Arc<dyn Engine>,
     log: Log,
-    corrupt_files: CorruptFiles,
+    remote_records: RemoteRecords,
     options: StoreOptions,
     index: Arc<dyn Index>,
     state: AppliedState,
@@ -98,7 +98,7 @@ impl Store {
             data: Arc::clone(&self.data),
             engine: Arc::clone(&self.engine),
             log: self.log.clone(),
-            corrupt_files: self.corrupt_files.clone(),
+            remote_records: self.remote_records.clone(),
             options: self.options.clone(),
             index,
             state: AppliedState {
@@ -280,7 +280,7 @@ impl SnapshotStager {
             data,
             engine,
             log,
-            corrupt_files,
+            remote_records,
             index,
             state,
             dir_guard,
@@ -289,7 +289,7 @@ impl SnapshotStager {
         drop(index);
         data.sync_store_dir(dir_guard.number)?;
         let super_version =
-            open_super_version(&data, engine.as_ref(), dir_guard.number, &log, &corrupt_files)?;
+            open_super_version(&data, engine.as_ref(), dir_guard.number, &log, &remote_records)?;
         let found = super_version.index.state();
         if found != state {
             return Err(invalid(format!("wrote {state:?}, but read back {found:?}")));

@@ -1,16 +1,22 @@
 //! The pinned read state of a store.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use nezha_values::gc_plan::KeyRange;
 use nezha_values::{ValueSegment, ValueSegments};
-use nezha_vlog::{Log, SegmentBytes, SegmentId};
+use nezha_vlog::{Log, SegmentBytes, SegmentId, encode_record};
 
-use super::corruption::CorruptFiles;
 use super::error::StoreError;
+use super::history::HistoryReader;
+use super::marks::Marks;
 use crate::storage::index::{Index, IndexEntry, ValueLocation};
+
+/// Returns the verified record of an index entry and its key from another member; `None` if no member returns it. Blocking.
+pub type ReadRemote = Box<dyn Fn(&IndexEntry, &[u8]) -> Option<Bytes> + Send + Sync>;
+/// Shared by all stores of a node; empty until Raft runs.
+pub(super) type RemoteRecords = Arc<OnceLock<ReadRemote>>;
 
 /// A pinned, consistent read state: an index and the segments that it refers to.
 ///
@@ -23,8 +29,9 @@ pub struct SuperVersion {
     pub(super) values: Arc<ValueSegments>,
     pub(super) log: Log,
     pub(super) log_dir: std::path::PathBuf,
-    /// Reads record corrupt files here.
-    pub(super) corrupt_files: CorruptFiles,
+    /// Reads mark corrupt files here.
+    pub(super) marks: Arc<Marks>,
+    pub(super) remote_records: RemoteRecords,
 }
 
 impl SuperVersion {
@@ -57,11 +64,39 @@ impl SuperVersion {
         &self.log
     }
 
-    /// Reads the value of `key`. `entry` must come from the index of this SuperVersion.
+    /// Returns the marks of the store.
+    pub fn marks(&self) -> &Marks {
+        &self.marks
+    }
+
+    /// Reads the value of `key`, from another member if its record is corrupt. `entry` must come from the index of this SuperVersion.
+    ///
+    /// Errors: as [`SuperVersion::read_local`], if no other member returns the record either. Blocking.
+    pub fn read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
+        self.read_local(entry, key).or_else(|error| {
+            let record = self.read_remote(entry, key, error)?;
+            Ok(record.slice(record.len() - entry.value_len()..))
+        })
+    }
+
+    /// Returns the record of `key` from another member if `error` is a corruption, and otherwise `error`. Blocking.
+    pub(super) fn read_remote(
+        &self,
+        entry: &IndexEntry,
+        key: &[u8],
+        error: StoreError,
+    ) -> Result<Bytes, StoreError> {
+        match (&error, self.remote_records.get()) {
+            (StoreError::Corruption { .. }, Some(read)) => read(entry, key).ok_or(error),
+            _ => Err(error),
+        }
+    }
+
+    /// Reads the value of `key` from the files of this member.
     ///
     /// Errors: `Corruption` with file and offset if the record is corrupt or belongs to another key or write.
     /// Blocking: at most one pread.
-    pub fn read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
+    pub fn read_local(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
         let at = match &entry.location {
             ValueLocation::Inline(value) => return Ok(value.clone()),
             ValueLocation::At(at) => *at,
@@ -78,7 +113,7 @@ impl SuperVersion {
 
     /// Reads the value record of `key`, as in its segment; `None` if the value is inline.
     ///
-    /// Errors: as [`SuperVersion::read`]. Blocking: at most one pread.
+    /// Errors: as [`SuperVersion::read_local`]. Blocking: at most one pread.
     pub fn read_record(&self, entry: &IndexEntry, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let at = match &entry.location {
             ValueLocation::Inline(_) => return Ok(None),
@@ -95,37 +130,39 @@ impl SuperVersion {
         record.map(Some)
     }
 
-    /// Like [`SuperVersion::read`], but never blocks: `None` if the value is not in memory.
+    /// Like [`SuperVersion::read`], but never blocks: `None` if the value is not in memory, or is corrupt.
     pub fn try_read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let at = match &entry.location {
             ValueLocation::Inline(value) => return Ok(Some(value.clone())),
             ValueLocation::At(at) => *at,
         };
         let log_index = entry.log_index;
-        self.record_corruption(at.segment, || {
-            if at.segment.is_log() {
-                self.log_result(self.log.try_read_value(at, key, log_index))
-            } else {
-                self.values_result(self.values.try_read_value(at, key, log_index))
-            }
-        })
+        let read = if at.segment.is_log() {
+            self.log_result(self.log.try_read_value(at, key, log_index))
+        } else {
+            self.values_result(self.values.try_read_value(at, key, log_index))
+        };
+        match read {
+            Err(StoreError::Corruption { .. }) => Ok(None),
+            read => read,
+        }
     }
 
     /// Returns the first and last key of a value segment. Blocking: the first call reads the table of the segment.
-    pub(super) fn key_range(&self, segment: &ValueSegment) -> Result<KeyRange, StoreError> {
+    pub fn key_range(&self, segment: &ValueSegment) -> Result<KeyRange, StoreError> {
         self.record_corruption(segment.summary().id, || {
             let (first, last) = self.values_result(segment.key_range())?;
             Ok(KeyRange { first, last })
         })
     }
 
-    /// Runs a read of `segment`, and records the file if it is corrupt.
+    /// Runs a read of `segment`, and marks the file if it is corrupt.
     fn record_corruption<T>(
         &self,
         segment: SegmentId,
         read: impl FnOnce() -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        read().inspect_err(|error| self.corrupt_files.record(Some(segment), error))
+        read().inspect_err(|error| self.marks.record(Some(segment), error))
     }
 
     fn log_result<T>(&self, read: Result<T, nezha_vlog::Error>) -> Result<T, StoreError> {
@@ -150,6 +187,28 @@ impl SuperVersion {
         Ok(Some((entry, value)))
     }
 
+    /// Returns the record that log entry `log_index` has written for `key` at `mod_revision`, for another member; `None` if this
+    /// member does not have it, or is in the minority. Blocking.
+    pub fn find_record(
+        &self,
+        key: &[u8],
+        log_index: u64,
+        mod_revision: u64,
+    ) -> Result<Option<Bytes>, StoreError> {
+        let found = self.index.with_view(|view| {
+            HistoryReader::new(view).get(key, mod_revision.max(view.state().compacted()))
+        })??;
+        let Some(entry) = found.filter(|entry| entry.log_index == log_index && !self.marks.is_minority())
+        else {
+            return Ok(None);
+        };
+        Ok(Some(encode_record(
+            log_index,
+            key,
+            &self.read_local(&entry, key)?,
+        )))
+    }
+
     /// Opens a segment that the index refers to, for reading; `None` if it cannot be opened.
     pub(super) fn segment_reader(&self, segment: SegmentId) -> Option<SegmentBytes> {
         if segment.is_log() {
@@ -160,7 +219,7 @@ impl SuperVersion {
     }
 
     /// Returns the length in bytes of a segment that the index refers to; `None` if it does not exist.
-    pub(super) fn segment_bytes(&self, segment: SegmentId) -> Option<u64> {
+    pub fn segment_bytes(&self, segment: SegmentId) -> Option<u64> {
         if segment.is_log() {
             return self.log.segment(segment).map(|info| info.bytes);
         }

@@ -45,6 +45,8 @@ pub struct ValueReader {
     submitted: VecDeque<ReadBatch>,
     /// `pop` returns all rows, without waiting for more batches.
     draining: bool,
+    /// Corrupt records fail, and are not read from other members.
+    is_local: bool,
 }
 
 /// A row with its verified value.
@@ -76,7 +78,7 @@ impl ValueRow {
 }
 
 impl ValueReader {
-    /// Creates a reader for index entries of `super_version`.
+    /// Creates a reader for index entries of `super_version`. It reads corrupt records from other members.
     pub fn new(super_version: Arc<SuperVersion>) -> ValueReader {
         ValueReader {
             super_version,
@@ -84,6 +86,15 @@ impl ValueReader {
             current_bytes: 0,
             submitted: VecDeque::new(),
             draining: false,
+            is_local: false,
+        }
+    }
+
+    /// Creates a reader that reads only the files of this member.
+    pub fn local(super_version: Arc<SuperVersion>) -> ValueReader {
+        ValueReader {
+            is_local: true,
+            ..ValueReader::new(super_version)
         }
     }
 
@@ -118,7 +129,9 @@ impl ValueReader {
         self.drop_popped_batch();
         let enough = self.draining || self.submitted.len() > BATCHES_AHEAD;
         match self.submitted.front_mut() {
-            Some(batch) if enough || batch.pending_reads == 0 => batch.pop(&self.super_version),
+            Some(batch) if enough || batch.pending_reads == 0 => {
+                batch.pop(&self.super_version, self.is_local)
+            }
             _ => Ok(None),
         }
     }
@@ -258,7 +271,7 @@ impl ReadBatch {
         }
     }
 
-    fn pop(&mut self, super_version: &SuperVersion) -> Result<Option<ValueRow>, StoreError> {
+    fn pop(&mut self, super_version: &SuperVersion, is_local: bool) -> Result<Option<ValueRow>, StoreError> {
         if let Some(PendingRow {
             source: Source::Coalesced(number),
             ..
@@ -281,7 +294,10 @@ impl ReadBatch {
         let record = match source {
             Source::Read(record) if verify_record(&record, &key, entry.log_index).is_ok() => Some(record),
             // Inline values, single reads, and corrupt records: this read returns the error with file and offset.
-            _ => super_version.read_record(&entry, &key)?,
+            _ => match super_version.read_record(&entry, &key) {
+                Err(error) if !is_local => Some(super_version.read_remote(&entry, &key, error)?),
+                read => read?,
+            },
         };
         Ok(Some(ValueRow { key, entry, record }))
     }

@@ -231,7 +231,7 @@ fn no_member_is_replaced_while_another_is_corrupt() {
     cluster.nodes[1].start();
     block_on(async {
         cluster.wait_caught_up().await;
-        assert!(cluster.nodes[1].conn().get_stale(&key).await.is_err());
+        cluster.nodes[1].conn().get_stale(&key).await.unwrap();
         wipe(&mut cluster.nodes[2]);
         cluster.nodes[2].start();
         wait_logged(&cluster.nodes[2], "while m-1 is corrupt").await;

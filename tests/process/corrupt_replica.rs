@@ -1,4 +1,4 @@
-//! Goal: a replica with corrupt files serves all other data, reports the corrupt files, and continues gc of the other
+//! Goal: a replica with corrupt files serves all data, reports the corrupt files, and continues gc of the other
 //! files. It copies no corrupt data, neither to its own new files nor to another member. A new member can replace it
 //! without data loss.
 //! Method: the test flips bits in a sealed log segment and in a sorted segment of one stopped node. The node runs gc
@@ -8,10 +8,8 @@
 use std::path::{Path, PathBuf};
 
 use nezha_api::v1::StatusResponse;
-use tonic::Code;
 
 use crate::corruption::{Spot, find, log_files};
-use crate::harness::client::assert_refused;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::collection;
 use crate::harness::random::{seed, value_of};
@@ -66,19 +64,12 @@ fn named(status: &StatusResponse) -> Vec<String> {
     named
 }
 
-/// Asserts that `node` serves every key except the corrupt ones, and that their errors contain file and offset.
-async fn assert_serves_all_but(cluster: &Cluster, node: usize, seed: u64, corrupt: &[(usize, &Spot)]) {
+/// Asserts that `node` serves every key. It reads corrupt records from other members.
+async fn assert_serves_all(cluster: &Cluster, node: usize, seed: u64) {
     let conn = cluster.nodes[node].conn();
     for n in 0..KEYS {
         let got = conn.get_stale(key(n)).await;
-        match corrupt.iter().find(|(bad, _)| *bad == n) {
-            None => assert!(got.unwrap().value == value(seed, n), "{} differs", key(n)),
-            Some((_, spot)) => {
-                let error = assert_refused(got, Code::DataLoss, "DATA_CORRUPT");
-                assert!(error.message.contains(&name_of(&spot.file)), "{}", error.message);
-                assert!(error.message.contains("offset"), "{}", error.message);
-            }
-        }
+        assert!(got.unwrap().value == value(seed, n), "{} differs", key(n));
     }
 }
 
@@ -132,8 +123,7 @@ fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
             "gc has not reported the corrupt log segment: {met:?}"
         );
 
-        let bad = [(3, &sorted), (120, &logged)];
-        assert_serves_all_but(&cluster, at, seed, &bad).await;
+        assert_serves_all(&cluster, at, seed).await;
         let status = cluster.status(at).await;
         assert_eq!(named(&status), files);
         for corrupt in &status.corrupt_files {
@@ -154,12 +144,13 @@ fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
             .filter(|pin| pin.reason == "corruption")
             .count();
         assert_eq!(pinned, 2, "{:?}", status.pins);
-        assert_serves_all_but(&cluster, at, seed, &bad).await;
+        assert_serves_all(&cluster, at, seed).await;
 
-        // After a restart the node may not know about the corruption yet. It detects it at the latest when a snapshot
+        // Without its marks, the node does not know about the corruption. It detects it at the latest when a snapshot
         // is requested from it as the leader. It must then transfer leadership to a member that can send the snapshot,
         // instead of retrying until its term ends.
         cluster.nodes[at].stop();
+        std::fs::remove_file(cluster.nodes[at].dir.join("store-1/MARKS")).unwrap();
         cluster.nodes[at].start();
         cluster.wait_caught_up().await;
         let healthy = cluster.leader().await;
@@ -209,7 +200,7 @@ fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
         let (code, output) = check_replicas(&cluster, &[]);
         assert_eq!(code, 0, "{output}");
         for i in cluster.started() {
-            assert_serves_all_but(&cluster, i, seed, &[]).await;
+            assert_serves_all(&cluster, i, seed).await;
         }
 
         // `kvd check` must report these two files of the corrupt member as corrupt, and no other file.

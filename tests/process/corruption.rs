@@ -76,6 +76,8 @@ pub enum Conduct {
     RefusedToOpen,
     /// The node started, and the read returned DATA_LOSS.
     RefusedToServe,
+    /// The node reported the file, and returned the value of another member.
+    PassedOn,
     /// The node returned bytes that no client wrote.
     ServedWrongBytes,
 }
@@ -98,7 +100,12 @@ pub async fn conduct(cluster: &mut Cluster, at: usize, key: &str, right: &[u8], 
         }
         match conn.get_stale(key).await {
             Ok(got) if got.found && got.value == right => {
-                panic!("{key} is unchanged: the test did not flip a bit of it")
+                let corrupt = cluster.status(at).await.corrupt_files;
+                let is_named = corrupt
+                    .iter()
+                    .any(|corrupt| spot.file == Path::new(&corrupt.file));
+                assert!(is_named, "the test did not flip a bit of {key}: {corrupt:?}");
+                return Conduct::PassedOn;
             }
             Ok(got) if got.found => return Conduct::ServedWrongBytes,
             Err(status) if status.code() == Code::DataLoss => {

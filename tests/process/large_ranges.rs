@@ -358,7 +358,7 @@ fn a_slow_client_receives_its_response_and_delays_no_other_call() {
 
 /// Regression: a follower failed each large range with a corrupt value, although the leader had the value.
 #[test]
-fn a_follower_with_a_corrupt_file_forwards_large_ranges() {
+fn a_follower_with_a_corrupt_file_serves_large_ranges() {
     let cluster = Cluster::serving_steadily(3);
     block_on(async {
         let leader = cluster.leader().await;
@@ -372,14 +372,9 @@ fn a_follower_with_a_corrupt_file_forwards_large_ranges() {
         );
         spot.unwrap().flip();
         let mut client = client(&cluster.nodes[follower].conn());
-        let error = client.range(all_keys()).await.map(drop).unwrap_err();
-        assert_eq!(error.code(), Code::DataLoss, "{error}");
-        assert!(error.message().contains("offset"), "{error}");
         let range = client.range(all_keys()).await.unwrap().into_inner();
         assert!(range.kvs.len() == 500 && range.kvs[50].value == value(50, 100_000));
-        let twice = txn_of(vec![Operation::RequestRange(all_keys()); 2]);
-        let error = client.txn(twice).await.map(drop).unwrap_err();
-        assert_eq!(error.code(), Code::Unavailable, "{error}");
+        assert_eq!(cluster.status(follower).await.corrupt_files.len(), 1);
     });
 }
 

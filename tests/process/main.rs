@@ -34,6 +34,7 @@ mod large_ranges;
 mod large_values;
 mod last_write;
 mod local;
+mod marks;
 mod members;
 mod monitoring;
 mod older_copy;

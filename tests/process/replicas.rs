@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::ledger::Ledger;
 use crate::harness::load::Load;
-use crate::harness::process::{planted_kvd, program, run};
+use crate::harness::process::{program, run};
 use crate::harness::{block_on, eventually, random};
 
 /// Timeout of the check. It only matters for a failing test.
@@ -69,48 +69,4 @@ fn replicas_are_equal_while_they_are_written_to() {
         assert_eq!(code, 0, "{output}");
     });
     cluster.kill_and_check();
-}
-
-/// Members continuously compare themselves with the leader. With the planted bug, a snapshot lacks its last keys.
-#[test]
-fn members_detect_a_difference_in_the_background() {
-    let mut cluster = Cluster::new(1);
-    cluster.nodes[0].program = planted_kvd();
-    cluster.nodes[0].env = vec![("NEZHA_PLANTED_BUG".into(), "snapshot-misses-last".into())];
-    cluster.start_all();
-    block_on(async {
-        cluster.wait_serving().await;
-        let conn = cluster.nodes[0].conn();
-        conn.put_surely("replicas/lost", "value").await;
-        conn.purge(0).await.unwrap();
-        let at = cluster.describe_joiner();
-        let node = &cluster.nodes[at];
-        conn.add_member(&node.name, &node.peer, &node.client)
-            .await
-            .unwrap();
-        cluster.nodes[at].start();
-        cluster.wait_node_serving(at).await;
-        let joined = cluster.nodes[at].conn();
-        let got = eventually("a stale read", SERVING_PATIENCE, || async {
-            joined.get_stale("replicas/lost").await.map_err(|s| s.to_string())
-        });
-        assert!(!got.await.found, "the planted bug must lose the key");
-        let found = eventually("the difference", SERVING_PATIENCE, || async {
-            let status = joined.status().await.map_err(|s| s.to_string())?;
-            if status.inconsistency.is_empty() {
-                Err("no difference".to_owned())
-            } else {
-                Ok(status.inconsistency)
-            }
-        })
-        .await;
-        assert!(found.contains("keys differ from leader n1"), "{found}");
-    });
-    let (code, out, _) = run(
-        &program("kvctl"),
-        &["--endpoints", &cluster.nodes[0].client, "status"],
-        CHECK_PATIENCE,
-    );
-    assert_eq!(code, 9, "{out}");
-    assert!(out.contains("keys differ"), "{out}");
 }

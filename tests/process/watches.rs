@@ -23,11 +23,15 @@ use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::{block_on, eventually};
 
 /// A stream with one watch, whose client has closed its side.
-struct WatchStream(Streaming<WatchResponse>);
+pub struct WatchStream(Streaming<WatchResponse>);
 
 impl WatchStream {
     /// Watches all keys that start with `k`, and waits for `created`.
-    async fn open(conn: &Conn, create: WatchCreateRequest, requires_leader: bool) -> Result<Self, Status> {
+    pub async fn open(
+        conn: &Conn,
+        create: WatchCreateRequest,
+        requires_leader: bool,
+    ) -> Result<Self, Status> {
         let create = WatchCreateRequest {
             key: "k".into(),
             range_end: "l".into(),
@@ -52,7 +56,7 @@ impl WatchStream {
             .unwrap()
     }
 
-    async fn next(&mut self) -> Result<WatchResponse, Status> {
+    pub async fn next(&mut self) -> Result<WatchResponse, Status> {
         let message = tokio::time::timeout(SERVING_PATIENCE, self.0.message());
         Ok(message
             .await

@@ -85,7 +85,7 @@ fn the_first_key_that_differs_is_named() {
     let words = output.words();
     assert_eq!(
         words[0],
-        "The replicas are inconsistent: their keys and values differ."
+        "The replicas are inconsistent: their keys and values differ, and no majority shows which are correct. Keep all data directories."
     );
     assert_eq!(results(&words), ["differs", "differs"]);
     assert_eq!(

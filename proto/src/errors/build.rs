@@ -95,6 +95,13 @@ pub fn not_ready(node: &str, progress: &str) -> Status {
     transient(Reason::NotReady, node, text, false, Some(LIFECYCLE_RETRY_DELAY))
 }
 
+/// A majority of the members has other keys than this member; nothing was read or proposed.
+pub fn in_minority(node: &str) -> Status {
+    let text =
+        format!("{node} serves no reads: its keys differ from those of the majority; use another member");
+    transient(Reason::NotReady, node, text, false, Some(LIFECYCLE_RETRY_DELAY))
+}
+
 /// The member is shutting down; nothing was proposed.
 pub fn stopping(node: &str) -> Status {
     let text = format!("{node} is shutting down; retry at another member");
@@ -209,7 +216,7 @@ pub fn data_corrupt(node: &str, file: &str, offset: u64, reason: &str) -> Status
     metadata.insert(field::OFFSET.into(), offset.to_string());
     let text = format!(
         "{node}: {file} is corrupt at offset {offset}: {reason}; \
-         read the value from another member with --consistency stale, then replace this member"
+         run `kvctl status`, and see docs/recovery.md"
     );
     Status::with_error_details(
         Reason::DataCorrupt.code(),

@@ -14,7 +14,7 @@ pub enum Reason {
     OutcomeUnknown,
     /// The deadline passed before the command was proposed or the read was confirmed.
     TimedOut,
-    /// The member is still replaying its Raft log after a start.
+    /// The member is still replaying its Raft log after a start, or its keys differ from those of the majority.
     NotReady,
     /// The member is shutting down. Not proposed.
     Stopping,

@@ -161,6 +161,20 @@ impl NetworkFactory {
         self.identify(target, &addr).await.unwrap_or_default()
     }
 
+    /// Requests a value record from a member; `None` after any error.
+    pub(in crate::raft) async fn read_record(
+        &self,
+        target: NodeId,
+        node: &MemberAddrs,
+        request: peer::ReadRecordRequest,
+    ) -> Option<bytes::Bytes> {
+        // A large record must not delay heartbeats or log entries.
+        let client = self.client(target, node, ConnectionClass::Snapshot);
+        let mut rpc = client.rpc(client.class).ok()?;
+        let response = rpc.read_record(client.request(request)).await.ok()?;
+        Some(response.into_inner().record)
+    }
+
     async fn identify(&self, target: NodeId, addr: &str) -> Option<peer::IdentifyResponse> {
         let mut client = PeerServiceClient::new(self.channel(addr, ConnectionClass::Control).ok()?);
         let response = tokio::time::timeout(PROBE_TIMEOUT, client.identify(peer::IdentifyRequest::default()));

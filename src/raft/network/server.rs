@@ -202,6 +202,7 @@ impl PeerService for PeerServer {
         if is_member && known_incarnation == caller.incarnation && are_addrs {
             identity.set_advertised_addrs(caller.node_id, &caller.peer_addr, &caller.client_addr);
         }
+        let marks = self.running.get().map(|running| running.store.marks());
         Ok(Response::new(peer::IdentifyResponse {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
@@ -216,6 +217,8 @@ impl PeerService for PeerServer {
             available_bytes: self
                 .running()
                 .map_or(0, |running| running.store.available_bytes.load(Ordering::Relaxed)),
+            is_corrupt: marks.as_ref().is_some_and(|marks| marks.is_corrupt()),
+            is_minority: marks.is_some_and(|marks| marks.is_minority()),
             lost_log: identity.has_lost_log(caller.node_id),
             ..peer::IdentifyResponse::default()
         }))
@@ -351,6 +354,19 @@ impl PeerService for PeerServer {
         Ok(self
             .identity
             .respond(from, peer::TransferLeaderResponse { accepted }))
+    }
+
+    async fn read_record(
+        &self,
+        request: Request<peer::ReadRecordRequest>,
+    ) -> Result<Response<peer::ReadRecordResponse>, Status> {
+        let from = self.identity.check(request.metadata())?;
+        let (super_version, wanted) = (self.running()?.store.super_version(), request.into_inner());
+        let find = move || super_version.find_record(&wanted.key, wanted.log_index, wanted.mod_revision);
+        let Ok(Ok(Some(record))) = self.identity.executor.spawn_blocking(find).await else {
+            return Err(Status::not_found("this member has no intact copy of the record"));
+        };
+        Ok(self.identity.respond(from, peer::ReadRecordResponse { record }))
     }
 
     async fn install_snapshot(

@@ -174,7 +174,7 @@ fn read_chunks(
     let mut reader = ChunkReader {
         executor,
         chunks,
-        values: ValueReader::new(Arc::clone(super_version)),
+        values: ValueReader::local(Arc::clone(super_version)),
         changes: VecDeque::new(),
         items: Vec::new(),
         bytes: 0,
@@ -182,7 +182,7 @@ fn read_chunks(
     let read = super_version
         .index()
         .with_view(|view| match state_tx.send(view.state().clone()) {
-            Ok(()) => reader.read_all(view),
+            Ok(()) => check_no_difference(super_version).and_then(|()| reader.read_all(view)),
             Err(_) => Ok(ControlFlow::Break(())),
         });
     let last = match read.map_err(StoreError::from).flatten() {
@@ -198,6 +198,16 @@ fn read_chunks(
         Ok(_) => Ok(std::mem::take(&mut reader.items)),
     };
     let _ = reader.send(last);
+}
+
+/// Fails if the keys may be wrong. Their copy could replace correct keys, and then outvote the last correct member.
+fn check_no_difference(super_version: &SuperVersion) -> Result<(), StoreError> {
+    let difference = super_version.marks().difference();
+    difference.map_or(Ok(()), |found| {
+        Err(StoreError::InvalidSnapshot {
+            reason: found.description,
+        })
+    })
 }
 
 fn lease_item(id: i64, lease: &Lease) -> peer::SnapshotItem {

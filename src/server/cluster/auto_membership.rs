@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 use tonic::{Request, Status};
 
 use super::planted_bugs::{Bug, planted};
-use super::{ClusterHandler, check_node, member_client};
+use super::{ClusterHandler, check_node};
 use crate::bootstrap;
 use crate::cluster_size::ClusterSize;
 use crate::config::Config;
@@ -26,6 +26,7 @@ use crate::raft::{MemberAddrs, MemberInfo, RaftHandle, ServerState};
 use crate::server::admission::{Admitted, Reply};
 use crate::server::call_context::CallContext;
 use crate::server::maintenance::MaintenanceHandler;
+use crate::server::member_client;
 
 /// Interval at which the leader looks for learners to promote and for surplus members.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -82,6 +83,14 @@ impl AutoMembership {
         };
         let refused = |reason: String| errors::invalid_state(&node.name, &reason, None);
         self.check_cluster(&request).map_err(refused)?;
+        // The node would delete its old data, which may be the correct copy.
+        if let Some(difference) = self.cluster.node.store.marks().difference() {
+            let leader = &self.cluster.node.name;
+            return Err(refused(format!(
+                "no node joins while the leader {leader} reports: {}",
+                difference.description
+            )));
+        }
         let _changing = self.lock(&call).await?;
         let members = self.cluster.agreed_members(&call).await?;
         let (lost, others): (Vec<_>, Vec<_>) = members.iter().partition(|m| m.node.name == node.name);
@@ -207,7 +216,7 @@ impl AutoMembership {
                      {name}; if its data is lost too, run `kvctl member remove {name}`"
                 )
             })?;
-            if status.corrupt_files.is_empty() && status.inconsistency.is_empty() {
+            if is_unmarked(&status) {
                 return Ok(());
             }
             Err(format!(
@@ -273,7 +282,12 @@ impl AutoMembership {
         }
         // Promotions come first: the size may be unknown, and a removal may need the new voter.
         for learner in metrics.members.iter().filter(|member| !member.voter) {
-            if metrics.has_caught_up(learner) && self.status(learner).await.is_ok() {
+            if metrics.has_caught_up(learner)
+                && self
+                    .status(learner)
+                    .await
+                    .is_ok_and(|status| is_unmarked(&status))
+            {
                 return self.cluster.promote(learner, &call).await;
             }
         }
@@ -345,6 +359,10 @@ impl AutoMembership {
         }
         result.map(drop)
     }
+}
+
+fn is_unmarked(status: &StatusResponse) -> bool {
+    status.corrupt_files.is_empty() && status.inconsistency.is_empty()
 }
 
 /// Checks that no other member is being added or replaced.

@@ -1,5 +1,5 @@
-//! Transfers leadership away from a leader whose disk is almost full or whose files are corrupt, because it rejects
-//! writes, or cannot serve all reads and send snapshots.
+//! Transfers leadership away from a leader whose keys differ from those of the majority, whose files are corrupt, or whose disk is
+//! almost full. Such a leader serves no calls, cannot send snapshots, or rejects writes.
 //!
 //! The leader requests the state of the voters from their peer ports. If no voter is in a better state, it keeps
 //! leadership: otherwise leadership would move from one full disk to the next.
@@ -12,9 +12,9 @@ use nezha_api::v1::{GcSpace, GcStatusRequest, StatusRequest};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use super::member_client;
 use crate::gc::WriteController;
 use crate::raft::MemberInfo;
+use crate::server::member_client;
 use crate::server::node_state::NodeState;
 
 /// Interval between checks of this node.
@@ -31,6 +31,7 @@ const LAG_MAX: u64 = 1000;
 /// Why the leader must transfer leadership.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TransferReason {
+    Minority,
     Corruption,
     DiskFull,
 }
@@ -70,14 +71,17 @@ impl Leadership {
                 continue;
             }
             full_since = None;
-            if !self.transfer(why).await {
+            if !self.transfer(why).await && why != TransferReason::Minority {
                 sleep(RETRY_DELAY).await;
             }
         }
     }
 
     fn transfer_reason(&self) -> Option<TransferReason> {
-        if self.node.store.corruption().is_found() {
+        if self.node.store.is_minority() {
+            return Some(TransferReason::Minority);
+        }
+        if self.node.store.marks().is_corrupt() {
             return Some(TransferReason::Corruption);
         }
         let full = self.write_controller.space().disk.low;
@@ -118,6 +122,7 @@ impl Leadership {
             match self.node.raft.transfer_leader(Some(voter.id)).await {
                 Ok(_) => {
                     let reason = match why {
+                        TransferReason::Minority => "keys differ from the majority",
                         TransferReason::Corruption => "corrupt files",
                         TransferReason::DiskFull => "disk almost full",
                     };
@@ -127,10 +132,11 @@ impl Leadership {
                 Err(error) => tracing::warn!(%error, to = name, "leadership transfer failed"),
             }
         }
-        false
+        // A full disk or a corrupt file is better than wrong keys.
+        why == TransferReason::Minority && self.node.raft.transfer_leader(None).await.is_ok()
     }
 
-    /// Returns whether `member` accepts writes and has no corrupt files.
+    /// Returns whether `member` accepts writes and has no corrupt files. A transfer also refuses a member in the minority.
     async fn can_lead(&self, member: &MemberInfo) -> Result<bool, String> {
         let mut member = member_client::connect(&self.dialer, &self.node.raft, member).await?;
         let refused = |status: Status| status.message().to_owned();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_api::errors;
-use nezha_api::v1::{HashRequest, HashResponse, ScanRequest};
+use nezha_api::v1::{Agreement, HashRequest, HashResponse, ScanRequest};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
@@ -81,7 +81,13 @@ impl Hasher {
             HashError::Canceled => errors::timed_out(&node.name, "the rest of the range"),
             HashError::Store(error) => node.store_error(&error),
         })?;
+        let agreement = match node.store.marks().difference() {
+            Some(found) if found.is_minority => Agreement::Minority,
+            Some(_) => Agreement::Disputed,
+            None => Agreement::Unspecified,
+        };
         Ok(HashResponse {
+            agreement: agreement.into(),
             header: Some(node.header(hashed.revision)),
             name: node.name.clone(),
             applied_index: hashed.applied_index,

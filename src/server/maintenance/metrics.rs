@@ -206,12 +206,17 @@ impl MaintenanceHandler {
         to.gauge(
             "nezha_corrupt_files",
             "Number of files with corrupt records.",
-            store.corruption().list().len() as u64,
+            store.marks().corrupt_files().len() as u64,
         );
         to.gauge(
             "nezha_replica_inconsistent",
-            "Whether the keys of this member differ from those of the leader.",
-            !self.replicas.inconsistency().is_empty(),
+            "Whether the keys of this member differ from those of another member that may be correct.",
+            store.marks().difference().is_some(),
+        );
+        to.gauge(
+            "nezha_replica_in_minority",
+            "Whether the keys of this member differ from those of the majority.",
+            store.is_minority(),
         );
         Ok(())
     }

@@ -7,6 +7,7 @@ mod replica_check;
 use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 
+use nezha_api::client::Dialer;
 use nezha_api::errors;
 use nezha_api::etcd::{AlarmMember, AlarmType};
 use nezha_api::v1::maintenance_service_server::MaintenanceService;
@@ -31,7 +32,7 @@ use crate::server::refusal::CORRUPT_ALARM;
 use crate::storage;
 
 pub use hash::Hasher;
-pub use replica_check::ReplicaCheck;
+use replica_check::ReplicaCheck;
 
 /// Timeout of the check whether the cluster serves reads and writes.
 const SERVICE_WAIT: Duration = Duration::from_secs(2);
@@ -48,8 +49,6 @@ pub struct MaintenanceHandler {
     gc: Arc<GcWorker>,
     forwarder: Arc<Forwarder>,
     pub(super) hasher: Hasher,
-    /// Compares this member with the leader while [`ReplicaCheck::run`] runs.
-    pub replicas: Arc<ReplicaCheck>,
     /// Version of the program.
     version: Arc<str>,
     started: StdInstant,
@@ -65,11 +64,6 @@ impl MaintenanceHandler {
         forwarder: Arc<Forwarder>,
     ) -> Self {
         Self {
-            replicas: Arc::new(ReplicaCheck::new(
-                kv.node.clone(),
-                forwarder.clone(),
-                hasher.clone(),
-            )),
             node: kv.node.clone(),
             kv,
             gc,
@@ -78,6 +72,11 @@ impl MaintenanceHandler {
             version: version.into(),
             started: StdInstant::now(),
         }
+    }
+
+    /// Compares this member with the others until the node stops. `dialer` connects to peer ports.
+    pub async fn check_replicas(self, dialer: Dialer) {
+        ReplicaCheck::new(self.node, self.hasher, dialer).run().await;
     }
 
     /// Checks whether this member serves requests. Takes at most two seconds.
@@ -113,10 +112,15 @@ impl MaintenanceHandler {
     /// Describes the corruption that this member has found. Monitoring needs no client certificate, so the text contains neither keys
     /// nor files.
     pub fn corruption(&self) -> Option<&'static str> {
-        if self.node.store.corruption().is_found() {
+        let marks = self.node.store.marks();
+        if marks.is_minority() {
+            Some("keys differ from those of the majority, see `kvctl status`")
+        } else if marks.difference().is_some() {
+            Some(
+                "the members have different keys, and no majority shows which are correct, see `kvctl status`",
+            )
+        } else if marks.is_corrupt() {
             Some("a file has corrupt records, see `kvctl status`")
-        } else if !self.replicas.inconsistency().is_empty() {
-            Some("keys differ from those of the leader, see `kvctl status`")
         } else {
             let state = self.node.store.index().state();
             state.has_alarm(AlarmType::Corrupt).then_some(CORRUPT_ALARM)
@@ -125,7 +129,8 @@ impl MaintenanceHandler {
 
     /// Adds an alarm for each problem that this member has now. These alarms are not replicated.
     pub fn add_local_alarms(&self, alarms: &mut Vec<AlarmMember>) {
-        let is_corrupt = self.node.store.corruption().is_found() || !self.replicas.inconsistency().is_empty();
+        let marks = self.node.store.marks();
+        let is_corrupt = marks.is_corrupt() || marks.difference().is_some();
         for (alarm, is_active) in [
             (AlarmType::Nospace, self.kv.lacks_space()),
             (AlarmType::Corrupt, is_corrupt),
@@ -356,8 +361,8 @@ impl MaintenanceService for MaintenanceHandler {
             disk_free_bytes,
             corrupt_files: node
                 .store
-                .corruption()
-                .list()
+                .marks()
+                .corrupt_files()
                 .into_iter()
                 .map(corrupt_file)
                 .collect(),
@@ -367,7 +372,11 @@ impl MaintenanceService for MaintenanceHandler {
             read_error: service.read_error,
             write_error: service.write_error,
             slow_commit: service.slow_commit,
-            inconsistency: self.replicas.inconsistency(),
+            inconsistency: node
+                .store
+                .marks()
+                .difference()
+                .map_or_else(String::new, |found| found.description),
             index_cache_bytes: cache.capacity_bytes,
             index_cache_used_bytes: cache.used_bytes,
             index_reads: cache.reads,

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use nezha_api::errors::{ApiError, Reason};
 use nezha_api::etcd::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use prost::Message;
 use tonic::{Response, Status};
@@ -11,7 +10,7 @@ use super::grpc_call::{UnaryResponse, streamed_response};
 use crate::server::Services;
 use crate::server::admission::Reply;
 use crate::server::call_context::CallContext;
-use crate::server::forward::{Access, Route};
+use crate::server::forward::Access;
 use crate::server::txn::{self, ResponseType};
 
 /// Serves a range.
@@ -55,25 +54,19 @@ where
     A: Message + Default + 'static,
     F: Future<Output = Reply<A>>,
 {
-    let (node, forwarder) = (&services.kv.node, &services.forwarder);
+    let forwarder = &services.forwarder;
     let Some((read, response_type)) = read.filter(|_| !call.forwarded) else {
         return Ok(forwarder
             .serve(access, request, call, handler)
             .await?
             .into_response());
     };
-    // A follower with corrupt files uses the values of the leader, or makes the client try another member.
-    let is_corrupt_follower =
-        node.store.corruption().is_found() && matches!(forwarder.route(access, &call), Ok(Route::Forward(_)));
     let mut routed_call = call.clone();
-    routed_call.may_stream = !is_corrupt_follower;
+    routed_call.may_stream = true;
     let status = match forwarder.serve(access, request, routed_call, handler).await {
         Ok(response) => return Ok(response.into_response()),
         Err(status) => status,
     };
-    if is_corrupt_follower && ApiError::from_status(&status).reason == Some(Reason::LimitExceeded) {
-        return Err(node.not_leader());
-    }
     let log_index = txn::streamed_log_index(&status).ok_or(status)?;
     // Boxed, so that the future of other calls stays small.
     let body = Box::pin(services.txn.clone().stream(read, response_type, log_index, call));

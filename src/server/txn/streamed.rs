@@ -79,6 +79,7 @@ impl TxnHandler {
         mut call: CallContext,
     ) -> Result<Body, Status> {
         let (node, until) = (&self.node, self.kv.admission_deadline(&call));
+        node.check_not_minority()?;
         match timeout_at(until, node.raft.wait_applied(log_index)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(errors::stopping(&node.name)),

@@ -104,6 +104,7 @@ impl WatchHandler {
         let node = &self.node;
         // Go's client retries after this error, but not after NO_LEADER.
         node.check_local_read()?;
+        node.check_not_minority()?;
         if call.requires_leader && (*self.is_leaderless.borrow() || node.leader_info().leader.is_none()) {
             return Err(self.no_leader());
         }
@@ -128,12 +129,13 @@ impl WatchHandler {
         Ok((Watcher::new(node.raft.watch_hub().clone(), group).await, slot))
     }
 
-    /// Waits until a call must end, and returns its error: this member is stopping, or has lost the leader that the call requires.
+    /// Waits until a call must end, and returns its error: this member is stopping, is in the minority, or has lost the leader that the call requires.
     pub(super) async fn interrupted(&self, call: &CallContext) -> Status {
         let leaderless = async { drop(self.is_leaderless.subscribe().wait_for(|is_lost| *is_lost).await) };
         tokio::select! {
             biased;
             () = self.node.wait_stopping() => errors::stopping(&self.node.name),
+            () = self.node.store.wait_minority() => errors::in_minority(&self.node.name),
             () = leaderless, if call.requires_leader => self.no_leader(),
         }
     }

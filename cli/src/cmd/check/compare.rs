@@ -21,6 +21,7 @@ pub struct Replica {
     pub id: u64,
     pub name: String,
     pub endpoint: String,
+    pub voter: bool,
 }
 
 pub type HashResult = Result<HashResponse, ClientError>;
@@ -163,6 +164,7 @@ pub async fn members(client: &Client, endpoints: &[String]) -> Result<Vec<Replic
         Replica {
             id: member.id,
             name: member.name.clone(),
+            voter: member.voter,
             endpoint: responded
                 .map_or(&member.client_endpoint, |(endpoint, ..)| endpoint)
                 .clone(),

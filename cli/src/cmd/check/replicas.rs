@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use clap::Args;
 use nezha_api::client::ClientError;
+use nezha_api::replicas::majority_hash;
 use nezha_api::v1::{HashRequest, HashResponse};
 use serde::Serialize;
 use tonic::Code;
@@ -28,7 +29,7 @@ histories differ.
 Exits with 0 if all replicas are equal, 9 if two are inconsistent, 8 if a member has corrupt values
 and the others are equal, 10 if a member does not respond or has no common log index, 3, 4 or 5 if
 the list of members is unavailable.
-RESULT: equal; majority or differs; corrupt; unavailable.
+RESULT: equal; majority or differs (all differ without a majority of all voters); corrupt; unavailable.
 JSON keys: result (equal, inconsistent, inconclusive), summary, keys_only, replicas (id, name,
 endpoint, result, applied_index, keys, bytes, hash, error), first_difference (null, or key,
 key_encoding, present_on, missing_on). jsonl prints one replica per line.";
@@ -158,11 +159,10 @@ impl ReplicasReport {
         }
     }
 
-    /// Returns the hash of more than half of the available replicas.
     fn majority(&self) -> Option<&[u8]> {
-        let hashes: Vec<&[u8]> = self.hashes().map(|hash| &hash.hash[..]).collect();
-        let count = |hash: &[u8]| hashes.iter().filter(|other| **other == hash).count();
-        hashes.iter().copied().find(|hash| count(hash) * 2 > hashes.len())
+        let members = self.replicas.iter();
+        let hash = majority_hash(members.map(|(replica, result)| (replica.voter, result.as_ref().ok())));
+        hash.map(|hash| &hash[..])
     }
 
     fn hashes(&self) -> impl Iterator<Item = &HashResponse> {
@@ -216,7 +216,9 @@ impl ReplicasReport {
                     let others = self.names(|result| result.as_ref().is_ok_and(|hash| hash.hash != majority));
                     format!("The replicas are inconsistent: {data} of {others} differ from the majority.")
                 }
-                None => format!("The replicas are inconsistent: their {data} differ."),
+                None => format!(
+                    "The replicas are inconsistent: their {data} differ, and no majority shows which are correct. Keep all data directories."
+                ),
             },
         }
     }

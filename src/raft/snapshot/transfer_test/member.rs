@@ -274,6 +274,13 @@ impl PeerService for SnapshotOnlyService {
         unimplemented()
     }
 
+    async fn read_record(
+        &self,
+        _: Request<peer::ReadRecordRequest>,
+    ) -> Result<Response<peer::ReadRecordResponse>, Status> {
+        unimplemented()
+    }
+
     async fn install_snapshot(
         &self,
         request: Request<Streaming<peer::SnapshotPart>>,

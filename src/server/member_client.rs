@@ -10,7 +10,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::raft::{MemberInfo, RaftHandle};
 
 /// Connects to `member`. Another node at its address rejects the calls. Errors: why the connection failed.
-pub(super) async fn connect(
+pub async fn connect(
     dialer: &Dialer,
     raft: &RaftHandle,
     member: &MemberInfo,

@@ -1,0 +1,217 @@
+//! Goal: the majority decides which replica is wrong. A member that differs or has a corrupt record stays marked until the cause is
+//! gone, does not lead, and returns no wrong data. Without a majority, all members are reported.
+//! Method: a planted bug makes a snapshot lose its keys, and the test flips bits in values.
+
+use nezha_api::etcd::kv_client::KvClient;
+use nezha_api::etcd::{CompactionRequest, RangeRequest, WatchCreateRequest};
+use nezha_api::v1::{Consistency, ScanRequest, StatusResponse};
+use tonic::Code;
+
+use crate::corruption::{self, find, log_files};
+use crate::harness::client::assert_refused;
+use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
+use crate::harness::process::{planted_kvd, program, run};
+use crate::harness::random::seed;
+use crate::harness::{block_on, eventually};
+use crate::watches::WatchStream;
+
+/// Starts a member with the key `k`. Its snapshots lack this key.
+async fn start_with_planted_bug() -> Cluster {
+    let mut cluster = Cluster::new(1);
+    cluster.nodes[0].program = planted_kvd();
+    cluster.nodes[0].env = vec![("NEZHA_PLANTED_BUG".into(), "snapshot-misses-last".into())];
+    cluster.start_all();
+    cluster.wait_serving().await;
+    cluster.nodes[0].conn().put_surely("k", "value").await;
+    cluster
+}
+
+/// Adds a voter. It receives a snapshot if the first member has purged its log.
+async fn add_voter(cluster: &mut Cluster) {
+    let at = cluster.describe_joiner();
+    let (conn, node) = (cluster.nodes[0].conn(), &mut cluster.nodes[at]);
+    conn.add_member(&node.name, &node.peer, &node.client)
+        .await
+        .unwrap();
+    node.start();
+    eventually("a promotion", SERVING_PATIENCE, || async {
+        conn.promote(&node.name).await.map_err(|s| s.to_string())
+    })
+    .await;
+}
+
+async fn wait_status(cluster: &Cluster, at: usize, is_done: impl Fn(&StatusResponse) -> bool) {
+    eventually("the marks to change", SERVING_PATIENCE, || async {
+        let status = cluster.status(at).await;
+        is_done(&status).then_some(()).ok_or(format!("{status:?}"))
+    })
+    .await;
+}
+
+async fn assert_no_transfer(cluster: &Cluster, to: usize, why: &str) {
+    let leader = cluster.nodes[cluster.leader().await].conn();
+    let transferred = leader.transfer_leader(&cluster.nodes[to].name).await;
+    let error = assert_refused(transferred, Code::FailedPrecondition, "INVALID_STATE");
+    assert!(error.message.contains(why), "{}", error.message);
+}
+
+/// Regression: the wrong member cleared its mark as the leader, and the correct members were reported.
+#[test]
+fn a_member_in_the_minority_neither_leads_nor_serves_reads() {
+    block_on(async {
+        let mut cluster = start_with_planted_bug().await;
+        add_voter(&mut cluster).await;
+        cluster.nodes[0].conn().purge(0).await.unwrap();
+        add_voter(&mut cluster).await;
+        let wrong = cluster.nodes[2].conn();
+        let watch = async || WatchStream::open(&wrong, WatchCreateRequest::default(), false).await;
+        // On a slow machine, the member may be marked already.
+        let ended = async { watch().await?.next().await }.await.unwrap_err();
+        assert!(
+            ended.message().contains("differ from those of the majority"),
+            "{ended}"
+        );
+        assert_no_transfer(&cluster, 2, "other keys than the majority").await;
+        cluster.wait_node_serving(2).await;
+        assert_eq!(wrong.get("k").await.unwrap().value, "value", "from the leader");
+
+        // The mark does not depend on the majority that has set it.
+        cluster.nodes[1].kill();
+        cluster.nodes[2].kill();
+        cluster.nodes[2].start();
+        let marked = cluster.status(2).await.inconsistency;
+        assert!(
+            marked.contains("n1, n2") && marked.contains("replace this member"),
+            "{marked}"
+        );
+        cluster.wait_node_serving(2).await;
+        let scan = ScanRequest {
+            consistency: Consistency::Stale.into(),
+            ..ScanRequest::default()
+        };
+        let range = RangeRequest {
+            key: "k".into(),
+            serializable: true,
+            ..RangeRequest::default()
+        };
+        for read in [
+            wrong.get_stale("k").await.map(drop),
+            wrong.scan(scan).await.map(drop),
+            KvClient::new(wrong.channel()).range(range).await.map(drop),
+            watch().await.map(drop),
+        ] {
+            assert_eq!(read.unwrap_err().code(), Code::Unavailable);
+        }
+
+        // Only the wrong member has the last write, so only it can be elected. It hands over before it serves a read.
+        cluster.nodes[0].conn().put_surely("last", "write").await;
+        assert_eq!(cluster.status(0).await.inconsistency, "");
+        cluster.nodes[0].kill();
+        cluster.nodes[1].start();
+        let got = eventually("a linearizable read", SERVING_PATIENCE, || async {
+            wrong.get("k").await.map_err(|s| s.to_string())
+        });
+        assert_eq!(got.await.value, "value");
+        assert_eq!(cluster.status(1).await.inconsistency, "");
+        assert_eq!(cluster.status(2).await.inconsistency, marked);
+
+        // A correct snapshot removes the cause.
+        cluster.nodes[0].env.clear();
+        cluster.nodes[0].start();
+        cluster.nodes[2].kill();
+        cluster.nodes[1].conn().put_surely("after", "write").await;
+        cluster.wait_caught_up().await;
+        for correct in &cluster.nodes[..2] {
+            correct.conn().purge(0).await.unwrap();
+        }
+        cluster.nodes[2].start();
+        wait_status(&cluster, 2, |status| {
+            status.ready && status.inconsistency.is_empty()
+        })
+        .await;
+        assert_eq!(wrong.get_stale("k").await.unwrap().value, "value");
+    });
+}
+
+/// Regression: only the follower was reported, although the leader may be wrong.
+#[test]
+fn without_a_majority_all_members_are_reported() {
+    block_on(async {
+        let mut cluster = start_with_planted_bug().await;
+        cluster.nodes[0].conn().purge(0).await.unwrap();
+        add_voter(&mut cluster).await;
+        for at in 0..2 {
+            wait_status(&cluster, at, |status| {
+                status.inconsistency.contains("no majority")
+            })
+            .await;
+        }
+        let args = ["--endpoints", &cluster.nodes[0].client, "status"];
+        let (code, out, _) = run(&program("kvctl"), &args, SERVING_PATIENCE);
+        assert_eq!((code, out.matches("keep all data").count()), (9, 2), "{out}");
+        assert!(!out.contains("replace"), "{out}");
+        // An operator can read both copies, and choose one.
+        assert!(cluster.nodes[0].conn().get_stale("k").await.unwrap().found);
+        assert!(!cluster.nodes[1].conn().get_stale("k").await.unwrap().found);
+        cluster.nodes[0].conn().remove_member("n2").await.unwrap();
+        wait_status(&cluster, 0, |status| status.inconsistency.is_empty()).await;
+    });
+}
+
+/// Regression: a restart cleared the mark, and reads of the record failed although other members had it.
+#[test]
+fn a_corrupt_record_is_read_from_others_and_marked_until_it_is_overwritten() {
+    let seed = seed(
+        "a_corrupt_record_is_read_from_others_and_marked_until_it_is_overwritten",
+        1,
+    );
+    let mut cluster = corruption::filled(seed, |cluster| {
+        for node in &mut cluster.nodes {
+            node.extra
+                .extend(["--log-cache-bytes=1MiB", "--history=on"].map(String::from));
+        }
+    });
+    let key = corruption::key(0);
+    let value = corruption::value(seed, &key);
+    block_on(async {
+        let at = cluster.leader().await;
+        find(&log_files(&cluster.nodes[at].dir), &value).unwrap().flip();
+        let conn = cluster.nodes[at].conn();
+        assert!(conn.get(&key).await.unwrap().value == value);
+        eventually("another leader", SERVING_PATIENCE, || async {
+            (cluster.leader().await != at)
+                .then_some(())
+                .ok_or("the same".to_owned())
+        })
+        .await;
+
+        cluster.nodes[at].stop();
+        cluster.nodes[at].start();
+        assert_eq!(cluster.status(at).await.corrupt_files.len(), 1);
+        cluster.wait_serving().await;
+        assert_no_transfer(&cluster, at, "corrupt files").await;
+
+        // The history still has the record.
+        conn.put_surely(&key, "new").await;
+        cluster.wait_caught_up().await;
+        let stale = |revision| RangeRequest {
+            key: key.clone().into(),
+            serializable: true,
+            revision,
+            ..RangeRequest::default()
+        };
+        let mut etcd = KvClient::new(conn.channel());
+        let revision = etcd.range(stale(0)).await.unwrap().into_inner().kvs[0].mod_revision;
+        let past = etcd.range(stale(revision - 1)).await.unwrap().into_inner();
+        assert!(past.kvs[0].value == value);
+        assert_eq!(cluster.status(at).await.corrupt_files.len(), 1);
+
+        let revision = conn.put("other", "write").await.unwrap().header.unwrap().revision;
+        let compaction = CompactionRequest {
+            revision: revision.cast_signed(),
+            ..CompactionRequest::default()
+        };
+        etcd.compact(compaction).await.unwrap();
+        wait_status(&cluster, at, |status| status.corrupt_files.is_empty()).await;
+    });
+}
