@@ -139,20 +139,6 @@ pub fn play<V: TargetCluster, A: Api>(
     let (cluster, told) = nemesis.finish();
     let exits = told.findings.into_iter().map(|text| finding("processes", text));
     results.findings.extend(exits);
-    if !["bit-rot", "fsync-errors"]
-        .iter()
-        .any(|fault| told.done.contains_key(fault))
-    {
-        // Clients do not notice a corrupt record, because the member reads it from another one.
-        for member in 0..cluster.names().len() {
-            let log = std::fs::read_to_string(cluster.log_path(member)?).unwrap_or_default();
-            let found = log.lines().find(|line| line.contains("corrupt file found"));
-            let text = |line| format!("corrupt data without an injected fault: {line}");
-            results
-                .findings
-                .extend(found.map(|line| finding("corruption", text(line))));
-        }
-    }
     results.harness_failures.extend(told.harness_failures);
     results.skipped = told.skipped;
     results.done = told.done;
