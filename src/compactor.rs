@@ -268,7 +268,7 @@ mod tests {
             for _ in 0..100 {
                 let space = Space {
                     pressure: Some(measure(file_bytes, limit)),
-                    ..WriteController::new(0).space()
+                    ..WriteController::new(0, Arc::default()).space()
                 };
                 limit = lowest_limit(limit, &space);
             }

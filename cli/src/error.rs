@@ -232,7 +232,10 @@ mod tests {
     #[test]
     fn exit_codes_follow_the_table() {
         assert_eq!(refused(errors::value_too_large(2, 1)).exit(), Exit::Refused);
-        assert_eq!(refused(errors::no_space("n1", 1, 2)).exit(), Exit::NoSpace);
+        assert_eq!(
+            refused(errors::no_space("n1", 1, 2, "free space")).exit(),
+            Exit::NoSpace
+        );
         assert_eq!(
             refused(errors::data_corrupt("n1", "f", 1, "crc")).exit(),
             Exit::Corruption

@@ -96,7 +96,7 @@ pub struct Options {
     /// more]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub space_floor_bytes: Option<u64>,
-    /// Free disk space reserved for gc; below it, writes are rejected [default: 5% of the disk, at most 512MiB]
+    /// Free disk space reserved for gc; puts that would use it are rejected [default: 5% of the disk, at most 512MiB]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub disk_reserve_bytes: Option<u64>,
     /// Limit on the rate of gc in bytes per second, 0 for none; under load, gc slows down automatically [default: 0]

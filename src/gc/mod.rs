@@ -22,4 +22,4 @@ pub use rewrite::rewrite;
 pub use rewrite::{GcStep, RewriteStats};
 pub use status::{LevelStats, PinnedFile, RunningJob, Status};
 pub use worker::{GcSettings, GcWorker};
-pub use write_stall::{Space, WriteController, WriteKind, WriteStallCause, WriteStalls};
+pub use write_stall::{Space, WriteController, WriteStallCause, WriteStalls};

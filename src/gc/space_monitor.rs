@@ -11,8 +11,9 @@ use tokio::time::Instant;
 use super::catch_up_controller::{CatchUpController, CatchUpInputs};
 use super::rate_controller::{RateController, RateInputs, Sample, TICK};
 use super::worker::{GcWorker, JobError};
-use super::write_stall::{Disk, Space};
+use super::write_stall::Space;
 use crate::rate_limiter::UNBOUNDED;
+use crate::storage::Disk;
 
 /// Ticks between two measurements of the space.
 const SPACE_TICKS: u32 = 3;
@@ -68,7 +69,6 @@ impl GcWorker {
         let (mut write_rate, mut unstalled_rate) = (MeanRate::default(), MeanRate::default());
         let (mut measured_at, mut needed) = (Instant::now(), 0);
         for tick in 0u32.. {
-            tokio::time::sleep(TICK).await;
             if tick % SPACE_TICKS == 0 {
                 let time = measured_at.elapsed();
                 measured_at = Instant::now();
@@ -80,7 +80,6 @@ impl GcWorker {
                 match self.measure_space(before.disk, unstalled_rate.per_second()).await {
                     Ok(space) => {
                         self.report_changes(&before, &space);
-                        self.store.set_accepts_appends(space.disk.accepts_appends());
                         self.store
                             .available_bytes
                             .store(space.disk.available_bytes().max(1), Ordering::Relaxed);
@@ -100,6 +99,20 @@ impl GcWorker {
             self.rate.store(rate, Ordering::Relaxed);
             let rate = catch_up_controller.next(self.catch_up_inputs(sample.groups, write_rate.per_second()));
             self.raft.catch_up_limiter().set_rate(rate);
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    /// Limits the puts of a leader to the disk space of a majority. A put that no majority can store would block the log, and
+    /// all deletes after it. Runs until the runtime ends.
+    pub(super) async fn monitor_followers(self: Arc<Self>) {
+        loop {
+            // A majority has received these writes, and has counted them.
+            let finished_bytes = self.store.disk_budget().finished_bytes();
+            let follower = self.raft.fullest_needed_follower().await;
+            let limit = follower.map(|(name, bytes)| (name, finished_bytes.saturating_add(bytes)));
+            self.write_controller.set_follower_limit(limit);
+            tokio::time::sleep(TICK * SPACE_TICKS).await;
         }
     }
 
@@ -140,11 +153,12 @@ impl GcWorker {
         let measured = executor.spawn_blocking(move || -> Result<Space, JobError> {
             let stats = store.segment_stats(purgeable)?;
             let full = store.log().disk_full().is_some();
+            let free_bytes = || store.disk_space().map(|space| space.free);
             Ok(Space {
                 pressure: automatic
                     .then(|| pressure(&stats.segments, stats.usage, &stats.reserve_history(&limits))),
                 paused,
-                disk: Disk { full, ..disk }.with_free_bytes(store.disk_space()?.free),
+                disk: store.disk_budget().measure(disk, full, free_bytes)?,
                 unstalled_bytes_per_second,
             })
         });
@@ -155,14 +169,6 @@ impl GcWorker {
     fn report_changes(&self, before: &Space, now: &Space) {
         if now.is_urgent() && !before.is_urgent() {
             self.wake.notify_one();
-        }
-        match (before.disk.accepts_appends(), now.disk.accepts_appends()) {
-            (true, false) => tracing::warn!(
-                free_bytes = now.disk.free_bytes,
-                "disk almost full: rejecting appends from the leader until space is freed (this member will lag)"
-            ),
-            (false, true) => tracing::info!("accepting appends from the leader again"),
-            _ => {}
         }
         match (before.disk.low, now.disk.low) {
             (false, true) => tracing::warn!(

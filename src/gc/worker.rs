@@ -4,8 +4,9 @@
 //! builds a snapshot (metadata only) and purges the log up to the end of the inputs. It never purges beyond
 //! [`RaftHandle::purgeable`], so that a lagging follower still finds its entries.
 //!
-//! There are two tasks. `run` plans and runs jobs, each on its own thread with low priority. `monitor_space` measures space
+//! There are three tasks. `run` plans and runs jobs, each on its own thread with low priority. `monitor_space` measures space
 //! and foreground latency several times a second, for the [`WriteController`] and for the rate of the running job.
+//! `monitor_followers` requests the free space of the followers.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -113,6 +114,7 @@ impl GcWorker {
         });
         tokio::spawn(worker.clone().run());
         tokio::spawn(worker.clone().monitor_space());
+        tokio::spawn(worker.clone().monitor_followers());
         worker
     }
 
@@ -197,7 +199,7 @@ impl GcWorker {
         let state = self.state();
         match (state.paused, state.requested, self.settings.automatic) {
             (true, _, _) | (false, false, false) => None,
-            (false, _, _) if self.write_controller.space().disk.low => Some(Limits::disk_almost_full),
+            (false, _, _) if self.write_controller.space().disk.is_short() => Some(Limits::disk_almost_full),
             (false, true, _) => Some(Limits::manual),
             (false, false, true) => Some(Limits::clone),
         }
@@ -316,7 +318,7 @@ impl GcWorker {
                     .map_or(u64::MAX, |pressure| pressure.allowed_bytes() / 4),
             );
         }
-        if space.disk.low {
+        if space.disk.is_short() {
             lagging_bytes_max = lagging_bytes_max.min(space.disk.reserve_bytes);
         }
         self.raft.purgeable(lagging_bytes_max)

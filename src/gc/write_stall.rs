@@ -1,12 +1,11 @@
 //! Write stalls: delays writes near the limit on space amplification, and rejects them before it is exceeded.
 //!
-//! Writes are also rejected when only the disk reserve is left, which gc needs to free space. Deletes may use a part of the
-//! reserve: without them, an operator could not free a disk that is full of live data.
+//! Writes are also rejected if they would take the disk space that gc and deletes need ([`DiskBudget`]): on this node, or on a
+//! follower without which no majority can store them.
 //!
-//! The space limit applies to this node only, and only where writes are proposed: on the leader. A follower whose disk is
-//! full rejects appends until space is freed; the other members continue without it.
+//! The space limit applies to this node only, and only where writes are proposed: on the leader.
 
-use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -15,56 +14,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::storage::{Disk, DiskBudget, PendingWrite, WriteKind};
+
 /// Minimum rate of delayed writes, in bytes per second.
 const DELAYED_RATE_MIN: u64 = 64 << 10;
-
-/// Free space of the disk of this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Disk {
-    /// Bytes available to this process.
-    pub free_bytes: u64,
-    /// Bytes reserved for gc.
-    pub reserve_bytes: u64,
-    /// The log waits for space: the disk refused its last write.
-    pub full: bool,
-    /// Puts are rejected. Set when the disk is full or less than the reserve is free, cleared when 5/4 of the reserve are free.
-    pub low: bool,
-}
-
-impl Disk {
-    /// Returns the state that follows `self` when `free_bytes` are free.
-    pub(super) fn with_free_bytes(self, free_bytes: u64) -> Disk {
-        let needed = if self.low {
-            self.reserve_bytes + self.reserve_bytes / 4
-        } else {
-            self.reserve_bytes
-        };
-        Disk {
-            free_bytes,
-            low: self.full || free_bytes < needed,
-            ..self
-        }
-    }
-
-    /// Returns the free bytes that puts may use.
-    pub fn available_bytes(&self) -> u64 {
-        if self.low {
-            0
-        } else {
-            self.free_bytes.saturating_sub(self.reserve_bytes)
-        }
-    }
-
-    /// Whether deletes are admitted: they may use the first quarter of the reserve.
-    fn accepts_deletes(&self) -> bool {
-        !self.full && self.free_bytes >= self.reserve_bytes - self.reserve_bytes / 4
-    }
-
-    /// Whether appends from the leader are accepted: they may use the first half of the reserve.
-    pub(super) fn accepts_appends(&self) -> bool {
-        !self.full && self.free_bytes >= self.reserve_bytes / 2
-    }
-}
 
 /// Space of this node, as last measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,7 +35,7 @@ pub struct Space {
 impl Space {
     /// Whether gc has priority over the foreground.
     pub(super) fn is_urgent(&self) -> bool {
-        self.disk.low || self.state() >= SpaceState::Urgent
+        self.disk.is_short() || self.state() >= SpaceState::Urgent
     }
 
     /// Returns the state of the space pressure; `Calm` without a limit.
@@ -90,18 +43,8 @@ impl Space {
         self.pressure.map_or(SpaceState::Calm, |pressure| pressure.state)
     }
 
-    /// Returns the condition for a write after `more` bytes were written since the measurement.
-    fn stall_condition(&self, more: u64, kind: WriteKind) -> WriteStallCondition {
-        let disk = self
-            .disk
-            .with_free_bytes(self.disk.free_bytes.saturating_sub(more));
-        let has_space = match kind {
-            WriteKind::Put => !disk.low,
-            WriteKind::Delete => disk.accepts_deletes(),
-        };
-        if !has_space {
-            return WriteStallCondition::Stopped;
-        }
+    /// Returns the condition that the space limit sets after `more` bytes were written since the measurement.
+    fn stall_condition(&self, more: u64) -> WriteStallCondition {
         let Some(pressure) = self
             .pressure
             .map(|pressure| pressure.with_file_bytes(pressure.file_bytes + more))
@@ -123,15 +66,6 @@ impl Space {
     }
 }
 
-/// Effect of a write on the space.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WriteKind {
-    /// Needs space.
-    Put,
-    /// Lets gc free space.
-    Delete,
-}
-
 /// Whether writes are admitted, as in RocksDB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteStallCondition {
@@ -140,30 +74,29 @@ enum WriteStallCondition {
     Stopped,
 }
 
-/// Why a write was rejected: the space at that time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WriteStallCause(pub Space);
-
-impl fmt::Display for WriteStallCause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(pressure) = self.0.pressure else {
-            let Disk {
-                free_bytes,
-                reserve_bytes,
-                ..
-            } = self.0.disk;
-            return write!(
-                f,
-                "disk almost full: {free_bytes} bytes free, reserve {reserve_bytes} bytes"
-            );
-        };
-        write!(f, "{pressure}")?;
-        if self.0.paused {
-            f.write_str("; gc is paused, run `kvctl gc resume`")
-        } else {
-            Ok(())
-        }
-    }
+/// Why a write was rejected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WriteStallCause {
+    /// The write does not fit on the disk of this node.
+    Disk {
+        /// Free bytes after the earlier writes.
+        free: u64,
+        /// Free bytes that the write needs, with its part of the reserve.
+        needed: u64,
+        /// Whether a delete would fit.
+        accepts_deletes: bool,
+    },
+    /// The put does not fit on the disk of a follower that a majority needs.
+    Follower {
+        /// Name of the follower.
+        name: String,
+        /// Bytes that it still has for puts.
+        free: u64,
+        /// Size of the put.
+        needed: u64,
+    },
+    /// Log and values are close to their space limit. The text has their sizes and the next step.
+    SpaceLimit(String),
 }
 
 /// Number of stalled writes since the start of the process.
@@ -179,8 +112,13 @@ pub struct WriteStalls {
 #[derive(Debug)]
 pub struct WriteController {
     space: watch::Sender<Space>,
-    /// Bytes admitted since `space` was measured.
-    admitted_bytes: AtomicU64,
+    budget: Arc<DiskBudget>,
+    /// Bytes that `budget` had admitted at the last update of `space`.
+    admitted_at_update: AtomicU64,
+    /// Limit of `budget` for puts, from the free space of the follower `fullest_needed`.
+    follower_limit: AtomicU64,
+    /// Name of the follower with the least free space among those that a majority needs.
+    fullest_needed: Mutex<String>,
     /// Earliest time for the next delayed write.
     next_delayed: Mutex<Instant>,
     delayed: AtomicU64,
@@ -189,21 +127,19 @@ pub struct WriteController {
 
 impl WriteController {
     /// Creates a controller that admits every write until the first [`WriteController::update`].
-    pub fn new(disk_reserve_bytes: u64) -> WriteController {
+    pub fn new(disk_reserve_bytes: u64, budget: Arc<DiskBudget>) -> WriteController {
         let space = Space {
             pressure: None,
             paused: false,
-            disk: Disk {
-                free_bytes: u64::MAX,
-                reserve_bytes: disk_reserve_bytes,
-                full: false,
-                low: false,
-            },
+            disk: Disk::unmeasured(disk_reserve_bytes),
             unstalled_bytes_per_second: 0,
         };
         WriteController {
             space: watch::Sender::new(space),
-            admitted_bytes: AtomicU64::new(0),
+            budget,
+            admitted_at_update: AtomicU64::new(0),
+            follower_limit: AtomicU64::new(u64::MAX),
+            fullest_needed: Mutex::default(),
             next_delayed: Mutex::new(Instant::now()),
             delayed: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
@@ -225,64 +161,125 @@ impl WriteController {
 
     /// Sets the measured space, and wakes stalled writes.
     pub(super) fn update(&self, space: Space) {
-        self.admitted_bytes.store(0, Ordering::Relaxed);
+        self.admitted_at_update
+            .store(self.budget.admitted_bytes(), Ordering::Relaxed);
         self.space.send_replace(space);
+    }
+
+    /// Sets the follower that limits puts, with the limit of the [`DiskBudget`] that its free space allows.
+    pub(super) fn set_follower_limit(&self, follower: Option<(String, u64)>) {
+        let (name, limit) = follower.unwrap_or((String::new(), u64::MAX));
+        *self.fullest_needed.lock() = name;
+        self.follower_limit.store(limit, Ordering::Relaxed);
     }
 
     /// Returns the bytes admitted since the last update.
     pub(super) fn admitted_bytes(&self) -> u64 {
-        self.admitted_bytes.load(Ordering::Relaxed)
+        let before = self.admitted_at_update.load(Ordering::Relaxed);
+        self.budget.admitted_bytes().saturating_sub(before)
+    }
+
+    /// Returns the limit of the [`DiskBudget`] for a write.
+    fn limit(&self, disk: &Disk, kind: WriteKind) -> u64 {
+        match kind {
+            WriteKind::Put => disk.limit(kind).min(self.follower_limit.load(Ordering::Relaxed)),
+            _ => disk.limit(kind),
+        }
+    }
+
+    /// Returns the condition for a write of `bytes`. The space limit ignores its size, which may exceed the whole limit.
+    fn condition(&self, space: &Space, bytes: u64, kind: WriteKind) -> WriteStallCondition {
+        if self.budget.admitted_bytes() + bytes > self.limit(&space.disk, kind) {
+            return WriteStallCondition::Stopped;
+        }
+        space.stall_condition(self.admitted_bytes())
+    }
+
+    /// Returns why a write of `bytes` is stalled.
+    fn cause(&self, space: &Space, bytes: u64, kind: WriteKind) -> WriteStallCause {
+        let (disk, admitted) = (&space.disk, self.budget.admitted_bytes());
+        if admitted + bytes > disk.limit(kind) {
+            return WriteStallCause::Disk {
+                free: self.budget.free_bytes(disk),
+                needed: disk.floor_bytes(kind) + bytes,
+                accepts_deletes: kind == WriteKind::Put && admitted < disk.limit(WriteKind::Delete),
+            };
+        }
+        let free = self.limit(disk, kind).saturating_sub(admitted);
+        match space.pressure.filter(|_| bytes <= free) {
+            Some(pressure) if space.paused => {
+                WriteStallCause::SpaceLimit(format!("{pressure}; gc is paused, run `kvctl gc resume`"))
+            }
+            Some(pressure) => WriteStallCause::SpaceLimit(pressure.to_string()),
+            None => WriteStallCause::Follower {
+                name: self.fullest_needed.lock().clone(),
+                free,
+                needed: bytes,
+            },
+        }
     }
 
     /// Whether a write of `bytes` would be admitted now without a delay.
     pub fn admits_now(&self, bytes: u64, kind: WriteKind) -> bool {
-        self.space().stall_condition(self.admitted_bytes() + bytes, kind) == WriteStallCondition::Normal
+        self.condition(&self.space(), bytes, kind) == WriteStallCondition::Normal
     }
 
-    /// Returns why a put would be rejected now; `None` if it would be admitted.
+    /// Returns why even the smallest put would be rejected now; `None` if it would be admitted.
     pub fn write_stall_cause(&self) -> Option<WriteStallCause> {
         let space = self.space();
-        let condition = space.stall_condition(self.admitted_bytes(), WriteKind::Put);
-        (condition == WriteStallCondition::Stopped).then_some(WriteStallCause(space))
+        let is_stopped = self.condition(&space, 1, WriteKind::Put) == WriteStallCondition::Stopped;
+        is_stopped.then(|| self.cause(&space, 1, WriteKind::Put))
     }
 
     /// Admits a write of `bytes`; waits until `deadline` at most.
     ///
-    /// Errors: writes were still stalled at `deadline`; nothing was proposed.
-    pub async fn admit(&self, bytes: u64, kind: WriteKind, deadline: Instant) -> Result<(), WriteStallCause> {
+    /// Errors: the write was still stalled at `deadline`; nothing was proposed.
+    pub async fn admit(
+        &self,
+        bytes: u64,
+        kind: WriteKind,
+        deadline: Instant,
+    ) -> Result<PendingWrite, WriteStallCause> {
         let mut waited = false;
         let mut updates = None;
         loop {
-            let space = self.space();
-            let slot = match space.stall_condition(self.admitted_bytes(), kind) {
-                WriteStallCondition::Normal => break,
+            let mut space = self.space();
+            let has_slot = match self.condition(&space, bytes, kind) {
+                WriteStallCondition::Normal => true,
                 WriteStallCondition::Delayed { bytes_per_second } => {
-                    self.reserve_slot(bytes, bytes_per_second, deadline)
+                    let slot = self.reserve_slot(bytes, bytes_per_second, deadline);
+                    if let Some(slot) = slot {
+                        waited |= slot > Instant::now();
+                        tokio::time::sleep_until(slot).await;
+                        space = self.space();
+                    }
+                    slot.is_some()
                 }
-                WriteStallCondition::Stopped => None,
+                WriteStallCondition::Stopped => false,
             };
-            if let Some(slot) = slot {
-                waited |= slot > Instant::now();
-                tokio::time::sleep_until(slot).await;
-                break;
+            // Concurrent writes may have taken the disk space since the check above.
+            if has_slot && let Some(pending) = self.budget.try_admit(bytes, self.limit(&space.disk, kind)) {
+                self.delayed.fetch_add(u64::from(waited), Ordering::Relaxed);
+                return Ok(pending);
             }
             let Some(updates) = &mut updates else {
                 // Check again after subscribing: a subscriber does not see earlier updates.
                 updates = Some(self.space.subscribe());
                 continue;
             };
+            let cause = self.cause(&space, bytes, kind);
+            if matches!(cause, WriteStallCause::Disk { .. }) {
+                self.budget.record_stopped(bytes);
+            }
             if tokio::time::timeout_at(deadline, updates.changed())
                 .await
                 .is_err()
             {
                 self.rejected.fetch_add(1, Ordering::Relaxed);
-                return Err(WriteStallCause(space));
+                return Err(cause);
             }
             waited = true;
         }
-        self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.delayed.fetch_add(u64::from(waited), Ordering::Relaxed);
-        Ok(())
     }
 
     /// Returns when a delayed write may continue, in order of arrival; `None` if that is after `deadline`.
@@ -305,7 +302,16 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn space(file_bytes: u64, free_bytes: u64) -> Space {
+    fn new_controller() -> WriteController {
+        WriteController::new(100 * MIB, Arc::default())
+    }
+
+    /// Returns the result of a measurement.
+    fn space(controller: &WriteController, file_bytes: u64, free_bytes: u64) -> Space {
+        let before = controller.space().disk;
+        let disk = controller
+            .budget
+            .measure(before, false, || Ok::<_, ()>(free_bytes));
         let limits = Limits {
             space_floor_bytes: 0,
             segment_bytes: MIB,
@@ -318,10 +324,7 @@ mod tests {
         Space {
             pressure: Some(pressure(&[], usage, &limits)),
             paused: false,
-            disk: WriteController::new(100 * MIB)
-                .space()
-                .disk
-                .with_free_bytes(free_bytes),
+            disk: disk.unwrap(),
             unstalled_bytes_per_second: 10 * MIB,
         }
     }
@@ -332,14 +335,14 @@ mod tests {
 
     #[tokio::test]
     async fn writes_are_delayed_then_rejected_with_a_cause() {
-        let controller = WriteController::new(100 * MIB);
-        controller.update(space(1000 * MIB, 1000 * MIB));
+        let controller = new_controller();
+        controller.update(space(&controller, 1000 * MIB, 1000 * MIB));
         let start = Instant::now();
         controller.admit(100 * MIB, WriteKind::Put, soon()).await.unwrap();
         assert_eq!(controller.write_stalls(), WriteStalls::default());
 
         // Half way between the two thresholds: half of 10 MiB per second.
-        let half = space(1894 * MIB, 10_000 * MIB);
+        let half = space(&controller, 1894 * MIB, 10_000 * MIB);
         let rate = 10 * MIB * half.pressure.unwrap().write_per_mille / 1000;
         assert!((4 * MIB..6 * MIB).contains(&rate), "{rate}");
         controller.update(half);
@@ -357,17 +360,17 @@ mod tests {
             .admit(MIB, WriteKind::Put, Instant::now())
             .await
             .unwrap_err();
-        assert!(error.to_string().contains("writes are delayed"), "{error}");
+        assert!(format!("{error:?}").contains("writes are delayed"), "{error:?}");
 
         controller.update(Space {
             paused: true,
-            ..space(1990 * MIB, 10_000 * MIB)
+            ..space(&controller, 1990 * MIB, 10_000 * MIB)
         });
         let error = controller
             .admit(1, WriteKind::Put, Instant::now() + Duration::from_millis(20))
             .await
             .unwrap_err();
-        let text = error.to_string();
+        let text = format!("{error:?}");
         assert!(
             text.contains("writes are rejected") && text.contains("gc resume"),
             "{text}"
@@ -378,8 +381,8 @@ mod tests {
     /// Writes admitted since the last measurement count.
     #[tokio::test]
     async fn writes_stop_between_two_measurements() {
-        let controller = WriteController::new(100 * MIB);
-        controller.update(space(1800 * MIB, 10_000 * MIB));
+        let controller = new_controller();
+        controller.update(space(&controller, 1800 * MIB, 10_000 * MIB));
         let mut admitted = 0;
         while controller
             .admit(MIB, WriteKind::Put, Instant::now())
@@ -389,8 +392,8 @@ mod tests {
             admitted += 1;
         }
         assert!((50..=150).contains(&admitted), "{admitted}");
-        let controller = WriteController::new(100 * MIB);
-        controller.update(space(0, 150 * MIB));
+        let controller = new_controller();
+        controller.update(space(&controller, 0, 150 * MIB));
         let mut admitted = 0;
         while controller
             .admit(MIB, WriteKind::Put, Instant::now())
@@ -399,43 +402,46 @@ mod tests {
         {
             admitted += 1;
         }
-        assert!((50..=52).contains(&admitted), "{admitted}");
+        assert_eq!(admitted, 50);
     }
 
     /// Regression: deletes were rejected too, and only a restart with another reserve helped.
     #[tokio::test]
     async fn deletes_may_use_part_of_the_reserve() {
-        let controller = WriteController::new(100 * MIB);
-        let admits = async |kind| controller.admit(1, kind, Instant::now()).await.is_ok();
-        controller.update(space(0, 80 * MIB));
+        let controller = new_controller();
+        let admit = async |bytes, kind| controller.admit(bytes, kind, Instant::now()).await;
+        let accepts_deletes = |cause| {
+            matches!(
+                cause,
+                WriteStallCause::Disk {
+                    accepts_deletes: true,
+                    ..
+                }
+            )
+        };
+        controller.update(space(&controller, 0, 80 * MIB));
         assert!(controller.write_stall_cause().is_some());
-        assert!(!admits(WriteKind::Put).await && admits(WriteKind::Delete).await);
-        controller.update(space(0, 74 * MIB));
-        assert!(!admits(WriteKind::Delete).await);
+        assert!(accepts_deletes(admit(1, WriteKind::Put).await.unwrap_err()));
+        assert!(admit(1, WriteKind::Delete).await.is_ok());
+        assert!(!accepts_deletes(
+            admit(6 * MIB, WriteKind::Delete).await.unwrap_err()
+        ));
+        controller.update(space(&controller, 0, 74 * MIB));
+        assert!(admit(1, WriteKind::Delete).await.is_err());
+        assert!(!accepts_deletes(admit(1, WriteKind::Put).await.unwrap_err()));
     }
 
     #[tokio::test]
     async fn stalled_write_continues_once_space_is_freed() {
-        let controller = std::sync::Arc::new(WriteController::new(100 * MIB));
-        controller.update(space(1000 * MIB, 10 * MIB));
+        let controller = Arc::new(new_controller());
+        controller.update(space(&controller, 1000 * MIB, 10 * MIB));
         assert!(controller.space().is_urgent());
         let waiting = tokio::spawn({
             let controller = controller.clone();
             async move { controller.admit(MIB, WriteKind::Put, soon()).await }
         });
         tokio::task::yield_now().await;
-        let low = controller.space().disk;
-        assert!(
-            low.with_free_bytes(124 * MIB).low,
-            "cleared at 5/4 of the reserve"
-        );
-        assert!(!low.accepts_appends() && low.with_free_bytes(50 * MIB).accepts_appends());
-        let clear = low.with_free_bytes(125 * MIB);
-        assert!(!clear.low);
-        controller.update(Space {
-            disk: clear,
-            ..space(1000 * MIB, 1000 * MIB)
-        });
+        controller.update(space(&controller, 1000 * MIB, 126 * MIB));
         waiting.await.unwrap().unwrap();
         let waited = WriteStalls {
             delayed: 1,

@@ -238,7 +238,10 @@ impl Node {
         let raft =
             RaftHandle::start(&settings, store.clone(), writer, &peer_server, net.dialer.clone()).await?;
         create_cluster(&net.dialer, &config, &identity, &raft).await?;
-        let write_controller = Arc::new(WriteController::new(disk_reserve_bytes));
+        let write_controller = Arc::new(WriteController::new(
+            disk_reserve_bytes,
+            store.disk_budget().clone(),
+        ));
         let settings = gc_settings(&config);
         let gc = GcWorker::spawn(store.clone(), raft.clone(), write_controller, settings);
         let state = NodeState::new(&config, &identity, raft, store, certificates);

@@ -97,6 +97,27 @@ impl RaftHandle {
         available.filter(|bytes| *bytes > 0).collect()
     }
 
+    /// Requests the free disk space of the followers. Returns the name of the fullest one that a majority needs, and the bytes of
+    /// puts that it can store. `None` if this member is not the leader, needs no follower, or reaches no majority.
+    pub async fn fullest_needed_follower(&self) -> Option<(String, u64)> {
+        let RaftStatus { role, members, .. } = self.metrics();
+        if !role.is_leader() {
+            return None;
+        }
+        let voters = members.iter().filter(|member| member.voter);
+        let needed = voters.clone().count() / 2;
+        let requests = voters
+            .filter(|member| member.id != *self.raft.node_id())
+            .map(|member| async move {
+                let response = self.network.describe(member.id, &member.node).await;
+                Some((member.node.name.clone(), response.put_bytes?))
+            });
+        let responses = futures::future::join_all(requests).await;
+        let mut followers: Vec<(String, u64)> = responses.into_iter().flatten().collect();
+        followers.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+        followers.into_iter().nth(needed.checked_sub(1)?)
+    }
+
     fn to_metrics(&self, m: RaftMetrics<TypeConfig>) -> RaftStatus {
         let membership = m.membership_config.membership();
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();

@@ -7,6 +7,7 @@ mod apply;
 mod apply_barrier;
 pub mod command;
 mod consistency;
+mod disk_budget;
 mod error;
 pub mod feature_level;
 mod hash;
@@ -51,7 +52,7 @@ use nezha_values::ValueSegments;
 use nezha_vlog::fs::DiskSpace;
 use nezha_vlog::{Log, LogId, RecoveryReport, SegmentId, Writer};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 use crate::data_dir::{DataDir, io_error};
 use crate::platform::Executor;
@@ -61,6 +62,7 @@ use crate::storage::index::{Engine, Index, IndexEntry};
 pub use apply::apply_entries;
 pub use apply::{ApplyContext, ApplyResult, Change, Relocation, check_alarms};
 pub use consistency::{Inconsistency, LogFacts, check_order, check_segments};
+pub use disk_budget::{Disk, DiskBudget, PendingWrite, WriteKind};
 pub use error::{StoreError, caused_by_no_space};
 pub use hash::{HashError, HashOptions};
 pub use marks::{CorruptFile, Difference, Marks};
@@ -132,8 +134,7 @@ pub struct Store {
     /// Upper bound of the bytes that the running gc job still has to write. They count as used space.
     gc_output: AtomicU64,
     snapshot_pins: SnapshotPins,
-    /// Whether the disk has space for appends from the leader.
-    accepts_appends: watch::Sender<bool>,
+    disk_budget: Arc<DiskBudget>,
     /// Free disk space above the reserve for gc, in bytes, and at least 1; 0: not measured yet. It limits the size of the history.
     pub available_bytes: AtomicU64,
     abandoned_stores: AbandonedStores,
@@ -193,7 +194,7 @@ impl Store {
             obsolete_files: Mutex::default(),
             gc_output: AtomicU64::new(0),
             snapshot_pins: SnapshotPins::default(),
-            accepts_appends: watch::Sender::new(true),
+            disk_budget: Arc::default(),
             available_bytes: AtomicU64::new(0),
             abandoned_stores: AbandonedStores::default(),
             next_store: AtomicU64::new(number + 1),
@@ -221,15 +222,9 @@ impl Store {
         &self.log
     }
 
-    /// Sets whether the disk has space for appends from the leader.
-    pub fn set_accepts_appends(&self, accepts: bool) {
-        self.accepts_appends
-            .send_if_modified(|now| std::mem::replace(now, accepts) != accepts);
-    }
-
-    /// Returns whether the disk has space for appends from the leader, and notifies about changes.
-    pub fn accepts_appends(&self) -> watch::Receiver<bool> {
-        self.accepts_appends.subscribe()
+    /// Returns the budget from which writes take their disk space.
+    pub fn disk_budget(&self) -> &Arc<DiskBudget> {
+        &self.disk_budget
     }
 
     /// Returns the marks of the live store.

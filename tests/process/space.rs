@@ -21,6 +21,7 @@ use crate::harness::{block_on, eventually, random};
 
 const VALUE_BYTES: usize = 9_000;
 const KEYS: u64 = 2_000;
+const MIB: u64 = 1 << 20;
 
 fn cluster(extra: &[&str]) -> Cluster {
     let options = [&["--admission-timeout", "300ms"], extra].concat();
@@ -210,8 +211,7 @@ fn gc_frees_space_on_an_almost_full_disk() {
         write_round(&conn, seed, 1).await;
         let refused = write_until_refused(&conn, seed, 2).await;
         assert_eq!(reason(&refused), Some(Reason::NoSpace), "{refused}");
-        let status = gc_status(&cluster, leader).await;
-        assert!(status.space.as_ref().unwrap().disk_low, "{status:?}");
+        wait_low(&cluster, leader).await;
         assert!(
             conn.get_stale(&key(1)).await.unwrap().found,
             "reads must still succeed"
@@ -342,8 +342,8 @@ fn a_leader_with_a_full_disk_transfers_leadership() {
         let first = cluster.leader().await;
         write_round(&cluster.nodes[first].conn(), seed, 1).await;
         cluster.wait_caught_up().await;
-        // The disk of the next follower is full too, so it must not become the leader. Both members still accept
-        // appends until half of the reserve is left.
+        // The disk of the next follower is full too, so it must not become the leader. Both members still store
+        // puts in a quarter of their reserves, and gc frees what these overwrite.
         let others = [(first + 1) % 3, (first + 2) % 3];
         let full = fill(disks[others[0]].path(), 46 << 20);
         let ballast = fill(disks[first].path(), 46 << 20);
@@ -448,6 +448,7 @@ fn a_disk_full_of_live_data_is_freed_by_deletes() {
             }
         };
         assert_eq!(reason(&refused), Some(Reason::NoSpace), "{refused}");
+        wait_low(&cluster, 0).await;
         let endpoint = cluster.nodes[0].client.clone();
         for (command, words) in [("status", "rejects writes"), ("health", "is unhealthy")] {
             let args = ["--endpoints", &endpoint, command];
@@ -465,6 +466,73 @@ fn a_disk_full_of_live_data_is_freed_by_deletes() {
     });
     cluster.kill_and_check();
     drop(disk);
+}
+
+/// Leaves `left` bytes on the disk of member `i`, and waits until the member has measured that. Returns the path of the ballast.
+async fn leave(cluster: &Cluster, disks: &[LoopDisk], i: usize, left: u64) -> PathBuf {
+    let ballast = fill(disks[i].path(), left);
+    eventually("a measurement of the disk", SERVING_PATIENCE, || async {
+        let free = gc_status(cluster, i).await.space.unwrap().disk_free_bytes;
+        (free <= left + MIB)
+            .then_some(())
+            .ok_or(format!("{free} bytes free"))
+    })
+    .await;
+    ballast
+}
+
+/// Regression test: only the free space before a put was checked, and only on the leader. A large put filled the disk, and
+/// blocked the log and all deletes.
+#[test]
+fn large_puts_leave_the_space_for_gc_and_deletes_on_every_member() {
+    let mut cluster = cluster(&["--disk-reserve-bytes", "8MiB"]);
+    let disks = on_disks(&mut cluster, 128);
+    cluster.start_all();
+    block_on(async {
+        cluster.wait_serving().await;
+        let leader = cluster.leader().await;
+        let (conn, followers) = (cluster.nodes[leader].conn(), [(leader + 1) % 3, (leader + 2) % 3]);
+        let large = || vec![7; 12 << 20];
+        let ballast = leave(&cluster, &disks, leader, 12 * MIB).await;
+        let refused = conn.put("refused", large()).await.unwrap_err();
+        assert_eq!(reason(&refused), Some(Reason::NoSpace), "{refused}");
+        conn.put_surely("small", "value").await;
+        assert!(conn.delete("small").await.unwrap().deleted);
+        std::fs::remove_file(ballast).unwrap();
+
+        // One follower lags instead of filling its disk.
+        let first = leave(&cluster, &disks, followers[0], 12 * MIB).await;
+        conn.put_surely("large", large()).await;
+        eventually("the follower to wait for space", SERVING_PATIENCE, || async {
+            let log = std::fs::read_to_string(&cluster.nodes[followers[0]].log).unwrap();
+            log.contains("appends from the leader wait")
+                .then_some(())
+                .ok_or(log)
+        })
+        .await;
+        let space = gc_status(&cluster, followers[0]).await.space.unwrap();
+        assert!(space.disk_free_bytes > 8 * MIB, "{space:?}");
+
+        std::fs::remove_file(first).unwrap();
+        cluster.wait_caught_up().await;
+
+        // No majority has space. The status of the leader shows when it has learned this.
+        for follower in followers {
+            leave(&cluster, &disks, follower, 5 * MIB + MIB / 2).await;
+        }
+        eventually("the leader to reject puts", SERVING_PATIENCE, || async {
+            let args = ["--endpoints", &cluster.nodes[leader].client, "status"];
+            let (_, out, _) = run(&program("kvctl"), &args, SERVING_PATIENCE);
+            out.contains("no majority has space").then_some(()).ok_or(out)
+        })
+        .await;
+        let refused = conn.put("refused", large()).await.unwrap_err();
+        assert_eq!(reason(&refused), Some(Reason::NoSpace), "{refused}");
+        assert!(conn.delete("large").await.unwrap().deleted);
+        cluster.wait_caught_up().await;
+    });
+    cluster.kill_and_check();
+    drop(disks);
 }
 
 /// openraft stops permanently at the first storage error. A member on a completely full disk must therefore keep

@@ -26,7 +26,12 @@ fn exit_codes_of_errors() {
             5,
             "outcome unknown",
         ),
-        (errors::no_space("n1", 1, 2), "10s", 7, "n1: disk almost full"),
+        (
+            errors::no_space("n1", 1, 2, "free space"),
+            "10s",
+            7,
+            "n1: disk almost full",
+        ),
         (
             errors::data_corrupt("n1", "vlog/7", 4096, "CRC differs"),
             "10s",

@@ -90,7 +90,7 @@ mod tests {
             errors::not_leader("n1", 3, None),
             errors::stopping("n1"),
             errors::not_ready("n1", "applied 3 of 9"),
-            errors::no_space("n1", 1, 2),
+            errors::no_space("n1", 1, 2, "free space"),
             errors::key_empty(),
             errors::value_too_large(17, 16),
             errors::internal("n1", "reading failed", false),
@@ -109,7 +109,10 @@ mod tests {
         };
         let unavailable = ClientError::Unavailable { failures: Vec::new() };
         assert_eq!(of_error(&unavailable), Proof::NoEffect);
-        assert_eq!(of_error(&refused(&errors::no_space("n1", 1, 2))), Proof::NoEffect);
+        assert_eq!(
+            of_error(&refused(&errors::no_space("n1", 1, 2, "free space"))),
+            Proof::NoEffect
+        );
         let corrupt = errors::data_corrupt("n1", "f", 0, "CRC differs");
         assert_eq!(of_error(&refused(&corrupt)), Proof::None);
         let cause = "connection lost".to_owned();

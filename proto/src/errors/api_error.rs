@@ -163,7 +163,7 @@ mod tests {
                 data_corrupt("n1", "vlog/3.log", 4096, "CRC differs"),
                 Reason::DataCorrupt,
             ),
-            (no_space("n1", 10, 20), Reason::NoSpace),
+            (no_space("n1", 10, 20, "free space"), Reason::NoSpace),
             (
                 scan_expired("n1", &Bytes::from_static(b"k\xff")),
                 Reason::ScanExpired,

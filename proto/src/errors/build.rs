@@ -225,16 +225,15 @@ pub fn data_corrupt(node: &str, file: &str, offset: u64, reason: &str) -> Status
     )
 }
 
-/// The disk of `node` is almost full; the write was not proposed.
-pub fn no_space(node: &str, free: u64, needed: u64) -> Status {
+/// The disk of `node` is almost full; the write was not proposed. `advice`: what still works, and the next step.
+pub fn no_space(node: &str, free: u64, needed: u64, advice: &str) -> Status {
     let mut metadata = metadata(node);
     metadata.insert(field::FREE.into(), free.to_string());
     metadata.insert(field::PROPOSED.into(), "false".into());
     let description = format!("{free} bytes free, {needed} needed");
     let mut details = details(Reason::NoSpace, metadata);
     details.add_quota_failure_violation(format!("disk of {node}"), description.clone());
-    let text =
-        format!("{node}: disk almost full: {description}; free space there (reads and deletes still work)");
+    let text = format!("{node}: disk almost full: {description}; {advice}");
     Status::with_error_details(Reason::NoSpace.code(), text, details)
 }
 

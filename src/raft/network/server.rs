@@ -219,6 +219,10 @@ impl PeerService for PeerServer {
                 .map_or(0, |running| running.store.available_bytes.load(Ordering::Relaxed)),
             is_corrupt: marks.as_ref().is_some_and(|marks| marks.is_corrupt()),
             is_minority: marks.is_some_and(|marks| marks.is_minority()),
+            put_bytes: self
+                .running
+                .get()
+                .map(|running| running.store.disk_budget().follower_put_bytes()),
             lost_log: identity.has_lost_log(caller.node_id),
             ..peer::IdentifyResponse::default()
         }))
@@ -263,17 +267,19 @@ impl PeerService for PeerServer {
         let from = self.identity.check(request.metadata())?;
         let running = self.running()?.clone();
         let raft = running.raft.clone();
-        let accepts_appends = running.store.accepts_appends();
+        let budget = running.store.disk_budget().clone();
+        // Each response follows the sync of the oldest pending request.
+        let (pending, finished) = std::sync::mpsc::channel();
         let broken = Arc::new(Mutex::new(None));
         let reported = broken.clone();
         let requests = request
             .into_inner()
             // While the disk is full, requests stay in the connection, and flow control stops the sender.
             .then(move |message| {
-                let mut accepts_appends = accepts_appends.clone();
+                let bytes = message.as_ref().map_or(0, prost::Message::encoded_len);
+                let (budget, pending) = (budget.clone(), pending.clone());
                 async move {
-                    // Fails only after the store was dropped.
-                    let _ = accepts_appends.wait_for(|accepts| *accepts).await;
+                    let _ = pending.send(budget.admit_append(bytes as u64).await);
                     message
                 }
             })
@@ -287,6 +293,7 @@ impl PeerService for PeerServer {
             });
         let responses = raft
             .stream_append(requests)
+            .inspect(move |_| drop(finished.try_recv()))
             .map(|result| result.map(append_response).map_err(fatal));
         // The sender gets the error after the responses to the earlier requests.
         let tail =

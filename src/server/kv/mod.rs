@@ -23,9 +23,9 @@ use super::node_state::NodeState;
 use super::refusal::refusal_status;
 use crate::compactor::Compactor;
 use crate::config::Config;
-use crate::gc::{WriteController, WriteKind, WriteStallCause};
-use crate::storage::check_alarms;
+use crate::gc::{WriteController, WriteStallCause};
 use crate::storage::txn::Refusal;
+use crate::storage::{PendingWrite, WriteKind, check_alarms};
 
 use index_lookups::IndexLookups;
 pub(super) use read::{KeyRead, TryRead};
@@ -125,7 +125,7 @@ impl KvHandler {
         Some(refusal_status(Refusal::Alarm(alarm)))
     }
 
-    /// Whether writes are rejected now because this member lacks space.
+    /// Whether writes are rejected now for lack of space.
     pub fn lacks_space(&self) -> bool {
         self.write_controller.write_stall_cause().is_some()
     }
@@ -134,7 +134,7 @@ impl KvHandler {
     ///
     /// Errors: WRITE_STALLED or NO_SPACE (proposed=false) if this takes longer than the maximum wait for admission; the error of
     /// an active alarm.
-    async fn space_for(&self, command: &Command, call: &CallContext) -> Result<(), Status> {
+    async fn space_for(&self, command: &Command, call: &CallContext) -> Result<PendingWrite, Status> {
         if command.has_puts() {
             // Apply would refuse the write, but its values would still fill the log.
             check_alarms(&self.node.store.index().state(), true).map_err(refusal_status)?;
@@ -154,11 +154,26 @@ impl KvHandler {
     }
 
     fn no_space(&self, cause: WriteStallCause) -> Status {
-        let (name, disk) = (&self.node.name, cause.0.disk);
-        if disk.low {
-            errors::no_space(name, disk.free_bytes, disk.reserve_bytes)
-        } else {
-            errors::write_stalled(name, &cause.to_string(), SPACE_RETRY_AFTER)
+        let own = &self.node.name;
+        match cause {
+            WriteStallCause::Disk {
+                free,
+                needed,
+                accepts_deletes,
+            } => {
+                let advice = if accepts_deletes {
+                    "free space there (reads and deletes still work)"
+                } else {
+                    "deletes do not fit either: remove other files from this disk, or enlarge it (reads still work)"
+                };
+                errors::no_space(own, free, needed, advice)
+            }
+            WriteStallCause::Follower { name, free, needed } => {
+                let advice =
+                    "no majority has space for this put besides its reserve: free space on the followers";
+                errors::no_space(&name, free, needed, advice)
+            }
+            WriteStallCause::SpaceLimit(text) => errors::write_stalled(own, &text, SPACE_RETRY_AFTER),
         }
     }
 }

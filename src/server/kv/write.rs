@@ -83,10 +83,11 @@ impl KvHandler {
         if let Err(status) = self.enable_history(false, &call).await {
             return done(Err(status));
         }
-        if let Err(status) = self.space_for(&command, &call).await {
-            return done(Err(status));
-        }
-        let permits = (call.permit.take(), call.copies.take());
+        let disk_space = match self.space_for(&command, &call).await {
+            Ok(pending) => pending,
+            Err(status) => return done(Err(status)),
+        };
+        let permits = (call.permit.take(), call.copies.take(), disk_space);
         let (raft, arrived) = (self.node.raft.clone(), call.arrived);
         PROPOSALS_PENDING.inc();
         let respond = move |result: Result<ApplyResult, WriteError>| {
