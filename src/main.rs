@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand};
 use nezha::{
     Config, DumpFormat, LocalOptions, NodeParts, OfflineError, Options, Recovered, SecretsOptions, exit,
 };
+use rustix::fs::Mode;
 
 /// Returns freed memory to the system soon, RocksDB's memory included (feature `override`). With glibc's allocator, a leader that sends
 /// values of 16 MiB to a lagging follower needs twice the memory.
@@ -112,6 +113,8 @@ struct Offline {
 }
 
 fn main() {
+    // All new files are private to the user, also those of RocksDB, which has no option for this.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let cli = Cli::parse();
     let code = match cli.command {
         None => nezha::run_process("kvd", cli.serve, parts),

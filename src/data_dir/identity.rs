@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::error::{DataDirError, io_error};
 use super::{DataDir, Peers, checksummed_file};
 
-const IDENTITY: &str = "IDENTITY";
+pub(super) const IDENTITY: &str = "IDENTITY";
 /// Files that belong to an identity, besides the directories of the log and of the stores.
 const DATA_FILES: [&str; 2] = ["CURRENT", "PEERS"];
 const NAME_BYTES_MAX: usize = 128;
@@ -189,16 +189,18 @@ impl DataDir {
 
     fn find_data(&self) -> Result<Option<String>, DataDirError> {
         let names = self.fs.list(&self.path).map_err(io_error("list", &self.path))?;
-        let is_data = |name: &str| {
-            let is_store = name
-                .strip_prefix("store-")
-                .is_some_and(|number| number.parse::<u64>().is_ok());
-            DATA_FILES.contains(&name) || name == "log" || is_store
-        };
         Ok(names
             .iter()
             .filter_map(|name| name.to_str())
             .find(|name| is_data(name))
             .map(str::to_owned))
     }
+}
+
+/// Whether this entry of a data directory contains data of a member.
+pub(super) fn is_data(name: &str) -> bool {
+    let is_store = name
+        .strip_prefix("store-")
+        .is_some_and(|number| number.parse::<u64>().is_ok());
+    DATA_FILES.contains(&name) || name == "log" || is_store
 }

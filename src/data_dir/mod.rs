@@ -16,6 +16,7 @@ mod identity;
 mod lock;
 mod marks_file;
 mod peers;
+mod permissions;
 mod stores;
 
 use std::fs;
@@ -42,7 +43,7 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Locks the directory, and creates it if needed.
+    /// Locks the directory and makes it private. Creates it if needed.
     ///
     /// Errors: `Locked` if another process, or another `DataDir` in this process, has locked it.
     pub fn open(path: &Path) -> Result<DataDir, DataDirError> {
@@ -69,11 +70,13 @@ impl DataDir {
         {
             return Err(io_error("write", &path.join(LOCK))(error));
         }
-        Ok(DataDir {
+        let data = DataDir {
             fs: on,
             path: path.into(),
             _lock: Some(lock),
-        })
+        };
+        data.make_private()?;
+        Ok(data)
     }
 
     /// Locks an existing directory without changing its files, for commands that read a stopped node.

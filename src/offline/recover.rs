@@ -38,6 +38,7 @@ pub fn recover(dir: &Path) -> Result<Recovered, OfflineError> {
             reason: "no IDENTITY".to_owned(),
         });
     };
+    data.make_private()?;
     let engine = Arc::new(RocksEngine::new(&RocksOptions::default()));
     let (store, writer, _) = Store::open(data.clone(), engine, StoreOptions::default())?;
     // Change the identity first, so that the member cannot disturb its old cluster or another recovered copy. If

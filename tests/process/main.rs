@@ -39,6 +39,7 @@ mod members;
 mod monitoring;
 mod older_copy;
 mod partition;
+mod permissions;
 mod pipeline;
 mod planted_bugs;
 mod power_cut;

@@ -48,13 +48,10 @@ impl IssuedCertificate {
 /// Replaces `file` atomically. Only its owner can read it.
 fn replace(file: &Path, text: &str) -> Result<(), TlsError> {
     let new = file.with_extension("new");
+    // An existing file would keep its permissions.
+    let _ = std::fs::remove_file(&new);
     let mut options = std::fs::OpenOptions::new();
-    let opened = options
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new);
+    let opened = options.write(true).create_new(true).mode(0o600).open(&new);
     let written = opened.and_then(|mut opened| opened.write_all(text.as_bytes()));
     let replaced = written.and_then(|()| std::fs::rename(&new, file));
     replaced.map_err(|error| TlsError::File {

@@ -1,4 +1,6 @@
+use std::fs::File;
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -36,7 +38,7 @@ pub struct GetArgs {
     /// Print the key on a line before the value
     #[arg(long)]
     with_key: bool,
-    /// Write the value to a file instead of stdout
+    /// Write the value to a file that only you can read, instead of stdout
     #[arg(short, long, value_name = "FILE", conflicts_with = "with_key")]
     output: Option<PathBuf>,
     /// Exit with 0 if the key does not exist
@@ -128,14 +130,20 @@ fn print_value(
     Ok(())
 }
 
-/// Writes a temporary file and renames it, so that an interrupted command leaves no partial file.
+/// Writes a temporary file and renames it, so that an interrupted command leaves no partial file. Only the user can read it.
 fn write_file(path: &Path, value: &[u8]) -> Result<(), CliError> {
     let what = || format!("write {}", path.display());
     let mut partial = path.as_os_str().to_owned();
     partial.push(".partial");
     let partial = PathBuf::from(partial);
     let write = || -> std::io::Result<()> {
-        let mut file = std::fs::File::create(&partial)?;
+        // An existing file would keep its permissions.
+        let _ = std::fs::remove_file(&partial);
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&partial)?;
         file.write_all(value)?;
         file.sync_all()?;
         std::fs::rename(&partial, path)
