@@ -6,13 +6,13 @@ use crate::history::{Canceled, Fault, History, Outcome};
 /// Part of the error message of kvd for corrupt data.
 const CORRUPT: &str = " is corrupt at offset ";
 /// Faults that may corrupt data.
-const EXPLAINED_BY: [&str; 2] = ["bit-rot", "fsync-errors"];
+pub const CORRUPTING_FAULTS: [&str; 2] = ["bit-rot", "fsync-errors"];
 
 pub(super) fn check(history: &History, options: &Options) -> Findings {
     let mut findings = Findings::new("corruption", options);
     let mut check_error = |why: &str, ended: Option<u64>, position: Option<usize>| {
         let explains = |fault: &Fault| {
-            EXPLAINED_BY.contains(&fault.kind.as_str())
+            CORRUPTING_FAULTS.contains(&fault.kind.as_str())
                 && ended.is_none_or(|ended| fault.began <= ended)
                 && fault
                     .members

@@ -37,6 +37,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::history::{Call, History, Operation, Outcome};
+pub use corruption::CORRUPTING_FAULTS;
 use facts::Facts;
 
 /// Limits of a check.

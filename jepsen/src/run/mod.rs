@@ -32,8 +32,8 @@ use crate::cluster::{Cluster, Spec, tls};
 use crate::nemesis::{ApiClient, ExternalCluster, LocalCluster, Schedule};
 use crate::report::{self, LogFile, RunOutcome};
 use crate::workload::{self, Recorder, Workload};
-use nezha_checker::Finding;
 use nezha_checker::history::History;
+use nezha_checker::{CORRUPTING_FAULTS, Finding};
 use progress::Console;
 use stage::PhaseResults;
 
@@ -156,6 +156,7 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
                 &api()?,
             )?;
             results.version = version;
+            find_unexplained_corruption(own.cluster(), &mut results)?;
             if options.keep
                 && let Err(error) = keep(own.cluster(), &dir.join("data"))
             {
@@ -176,6 +177,27 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
         .enable_all()
         .build()
         .context("cannot create a runtime")
+}
+
+/// Reports corruption in the logs of the members, unless a fault may have caused it. Clients do not notice a corrupt record,
+/// because the member reads it from another one.
+fn find_unexplained_corruption(cluster: &Cluster, results: &mut PhaseResults) -> Result<()> {
+    if CORRUPTING_FAULTS
+        .iter()
+        .any(|fault| results.done.contains_key(fault))
+    {
+        return Ok(());
+    }
+    for (member, name) in cluster.names().iter().enumerate() {
+        // A member that never started has no log.
+        let log = std::fs::read(cluster.log_path(member)?).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        if let Some(line) = log.lines().find(|line| line.contains("corrupt file found")) {
+            let text = format!("corrupt data on {name} without an injected fault: {line}");
+            results.findings.push(stage::finding("corruption", text));
+        }
+    }
+    Ok(())
 }
 
 /// Copies the data directories of all members.

@@ -145,7 +145,7 @@ pub fn play<V: TargetCluster, A: Api>(
     Ok((cluster, results))
 }
 
-fn finding(check: &str, text: String) -> Finding {
+pub(super) fn finding(check: &str, text: String) -> Finding {
     Finding {
         check: check.to_owned(),
         text,
