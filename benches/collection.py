@@ -25,9 +25,9 @@ CATCH_UP_RATE = 64 * MIB
 
 
 def cluster(run, *options):
-    """A cluster with additional options of kvd."""
+    """A cluster with additional options of kvd. It has no history, which would keep the garbage that gc is to free."""
     result = run.cluster("nezha")
-    result.options = options
+    result.options = ("--history=off", *options)
     return result
 
 

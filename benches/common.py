@@ -88,7 +88,14 @@ class Stage:
             raise Failed(f"{binary} not found; build it with: cargo build --release --workspace")
         # An absolute path, because the processes may have other working directories.
         directory = (self.work / "data" / store.replace(":", "-")).resolve()
-        return clusters.create(store, binary, self.bench, directory, node_count)
+        cluster = clusters.create(store, binary, self.bench, directory, node_count)
+        if self.has_baselines():
+            cluster.options = ("--history=off",)
+        return cluster
+
+    def has_baselines(self):
+        """Whether Nezha is compared with baselines. They have no history, so Nezha runs without it, too."""
+        return any(store.startswith("baseline:") for store in getattr(self.options, "stores", ()))
 
     def check_disk(self):
         used = clusters.tree_bytes(self.work)

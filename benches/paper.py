@@ -76,6 +76,9 @@ class Suite(common.Stage):
         """Creates a cluster of a system: one of clusters.STORES, or an engine with settings, such as original:paper."""
         return self.cluster(f"baseline:{name}" if ":" in name else name)
 
+    def has_baselines(self):
+        return True
+
     def run(self, turn, seconds):
         """Runs one turn on a new cluster, and returns its measurements."""
         if turn.system == RAW:

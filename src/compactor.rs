@@ -8,7 +8,7 @@ use std::time::Duration;
 use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
 
-use crate::config::{HISTORY_BYTES_MIN, HistoryConfig, HistoryMode, Retention};
+use crate::config::{HISTORY_BYTES_MIN, HistoryConfig, Retention};
 use crate::gc::{Space, WriteController};
 use crate::raft::{CLOCK_INTERVAL, RaftHandle, ServerState, WriteError, clock_ms};
 use crate::storage::history::HistoryReader;
@@ -17,8 +17,6 @@ use crate::storage::{Store, check_alarms, command};
 
 /// Interval between two checks.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Default limit of the history of a small store, in bytes. For larger stores, the limit grows in steps of a quarter of this.
-const DEFAULT_BYTES: u64 = 1 << 30;
 /// The history is compacted when it exceeds its retention by this fraction (1/n).
 const EXCESS_SHARE: u64 = 10;
 
@@ -28,8 +26,6 @@ pub struct Compactor {
     raft: RaftHandle,
     store: Arc<Store>,
     write_controller: Arc<WriteController>,
-    /// Concurrent calls switch the history on with one entry.
-    enabling: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Compactor {
@@ -45,41 +41,11 @@ impl Compactor {
             raft,
             store,
             write_controller,
-            enabling: Arc::default(),
         }
     }
 
-    /// Whether a call must wait for [`Compactor::enable`]. `needs_history`: its client may read the past.
-    pub fn should_enable(&self, needs_history: bool) -> bool {
-        let is_wanted = match self.config.mode {
-            HistoryMode::Auto => needs_history,
-            HistoryMode::On => true,
-            HistoryMode::Off => false,
-        };
-        // Reads must not wait for a full disk.
-        is_wanted && !self.store.index().state().history.is_on() && !self.write_controller.space().disk.low
-    }
-
-    /// Switches the history on, and waits until this member has applied that. The proposal continues if the caller stops waiting.
-    pub async fn enable(self: &Arc<Self>) -> Result<(), WriteError> {
-        let (enabling, compactor) = (self.enabling.clone().lock_owned().await, self.clone());
-        let proposal = tokio::spawn(async move {
-            let _enabling = enabling;
-            let state = compactor.store.index().state();
-            if !state.history.is_on() {
-                let available = compactor.write_controller.space().disk.available_bytes();
-                let bytes_max = wanted_limit(&compactor.config, &state, available);
-                compactor.set_limit(bytes_max).await?;
-                tracing::info!(revision = state.revision, bytes_max, "history switched on");
-            }
-            Ok(())
-        });
-        // The task is canceled only when the process ends.
-        proposal.await.unwrap_or(Ok(()))
-    }
-
     /// Runs until the runtime ends.
-    pub async fn run(self: Arc<Self>) {
+    pub async fn run(self) {
         loop {
             tokio::time::sleep(INTERVAL).await;
             if self.raft.metrics().role == ServerState::Leader {
@@ -89,11 +55,8 @@ impl Compactor {
         }
     }
 
-    async fn check(self: &Arc<Self>) -> Result<(), WriteError> {
-        if self.should_enable(false) {
-            self.enable().await?;
-        }
-        if !self.store.index().state().history.is_on() {
+    async fn check(&self) -> Result<(), WriteError> {
+        if self.config.limit(0) == 0 && !self.store.index().state().history.is_on() {
             return Ok(());
         }
         let others = self.raft.available_bytes_of_others().await;
@@ -155,11 +118,6 @@ impl Compactor {
 
 /// Returns the limit of the history in bytes; 0 switches it off. `available`: the lowest free disk space of a member.
 fn wanted_limit(config: &HistoryConfig, state: &AppliedState, available: u64) -> u64 {
-    if config.mode == HistoryMode::Off {
-        return 0;
-    }
-    let quarter_of_live = state.live_bytes / DEFAULT_BYTES * (DEFAULT_BYTES / 4);
-    let configured = config.bytes_max.unwrap_or(quarter_of_live.max(DEFAULT_BYTES));
     // The history may take an eighth to a quarter, so that its limit seldom changes. The rest is for garbage and for new data.
     let (space, current) = (
         available.saturating_add(state.history.bytes()),
@@ -170,7 +128,7 @@ fn wanted_limit(config: &HistoryConfig, state: &AppliedState, available: u64) ->
     } else {
         space / 5
     };
-    configured.min(share.max(HISTORY_BYTES_MIN))
+    config.limit(state.live_bytes).min(share.max(HISTORY_BYTES_MIN))
 }
 
 /// Returns the lowest limit for the next step. The space limit of the store falls with it, and gc needs time to follow.
@@ -224,12 +182,13 @@ mod tests {
     use nezha_values::gc_plan::{Limits, SpaceState, Usage, pressure};
 
     use super::*;
+    use crate::config::HistoryMode;
 
     #[test]
     fn the_limit_follows_live_bytes_and_free_space() {
         let limit = |live_gib: u64, free_mib: u64, before_mib: u64| {
             let config = HistoryConfig {
-                mode: HistoryMode::Auto,
+                mode: HistoryMode::On,
                 bytes_max: None,
                 retention: Retention::Unlimited,
             };

@@ -37,7 +37,7 @@ CHANGES = {
     "tolerations": ([{"operator": "Exists"}], ("StatefulSet", "Job"), (*POD, "tolerations")),
     "replicas": (5, ("StatefulSet",), ("spec", "replicas")),
     "minReadySeconds": (0, ("StatefulSet",), ("spec", "minReadySeconds")),
-    "args": (["--history=on", "--gc=manual"], ("StatefulSet",), (*CONTAINER, "args")),
+    "args": (["--history=off", "--gc=manual"], ("StatefulSet",), (*CONTAINER, "args")),
     "resources": (
         {"requests": {"cpu": "2", "memory": "8Gi"}, "limits": {"cpu": "4", "memory": "9Gi"}},
         ("StatefulSet",),

@@ -8,13 +8,15 @@ use super::ConfigError;
 
 /// Lowest limit of the history, in bytes.
 pub const HISTORY_BYTES_MIN: u64 = 1 << 20;
+/// Default limit of the history of a small store, in bytes.
+const HISTORY_BYTES_DEFAULT: u64 = 1 << 30;
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// History options of one source.
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 #[command(next_help_heading = "History (the leader's options apply; use the same on all members)")]
 pub struct HistoryOptions {
-    /// When the cluster keeps past revisions [default: auto]
+    /// Whether the cluster keeps past revisions [default: on]
     #[arg(long, value_name = "MODE")]
     pub history: Option<HistoryMode>,
     /// Limit on the size of the history; above it, the oldest revisions are compacted [default: 1GiB, or about a quarter of the
@@ -30,14 +32,12 @@ pub struct HistoryOptions {
     pub auto_compaction_retention: Option<String>,
 }
 
-/// When the cluster keeps past revisions.
+/// Whether the cluster keeps past revisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum HistoryMode {
-    /// From the first read or write through the etcd API, the first watch, or the first read of the past
-    Auto,
-    /// Always
+    /// Keep them, from the first write on
     On,
-    /// Never; drops the existing history
+    /// Keep none, and drop the existing history
     Off,
 }
 
@@ -64,12 +64,26 @@ pub enum Retention {
 /// Settings of the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryConfig {
-    /// Default auto.
+    /// Default on.
     pub mode: HistoryMode,
     /// Limit in bytes; `None`: it depends on the live bytes.
     pub bytes_max: Option<u64>,
     /// Default one hour.
     pub retention: Retention,
+}
+
+impl HistoryConfig {
+    /// Returns the limit in bytes for a store with `live_bytes` on large disks; 0: the history is off.
+    pub fn limit(&self, live_bytes: u64) -> u64 {
+        // The default grows in steps, so that it seldom changes.
+        let quarter_of_live = live_bytes / HISTORY_BYTES_DEFAULT * (HISTORY_BYTES_DEFAULT / 4);
+        match self.mode {
+            HistoryMode::On => self
+                .bytes_max
+                .unwrap_or(quarter_of_live.max(HISTORY_BYTES_DEFAULT)),
+            HistoryMode::Off => 0,
+        }
+    }
 }
 
 impl HistoryOptions {
@@ -117,7 +131,7 @@ impl HistoryOptions {
             },
         };
         Ok(HistoryConfig {
-            mode: self.history.unwrap_or(HistoryMode::Auto),
+            mode: self.history.unwrap_or(HistoryMode::On),
             bytes_max: self.history_bytes_max,
             retention,
         })

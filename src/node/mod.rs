@@ -259,15 +259,13 @@ impl Node {
             state.store.clone(),
             gc.write_controller().clone(),
         );
-        let compactor = Arc::new(compactor);
-        tokio::spawn(compactor.clone().run());
+        tokio::spawn(compactor.run());
         let services = Services::new(
             &config,
             &parts.version,
             &state,
             gc.clone(),
             lessor,
-            compactor,
             size,
             net.dialer.clone(),
         );

@@ -170,6 +170,7 @@ pub(super) fn raft_settings(config: &Config, message_bytes_max: usize) -> RaftSe
         message_bytes_max,
         snapshot_bytes_per_second: config.snapshot_bytes_per_second,
         watch_cache_bytes: config.watch_cache_bytes,
+        history_bytes_max: config.history.limit(0),
         ..RaftSettings::default()
     }
 }

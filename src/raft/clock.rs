@@ -1,13 +1,14 @@
 //! Writes the time of the leader to the log, so that all replicas give a change the same time without reading a clock (I11).
 //!
-//! The entry precedes a write, and shares its sync. An idle cluster therefore writes nothing.
+//! The entry precedes a write, and shares its sync. An idle cluster therefore writes nothing. If the history is not on yet,
+//! the entry also switches it on, so that it includes the first write of a cluster.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::responder::CallbackResponder;
 use super::state_machine::Raft;
@@ -24,41 +25,61 @@ pub fn clock_ms() -> u64 {
 }
 
 /// Decides when the log needs the time.
-#[derive(Default)]
 pub(super) struct LogClock {
-    /// Until when writes need no new entry.
-    valid_until: Mutex<Option<Instant>>,
+    /// See [`RaftSettings::history_bytes_max`](super::RaftSettings::history_bytes_max).
+    history_bytes_max: u64,
+    /// Time of the last entry; [`NONE`] if it has failed, [`PROPOSING`] until it is in the queue of Raft.
+    logged_ms: AtomicU64,
     /// Held until the entry is in the queue of Raft, so that no write overtakes it.
     proposing: tokio::sync::Mutex<()>,
 }
 
+const NONE: u64 = u64::MAX;
+const PROPOSING: u64 = u64::MAX - 1;
+
 impl LogClock {
-    /// Whether the next write must call [`LogClock::propose`] first.
-    pub(super) fn is_due(&self) -> bool {
-        self.valid_until
-            .lock()
-            .is_none_or(|until| until <= Instant::now())
+    pub(super) fn new(history_bytes_max: u64) -> Self {
+        Self {
+            history_bytes_max,
+            logged_ms: AtomicU64::new(NONE),
+            proposing: tokio::sync::Mutex::default(),
+        }
     }
 
-    /// Proposes the time if the history is on.
+    /// Whether the next write must call [`LogClock::propose`] first. A step of the clock takes effect at once.
+    pub(super) fn is_due(&self) -> bool {
+        let elapsed = clock_ms().checked_sub(self.logged_ms.load(Ordering::Acquire));
+        elapsed.is_none_or(|elapsed| Duration::from_millis(elapsed) >= CLOCK_INTERVAL)
+    }
+
+    /// Proposes the time, unless the history is off and stays off.
     pub(super) async fn propose(self: &Arc<Self>, raft: &Raft, store: &Store) {
         let _proposing = self.proposing.lock().await;
         if !self.is_due() {
             return;
         }
-        let valid_until = Instant::now() + CLOCK_INTERVAL;
-        if store.index().state().history.is_on() {
-            let clock = self.clone();
-            let responder = CallbackResponder::new(move |result| {
-                if !matches!(result, Some(Ok(_))) {
-                    *clock.valid_until.lock() = None;
-                }
-            });
-            // If Raft has stopped, the write of the caller fails too.
-            let _ = raft
-                .client_write_ff(command::request(Request::ClockMs(clock_ms())), Some(responder))
-                .await;
-        }
-        *self.valid_until.lock() = Some(valid_until);
+        let (clock_ms, bytes_max) = (clock_ms(), self.history_bytes_max);
+        let request = if store.index().state().history.is_on() {
+            Request::ClockMs(clock_ms)
+        } else if bytes_max > 0 {
+            Request::SetHistoryLimit(SetHistoryLimit { bytes_max, clock_ms })
+        } else {
+            return self.logged_ms.store(clock_ms, Ordering::Release);
+        };
+        self.logged_ms.store(PROPOSING, Ordering::Release);
+        let clock = self.clone();
+        let responder = CallbackResponder::new(move |result| {
+            if !matches!(result, Some(Ok(_))) {
+                clock.logged_ms.store(NONE, Ordering::Release);
+            }
+        });
+        // If Raft has stopped, the write of the caller fails too.
+        let _ = raft
+            .client_write_ff(command::request(request), Some(responder))
+            .await;
+        // The entry may already have failed.
+        let _ = self
+            .logged_ms
+            .compare_exchange(PROPOSING, clock_ms, Ordering::Release, Ordering::Relaxed);
     }
 }

@@ -141,7 +141,7 @@ impl RaftHandle {
             network,
             reads,
             watch_hub,
-            clock: Arc::default(),
+            clock: Arc::new(LogClock::new(settings.history_bytes_max)),
             durable_purge,
             purge_limit,
             corruption,

@@ -20,6 +20,8 @@ pub struct RaftSettings {
     pub snapshot_bytes_per_second: u64,
     /// Memory for the recent events of watches, in bytes. Default 0.
     pub watch_cache_bytes: u64,
+    /// Limit with which the leader switches the history on before a write, in bytes. Default 0: it stays off.
+    pub history_bytes_max: u64,
 }
 
 impl Default for RaftSettings {
@@ -31,6 +33,7 @@ impl Default for RaftSettings {
             message_bytes_max: 80 << 20,
             snapshot_bytes_per_second: 0,
             watch_cache_bytes: 0,
+            history_bytes_max: 0,
         }
     }
 }

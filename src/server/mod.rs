@@ -41,7 +41,6 @@ use std::sync::Arc;
 use nezha_api::client::Dialer;
 
 use crate::cluster_size::ClusterSize;
-use crate::compactor::Compactor;
 use crate::config::{Config, PortTls};
 use crate::gc::GcWorker;
 use crate::lease::Lessor;
@@ -89,14 +88,12 @@ pub struct Services {
 
 impl Services {
     /// Creates the services of `node`. `version` is the version of the program. `dialer` connects to other members.
-    #[expect(clippy::too_many_arguments, reason = "the services use all parts of a node")]
     pub fn new(
         config: &Config,
         version: &str,
         node: &Arc<NodeState>,
         gc: Arc<GcWorker>,
         lessor: Arc<Lessor>,
-        compactor: Arc<Compactor>,
         size: Option<Arc<ClusterSize>>,
         dialer: Dialer,
     ) -> Self {
@@ -104,7 +101,6 @@ impl Services {
             config,
             node.clone(),
             gc.write_controller().clone(),
-            compactor,
         ));
         let hasher = Hasher::new(node.clone(), config.admission_timeout);
         let txn = Arc::new(TxnHandler::new(config, kv.clone()));

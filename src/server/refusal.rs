@@ -44,7 +44,7 @@ pub fn refusal_status(refusal: Refusal) -> Status {
         ),
         Refusal::Compacted(oldest) => {
             let text = format!(
-                "revision too old: the history starts at revision {}; to keep more, see --history of kvd",
+                "revision too old: the history starts at revision {}; to keep more, see --history and --auto-compaction-retention of kvd",
                 oldest.max(1)
             );
             return errors::refused(Reason::RevisionCompacted, &text);

@@ -424,6 +424,18 @@ async fn a_revision_that_exceeds_the_cache_and_a_page_arrives_in_one_update() {
 }
 
 #[tokio::test]
+async fn a_watch_from_the_empty_store_is_canceled_once_it_is_compacted() {
+    let mut fixture = Fixture::new(UNLIMITED, UNLIMITED);
+    fixture.write([put("k", vec![1])]);
+    for (compacted, canceled) in [(1, None), (2, Some(2))] {
+        fixture.request(Request::Compact(compacted));
+        let mut client = fixture.watch([all_keys(1)]).await;
+        client.catch_up(&fixture).await;
+        assert_eq!(client.compacted(), [canceled]);
+    }
+}
+
+#[tokio::test]
 async fn a_watch_can_start_at_the_compacted_revision_but_not_before_it() {
     let mut fixture = Fixture::new(UNLIMITED, UNLIMITED);
     let mut client = fixture.watch([Watch::new(KeyRange::new(b"idle", b""), 2)]).await;

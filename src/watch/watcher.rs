@@ -143,15 +143,18 @@ impl Watcher {
 
     /// Adds a watch, which reads from the next round on. `id` must be unused.
     pub fn add(&mut self, id: WatchId, mut watch: Watch) {
-        watch.start_revision = watch.start_revision.max(FIRST_EVENT_REVISION);
         let state = self.hub.readers.store.index().state();
+        let is_compacted = state.history.is_on() && watch.start_revision < state.compacted();
+        if !is_compacted {
+            watch.start_revision = watch.start_revision.max(FIRST_EVENT_REVISION);
+        }
         if planted(Bug::WatchMissesStart) {
             watch.start_revision = watch.start_revision.max(state.revision + 1);
         }
         self.hub.add(self.id, id, &watch.range, watch.start_revision);
         let state = WatchState {
             // All members refuse a compacted revision, even one that is still in their cache.
-            needs_history: state.history.is_on() && watch.start_revision < state.compacted(),
+            needs_history: is_compacted,
             was_cached: false,
             added_in_round: self.rounds,
             watch,

@@ -1,7 +1,8 @@
 //! Goal: gc neither loses nor changes data, even if nodes are killed or have different gc settings. It deletes no data
 //! that a lagging member or an open scan needs, and it frees the space.
 //! Method: small segments, so that gc has many segments to rewrite. Gc runs are requested continuously on every node,
-//! during overwrites and kills. Afterwards the test compares every value on every node.
+//! during overwrites and kills. Afterwards the test compares every value on every node. The history is off, so
+//! that overwritten values are garbage at once.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ const HOT: Shape = Shape {
 fn gc_under_kills_loses_nothing() {
     let seed = random::seed("gc_under_kills_loses_nothing", 21);
     let mut rng = random::rng(seed, 0);
-    let mut cluster = with_small_segments(Cluster::new(3), &[]);
+    let mut cluster = with_small_segments(Cluster::new(3), &["--history=off"]);
     cluster.start_all();
     let ledger = Ledger::new(seed);
     block_on(async {
@@ -94,7 +95,11 @@ fn nodes_with_different_gc_settings_stay_equal() {
         "--gc manual --log-segment-bytes 1MiB --log-cache-bytes 64MiB",
     ];
     for (node, options) in cluster.nodes.iter_mut().zip(options) {
-        node.extra = options.split(' ').map(String::from).collect();
+        node.extra = options
+            .split(' ')
+            .chain(["--history=off"])
+            .map(String::from)
+            .collect();
     }
     cluster.start_all();
     let ledger = Ledger::new(seed);
@@ -138,7 +143,10 @@ fn nodes_with_different_gc_settings_stay_equal() {
 /// A member that lags within the bound catches up from the log. Beyond the bound it receives a snapshot.
 fn one_lags(name: &str, default_seed: u64, bound: &str, by_snapshot: bool) {
     let seed = random::seed(name, default_seed);
-    let mut cluster = with_small_segments(Cluster::new(3), &["--lagging-log-bytes-max", bound]);
+    let mut cluster = with_small_segments(
+        Cluster::new(3),
+        &["--history=off", "--lagging-log-bytes-max", bound],
+    );
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
@@ -190,7 +198,7 @@ fn a_member_that_lags_beyond_the_bound_gets_a_snapshot() {
 #[test]
 fn an_open_scan_keeps_its_files_and_gives_them_back() {
     let seed = random::seed("an_open_scan_keeps_its_files_and_gives_them_back", 24);
-    let mut cluster = with_small_segments(Cluster::new(3), &[]).steady();
+    let mut cluster = with_small_segments(Cluster::new(3), &["--history=off"]).steady();
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;

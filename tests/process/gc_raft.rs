@@ -63,7 +63,7 @@ async fn assert_unharmed(cluster: &Cluster, churn: Churn, collecting: Background
 fn leaders_change_during_gc() {
     let seed = random::seed("leaders_change_during_gc", 31);
     let mut rng = random::rng(seed, 0);
-    let mut cluster = with_small_segments(Cluster::new(3), &["--log-cache-bytes", "1MiB"]);
+    let mut cluster = with_small_segments(Cluster::new(3), &["--history=off", "--log-cache-bytes", "1MiB"]);
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
@@ -146,7 +146,13 @@ const FILL_KEYS: u64 = 6_000;
 #[test]
 fn followers_catch_up_during_gc() {
     let seed = random::seed("followers_catch_up_during_gc", 32);
-    let options = ["--log-cache-bytes", "1MiB", "--lagging-log-bytes-max", "24MiB"];
+    let options = [
+        "--history=off",
+        "--log-cache-bytes",
+        "1MiB",
+        "--lagging-log-bytes-max",
+        "24MiB",
+    ];
     let mut cluster = with_small_segments(Cluster::new(3), &options).steady();
     cluster.start_all();
     block_on(async {
@@ -283,7 +289,7 @@ fn a_lagging_follower_catches_up_from_the_log(
     seed: u64,
     fail_over: impl AsyncFn(&mut Cluster, usize, usize),
 ) {
-    let mut cluster = with_small_segments(Cluster::new(3).steady(), &["--gc", "manual"]);
+    let mut cluster = with_small_segments(Cluster::new(3).steady(), &["--history=off", "--gc", "manual"]);
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
@@ -327,7 +333,8 @@ fn a_failover_leaves_a_lagging_follower_its_log() {
 #[test]
 fn the_leader_keeps_no_log_for_a_removed_receiver_of_a_snapshot() {
     let seed = random::seed("the_leader_keeps_no_log_for_a_removed_receiver_of_a_snapshot", 26);
-    let mut cluster = with_small_segments(Cluster::new(1), &["--gc", "manual"]).start_and_serve();
+    let mut cluster =
+        with_small_segments(Cluster::new(1), &["--history=off", "--gc", "manual"]).start_and_serve();
     block_on(async {
         let conn = cluster.nodes[0].conn();
         fill(&cluster, seed, 50, 1..=1).await;

@@ -38,11 +38,9 @@ fn kvctl_finds_a_value_after_a_mistake() {
     let cluster = Cluster::serving(1);
     let node = &cluster.nodes[0];
     let ok = |args: &[&str]| kvctl(node, args, 0);
-    ok(&["put", "k", "lost"]);
+    ok(&["put", "k", "initial"]);
     ok(&["put", "k", "first"]);
-    assert!(ok(&["gc", "status"]).contains("history off"));
-    // This read switches the history on.
-    assert!(kvctl(node, &["get", "k", "--revision=2"], 4).contains("starts at revision 3"));
+    assert_eq!(ok(&["get", "k", "--revision=2"]), "initial");
     ok(&["put", "k", "good"]);
     std::thread::sleep(Duration::from_millis(1100));
     ok(&["put", "k", "mistake"]);
@@ -53,7 +51,7 @@ fn kvctl_finds_a_value_after_a_mistake() {
         |name: &str| Value::from_iter(versions.iter().map(|version| version[name].clone())).to_string();
     assert_eq!(
         [column("revision"), column("value_bytes")],
-        ["[6,5,4,3]", "[null,7,4,5]"]
+        ["[6,5,4,3,2]", "[null,7,4,5,7]"]
     );
     assert_eq!(
         ok(&["get", "k", "--at", versions[2]["time"].as_str().unwrap()]),
@@ -80,10 +78,25 @@ fn kvctl_finds_a_value_after_a_mistake() {
 }
 
 #[test]
+fn the_defaults_keep_the_first_writes_for_reads_and_watches() {
+    let cluster = Cluster::serving(1);
+    let ok = |args: &[&str]| kvctl(&cluster.nodes[0], args, 0);
+    ok(&["put", "user/1", "Ada"]);
+    ok(&["put", "user/2", "Grace"]);
+    ok(&["del", "--prefix", "user/"]);
+    assert_eq!(ok(&["scan", "--revision=3"]), "user/1\tAda\nuser/2\tGrace\n");
+    kvctl(
+        &cluster.nodes[0],
+        &["watch", "user/", "--from-revision=2", "--exec=exit 42"],
+        42,
+    );
+}
+
+#[test]
 fn every_member_has_the_past_after_gc_a_snapshot_a_restart_and_a_recovery() {
     const KEYS: usize = 200;
     let seed = random::seed("every_member_has_the_past", 35);
-    let mut cluster = with_small_segments(Cluster::new(3).steady(), &["--history=on"]).start_and_serve();
+    let mut cluster = with_small_segments(Cluster::new(3).steady(), &[]).start_and_serve();
     let assert_round = async |node: &Node, round, revision| {
         let request = ScanRequest {
             revision,
@@ -166,7 +179,7 @@ fn every_member_has_the_past_after_gc_a_snapshot_a_restart_and_a_recovery() {
 }
 
 #[test]
-fn the_first_call_of_an_etcd_client_starts_the_history_and_options_end_it() {
+fn options_shorten_and_end_the_history() {
     let mut cluster = Cluster::new(1).plaintext().start_and_serve();
     block_on(async {
         cluster.nodes[0].conn().put("k", "2").await.unwrap();

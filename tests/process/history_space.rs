@@ -58,7 +58,6 @@ fn overwrites_keep_history_and_files_within_their_limits() {
     let (history_max, segment_bytes) = ((16 * scale) << 20, scale << 20);
     let mut cluster = Cluster::new(1);
     cluster.nodes[0].extra.extend([
-        "--history=on".to_owned(),
         "--admission-timeout=15s".to_owned(),
         format!("--history-bytes-max={history_max}"),
         format!("--log-segment-bytes={segment_bytes}"),
@@ -111,11 +110,7 @@ fn overwrites_keep_history_and_files_within_their_limits() {
 #[test]
 fn the_history_is_shorter_if_a_follower_has_a_small_disk() {
     let seed = random::seed("the_history_is_shorter_if_a_follower_has_a_small_disk", 35);
-    let options = [
-        "--history=on",
-        "--space-floor-bytes=8MiB",
-        "--admission-timeout=15s",
-    ];
+    let options = ["--space-floor-bytes=8MiB", "--admission-timeout=15s"];
     let mut cluster = with_small_segments(Cluster::new(2).steady(), &options);
     let disk = LoopDisk::new(cluster.root(), "disk", 128).unwrap();
     cluster.nodes[1].dir = disk.data();
@@ -136,7 +131,7 @@ fn the_history_is_shorter_if_a_follower_has_a_small_disk() {
 /// Regression: the leader ignored such a follower and raised the limit, so that gc could not free its old values.
 #[test]
 fn the_history_is_shortest_if_a_follower_has_a_full_disk() {
-    let mut cluster = with_small_segments(Cluster::new(3).steady(), &["--history=on"]);
+    let mut cluster = with_small_segments(Cluster::new(3).steady(), &[]);
     let disk = LoopDisk::new(cluster.root(), "disk", 128).unwrap();
     cluster.nodes[1].dir = disk.data();
     cluster.start_all();

@@ -32,7 +32,7 @@ fn a_get_does_not_wait_for_the_disks_of_the_followers() {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let got = conn.get("reads/a").await.unwrap();
         assert_eq!(got.value, "1");
-        // Regression: the first read through the etcd API waited for the entry that switches the history on.
+        // Regression: the first read through the etcd API wrote to the log.
         let mut etcd = Client::connect([&cluster.nodes[leader].client], None)
             .await
             .unwrap();

@@ -1,7 +1,8 @@
 //! Goal: log and values stay below the limit on space amplification under any overwrites. Nodes delay or reject writes,
 //! with a reason, before they exceed the limit. An almost full disk loses no data, and gc frees space automatically.
 //! Method: small segments and a small minimum limit. The test overwrites keys while it monitors the space of every
-//! node, pauses gc until the leader rejects writes, and uses real file systems of 160 MiB.
+//! node, pauses gc until the leader rejects writes, and uses real file systems of 160 MiB. The tests of the limit have no
+//! history, which would add 1 GiB to it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -84,7 +85,13 @@ async fn assert_round(cluster: &Cluster, seed: u64, round: u64) {
 #[test]
 fn overwrites_stay_below_the_bound() {
     let seed = random::seed("overwrites_stay_below_the_bound", 31);
-    let mut cluster = cluster(&["--space-floor-bytes", "8MiB", "--space-amplification-max", "2.0"]);
+    let mut cluster = cluster(&[
+        "--history=off",
+        "--space-floor-bytes",
+        "8MiB",
+        "--space-amplification-max",
+        "2.0",
+    ]);
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
@@ -154,7 +161,7 @@ async fn gc_status(cluster: &Cluster, i: usize) -> GcStatusResponse {
 #[test]
 fn writes_are_rejected_with_a_reason_while_gc_is_paused() {
     let seed = random::seed("writes_are_rejected_with_a_reason_while_gc_is_paused", 32);
-    let mut cluster = cluster(&["--space-floor-bytes", "8MiB"]);
+    let mut cluster = cluster(&["--history=off", "--space-floor-bytes", "8MiB"]);
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;

@@ -17,7 +17,6 @@ Examples:
 Lists the puts and deletes of a key that can still be read, newest first. --revision and --at select
 the newest one to list. Times are in UTC, from the clock of the leader, and up to a second early. A put
 from before the history has no time. Exits with 1 if the list is empty.
-With kvd's default --history auto, this command switches the history on permanently.
 JSON keys of each change: revision, time, deleted, version, value_bytes, lease; null if unknown or absent.";
 
 /// Arguments of `kvctl history`.

@@ -184,13 +184,10 @@ impl Host {
             rng.random_range(SCAN_CHUNK_BITS)
         };
         let history = HistoryConfig {
-            // The history starts with the first watch, or when a member with `On` leads.
             mode: if self.is_history_off {
                 HistoryMode::Off
-            } else if rng.random_ratio(2, 3) {
-                HistoryMode::On
             } else {
-                HistoryMode::Auto
+                HistoryMode::On
             },
             bytes_max: Some(1 << rng.random_range(16..23)),
             retention: match rng.random_range(0..3) {

@@ -36,7 +36,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// One of so many runs has large values in scans, which take as much CPU time as everything else.
 const LONG_ONE_IN: u32 = 8;
 
-/// One of so many runs has `--history off`. In all others, the first watch switches the history on.
+/// One of so many runs has `--history off`.
 const HISTORY_OFF_ONE_IN: u32 = 6;
 
 /// A run with so many successful operations is invalid if its watches have received no event.

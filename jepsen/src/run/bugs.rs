@@ -201,7 +201,7 @@ impl Recipe {
         let mut kvd_option: Vec<String> = self.kvd.iter().map(ToString::to_string).collect();
         // For the other bugs, watchers only take CPU time from the clients, and a history would delay gc.
         let tests_watches = self.kvd.iter().any(|option| option.starts_with("--watch"));
-        let (watchers, history) = if tests_watches { (8, "auto") } else { (1, "off") };
+        let (watchers, history) = if tests_watches { (8, "on") } else { (1, "off") };
         kvd_option.push(format!("--history={history}"));
         Options {
             seconds,

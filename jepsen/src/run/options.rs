@@ -140,8 +140,7 @@ impl Options {
     pub fn member_options(&self, seed: u64) -> Vec<String> {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut options = self.kvd_option.clone();
-        // With `auto`, the first watch switches the history on.
-        let history = if rng.random_ratio(1, 4) { "off" } else { "auto" };
+        let history = if rng.random_ratio(1, 4) { "off" } else { "on" };
         set_default(&mut options, "--history", history);
         set_default(&mut options, "--watch-progress-notify-interval", "200ms");
         // Small limits, so that watches read the history and meet compactions, and gc has work. Without a history, watches need

@@ -1,4 +1,4 @@
-//! Serves the calls about past revisions, and switches the history on when a client needs it.
+//! Serves the calls about past revisions.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -24,30 +24,8 @@ use crate::storage::{SuperVersion, command};
 
 /// Maximum number of versions in a response, which then needs no permit.
 const VERSIONS_MAX: usize = 256;
-/// Maximum time for which a call waits for the start of the history. Reads must succeed even if the cluster cannot commit.
-const ENABLE_WAIT: Duration = Duration::from_millis(500);
 
 impl KvHandler {
-    /// Switches the history on, if the configuration says so. `needs_history`: the client may read the past. Runs on the leader.
-    ///
-    /// Errors: as [`NodeState::read_point`](crate::server::NodeState::read_point); the request of the call was not proposed.
-    pub async fn enable_history(&self, needs_history: bool, call: &CallContext) -> Result<(), Status> {
-        if !self.compactor.should_enable(needs_history) {
-            return Ok(());
-        }
-        // Boxed, so that the future of other calls stays small.
-        Box::pin(async {
-            // Without a majority, this fails sooner than a write.
-            self.node.read_point(false, call.deadline).await?;
-            match tokio::time::timeout(ENABLE_WAIT, self.compactor.enable()).await {
-                Ok(Err(_)) => Err(self.node.not_leader()),
-                // Later writes follow the proposal in the log, so the history will have them.
-                Ok(Ok(())) | Err(_) => Ok(()),
-            }
-        })
-        .await
-    }
-
     /// Reads one key at the revision of the request.
     pub(super) async fn get_past(&self, request: GetRequest, call: &CallContext) -> Result<KeyRead, Status> {
         let (key, revision) = (request.key.clone(), request.revision);
@@ -72,7 +50,6 @@ impl KvHandler {
     /// Lists the versions of a key.
     pub async fn versions(&self, request: VersionsRequest, call: CallContext) -> Reply<VersionsResponse> {
         validate::key(&request.key)?;
-        self.enable_history(true, &call).await?;
         self.node.read_point(false, call.deadline).await?;
         let node = self.node.clone();
         let read = self.read_at(request.revision, &call, move |view, revision| {
@@ -96,7 +73,6 @@ impl KvHandler {
         request: RevisionAtRequest,
         call: CallContext,
     ) -> Reply<RevisionAtResponse> {
-        self.enable_history(true, &call).await?;
         self.node.read_point(false, call.deadline).await?;
         let read = self.read_at(0, &call, move |view, _| {
             let reader = HistoryReader::new(view);
@@ -117,7 +93,6 @@ impl KvHandler {
         request: CompactionRequest,
         call: CallContext,
     ) -> Reply<CompactionResponse> {
-        self.enable_history(call.is_etcd, &call).await?;
         let command = command::request(Request::Compact(request.revision));
         let result = self.write(command, call).await?.map_err(refusal_status)?;
         tracing::info!(revision = request.revision, "history compacted on request");
@@ -178,7 +153,7 @@ fn version_message(version: &KeyVersion) -> v1::KeyVersion {
 fn time_too_early(start_ms: Option<u64>) -> Status {
     let text = match start_ms.map(Duration::from_millis) {
         Some(start) => format!(
-            "time too early: the history starts at {}; to keep more, see --history and --auto-compaction-retention of kvd",
+            "time too early: the history starts at {}; to keep more, see --auto-compaction-retention and --history-bytes-max of kvd",
             humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + start)
         ),
         None => "the history is off; see --history of kvd".to_owned(),

@@ -21,7 +21,6 @@ use super::admission::Budget;
 use super::call_context::CallContext;
 use super::node_state::NodeState;
 use super::refusal::refusal_status;
-use crate::compactor::Compactor;
 use crate::config::Config;
 use crate::gc::{WriteController, WriteStallCause};
 use crate::storage::txn::Refusal;
@@ -52,7 +51,6 @@ struct KvLimits {
 pub struct KvHandler {
     pub(super) node: Arc<NodeState>,
     write_controller: Arc<WriteController>,
-    compactor: Arc<Compactor>,
     limits: KvLimits,
     /// Limits the bytes of large responses in flight.
     pub(super) responses: Budget,
@@ -73,18 +71,12 @@ fn write_kind(command: &Command) -> WriteKind {
 
 impl KvHandler {
     /// Creates the handler of a node whose writes `write_controller` admits.
-    pub fn new(
-        config: &Config,
-        node: Arc<NodeState>,
-        write_controller: Arc<WriteController>,
-        compactor: Arc<Compactor>,
-    ) -> Self {
+    pub fn new(config: &Config, node: Arc<NodeState>, write_controller: Arc<WriteController>) -> Self {
         Self {
             index_lookups: IndexLookups::spawn(node.store.clone()),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             node,
             write_controller,
-            compactor,
             limits: KvLimits {
                 value_bytes_max: config.value_bytes_max,
                 scan_lifetime: config.scan_lifetime,

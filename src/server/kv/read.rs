@@ -74,9 +74,6 @@ impl KvHandler {
     /// in flight.
     pub async fn get(&self, request: GetRequest, call: CallContext) -> Reply<GetResponse> {
         let is_stale = validate::get(&request)?;
-        if request.revision != 0 && !is_stale {
-            self.enable_history(true, &call).await?;
-        }
         let revision = self.node.read_point(is_stale, call.deadline).await?;
         let (confirmed, super_version) = (Instant::now(), self.node.store.super_version());
         let mut read = if request.revision != 0 {

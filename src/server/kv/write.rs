@@ -79,10 +79,6 @@ impl KvHandler {
         mut call: CallContext,
         done: impl FnOnce(Result<ApplyResult, Status>) + Send + 'static,
     ) {
-        // With `--history on`, the history includes the first write of a cluster.
-        if let Err(status) = self.enable_history(false, &call).await {
-            return done(Err(status));
-        }
         let disk_space = match self.space_for(&command, &call).await {
             Ok(pending) => pending,
             Err(status) => return done(Err(status)),

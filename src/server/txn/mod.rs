@@ -70,18 +70,6 @@ pub fn access(txn: &TxnRequest) -> Access {
     Access::read(is_stale)
 }
 
-/// Whether a range in a transaction names a revision.
-fn reads_past(txn: &TxnRequest) -> bool {
-    txn.success
-        .iter()
-        .chain(&txn.failure)
-        .any(|operation| match &operation.request {
-            Some(TxnOperation::RequestRange(range)) => range.revision > 0,
-            Some(TxnOperation::RequestTxn(nested)) => reads_past(nested),
-            _ => false,
-        })
-}
-
 /// Returns a transaction without comparisons.
 pub fn unconditional_txn(operations: impl IntoIterator<Item = TxnOperation>) -> TxnRequest {
     let operations = operations.into_iter().map(Some);
@@ -230,9 +218,6 @@ impl TxnHandler {
         if !request.range_end.is_empty() || request.revision > 0 || txn::has_filters(request) {
             return Ok(None);
         }
-        if !request.serializable {
-            self.kv.enable_history(call.is_etcd, call).await?;
-        }
         self.node.read_point(request.serializable, call.deadline).await?;
         let super_version = self.node.store.super_version();
         let found = super_version.index().try_get_at_revision(&request.key);
@@ -269,11 +254,6 @@ impl TxnHandler {
     async fn run(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
         validate::sizes(&request, self.kv.value_bytes_max())?;
         let access = access(&request);
-        if access != Access::Local {
-            self.kv
-                .enable_history(call.is_etcd || reads_past(&request), &call)
-                .await?;
-        }
         if access != Access::LeaderWrite {
             self.node
                 .read_point(access == Access::Local, call.deadline)

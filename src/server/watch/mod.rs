@@ -22,7 +22,7 @@ use super::internal_client::InternalClient;
 use super::node_state::NodeState;
 use super::response_writer::ResponseWriter;
 use super::watch_connection::WatchConnection;
-use crate::config::{Config, HistoryMode};
+use crate::config::Config;
 use crate::watch::Watcher;
 use stream::{StreamContext, WatchStream};
 
@@ -43,7 +43,6 @@ pub struct WatchHandler {
     context: StreamContext,
     /// Whether this member has lost its leader. It is checked only while a call subscribes to it.
     is_leaderless: watch::Sender<bool>,
-    may_enable_history: bool,
 }
 
 impl WatchHandler {
@@ -55,7 +54,6 @@ impl WatchHandler {
             client,
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             is_leaderless: watch::Sender::new(false),
-            may_enable_history: config.history.mode != HistoryMode::Off,
         });
         tokio::spawn(handler.clone().check_leader(config.election_timeout));
         handler
@@ -97,9 +95,9 @@ impl WatchHandler {
         Ok(body)
     }
 
-    /// Admits a call that waits for changes, and switches the history on. The call keeps the returned slot until it ends.
+    /// Admits a call that waits for changes. The call keeps the returned slot until it ends.
     ///
-    /// Errors: STOPPING; NOT_READY; OVERLOADED; NO_LEADER if the call requires a leader; TIMED_OUT if the history cannot start.
+    /// Errors: STOPPING; NOT_READY; OVERLOADED; NO_LEADER if the call requires a leader.
     pub(super) async fn open(&self, call: &CallContext) -> Result<(Watcher, OwnedSemaphorePermit), Status> {
         let node = &self.node;
         // Go's client retries after this error, but not after NO_LEADER.
@@ -112,19 +110,6 @@ impl WatchHandler {
             let what = format!("{STREAMS_MAX} watch streams are open");
             return Err(errors::overloaded(&node.name, &what, RETRY_AFTER));
         };
-        if self.may_enable_history && !node.store.index().state().history.is_on() {
-            // The leader switches the history on before it serves a read of the etcd API.
-            let read = self.client.range(
-                any_read(),
-                CallContext::internal("/etcdserverpb.KV/Range", Duration::ZERO),
-            );
-            if read.await.is_err() {
-                return Err(errors::timed_out(
-                    &node.name,
-                    "the leader to switch the history on",
-                ));
-            }
-        }
         let group = call.watch_connection.as_ref().map_or(0, WatchConnection::number);
         Ok((Watcher::new(node.raft.watch_hub().clone(), group).await, slot))
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use nezha_vlog::{LogId, SegmentId};
 
 use super::change::Change;
-use crate::storage::history::HistoryWriter;
+use crate::storage::history::{HistoryWriter, PastChange};
 use crate::storage::index::{
     AppliedState, Index, IndexEntry, IndexEntryMeta, IndexError, Lease, ScanRange, WriteSet,
 };
@@ -20,6 +20,8 @@ pub(super) struct Batch<'a> {
     pub(super) next_revision: u64,
     /// Changes of the current log entry; `None` if neither the history nor the caller needs them.
     pub(super) changes: Option<Vec<Change>>,
+    /// Buffer for the same changes in the form of the history.
+    pub(super) past_changes: Vec<PastChange>,
     pub(super) history: HistoryWriter,
     /// Oldest first.
     pub(super) dropped_buckets: Vec<u64>,
@@ -60,6 +62,7 @@ impl<'a> Batch<'a> {
             next_revision: 0,
             changes: (lists_changes || state.history.is_on()).then(Vec::new),
             state,
+            past_changes: Vec::new(),
             history: HistoryWriter::default(),
             dropped_buckets: Vec::new(),
             slots: Vec::new(),

@@ -15,7 +15,7 @@ use crate::storage::txn::{CommandError, Refusal, check_revision};
 
 /// Number of buckets in a history that has reached its limit.
 const BUCKETS: u64 = 10;
-/// Maximum size of the changes that stay after a compaction at the current revision, in bytes.
+/// Size of a revision, in bytes, above which a compaction at this revision frees the values that it has replaced.
 const KEPT_BYTES_MAX: u64 = 1 << 20;
 /// Highest revision that a bump can request. JSON parsers use 64-bit floats, which are exact only up to 2^53.
 const BUMPED_REVISION_MAX: u64 = 1 << 52;
@@ -30,20 +30,6 @@ impl Batch<'_> {
         if !history.is_on() {
             return changes.clear();
         }
-        // A bucket with compacted revisions must not grow, or it could never be dropped.
-        let is_complete =
-            |last: &Bucket| last.bytes >= history.bytes_max / BUCKETS || last.first < history.compacted;
-        if history.buckets.last().is_none_or(is_complete) {
-            history.buckets.push(Bucket {
-                first: self.state.revision,
-                bytes: 0,
-            });
-        }
-        let bucket = history.buckets.last_mut().expect("added above");
-        let record = |change: PastChange| {
-            bucket.bytes += change.bytes();
-            self.history.push(bucket.first, change);
-        };
         let is_sorted = changes.is_sorted_by_key(|change| &change.key);
         let changes = changes.drain(..).zip(0..).map(|(change, position)| PastChange {
             revision: change.revision,
@@ -53,12 +39,28 @@ impl Batch<'_> {
             is_delete: change.new.is_none(),
             old: change.old,
         });
-        if is_sorted {
-            changes.for_each(record);
-        } else {
-            let mut sorted: Vec<PastChange> = changes.collect();
-            sorted.sort_by(|a, b| a.key.cmp(&b.key));
-            sorted.into_iter().for_each(record);
+        self.past_changes.extend(changes);
+        if !is_sorted {
+            self.past_changes.sort_by(|a, b| a.key.cmp(&b.key));
+        }
+        let bytes: u64 = self.past_changes.iter().map(PastChange::bytes).sum();
+        // A bucket with compacted revisions must not grow, or it could never be dropped. A bucket above the limit would be dropped
+        // with a revision that fits.
+        let is_complete = |last: &Bucket| {
+            last.bytes >= history.bytes_max / BUCKETS
+                || last.first < history.compacted
+                || last.bytes + bytes > history.bytes_max
+        };
+        if history.buckets.last().is_none_or(is_complete) {
+            history.buckets.push(Bucket {
+                first: self.state.revision,
+                bytes: 0,
+            });
+        }
+        let bucket = history.buckets.last_mut().expect("added above");
+        bucket.bytes += bytes;
+        for change in self.past_changes.drain(..) {
+            self.history.push(bucket.first, change);
         }
         self.shrink_history(self.state.history.bytes_max);
     }
@@ -69,7 +71,7 @@ impl Batch<'_> {
     }
 
     /// Switches the history on or off, or changes its limit. Needs its own batch.
-    pub(super) fn set_history_limit(&mut self, limit: &SetHistoryLimit) {
+    pub(super) fn set_history_limit(&mut self, limit: &SetHistoryLimit) -> Result<(), IndexError> {
         self.advance_clock(limit.clock_ms);
         let (history, revision) = (&mut self.state.history, self.state.revision);
         if !history.is_on() {
@@ -77,7 +79,17 @@ impl Batch<'_> {
             history.start_ms = history.time_ms;
         }
         history.bytes_max = limit.bytes_max;
+        if history.is_on()
+            && history
+                .buckets
+                .last()
+                .is_some_and(|last| last.bytes > limit.bytes_max)
+        {
+            // The current revision alone may fit.
+            self.compact_to(revision)?;
+        }
         self.shrink_history(limit.bytes_max);
+        Ok(())
     }
 
     /// Makes the revisions below `revision` unreadable, and drops the buckets that contain only such revisions. Needs its own batch.
@@ -88,6 +100,10 @@ impl Batch<'_> {
         if revision <= compacted && compacted > 0 {
             return Err(Refusal::Compacted(compacted).into());
         }
+        Ok(self.compact_to(revision)?)
+    }
+
+    fn compact_to(&mut self, revision: u64) -> Result<(), IndexError> {
         self.state.history.compacted = revision;
         if revision == self.state.revision {
             self.split_last_bucket()?;
@@ -121,32 +137,44 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Copies the changes of the current revision to a new bucket, so that the caller can drop all older buckets. No read needs these
-    /// changes, but a watch may start with them. If they are large, freeing their space is more important: all buckets are dropped.
+    /// Gives the changes of the current revision their own bucket, so that the caller can drop all older buckets. No read needs these
+    /// changes, but a watch may start with them. Large ones lose the values of earlier revisions, as in etcd, to free their space.
     fn split_last_bucket(&mut self) -> Result<(), IndexError> {
-        let (first, mut bytes) = (self.state.revision, 0);
-        let changes = self.index.with_view(|view| {
-            let reader = HistoryReader::new(view);
-            let changes = reader.changes(first..first + 1).take_while(|change| {
-                bytes += change.as_ref().map_or(0, PastChange::bytes);
-                bytes <= KEPT_BYTES_MAX
-            });
-            changes.collect::<Result<Vec<_>, _>>()
-        })??;
-        if bytes > KEPT_BYTES_MAX {
-            self.shrink_history(0);
-        } else if self
-            .state
-            .history
-            .bucket_of(first)
-            .is_some_and(|bucket| bucket < first)
-        {
-            self.state.history.buckets.push(Bucket { first, bytes });
-            changes
-                .into_iter()
-                .for_each(|change| self.history.push(first, change));
-        }
-        Ok(())
+        let (first, buckets, writer) = (
+            self.state.revision,
+            &mut self.state.history.buckets,
+            &mut self.history,
+        );
+        self.index.with_view(|view| {
+            let mut reader = HistoryReader::new(view);
+            let changes: Vec<PastChange> = reader.changes(first..first + 1).collect::<Result<_, _>>()?;
+            let is_large = changes.iter().map(PastChange::bytes).sum::<u64>() > KEPT_BYTES_MAX;
+            let kept = |change: &PastChange| PastChange {
+                old: change
+                    .old
+                    .clone()
+                    .filter(|old| !is_large || old.mod_revision == first),
+                ..change.clone()
+            };
+            let bytes = changes.iter().map(|change| kept(change).bytes()).sum();
+            match buckets.last_mut() {
+                Some(last) if last.first < first => {
+                    buckets.push(Bucket { first, bytes });
+                    changes.iter().for_each(|change| writer.push(first, kept(change)));
+                }
+                Some(last) if is_large => {
+                    last.bytes = bytes;
+                    let mut rest = &changes[..];
+                    while let Some(next) = rest.first() {
+                        let block = reader.block(first, &next.key)?;
+                        writer.replace_block(first, block, block.iter().map(kept).collect());
+                        rest = &rest[block.len()..];
+                    }
+                }
+                _ => {}
+            }
+            Ok(())
+        })?
     }
 
     fn shrink_history(&mut self, bytes_max: u64) {

@@ -266,7 +266,7 @@ fn apply_entry(
         Some(Request::LeaseCheckpoint(checkpoint)) => lease::checkpoint(batch, checkpoint)?,
         Some(Request::Alarm(alarm)) => alarm::apply(&mut batch.state, alarm)?,
         Some(Request::ClockMs(clock_ms)) => batch.advance_clock(*clock_ms),
-        Some(Request::SetHistoryLimit(limit)) => batch.set_history_limit(limit),
+        Some(Request::SetHistoryLimit(limit)) => batch.set_history_limit(limit)?,
         Some(Request::Compact(revision)) => batch.compact(*revision)?,
         Some(Request::BumpRevision(revision)) => batch.bump_revision(*revision)?,
         Some(Request::RaiseFeatureLevel(raise)) => {

@@ -445,17 +445,59 @@ fn a_count_of_the_past_does_not_read_overwrites() {
     assert!((1..100).contains(&seeks), "{seeks}");
 }
 
-/// Operators of etcd free space in this way.
+/// Operators of etcd free space in this way. With the smaller limit, the delete has its own bucket.
 #[test]
-fn a_compaction_after_a_large_delete_frees_its_values() {
-    let mut store = Fixture::new(UNLIMITED);
-    store.append(Command::put(b"k", &vec![0; 2 << 20]));
-    store.append(Command::delete(b"k"));
-    store.request(Request::Compact(3));
+fn a_compaction_after_a_large_delete_frees_its_values_and_keeps_its_events() {
+    for bytes_max in [UNLIMITED, 3 << 20] {
+        let mut store = Fixture::new(bytes_max);
+        for key in (0..300).chain(0..100) {
+            store.append(Command::put(format!("{key:03}").as_bytes(), &[0; 4 << 10]));
+            if store.node.last() % 50 == 0 {
+                store.apply();
+            }
+        }
+        store.txn(vec![Op::RequestDeleteRange(DeleteRangeRequest {
+            key: "0".into(),
+            range_end: "9".into(),
+            prev_kv: false,
+        })]);
+        store.request(Request::Compact(402));
+        store.apply();
+        assert_exact_live_bytes(&store.node.store.super_version());
+        assert_eq!(
+            (
+                store.state().oldest_changes(),
+                store.node.store.index().live_bytes()
+            ),
+            (402, BTreeMap::new())
+        );
+        assert_eq!(
+            store.view(|_, view| HistoryReader::new(view).changes(0..403).count()),
+            300
+        );
+    }
+}
+
+#[test]
+fn the_history_keeps_the_current_revision_if_it_fits_the_limit() {
+    let mut store = Fixture::new(20 << 10);
+    for bytes in [1500, 19 << 10, 0] {
+        store.append(Command::put(b"k", &vec![0; bytes]));
+    }
     store.apply();
+    assert_eq!(store.state().oldest_changes(), 4);
+
+    let mut store = Fixture::new(UNLIMITED);
+    (2..=100).for_each(|revision| store.put("k", revision));
+    store.request(Request::SetHistoryLimit(SetHistoryLimit {
+        bytes_max: 1 << 10,
+        clock_ms: 1000,
+    }));
+    store.apply();
+    assert_exact_live_bytes(&store.node.store.super_version());
     assert_eq!(
-        (store.state().compacted(), store.node.store.index().live_bytes()),
-        (3, BTreeMap::new())
+        (store.state().compacted(), store.state().oldest_changes()),
+        (100, 100)
     );
 }
 

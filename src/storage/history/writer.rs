@@ -38,7 +38,7 @@ impl HistoryWriter {
         self.append(bucket, change);
     }
 
-    /// Replaces a block by one with the same changes, whose values have other locations.
+    /// Replaces a block by one with the same changes, whose old values were moved or dropped.
     pub fn replace_block(&mut self, bucket: u64, old: &[PastChange], new: Vec<PastChange>) {
         for (old, new) in old.iter().zip(new) {
             if *old != new {

@@ -13,7 +13,8 @@ const EXAMPLES: &str = "\
 Example:
   baseline --system original --settings tuned --name n1 --data-dir data/n1 --initial-cluster n1=127.0.0.1:7380
 
-All options except --system, --settings and --no-fsync are those of kvd; see kvd --help.";
+All options except --system, --settings and --no-fsync are those of kvd; see kvd --help.
+The default of --history is off.";
 
 /// Run one node of a system that Nezha is compared with.
 #[derive(Parser)]

@@ -14,7 +14,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use clap::ValueEnum;
-use nezha::internals::{Engine, GcMode, RocksEngine};
+use nezha::internals::{Engine, GcMode, HistoryMode, RocksEngine};
 use nezha::{NodeParts, Options};
 
 pub use nosync::NoSyncFs;
@@ -135,8 +135,9 @@ impl Baseline {
         Arc::new(ClassicEngine::new(options, wal, self.fsync))
     }
 
-    /// Adjusts the defaults of gc and of the space bound to this system.
+    /// Adjusts the defaults of gc and of the space bound to this system. No system has a history, because classic stores cannot.
     pub fn adjust(self, options: &mut Options) {
+        options.history.history.get_or_insert(HistoryMode::Off);
         if self.storage == Storage::NezhaNogc {
             options.gc = Some(GcMode::Manual);
         }

@@ -74,9 +74,6 @@ impl KvHandler {
     ) -> StreamReply<ScanResponse> {
         let range = validate::range(&request)?;
         let is_stale = validate::is_stale(request.consistency)?;
-        if request.revision != 0 && !is_stale {
-            self.enable_history(true, &call).await?;
-        }
         self.node.read_point(is_stale, call.deadline).await?;
         let wait = self.admission_deadline(&call);
         let slot = tokio::time::timeout_at(wait, self.scans.clone().acquire_owned()).await;
