@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod args;
+mod clocks;
 mod cmd;
 mod context;
 mod encoding;

@@ -23,7 +23,7 @@ pub struct HistoryOptions {
     /// current keys and values if that is more; less if disk space is short]
     #[arg(long, value_name = "BYTES", value_parser = |text: &str| parse_size::parse_size(text))]
     pub history_bytes_max: Option<u64>,
-    /// Unit of --auto-compaction-retention [default: periodic]
+    /// Unit of --auto-compaction-retention, and when to compact [default: periodic]
     #[arg(long, value_name = "MODE")]
     pub auto_compaction_mode: Option<CompactionMode>,
     /// History to keep: a time such as 30m (hours without a unit), or a number of revisions; 0: as much as --history-bytes-max
@@ -44,9 +44,9 @@ pub enum HistoryMode {
 /// Unit of `--auto-compaction-retention`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum CompactionMode {
-    /// Time
+    /// Time; compact once per retention, and at least once an hour
     Periodic,
-    /// Revisions
+    /// Revisions; compact every five minutes
     Revision,
 }
 

@@ -80,9 +80,6 @@ impl GcWorker {
                 match self.measure_space(before.disk, unstalled_rate.per_second()).await {
                     Ok(space) => {
                         self.report_changes(&before, &space);
-                        self.store
-                            .available_bytes
-                            .store(space.disk.available_bytes().max(1), Ordering::Relaxed);
                         self.write_controller.update(space);
                         needed = needed_rate(write_rate.per_second(), space.pressure);
                     }
@@ -153,12 +150,20 @@ impl GcWorker {
         let measured = executor.spawn_blocking(move || -> Result<Space, JobError> {
             let stats = store.segment_stats(purgeable)?;
             let full = store.log().disk_full().is_some();
-            let free_bytes = || store.disk_space().map(|space| space.free);
+            let mut total = 0;
+            let free_bytes = || {
+                store
+                    .disk_space()
+                    .inspect(|space| total = space.total)
+                    .map(|space| space.free)
+            };
+            let disk = store.disk_budget().measure(disk, full, free_bytes)?;
+            *store.measured_disk.lock() = (total, disk.available_bytes());
             Ok(Space {
                 pressure: automatic
                     .then(|| pressure(&stats.segments, stats.usage, &stats.reserve_history(&limits))),
                 paused,
-                disk: store.disk_budget().measure(disk, full, free_bytes)?,
+                disk,
                 unstalled_bytes_per_second,
             })
         });

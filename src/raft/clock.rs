@@ -15,7 +15,7 @@ use super::state_machine::Raft;
 use crate::storage::{Store, command};
 
 /// Minimum time between two entries with the time. The time of a change is at most this much too early.
-pub const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the time in milliseconds since 1970.
 pub fn clock_ms() -> u64 {

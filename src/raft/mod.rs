@@ -41,7 +41,7 @@ mod purge_test;
 #[cfg(test)]
 mod raft_test;
 
-pub use clock::{CLOCK_INTERVAL, clock_ms};
+pub use clock::clock_ms;
 pub use conflict::EXIT_CONFLICT;
 pub use errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
 pub use force_new_cluster::force_new_cluster;
@@ -50,5 +50,5 @@ pub use log_writer::EXIT_LOG_FAILED;
 pub use network::{EXIT_REFUSED, PeerIdentity, PeerServer};
 pub use openraft::ServerState;
 pub use settings::RaftSettings;
-pub use status::{MemberInfo, RaftStatus};
+pub use status::{MemberDisk, MemberInfo, RaftStatus};
 pub use types::{MemberAddrs, NodeId};

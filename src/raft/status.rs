@@ -55,6 +55,17 @@ pub struct RaftStatus {
     pub stopped: Option<String>,
 }
 
+/// The disk of a member. Both sizes are `u64::MAX` if the member has not reported them.
+#[derive(Debug, Clone, Copy)]
+pub struct MemberDisk {
+    /// True: voter; false: learner.
+    pub is_voter: bool,
+    /// Size of the disk.
+    pub total_bytes: u64,
+    /// Free space above the reserve for gc.
+    pub available_bytes: u64,
+}
+
 /// Notifies about changes of the metrics.
 pub struct MetricsWatcher(WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>);
 
@@ -86,15 +97,23 @@ impl RaftHandle {
         self.to_metrics(self.raft.metrics().borrow_watched().clone())
     }
 
-    /// Requests the free disk space of the other members, above their reserves, in bytes. Omits members that do not report it.
-    pub async fn available_bytes_of_others(&self) -> Vec<u64> {
-        let members = self.metrics().members;
-        let others = members.iter().filter(|member| member.id != *self.raft.node_id());
-        let responses =
-            futures::future::join_all(others.map(|member| self.network.describe(member.id, &member.node)))
-                .await;
-        let available = responses.iter().map(|member| member.available_bytes);
-        available.filter(|bytes| *bytes > 0).collect()
+    /// Returns the disks of all members, and requests them from the others.
+    pub async fn member_disks(&self) -> Vec<MemberDisk> {
+        let disk = async |member: MemberInfo| {
+            let (total, available) = if member.id == *self.raft.node_id() {
+                *self.store.measured_disk.lock()
+            } else {
+                let other = self.network.describe(member.id, &member.node).await;
+                (other.disk_bytes, other.available_bytes)
+            };
+            let reported = |bytes| if total == 0 { u64::MAX } else { bytes };
+            MemberDisk {
+                is_voter: member.voter,
+                total_bytes: reported(total),
+                available_bytes: reported(available),
+            }
+        };
+        futures::future::join_all(self.metrics().members.into_iter().map(disk)).await
     }
 
     /// Requests the free disk space of the followers. Returns the name of the fullest one that a majority needs, and the bytes of

@@ -135,8 +135,8 @@ pub struct Store {
     gc_output: AtomicU64,
     snapshot_pins: SnapshotPins,
     disk_budget: Arc<DiskBudget>,
-    /// Free disk space above the reserve for gc, in bytes, and at least 1; 0: not measured yet. It limits the size of the history.
-    pub available_bytes: AtomicU64,
+    /// Size of the disk and its free space above the reserve for gc, in bytes; 0 before the first measurement. They limit the history.
+    pub measured_disk: Mutex<(u64, u64)>,
     abandoned_stores: AbandonedStores,
     next_store: AtomicU64,
 }
@@ -195,7 +195,7 @@ impl Store {
             gc_output: AtomicU64::new(0),
             snapshot_pins: SnapshotPins::default(),
             disk_budget: Arc::default(),
-            available_bytes: AtomicU64::new(0),
+            measured_disk: Mutex::default(),
             abandoned_stores: AbandonedStores::default(),
             next_store: AtomicU64::new(number + 1),
         };

@@ -14,18 +14,18 @@ use crate::harness::{block_on, eventually, random};
 use crate::replicas::check_replicas;
 
 /// Returns stdout if kvctl exits with 0, and otherwise stderr.
-fn kvctl(node: &Node, args: &[&str], expected: i32) -> String {
+pub fn kvctl(node: &Node, args: &[&str], expected: i32) -> String {
     let args = [&["--endpoints", &node.client], args].concat();
     let (code, out, err) = run(&program("kvctl"), &args, SERVING_PATIENCE);
     assert_eq!(code, expected, "{args:?}: {out}{err}");
     if code == 0 { out } else { err }
 }
 
-async fn history(node: &Node) -> HistoryStatus {
+pub async fn history(node: &Node) -> HistoryStatus {
     node.conn().gc_status().await.unwrap().history.unwrap()
 }
 
-async fn wait_history(node: &Node, is_expected: impl Fn(&HistoryStatus) -> bool) {
+pub async fn wait_history(node: &Node, is_expected: impl Fn(&HistoryStatus) -> bool) {
     eventually("the state of the history", SERVING_PATIENCE, || async {
         let found = history(node).await;
         is_expected(&found).then_some(()).ok_or(format!("{found:?}"))
@@ -196,9 +196,10 @@ fn options_shorten_and_end_the_history() {
 
         let usual = cluster.nodes[0].extra.clone();
         for (options, oldest, is_on) in [
+            // As in etcd, the first compaction is due after five minutes.
             (
                 "--auto-compaction-mode=revision --auto-compaction-retention=5",
-                15,
+                1,
                 true,
             ),
             ("--auto-compaction-retention=1s", 20, true),
@@ -212,6 +213,8 @@ fn options_shorten_and_end_the_history() {
                 .collect();
             cluster.nodes[0].start();
             cluster.wait_serving().await;
+            // The compactor runs once a second.
+            tokio::time::sleep(Duration::from_millis(1500)).await;
             wait_history(&cluster.nodes[0], |found| {
                 (found.oldest_revision, found.bytes > 0) == (oldest, is_on)
             })

@@ -128,19 +128,32 @@ fn the_history_is_shorter_if_a_follower_has_a_small_disk() {
     cluster.kill_and_check();
 }
 
-/// Regression: the leader ignored such a follower and raised the limit, so that gc could not free its old values.
+/// Regression: the leader dropped the history at once. `src/compactor/limit.rs` tests a lasting shortage.
 #[test]
-fn the_history_is_shortest_if_a_follower_has_a_full_disk() {
+fn the_history_survives_a_short_lack_of_space_on_one_follower() {
+    let seed = random::seed("the_history_survives_a_short_lack_of_space_on_one_follower", 35);
     let mut cluster = with_small_segments(Cluster::new(3).steady(), &[]);
-    let disk = LoopDisk::new(cluster.root(), "disk", 128).unwrap();
-    cluster.nodes[1].dir = disk.data();
+    let disks = [1, 2].map(|i| LoopDisk::new(cluster.root(), &format!("disk{i}"), 128).unwrap());
+    (cluster.nodes[1].dir, cluster.nodes[2].dir) = (disks[0].data(), disks[1].data());
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
         cluster.transfer_leader(0, 0).await;
-        disk.fill().unwrap();
-        wait_limit(&cluster.nodes[0].conn(), 1 << 20).await;
-        disk.free().unwrap();
+        let conn = cluster.nodes[0].conn();
+        overwrite(&conn, seed, 10, |bytes| bytes < 3 << 20).await;
+        disks[0].fill().unwrap();
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        let history = conn.gc_status().await.unwrap().history.unwrap();
+        assert_eq!(history.oldest_revision, 1, "{history:?}");
+        // Writes need space on a majority. Its disks are almost full, but still accept the new limit.
+        disks[0].free().unwrap();
+        let ballast = disks
+            .each_ref()
+            .map(|disk| crate::space::fill(disk.path(), 5 << 20));
+        wait_limit(&conn, 1 << 20).await;
+        ballast
+            .iter()
+            .for_each(|file| std::fs::remove_file(file).unwrap());
     });
     cluster.kill_and_check();
 }

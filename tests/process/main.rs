@@ -19,6 +19,7 @@ mod api;
 mod auto_membership;
 mod bad_input;
 mod cli;
+mod clocks;
 mod corrupt_replica;
 mod corruption;
 mod etcd;

@@ -253,7 +253,7 @@ fn gc_frees_space_on_an_almost_full_disk() {
 }
 
 /// Fills a file system except for `left` bytes. Returns the path of the file that takes the space.
-fn fill(disk: &Path, left: u64) -> PathBuf {
+pub fn fill(disk: &Path, left: u64) -> PathBuf {
     let stat = rustix::fs::statvfs(disk).unwrap();
     let free = stat.f_bavail * stat.f_frsize;
     let path = disk.join("ballast");

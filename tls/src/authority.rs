@@ -14,8 +14,6 @@ use crate::TlsError;
 
 /// Default validity of CAs and certificates.
 const VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Certificates are valid from this time before their creation, because clocks differ.
-const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(3600);
 
 /// A certificate authority that exists only in memory.
 pub struct Authority {
@@ -64,7 +62,8 @@ fn params(name: &str, hosts: &[&str], valid_until: SystemTime) -> Result<Certifi
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = (SystemTime::now().min(valid_until - VALIDITY) - CLOCK_DIFFERENCE_MAX).into();
+    // Otherwise a clock that is ahead would create a certificate that is not valid yet.
+    params.not_before = SystemTime::UNIX_EPOCH.into();
     params.not_after = valid_until.into();
     Ok(params)
 }

@@ -1,5 +1,5 @@
 use futures::future::join_all;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use nezha_api::client::{Client, ClientError};
@@ -7,6 +7,7 @@ use nezha_api::v1::{CorruptFile, Member, ResponseHeader, Role, StatusResponse};
 use serde::Serialize;
 
 use crate::args::Format;
+use crate::clocks::{ClockOffset, differing_clocks};
 use crate::context::Context;
 use crate::error::{CliError, Exit, cause};
 use crate::output::{cluster_id, format_bytes, format_table, print, print_json, print_json_list};
@@ -21,7 +22,8 @@ Shows all members, and not only --endpoints. The cluster is healthy if all membe
 from the leader, and have no errors, a majority confirms the leader, the leader accepts writes, and no
 write has waited for its commit for more than 5 s. Otherwise the first line names the reason, and the
 slow or absent member. The column ERRORS also shows warnings, such as a certificate that expires within
-30 days. They do not make the cluster unhealthy.
+30 days, or a clock that differs from the others by more than a second. They do not make the cluster
+unhealthy.
 Exits with 0 if the cluster is healthy, 6 if not, 9 if replicas are inconsistent, 3 if no member is
 reachable.
 JSON keys: healthy, available, summary, slow_commit (null, or the oldest log entry that waits for its commit
@@ -29,7 +31,7 @@ and the members that lack it), cluster_id, leader_id, term, members; of a member
 endpoint, reachable, role, voter, ready, term, last_log_index, committed_index, applied_index, flushed_index,
 purged_index, snapshot_index, lag, keys, live_bytes, disk_bytes, disk_free_bytes, index_cache_bytes,
 index_cache_used_bytes, index_hit_rate, uptime_ms, version, feature_level (of the cluster), feature_level_max (of
-this member), errors, warnings. index_hit_rate is the share of reads
+this member), clock_difference_ms (null unless the clock differs), errors, warnings. index_hit_rate is the share of reads
 that found their key in the index cache.
 jsonl prints one member per line.";
 
@@ -45,6 +47,7 @@ pub struct StatusArgs {}
 struct EndpointStatus {
     endpoint: String,
     result: Result<(ResponseHeader, StatusResponse), ClientError>,
+    clock: Option<ClockOffset>,
 }
 
 /// Requests the status of all members and prints it.
@@ -94,8 +97,17 @@ async fn fetch_statuses(client: &Client, endpoints: &[String]) -> Vec<EndpointSt
     let fetch = |endpoint: &String| {
         let endpoint = endpoint.clone();
         async move {
+            let sent = SystemTime::now();
             let result = client.service_status(&endpoint).await;
-            EndpointStatus { endpoint, result }
+            let clock = result
+                .as_ref()
+                .ok()
+                .map(|(_, status)| ClockOffset::new(sent, status.clock_ms, SystemTime::now()));
+            EndpointStatus {
+                endpoint,
+                result,
+                clock,
+            }
         }
     };
     join_all(endpoints.iter().map(fetch)).await
@@ -143,6 +155,10 @@ struct MemberReport {
     version: String,
     feature_level: u32,
     feature_level_max: u32,
+    /// How far the clock is ahead of the others; `None` if it agrees with them.
+    clock_difference_ms: Option<i64>,
+    #[serde(skip)]
+    clock: Option<ClockOffset>,
     errors: Vec<String>,
     /// Problems that need action before they interrupt service.
     warnings: Vec<String>,
@@ -177,6 +193,12 @@ impl Report {
             }
         }
         reports.sort_by_key(|report| (report.id == 0, report.id));
+        for (at, difference_ms, warning) in
+            differing_clocks(&Vec::from_iter(reports.iter().map(|report| report.clock)))
+        {
+            reports[at].clock_difference_ms = Some(difference_ms);
+            reports[at].warnings.push(warning);
+        }
         let leader = reports
             .iter()
             .filter(|report| report.role == "leader")
@@ -258,7 +280,7 @@ impl Report {
 
 impl MemberReport {
     fn new(status: EndpointStatus, members: &[Member], cluster: Option<u64>) -> MemberReport {
-        let endpoint = status.endpoint;
+        let (endpoint, clock) = (status.endpoint, status.clock);
         match status.result {
             Ok((header, mut status)) => {
                 let member = members.iter().find(|member| member.id == header.node_id);
@@ -308,6 +330,8 @@ impl MemberReport {
                     version: status.version,
                     feature_level: status.feature_level,
                     feature_level_max: status.feature_level_max,
+                    clock_difference_ms: None,
+                    clock,
                     errors,
                     warnings,
                     read_error: status.read_error,

@@ -190,10 +190,11 @@ impl Host {
                 HistoryMode::On
             },
             bytes_max: Some(1 << rng.random_range(16..23)),
-            retention: match rng.random_range(0..3) {
-                0 => Retention::Unlimited,
-                1 => Retention::Revisions(rng.random_range(1..1000)),
-                _ => Retention::Period(Duration::from_millis(rng.random_range(1..5000))),
+            // Compactions by the number of revisions are five minutes apart, which is longer than a run.
+            retention: if rng.random_ratio(1, 3) {
+                Retention::Unlimited
+            } else {
+                Retention::Period(Duration::from_millis(rng.random_range(1..5000)))
             },
         };
         let watch_cache_bytes = if !self.is_history_off && rng.random_ratio(1, 6) {

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
@@ -203,6 +202,9 @@ impl PeerService for PeerServer {
             identity.set_advertised_addrs(caller.node_id, &caller.peer_addr, &caller.client_addr);
         }
         let marks = self.running.get().map(|running| running.store.marks());
+        let (disk_bytes, available_bytes) = self
+            .running()
+            .map_or((0, 0), |running| *running.store.measured_disk.lock());
         Ok(Response::new(peer::IdentifyResponse {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
@@ -214,9 +216,8 @@ impl PeerService for PeerServer {
             confirmed_start: starts.confirmed,
             removed,
             feature_level: feature_level::supported(),
-            available_bytes: self
-                .running()
-                .map_or(0, |running| running.store.available_bytes.load(Ordering::Relaxed)),
+            disk_bytes,
+            available_bytes,
             is_corrupt: marks.as_ref().is_some_and(|marks| marks.is_corrupt()),
             is_minority: marks.is_some_and(|marks| marks.is_minority()),
             put_bytes: self

@@ -65,14 +65,14 @@ impl Batch<'_> {
         self.shrink_history(self.state.history.bytes_max);
     }
 
-    /// Sets the time of later changes. The time never decreases, even if a new leader has a slower clock.
-    pub(super) fn advance_clock(&mut self, clock_ms: u64) {
-        self.state.history.time_ms = self.state.history.time_ms.max(clock_ms);
+    /// Sets the time of later changes.
+    pub(super) fn set_clock(&mut self, clock_ms: u64) {
+        self.state.history.set_clock(clock_ms, self.next_revision);
     }
 
     /// Switches the history on or off, or changes its limit. Needs its own batch.
     pub(super) fn set_history_limit(&mut self, limit: &SetHistoryLimit) -> Result<(), IndexError> {
-        self.advance_clock(limit.clock_ms);
+        self.set_clock(limit.clock_ms);
         let (history, revision) = (&mut self.state.history, self.state.revision);
         if !history.is_on() {
             history.compacted = if revision == 1 { 0 } else { revision };

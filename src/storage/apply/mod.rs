@@ -265,7 +265,7 @@ fn apply_entry(
         Some(Request::LeaseRevoke(revoke)) => lease::revoke(batch, revoke)?,
         Some(Request::LeaseCheckpoint(checkpoint)) => lease::checkpoint(batch, checkpoint)?,
         Some(Request::Alarm(alarm)) => alarm::apply(&mut batch.state, alarm)?,
-        Some(Request::ClockMs(clock_ms)) => batch.advance_clock(*clock_ms),
+        Some(Request::ClockMs(clock_ms)) => batch.set_clock(*clock_ms),
         Some(Request::SetHistoryLimit(limit)) => batch.set_history_limit(limit)?,
         Some(Request::Compact(revision)) => batch.compact(*revision)?,
         Some(Request::BumpRevision(revision)) => batch.bump_revision(*revision)?,

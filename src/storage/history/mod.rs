@@ -7,7 +7,7 @@
 //! A **shortcut** is a row that is sorted by key, and names the revision of one change. Each delete has one, because the chain of a
 //! deleted key has no other start. Every [`SHORTCUT_INTERVAL`]th version has one too, which bounds the steps of a read.
 //!
-//! `storage/apply/history.rs` records changes and drops buckets. `compactor.rs` decides how long the cluster keeps them.
+//! `storage/apply/history.rs` records changes and drops buckets. `compactor/` decides how long the cluster keeps them.
 
 mod format;
 #[cfg(test)]

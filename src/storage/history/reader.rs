@@ -23,7 +23,7 @@ pub struct HistoryReader<'a> {
 pub struct KeyVersion {
     /// Revision of the change.
     pub revision: u64,
-    /// As in [`PastChange`]; `None` if the change is older than the history.
+    /// As in [`HistoryReader::time_of`]; `None` if the change is older than the history.
     pub time_ms: Option<u64>,
     /// `None` if the key was deleted.
     pub entry: Option<IndexEntry>,
@@ -78,7 +78,9 @@ impl<'a> HistoryReader<'a> {
                 .bucket_of(changed)
                 .map(|_| self.change(changed, key))
                 .transpose()?;
-            let time_ms = change.as_ref().map(|change| change.time_ms);
+            let time_ms = change
+                .as_ref()
+                .map(|change| self.state.corrected_ms(changed, change.time_ms));
             versions.push(KeyVersion {
                 revision: changed,
                 time_ms,
@@ -112,15 +114,18 @@ impl<'a> HistoryReader<'a> {
         })
     }
 
-    /// Returns the time of `revision`, as in [`PastChange`]; `None` if the history does not have its changes.
+    /// Returns the time of `revision`, as in [`PastChange`] but corrected for wrong clocks; `None` if the history does not have its changes.
     pub fn time_of(&self, revision: u64) -> Result<Option<u64>, IndexError> {
         let first = self.changes(revision..revision + 1).next().transpose()?;
-        Ok(first.map(|change| change.time_ms))
+        Ok(first.map(|change| self.state.corrected_ms(revision, change.time_ms)))
     }
 
     /// Returns the earliest time that [`HistoryReader::revision_at`] can convert.
     pub fn start_ms(&self) -> Result<u64, IndexError> {
-        Ok(self.time_of(self.state.compacted)?.unwrap_or(self.state.start_ms))
+        let state = self.state;
+        Ok(self
+            .time_of(state.compacted)?
+            .unwrap_or(state.corrected_ms(state.compacted, state.start_ms)))
     }
 
     /// Returns the revision that the store had at a time, in milliseconds since 1970; `None` if the history starts later.

@@ -61,6 +61,7 @@ fn state() -> AppliedState {
             time_ms: 3,
             start_ms: 4,
             buckets: vec![super::super::Bucket { first: 5, bytes: 6 }],
+            clock_steps: Vec::new(),
         },
         alarms: vec![AlarmMember {
             member_id: 7,

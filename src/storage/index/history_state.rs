@@ -6,6 +6,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use nezha_vlog::SegmentId;
 
+use super::history_clock::ClockStep;
+
 /// Replicated state of the history. The index and snapshots contain it as a protobuf message.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct HistoryState {
@@ -15,7 +17,7 @@ pub struct HistoryState {
     /// Oldest revision that can be read while the history is on; 0 if no revision was ever compacted.
     #[prost(uint64, tag = "2")]
     pub compacted: u64,
-    /// Highest time in the log, in milliseconds since 1970. New changes receive this time.
+    /// Time of the log, in milliseconds since 1970. New changes receive this time.
     #[prost(uint64, tag = "3")]
     pub time_ms: u64,
     /// `time_ms` when the history was last empty.
@@ -24,6 +26,9 @@ pub struct HistoryState {
     /// Oldest first. Together they have all changes from the first revision of the oldest one on.
     #[prost(message, repeated, tag = "5")]
     pub buckets: Vec<Bucket>,
+    /// When `time_ms` went back, oldest first.
+    #[prost(message, repeated, tag = "6")]
+    pub clock_steps: Vec<ClockStep>,
 }
 
 /// The changes of consecutive revisions, which are dropped together.

@@ -7,6 +7,7 @@
 
 mod engine;
 mod format;
+mod history_clock;
 mod history_state;
 mod live_bytes;
 mod map;

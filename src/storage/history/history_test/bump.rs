@@ -1,10 +1,6 @@
 //! Bumps of the revision, with the history on and off.
 
-use std::time::Duration;
-
 use super::*;
-use crate::compactor::revision_to_compact;
-use crate::config::Retention;
 use crate::storage::index::MapEngine;
 
 /// Needs more than 32 bits.
@@ -58,9 +54,8 @@ fn a_bump_compacts_all_earlier_revisions() {
         if history_bytes > 0 {
             let values = [0, 1, 2].map(|later| store.get("k", BUMPED + later));
             assert_eq!(values, [None, Some(value(1)), Some(value(2))]);
-            let retention = Retention::Period(Duration::from_secs(1));
-            let expired = store.view(|_, view| revision_to_compact(view, retention, 60_000));
-            assert_eq!(expired.unwrap(), Some(BUMPED + 2));
+            let at_end = store.view(|_, view| HistoryReader::new(view).revision_at(60_000));
+            assert_eq!(at_end.unwrap(), Some(BUMPED + 2));
         }
     }
 }

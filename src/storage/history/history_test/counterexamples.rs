@@ -1,12 +1,8 @@
 //! Sequences of events that break a simpler design of the history. The numbers are those of the design review.
 
-use std::time::Duration;
-
 use nezha_values::gc_plan::LEVEL_HISTORY;
 
 use super::*;
-use crate::compactor::revision_to_compact;
-use crate::config::Retention;
 use crate::storage::index::MapEngine;
 
 #[test]
@@ -128,7 +124,7 @@ fn case_13_the_limit_holds_for_long_values_and_for_short_keys() {
 }
 
 #[test]
-fn case_14_the_age_of_the_history_does_not_depend_on_the_leader() {
+fn case_14_times_ascend_although_the_clock_of_a_leader_is_slow() {
     const MINUTE: u64 = 60_000;
     let mut store = Fixture::new(UNLIMITED);
     // Each write has a new leader. The clock of the third one is slow.
@@ -146,15 +142,6 @@ fn case_14_the_age_of_the_history_does_not_depend_on_the_leader() {
         assert_eq!(
             [0, 4, 5, 19, 99].map(|minute| reader.revision_at(minute * MINUTE).unwrap()),
             [None, Some(1), Some(2), Some(4), Some(5)]
-        );
-        let hour = Retention::Period(Duration::from_secs(3600));
-        assert_eq!(
-            [60, 71, 72, 81].map(|minute| revision_to_compact(view, hour, minute * MINUTE).unwrap()),
-            [None, None, Some(4), Some(5)]
-        );
-        assert_eq!(
-            [4, 3].map(|kept| revision_to_compact(view, Retention::Revisions(kept), 0).unwrap()),
-            [None, Some(2)]
         );
     });
 }

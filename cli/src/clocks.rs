@@ -1,0 +1,82 @@
+//! Finds the members whose clocks differ from the others.
+
+use std::time::{Duration, SystemTime};
+
+/// Clocks that are up to this far apart agree. The times in the history are not more precise.
+const DIFFERENCE_MAX_MS: i64 = 1000;
+
+/// Bounds on how far the clock of a member is ahead of the clock of this machine, in milliseconds.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ClockOffset {
+    min: i64,
+    max: i64,
+}
+
+impl ClockOffset {
+    /// The member has read `clock_ms` between the local times `sent` and `received`.
+    pub fn new(sent: SystemTime, clock_ms: u64, received: SystemTime) -> Self {
+        let ahead_of = |local: SystemTime| {
+            let local = local.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            clock_ms.cast_signed().saturating_sub(local.as_millis() as i64)
+        };
+        Self {
+            min: ahead_of(received),
+            max: ahead_of(sent),
+        }
+    }
+
+    /// Returns how far this clock is at least ahead of `other`; negative if it is behind.
+    fn ahead_of(self, other: Self) -> i64 {
+        self.min.saturating_sub(other.max).max(0) + self.max.saturating_sub(other.min).min(0)
+    }
+}
+
+/// Returns position, difference and warning for each clock that differs from the median. `None` stands for an unreachable member.
+pub fn differing_clocks(clocks: &[Option<ClockOffset>]) -> Vec<(usize, i64, String)> {
+    let mut sorted: Vec<ClockOffset> = clocks.iter().flatten().copied().collect();
+    sorted.sort_by_key(|clock| clock.min);
+    // Of two medians, the clock of this machine selects the nearer one.
+    let medians = sorted
+        .iter()
+        .take(sorted.len() / 2 + 1)
+        .skip(sorted.len().saturating_sub(1) / 2);
+    let median = medians
+        .min_by_key(|clock| clock.min.unsigned_abs())
+        .copied()
+        .unwrap_or_default();
+    let differing = |(at, clock): (usize, &Option<ClockOffset>)| {
+        let difference = (*clock)?.ahead_of(median);
+        let time = humantime::format_duration(Duration::from_secs(difference.unsigned_abs() / 1000));
+        let direction = if difference > 0 { "ahead of" } else { "behind" };
+        let warning = format!("its clock is {time} {direction} the others: synchronize the clocks");
+        (difference.abs() > DIFFERENCE_MAX_MS).then_some((at, difference, warning))
+    };
+    clocks.iter().enumerate().filter_map(differing).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Takes the bounds of each offset in seconds.
+    fn differing(bounds: &[(i64, i64)]) -> Vec<(usize, i64)> {
+        let clock = |(min, max): &(i64, i64)| {
+            Some(ClockOffset {
+                min: min * 1000,
+                max: max * 1000,
+            })
+        };
+        let found = differing_clocks(&Vec::from_iter(bounds.iter().map(clock).chain([None])));
+        found.into_iter().map(|(at, ms, _)| (at, ms / 1000)).collect()
+    }
+
+    #[test]
+    fn the_majority_decides_and_slow_responses_do_not_count() {
+        assert_eq!(differing(&[(60, 60), (0, 0), (60, 60)]), [(1, -60)]);
+        assert_eq!(differing(&[(60, 60), (0, 0)]), [(0, 60)]);
+        assert_eq!(differing(&[(-60, -60), (0, 0)]), [(0, -60)]);
+        assert_eq!(differing(&[(-3, 0), (0, 0), (0, 3)]), []);
+        assert_eq!(differing(&[(60, 60)]), []);
+        assert_eq!(differing(&[]), []);
+    }
+}

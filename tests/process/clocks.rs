@@ -1,0 +1,118 @@
+//! Goal: a wrong wall clock does no lasting harm to the history, and `kvctl status` names its member.
+//! Method: a preloaded library adds an offset to the wall clock of a member.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use serde_json::Value;
+
+use crate::harness::block_on;
+use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
+use crate::harness::process::run;
+use crate::history::{history, kvctl, wait_history};
+
+const YEAR: i64 = 365 * 24 * 3600;
+/// The offset in seconds is the target of the symbolic link `$CLOCK_OFFSET`.
+const LIBRARY: &str = r#"
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+int clock_gettime(clockid_t clock, struct timespec *now) {
+    char offset[32] = {0};
+    int result = syscall(SYS_clock_gettime, clock, now);
+    if (clock == CLOCK_REALTIME && readlink(getenv("CLOCK_OFFSET"), offset, 31) > 0) now->tv_sec += atol(offset);
+    return result;
+}"#;
+
+/// The wall clock of the first member.
+struct Clock(PathBuf);
+
+impl Clock {
+    fn attach(cluster: &mut Cluster) -> Clock {
+        let [source, library, offset] =
+            ["clock.c", "clock.so", "offset"].map(|name| cluster.root().join(name).display().to_string());
+        std::fs::write(&source, LIBRARY).unwrap();
+        let (code, _, errors) = run(
+            Path::new("cc"),
+            &["-shared", "-fPIC", "-o", &library, &source],
+            SERVING_PATIENCE,
+        );
+        assert_eq!(code, 0, "{errors}");
+        cluster.nodes[0].env = vec![
+            ("LD_PRELOAD".into(), library),
+            ("CLOCK_OFFSET".into(), offset.clone()),
+        ];
+        Clock(offset.into())
+    }
+
+    fn set_offset(&self, seconds: i64) {
+        let new = self.0.with_extension("new");
+        std::os::unix::fs::symlink(seconds.to_string(), &new).unwrap();
+        std::fs::rename(new, &self.0).unwrap();
+    }
+}
+
+#[test]
+fn reads_at_a_time_are_right_before_and_after_a_wrong_clock() {
+    // Certificates would expire.
+    let mut cluster = Cluster::new(3).steady().plaintext();
+    let clock = Clock::attach(&mut cluster);
+    let cluster = cluster.start_and_serve();
+    block_on(cluster.transfer_leader(0, 0));
+    let ok = |args: &[&str]| kvctl(&cluster.nodes[1], args, 0);
+    let mut written = Vec::new();
+    let mut write = |value: String| {
+        ok(&["put", "k", &value]);
+        written.push((format_now(), value));
+        // The time of the next write may be a second early.
+        std::thread::sleep(Duration::from_millis(1100));
+    };
+    write("first".into());
+    for (offset, words) in [(YEAR, "ahead of the others"), (-YEAR, "behind the others")] {
+        clock.set_offset(offset);
+        ok(&["put", "other", "wrong time"]);
+        assert!(
+            ok(&["status"])
+                .lines()
+                .any(|line| line.starts_with("n1") && line.contains(words))
+        );
+        let status: Value = serde_json::from_str(&ok(&["status", "-w", "json"])).unwrap();
+        let differences = [0, 1, 2].map(|at| {
+            status["members"][at]["clock_difference_ms"]
+                .as_i64()
+                .map(i64::signum)
+        });
+        assert_eq!(differences, [Some(offset.signum()), None, None], "{status}");
+        // The compactor sees the wrong clock.
+        std::thread::sleep(Duration::from_millis(1100));
+        clock.set_offset(0);
+        write(format!("after {offset}"));
+    }
+    for (time, value) in written {
+        assert_eq!(ok(&["get", "k", "--at", &time]), value);
+    }
+    assert_eq!(block_on(history(&cluster.nodes[0])).oldest_revision, 1);
+}
+
+fn format_now() -> String {
+    humantime::format_rfc3339_millis(SystemTime::now()).to_string()
+}
+
+#[test]
+fn compaction_by_age_continues_after_a_wrong_clock() {
+    let mut cluster = Cluster::new(1).plaintext();
+    let clock = Clock::attach(&mut cluster);
+    cluster.nodes[0]
+        .extra
+        .push("--auto-compaction-retention=1s".into());
+    clock.set_offset(YEAR);
+    let cluster = cluster.start_and_serve();
+    block_on(async {
+        let conn = cluster.nodes[0].conn();
+        conn.put("k", "wrong time").await.unwrap();
+        clock.set_offset(0);
+        let revision = conn.put("k", "right time").await.unwrap().mod_revision;
+        wait_history(&cluster.nodes[0], |found| found.oldest_revision == revision).await;
+    });
+}
