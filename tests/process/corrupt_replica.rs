@@ -146,13 +146,21 @@ fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
         assert_eq!(pinned, 2, "{:?}", status.pins);
         assert_serves_all(&cluster, at, seed).await;
 
-        // Without its marks, the node does not know about the corruption. It detects it at the latest when a snapshot
-        // is requested from it as the leader. It must then transfer leadership to a member that can send the snapshot,
-        // instead of retrying until its term ends.
+        // The marks end when the records can be read again.
         cluster.nodes[at].stop();
-        std::fs::remove_file(cluster.nodes[at].dir.join("store-1/MARKS")).unwrap();
+        let flip = || [&sorted, &logged].map(Spot::flip);
+        flip();
         cluster.nodes[at].start();
         cluster.wait_caught_up().await;
+        eventually("the marks to end", SERVING_PATIENCE, || async {
+            let files = named(&cluster.status(at).await);
+            files.is_empty().then_some(()).ok_or(files.join(", "))
+        })
+        .await;
+
+        // The node detects new corruption at the latest when a snapshot is requested from it as the leader. It must then
+        // transfer leadership to a member that can send the snapshot, instead of retrying until its term ends.
+        flip();
         let healthy = cluster.leader().await;
         let asked = cluster.nodes[healthy].conn();
         for i in 0..3 {
