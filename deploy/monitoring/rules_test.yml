@@ -40,6 +40,8 @@ tests:
       - {series: 'grpc_server_handled_total{job="nezha",instance="n1",grpc_code="OK"}', values: '0+80x30'}
       - {series: 'grpc_server_handled_total{job="nezha",instance="n1",grpc_code="Unavailable"}', values: '0+20x30'}
       - {series: 'grpc_server_handled_total{job="nezha",instance="n2",grpc_code="OK"}', values: '0+100x30'}
+      - series: 'grpc_server_handled_total{job="nezha",instance="n2",grpc_service="nezha.v1.MaintenanceService",grpc_code="Unavailable"}'
+        values: '0+20x30'
     alert_rule_test:
       - eval_time: 20m
         alertname: NezhaMemberDown

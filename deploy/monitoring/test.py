@@ -1,15 +1,17 @@
-#!/usr/bin/env python3
-"""Checks metrics, alert rules and dashboard with Prometheus and promtool from Debian.
+#!/usr/bin/env -S python3 -B
+"""Checks metrics, alert rules and dashboard with real clusters, and with Prometheus and promtool from Debian.
 
-Starts a local cluster, loads it, and lets Prometheus scrape it. Each query of the dashboard, and each expression of the
-rules without its threshold, must then return a value. Usage: test.py [DIRECTORY OF kvd AND kvctl]
+Each scenario of scenarios.py has its own cluster, and its alert must fire for exactly the expected members. Another cluster is
+healthy and has a load: no alert may fire for it, and each query of the dashboard must return a value. Prometheus uses the rules
+of rules.yml with one change: each `for` lasts only a few seconds.
 """
 
+import argparse
+import concurrent.futures
+import contextlib
 import json
-import os
 import pathlib
 import re
-import signal
 import subprocess
 import sys
 import tempfile
@@ -17,112 +19,140 @@ import time
 import urllib.parse
 import urllib.request
 
+from scenarios import SCENARIOS, Cluster, clusters, servers
+
 HERE = pathlib.Path(__file__).resolve().parent
-PROGRAMS = pathlib.Path(sys.argv[1] if len(sys.argv) > 1 else HERE.parents[1] / "target/release").resolve()
-CLIENT_PORT, PEER_PORT, PROMETHEUS_PORT = 27379, 27479, 27590
-ENDPOINTS = [f"127.0.0.1:{CLIENT_PORT + node}" for node in range(3)]
-LOAD_SECONDS = 20
+RULES = (HERE / "rules.yml").read_text()
+# Three scrapes, so that a short state or one failed scrape does not count.
+FOR_SECONDS = 12
+# Seconds until a wait fails. Only matters for a failing test.
+PATIENCE = 180
 
 
 def read(url):
-    with urllib.request.urlopen(url, timeout=10) as response:
+    with urllib.request.urlopen(url, timeout=60) as response:
         return response.read().decode()
 
 
-def wait(what, check):
-    deadline = time.monotonic() + 60
+def wait(what, observe, expected):
+    """Waits until `observe()` returns the expected value."""
+    deadline = time.monotonic() + PATIENCE
     while True:
         try:
-            return check()
+            observed = observe()
         except OSError as error:
-            if time.monotonic() > deadline:
-                sys.exit(f"timeout: {what}: {error}")
-            time.sleep(0.2)
+            observed = error
+        if observed == expected:
+            return
+        if time.monotonic() > deadline:
+            raise clusters.Failed(f"{what}: expected {expected}, found {observed} after {PATIENCE} s")
+        time.sleep(0.5)
 
 
 def promtool(*words, text=None):
     done = subprocess.run(["promtool", *words], input=text, text=True, capture_output=True)
     if done.returncode != 0:
-        sys.exit(f"promtool {' '.join(map(str, words))}: {done.stdout}{done.stderr}")
+        raise clusters.Failed(f"promtool {' '.join(map(str, words))}: {done.stdout}{done.stderr}")
 
 
-# The cluster of this test has no certificates.
-NEEDS_TLS = "alert NezhaCertificateExpires"
+class Prometheus:
+    """Scrapes the members of all clusters, and evaluates the rules once a second."""
+
+    def __init__(self, directory, port, endpoints):
+        self.url = f"http://127.0.0.1:{port}"
+        config = re.sub(r"evaluation_interval: \w+", "evaluation_interval: 1s", (HERE / "prometheus.yml").read_text())
+        (directory / "prometheus.yml").write_text(re.sub(r"targets: .*", f"targets: {json.dumps(endpoints)}", config))
+        (directory / "rules.yml").write_text(re.sub(r"(?m)^( +for:) \w+$", rf"\1 {FOR_SECONDS}s", RULES))
+        options = [f"--config.file={directory}/prometheus.yml", f"--storage.tsdb.path={directory}/prometheus", "--log.level=error"]
+        command = ["prometheus", *options, f"--web.listen-address=127.0.0.1:{port}"]
+        self.process = subprocess.Popen(command, preexec_fn=clusters.die_with_parent)
+
+    def close(self):
+        self.process.kill()
+        self.process.wait()
+
+    def query(self, query):
+        """Returns the labels of each series in the result."""
+        response = json.loads(read(f"{self.url}/api/v1/query?query={urllib.parse.quote(query)}"))
+        return [series["metric"] for series in response["data"]["result"]]
+
+    def instances(self, query, endpoints):
+        return {labels["instance"] for labels in self.query(query)} & set(endpoints)
 
 
-def queries():
-    """Returns the queries of the dashboard and of the rules, by name."""
-    found = {}
-    for panel in json.loads((HERE / "dashboard.json").read_text())["panels"]:
-        for target in panel["targets"]:
-            found[f"panel '{panel['title']}' {target['refId']}"] = target["expr"]
-    rules = (HERE / "rules.yml").read_text()
-    for name, rule in re.findall(r"- alert: (\w+)\n\s+expr: (.*?)\n\s+(?:for|labels):", rules, re.DOTALL):
-        expression = " ".join(rule.removeprefix(">-").split())
-        found[f"alert {name}"] = re.sub(r" (==|[<>]) [0-9.]+$", "", expression)
-    return found
+def play(scenario, cluster, prometheus):
+    """Runs a scenario until its alert fires. Returns the seconds."""
+    began, endpoints = time.monotonic(), cluster.endpoints()
+
+    def firing():
+        return prometheus.instances(f'ALERTS{{alertname="{scenario.alert}",alertstate="firing"}}', endpoints)
+
+    wait("alerts before the fault", firing, set())
+    with contextlib.closing(scenario.steps(cluster)) as steps:
+        wait("members with the alert", firing, set(cluster.endpoints(next(steps))))
+    cluster.stop()
+    return time.monotonic() - began
 
 
-def result(query):
-    url = f"http://127.0.0.1:{PROMETHEUS_PORT}/api/v1/query?query={urllib.parse.quote(query)}"
-    return json.loads(read(url))["data"]["result"]
+def check_healthy(cluster, prometheus):
+    """Loads a healthy cluster, and checks its metrics and the dashboard."""
+    cluster.load(100, 1000)
+    settings = ["-precordcount=100", "-pfieldcount=1", "-pfieldlength=1000", "-poperationcount=0"]
+    settings.append(f"-pmaxexecutiontime={2 * FOR_SECONDS}")
+    cluster.kvctl("bench", "ycsb", "--run", "--workload=a", "--threads=2", "--target=20", *settings)
+    for endpoint in cluster.endpoints():
+        promtool("check", "metrics", text=read(f"http://{endpoint}/metrics"))
+    panels = json.loads((HERE / "dashboard.json").read_text())["panels"]
+    queries = [target["expr"] for panel in panels for target in panel["targets"]]
+    wait("queries of the dashboard without a result", lambda: [query for query in queries if not prometheus.query(query)], [])
+    print(f"{len(queries)} queries of the dashboard return values", flush=True)
 
 
-def scrape(directory):
-    """Runs Prometheus while clients write and read."""
-    config = (HERE / "prometheus.yml").read_text().replace("scrape_interval: 5s", "scrape_interval: 1s")
-    config = re.sub(r"targets: .*", f"targets: {json.dumps(ENDPOINTS)}", config)
-    (directory / "prometheus.yml").write_text(config)
-    (directory / "rules.yml").write_text((HERE / "rules.yml").read_text())
-    with open(directory / "prometheus.log", "w") as log:
-        command = [
-            "prometheus",
-            f"--config.file={directory}/prometheus.yml",
-            f"--storage.tsdb.path={directory}/data",
-            f"--web.listen-address=127.0.0.1:{PROMETHEUS_PORT}",
-        ]
-        prometheus = subprocess.Popen(command, stdout=log, stderr=log)
-    try:
-        wait("Prometheus", lambda: read(f"http://127.0.0.1:{PROMETHEUS_PORT}/-/ready"))
-        for phase, seconds in (("--load", 0), ("--run", LOAD_SECONDS)):
-            subprocess.run(
-                [PROGRAMS / "kvctl", "bench", "ycsb", phase, "--workload", "a", "--threads", "8"]
-                + ["-p", "recordcount=2000", "-p", "operationcount=0", "-p", f"maxexecutiontime={seconds}"],
-                env={**os.environ, "KVCTL_ENDPOINTS": ",".join(ENDPOINTS)},
-                stdout=subprocess.DEVNULL,
-                check=True,
-            )
-        found = {name: query for name, query in queries().items() if name != NEEDS_TLS}
-        missing = [f"{name}: {query}" for name, query in found.items() if not result(query)]
-        if missing:
-            sys.exit("no result for\n  " + "\n  ".join(missing))
-        print(f"{len(found)} queries of the dashboard and the rules return values")
-        health = [value["value"][1] for value in result('up{job="nezha"}')]
-        if health != ["1"] * len(ENDPOINTS):
-            sys.exit(f"Prometheus cannot scrape all members: {health}")
-    finally:
-        prometheus.terminate()
-        prometheus.wait()
+def run(programs, directory, stack):
+    """Runs all scenarios in parallel. Returns the failures."""
+    sizes = [3, *(scenario.node_count for scenario in SCENARIOS)]
+    ports = iter(clusters.free_ports(2 * sum(sizes) + 1))
+    healthy, *faulty = everyone = [Cluster(programs, directory / str(n), ports, size) for n, size in enumerate(sizes)]
+    # With certificates, so that the rule about them has data. A busy machine must not make this cluster unhealthy.
+    healthy.options += ("--peer-auto-tls", "--election-timeout=5s")
+    # The kernel kills a member when the thread that has started it ends, so the threads must outlive the clusters.
+    threads = stack.enter_context(concurrent.futures.ThreadPoolExecutor(len(everyone)))
+    for cluster in everyone:
+        stack.callback(cluster.stop)
+    list(threads.map(Cluster.start, everyone))
+    endpoints = {endpoint for cluster in everyone for endpoint in cluster.endpoints()}
+    prometheus = Prometheus(directory, next(ports), sorted(endpoints))
+    stack.callback(prometheus.close)
+    # `increase` and `rate` need a sample from before the fault.
+    wait("members without a sample", lambda: endpoints - prometheus.instances("etcd_server_has_leader == 1", endpoints), set())
+
+    results = [threads.submit(play, scenario, cluster, prometheus) for scenario, cluster in zip(SCENARIOS, faulty)]
+    check_healthy(healthy, prometheus)
+    failures = []
+    for scenario, cluster, result in zip(SCENARIOS, faulty, results):
+        name = f"{scenario.alert} ({scenario.steps.__name__})"
+        if error := result.exception():
+            failures.append(f"{name}: {error!r}\n{cluster.log_tails()}")
+        else:
+            print(f"{name} fired after {result.result():.0f} s", flush=True)
+    for labels in prometheus.query('count_over_time(ALERTS{alertstate="firing"}[1h])'):
+        if labels["instance"] in healthy.endpoints():
+            failures.append(f"{labels['alertname']} fired for {labels['instance']} of the healthy cluster\n{healthy.log_tails()}")
+    return failures
 
 
 def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for name, default in {"kvd": "release/kvd", "kvctl": "release/kvctl", "planted-kvd": "debug/kvd"}.items():
+        parser.add_argument(f"--{name}", default=servers.ROOT / "target" / default, help="default: %(default)s")
+    programs = parser.parse_args()
+    if unmatched := set(re.findall(r"alert: (\w+)", RULES)) ^ {scenario.alert for scenario in SCENARIOS}:
+        return f"each rule needs a scenario, and each scenario a rule: {', '.join(sorted(unmatched))}"
     promtool("check", "rules", HERE / "rules.yml")
     promtool("test", "rules", HERE / "rules_test.yml")
-    with tempfile.TemporaryDirectory() as directory:
-        directory = pathlib.Path(directory)
-        ports = ["--client-port", str(CLIENT_PORT), "--peer-port", str(PEER_PORT)]
-        cluster = subprocess.Popen(
-            [PROGRAMS / "kvd", "local", "--data-dir", directory / "cluster", *ports], stdout=subprocess.DEVNULL
-        )
-        try:
-            for endpoint in ENDPOINTS:
-                wait(f"{endpoint} to serve", lambda: read(f"http://{endpoint}/readyz"))
-                promtool("check", "metrics", text=read(f"http://{endpoint}/metrics"))
-            scrape(directory)
-        finally:
-            cluster.send_signal(signal.SIGTERM)
-            cluster.wait()
+    with tempfile.TemporaryDirectory(dir=servers.MEMORY) as directory, contextlib.ExitStack() as stack:
+        return "\n".join(run(programs, pathlib.Path(directory), stack)) or 0
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -87,10 +87,11 @@ spec:
           annotations:
             summary: "{{ $labels.member }} lacks {{ $value }} log entries"
 
+        # Without MaintenanceService: the members call it on each other, and repeat these calls after a timeout.
         - alert: NezhaFailingRequests
           expr: >-
-            1 - sum by (instance) (rate(grpc_server_handled_total{job="nezha",grpc_code!~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
-            / sum by (instance) (rate(grpc_server_handled_total{job="nezha"}[5m])) > 0.05
+            1 - sum by (instance) (rate(grpc_server_handled_total{job="nezha",grpc_service!="nezha.v1.MaintenanceService",grpc_code!~"Unknown|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded"}[5m]))
+            / sum by (instance) (rate(grpc_server_handled_total{job="nezha",grpc_service!="nezha.v1.MaintenanceService"}[5m])) > 0.05
           for: 10m
           labels: {severity: warning}
           annotations:

@@ -1,0 +1,229 @@
+"""For each alert rule, a scenario that brings a healthy cluster into the state that the rule describes.
+
+A scenario is a generator. It yields the members for which the alert must fire, and ends after the alert has fired.
+"""
+
+import contextlib
+import dataclasses
+import pathlib
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import typing
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "tests/etcd"))
+
+import servers
+from servers import clusters
+
+
+class Cluster(servers.Nezha):
+    """A cluster of real processes. `programs` has the paths `kvd`, `kvctl` and `planted_kvd`."""
+
+    # Small files and caches, because many clusters run at the same time. The timeout avoids elections on a busy machine.
+    options = ("--log-segment-bytes=4MiB", "--log-cache-bytes=1MiB", "--heartbeat-interval=500ms", "--election-timeout=3s")
+    prefix = ()
+
+    def __init__(self, programs, directory, ports, node_count):
+        super().__init__(programs.kvd, directory, node_count)
+        self.programs = programs
+        self.client_ports, self.peer_ports = ([next(ports) for _ in self.nodes] for _ in range(2))
+
+    def command(self, node):
+        return [*self.prefix, *super().command(node)]
+
+    def wait_ready(self, wait=servers.TIMEOUT):
+        super().wait_ready(wait)
+
+    def kill(self, *nodes):
+        for node in nodes:
+            self.signal(node, signal.SIGKILL)
+
+    def restart(self, *options):
+        """Restarts all members with additional options."""
+        self.kill(*self.nodes)
+        self.options += options
+        for node in self.nodes:
+            self.execute(node)
+
+    def leader_first(self):
+        leader = self.leader()
+        return [leader, *(node for node in self.nodes if node != leader)]
+
+    def kvctl(self, *words, nodes=None, check=True):
+        command = [self.programs.kvctl, f"--endpoints={','.join(self.endpoints(nodes))}", *words]
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=900)
+        if check and done.returncode != 0:
+            raise clusters.Failed(f"kvctl {' '.join(words)}: {done.stderr}")
+
+    def put(self, key, value):
+        self.kvctl("--timeout=60s", "put", key, value)
+
+    def load(self, keys, value_bytes, threads=2):
+        settings = [f"-precordcount={keys}", "-pfieldcount=1", f"-pfieldlength={value_bytes}"]
+        self.kvctl("bench", "ycsb", "--load", f"--threads={threads}", "-pcore_workload_insertion_retry_limit=10", *settings)
+
+    @contextlib.contextmanager
+    def writing(self, node):
+        """Sends puts to a member in the background, and ignores their results."""
+        done = threading.Event()
+
+        def write():
+            while not done.wait(0.5):
+                self.kvctl("--timeout=2s", "put", "key", "value", nodes=[node], check=False)
+
+        threading.Thread(target=write).start()
+        try:
+            yield
+        finally:
+            done.set()
+
+    @contextlib.contextmanager
+    def slow_syncs(self, node, seconds):
+        injection = ["--trace=fdatasync", f"--inject=fdatasync:delay_enter={seconds}s"]
+        command = ["strace", "-f", "-qq", "--output=/dev/null", *injection, f"--attach={self.processes[node].pid}"]
+        with subprocess.Popen(command) as strace:
+            try:
+                yield
+            finally:
+                strace.kill()
+
+
+@dataclasses.dataclass
+class Scenario:
+    alert: str
+    node_count: int
+    steps: typing.Callable
+
+
+SCENARIOS = []
+
+
+def scenario(alert, node_count):
+    return lambda steps: SCENARIOS.append(Scenario(alert, node_count, steps))
+
+
+@scenario("NezhaMemberDown", 1)
+def killed_member(cluster):
+    cluster.kill(0)
+    yield [0]
+
+
+@scenario("NezhaNoLeader", 2)
+def follower_without_majority(cluster):
+    leader, follower = cluster.leader_first()
+    cluster.kill(leader)
+    yield [follower]
+
+
+@scenario("NezhaNoLeader", 2)
+def leader_without_majority(cluster):
+    leader, follower = cluster.leader_first()
+    cluster.kill(follower)
+    yield [leader]
+
+
+@scenario("NezhaManyLeaderChanges", 2)
+def leadership_transfers(cluster):
+    # The rule needs five changes, and a transfer can fail on a busy machine.
+    for _ in range(8):
+        cluster.kvctl("leader", "transfer", f"n{cluster.leader_first()[1] + 1}", check=False)
+    yield cluster.nodes
+
+
+@scenario("NezhaCorruptFiles", 3)
+def changed_byte_in_a_value(cluster):
+    value = "a value that becomes corrupt;" * 100
+    cluster.put("key", value)
+    # Removes the value from the cache of the log.
+    cluster.load(24, 1 << 18)
+    follower = cluster.leader_first()[1]
+    cluster.use(follower, servers.TIMEOUT)
+    for path in (cluster.data_dir(follower) / "log").iterdir():
+        with open(path, "r+b") as file:
+            if (offset := file.read().find(value.encode())) >= 0:
+                file.seek(offset)
+                file.write(b"A")
+    cluster.kvctl("get", "key", "--consistency=stale", nodes=[follower], check=False)
+    yield [follower]
+
+
+@scenario("NezhaCertificateExpires", 1)
+def certificate_for_29_days(cluster):
+    certificate, key = cluster.directory / "peer.pem", cluster.directory / "peer-key.pem"
+    request = "req -x509 -newkey rsa:2048 -nodes -days 29 -subj /CN=n1 -addext subjectAltName=IP:127.0.0.1".split()
+    subprocess.run(["openssl", *request, "-out", certificate, "-keyout", key], check=True, capture_output=True)
+    cluster.restart(f"--peer-cert-file={certificate}", f"--peer-key-file={key}", f"--peer-trusted-ca-file={certificate}")
+    yield [0]
+
+
+def prepare_wrong_snapshot(cluster):
+    """Stops a follower, so that it needs a snapshot, which lacks a key. Returns the leader, the other follower, and this one."""
+    cluster.binary, cluster.prefix = cluster.programs.planted_kvd, ("env", "NEZHA_PLANTED_BUG=snapshot-misses-last")
+    cluster.restart()
+    cluster.wait_ready()
+    leader, follower, wrong = cluster.leader_first()
+    cluster.kill(wrong)
+    cluster.put("key", "value")
+    cluster.kvctl("--timeout=60s", "purge", nodes=[leader, follower])
+    return leader, follower, wrong
+
+
+@scenario("NezhaInconsistentReplica", 3)
+def one_against_two(cluster):
+    *_, wrong = prepare_wrong_snapshot(cluster)
+    cluster.execute(wrong)
+    yield [wrong]
+
+
+@scenario("NezhaReplicasDisagree", 3)
+def one_against_one(cluster):
+    leader, follower, wrong = prepare_wrong_snapshot(cluster)
+    cluster.kill(follower)
+    cluster.execute(wrong)
+    yield [leader, wrong]
+
+
+@scenario("NezhaDiskAlmostFull", 1)
+def free_space_of_two_reserves(cluster):
+    cluster.restart(f"--disk-reserve-bytes={shutil.disk_usage(cluster.directory).free // 2}")
+    yield [0]
+
+
+@scenario("NezhaWritesRejected", 1)
+def less_free_space_than_the_reserve(cluster):
+    cluster.restart(f"--disk-reserve-bytes={shutil.disk_usage(cluster.directory).free * 3 // 2}")
+    with cluster.writing(0):
+        yield [0]
+
+
+@scenario("NezhaSlowDisk", 1)
+def syncs_of_one_second(cluster):
+    with cluster.slow_syncs(0, 1), cluster.writing(0):
+        yield [0]
+
+
+@scenario("NezhaSlowCommits", 2)
+def follower_with_a_blocked_disk(cluster):
+    leader, follower = cluster.leader_first()
+    with cluster.slow_syncs(follower, 600), cluster.writing(leader):
+        yield [leader]
+
+
+@scenario("NezhaMemberLags", 3)
+def writes_without_a_member(cluster):
+    cluster.kill(2)
+    cluster.nodes = range(2)
+    cluster.load(101_000, 8, threads=256)
+    # Only the leader has the metric.
+    yield [cluster.leader()]
+
+
+@scenario("NezhaFailingRequests", 2)
+def writes_without_a_majority(cluster):
+    leader, follower = cluster.leader_first()
+    cluster.kill(leader)
+    with cluster.writing(follower):
+        yield [follower]
