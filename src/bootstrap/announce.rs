@@ -13,6 +13,7 @@ use nezha_api::client::Dialer;
 use nezha_api::peer::{AnnounceStartRequest, IdentifyRequest, IdentifyResponse};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
+use tonic::Request;
 
 use super::BootstrapError;
 use super::discovery::{RETRY_DELAY, WAIT_LOG_INTERVAL, identify, peer};
@@ -67,15 +68,17 @@ impl Announcer {
         let mut logged = Instant::now();
         loop {
             let attempts = join_all(addrs.iter().map(|addr| self.attempt(addr, true))).await;
-            let mut recorded = 0;
+            // Two names may lead to the same member while addresses change.
+            let mut recorded = BTreeSet::new();
             let mut problem = String::new();
             for attempt in attempts {
                 match attempt {
-                    Ok(()) => recorded += 1,
+                    Ok(id) => drop(recorded.insert(id)),
                     Err(AttemptError::Retry(reason)) => problem = reason,
                     Err(AttemptError::Fatal(error)) => return Err(error),
                 }
             }
+            let recorded = recorded.len();
             if recorded >= needed {
                 return Ok(());
             }
@@ -151,9 +154,9 @@ impl Announcer {
         unreachable!("the counter does not overflow within the lifetime of a process")
     }
 
-    /// Announces the start to the member at `addr`. With `with_addrs`, the request includes the addresses of this
+    /// Announces the start to the member at `addr`, and returns its id. With `with_addrs`, the request includes the addresses of this
     /// member.
-    async fn attempt(&self, addr: &str, with_addrs: bool) -> Result<(), AttemptError> {
+    async fn attempt(&self, addr: &str, with_addrs: bool) -> Result<NodeId, AttemptError> {
         let identity = &self.identity;
         let included = |addr: &String| if with_addrs { addr.clone() } else { String::new() };
         let request = IdentifyRequest {
@@ -176,20 +179,22 @@ impl Announcer {
         }
         self.check(addr, &before, &other)?;
         if identity.is_announced_to(other.node_id) {
-            return Ok(());
+            return Ok(other.node_id);
         }
         let (id, incarnation) = (other.node_id, other.incarnation);
         let start = self
             .record(move |peers| peers.next_own_start(id, incarnation))
             .await?;
-        let announcement = AnnounceStartRequest {
+        let mut announcement = Request::new(AnnounceStartRequest {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
             incarnation: identity.incarnation,
             peer_addr: self.me.peer_addr.clone(),
             recorded_start: other.recorded_start,
             start,
-        };
+        });
+        // The name may now lead to another member, for which the number is wrong.
+        identity.sign(announcement.metadata_mut(), id);
         let mut client = peer(&self.dialer, addr).await.map_err(AttemptError::Retry)?;
         // If the outcome is unknown, the next attempt first asks what the other member has recorded.
         let announced = client.announce_start(announcement).await;
@@ -198,7 +203,7 @@ impl Announcer {
             .await?;
         identity.announced_to(id, start);
         tracing::debug!(member = id, start, "announced this start");
-        Ok(())
+        Ok(id)
     }
 
     /// Checks that this data directory is neither wiped nor older than the records of the other member.
@@ -305,6 +310,8 @@ impl Announcer {
 
     async fn responds_at(&self, peer_addr: &str, id: NodeId) -> bool {
         let found = identify(&self.dialer, peer_addr, IdentifyRequest::default()).await;
-        found.is_ok_and(|found| found.response.node_id == id)
+        found.is_ok_and(|found| {
+            (found.response.cluster_id, found.response.node_id) == (self.identity.cluster_id, id)
+        })
     }
 }

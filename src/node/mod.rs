@@ -9,7 +9,7 @@ mod tls;
 
 pub(crate) mod signals;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use nezha_api::MESSAGE_BYTES_MAX;
@@ -29,7 +29,8 @@ use crate::logging;
 use crate::platform::Platform;
 use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
 use crate::server::{
-    self, Certificates, DirContents, Leadership, NodeState, PeerPort, PeerRouter, Router, Services,
+    self, AddresseeCheck, Certificates, DirContents, Leadership, NodeState, PeerPort, PeerRouter, Router,
+    Services,
 };
 use crate::storage::Store;
 use crate::storage::index::NO_SPACE_LEFT;
@@ -156,6 +157,8 @@ impl Node {
             .as_ref()
             .map_or_else(|| rand::random_range(1..=u64::MAX), |found| found.incarnation);
         let router = Router::new(&config.name);
+        let addressee = Arc::new(OnceLock::new());
+        let client_router = AddresseeCheck::new(router.clone(), &config.name, addressee.clone());
         let contents = match (&found, &removed) {
             (Some(_), _) => DirContents::Member,
             (None, Some(_)) => DirContents::RemovedMember,
@@ -171,14 +174,14 @@ impl Node {
                 listener,
                 client_limits,
                 client_tls.clone(),
-                router.clone(),
+                client_router.clone(),
             ));
         }
         clients.push(open_port(
             client_listener,
             client_limits,
             client_tls,
-            router.clone(),
+            client_router,
         ));
         let mut metrics = Vec::new();
         for url in &config.listen_metrics {
@@ -193,6 +196,7 @@ impl Node {
             metrics.push(open_port(listener, server::METRICS_PORT, tls, router.http()));
         }
         let peer_router = PeerRouter::new(peer_port.clone(), router.clone());
+        let peer_router = AddresseeCheck::new(peer_router, &config.name, addressee.clone());
         let members = open_port(peer_listener, peer_limits, peer_tls, peer_router);
         tracing::info!(
             name = config.name,
@@ -216,6 +220,7 @@ impl Node {
                 (new.identity, Some(new.others))
             }
         };
+        addressee.get_or_init(|| identity.clone());
         let (store, writer) = open_store(&config, &parts, &data).await?;
         let peers = Arc::new(data.peers().map_err(BootstrapError::from)?);
         let is_new = is_new_store(&store);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
-use nezha_api::client::Dialer;
+use nezha_api::client::{Dialer, MemberChannel};
 use nezha_api::codec::SizedCodec;
 use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
 use nezha_api::v1::Consistency;
@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::client::Grpc;
 use tonic::codegen::http::{self, uri::PathAndQuery};
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tower::util::MapResponse;
 
@@ -85,8 +84,8 @@ impl Forwarder {
     /// Creates the forwarder of `node`. `dialer` connects to the leader.
     pub fn new(node: Arc<NodeState>, dialer: Dialer, responses: Budget) -> Self {
         Self {
+            connection: LeaderConnection::new(dialer, node.local_header().cluster_id),
             node,
-            connection: LeaderConnection::new(dialer),
             responses,
         }
     }
@@ -231,7 +230,7 @@ impl Forwarder {
         leader: &LeaderHint,
         message: Q,
         call: &CallContext,
-    ) -> Result<(Channel, Request<Q>, PathAndQuery), Status> {
+    ) -> Result<(MemberChannel, Request<Q>, PathAndQuery), Status> {
         let info = self.node.leader_info();
         let Some(addr) = info
             .leader_peer_addr
@@ -240,7 +239,7 @@ impl Forwarder {
         else {
             return Err(self.node.not_leader());
         };
-        let channel = self.connection.channel(addr, message.encoded_len())?;
+        let channel = self.connection.channel(leader.id, addr, message.encoded_len())?;
         let mut request = call.forwarded(message);
         self.node.raft.sign(request.metadata_mut(), leader.id);
         Ok((channel, request, PathAndQuery::from_static(call.path)))
@@ -308,7 +307,8 @@ impl Forwarder {
     /// Converts an error of the leader or of the connection to the error for the client.
     fn client_error(&self, leader: &LeaderHint, access: Access, status: Status) -> Status {
         // Only errors of a Nezha server have a reason; all others come from the connection.
-        if ApiError::from_status(&status).reason.is_some() {
+        let reason = ApiError::from_status(&status).reason;
+        if reason.is_some_and(|reason| reason != Reason::WrongMember) {
             return status;
         }
         tracing::debug!(leader = leader.endpoint, %status, "forwarding failed");
@@ -343,7 +343,8 @@ fn no_response(node: &str, leader: &LeaderHint, access: Access) -> Status {
 
 /// Returns the error for a call that failed with `status` on the way to `leader`.
 fn connection_error(node: &str, term: u64, leader: &LeaderHint, access: Access, status: &Status) -> Status {
-    if errors::is_connect_error(status) {
+    // The request has not reached the leader.
+    if errors::is_safe_to_retry(status) {
         return errors::not_leader(node, term, Some(leader.clone()));
     }
     if status.code() == Code::Unimplemented {

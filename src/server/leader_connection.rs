@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use nezha_api::client::Dialer;
+use nezha_api::client::{Dialer, MemberChannel};
 use nezha_api::errors;
 use parking_lot::Mutex;
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use super::listener::PEER_PORT;
 
@@ -23,32 +23,39 @@ const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
 /// The connections to the leader: one for large messages, and one for all others.
 ///
-/// Invariant: at most one leader. A change of its address replaces the connections.
-#[derive(Default)]
+/// Invariant: at most one leader. A change of its address replaces the connections, and so does a response of another node.
 pub struct LeaderConnection {
     dialer: Dialer,
+    cluster_id: u64,
     current: Mutex<Option<(String, Channels)>>,
 }
 
 #[derive(Clone)]
 struct Channels {
-    small: Channel,
-    large: Channel,
+    small: MemberChannel,
+    large: MemberChannel,
+}
+
+impl Channels {
+    fn is_misdirected(&self, id: u64) -> bool {
+        self.small.is_misdirected(id) || self.large.is_misdirected(id)
+    }
 }
 
 impl LeaderConnection {
-    pub fn new(dialer: Dialer) -> Self {
+    pub fn new(dialer: Dialer, cluster_id: u64) -> Self {
         Self {
             dialer,
+            cluster_id,
             current: Mutex::default(),
         }
     }
 
-    /// Returns a channel to the leader with the peer address `endpoint`, for a message of `bytes` bytes.
-    pub fn channel(&self, endpoint: &str, bytes: usize) -> Result<Channel, Status> {
+    /// Returns a channel to the leader `id` with the peer address `endpoint`, for a message of `bytes` bytes.
+    pub fn channel(&self, id: u64, endpoint: &str, bytes: usize) -> Result<MemberChannel, Status> {
         let mut current = self.current.lock();
         let channels = match &*current {
-            Some((at, channels)) if at == endpoint => channels.clone(),
+            Some((at, channels)) if at == endpoint && !channels.is_misdirected(id) => channels.clone(),
             _ => {
                 let channels = self.connect(endpoint)?;
                 *current = Some((endpoint.to_owned(), channels.clone()));
@@ -69,8 +76,8 @@ impl LeaderConnection {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         Ok(Channels {
-            small: self.dialer.lazy(to.clone()),
-            large: self.dialer.lazy(to),
+            small: MemberChannel::new(self.dialer.lazy(to.clone()), self.cluster_id),
+            large: MemberChannel::new(self.dialer.lazy(to), self.cluster_id),
         })
     }
 }

@@ -60,7 +60,7 @@ pub use cluster::Leadership;
 pub use listener::{METRICS_PORT, PortLimits, port_limits, raise_open_files_limit, serve};
 pub use node_state::NodeState;
 pub use peer_port::{DirContents, PeerPort};
-pub use router::{PeerRouter, Router};
+pub use router::{AddresseeCheck, PeerRouter, Router};
 
 /// Limit of [`Services::json_messages`].
 const JSON_MESSAGES_BYTES_MAX: u64 = 256 << 20;

@@ -14,6 +14,7 @@
 
 mod harness;
 
+mod addresses;
 mod alarms;
 mod api;
 mod auto_membership;

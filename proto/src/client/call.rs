@@ -8,7 +8,7 @@ use tonic::{Code, Response, Status};
 use super::connection::Connection;
 use super::endpoint::{Endpoint, cause_of};
 use super::{Client, ClientError, EndpointFailure, FailureKind};
-use crate::errors::{ApiError, Reason, is_connect_error, is_timeout};
+use crate::errors::{ApiError, LeaderHint, Reason, is_connect_error, is_timeout};
 use crate::transfer_time;
 use crate::v1::ResponseHeader;
 
@@ -42,7 +42,7 @@ enum AttemptError {
     Retryable {
         kind: FailureKind,
         cause: String,
-        leader: Option<String>,
+        leader: Option<LeaderHint>,
         pause: Duration,
     },
 }
@@ -126,15 +126,15 @@ impl Client {
                     match connection.wait(timeout, options.deadline, response).await {
                         Some(Ok(response)) => {
                             endpoint.clear_penalty();
+                            connection.channel.pin_cluster();
                             return Ok((endpoint, response.into_inner()));
                         }
                         Some(Err(status)) => {
                             let error = classify(kind, &endpoint, &status, timeout);
-                            if is_transport_error(&status) {
+                            if is_transport_error(&status) || is_wrong_member(&status) {
                                 pool.failed(&endpoint);
-                                endpoint.disconnect(generation).await;
-                            } else if is_stopping(&status) {
-                                // The server closes the connection after its last response.
+                            }
+                            if needs_new_connection(&status) {
                                 endpoint.disconnect(generation).await;
                             }
                             error
@@ -160,7 +160,7 @@ impl Client {
                         pool.forget_leader(&endpoint);
                     }
                     if let Some(leader) = leader {
-                        pool.set_leader(&leader, options);
+                        pool.set_leader(leader.id, &leader.endpoint, options);
                     }
                     pause = pause.max(requested);
                 }
@@ -195,7 +195,7 @@ impl Client {
                         return Ok((header, response));
                     }
                     Ok(Err(status)) => {
-                        if is_transport_error(&status) {
+                        if needs_new_connection(&status) {
                             endpoint.disconnect(generation).await;
                         }
                         classify(kind, &endpoint, &status, timeout)
@@ -235,7 +235,7 @@ impl Client {
         if header.leader_id != 0 {
             self.inner
                 .pool
-                .set_leader(&header.leader_endpoint, &self.inner.options);
+                .set_leader(header.leader_id, &header.leader_endpoint, &self.inner.options);
         }
         self.sync_if_due();
         Ok(header)
@@ -270,7 +270,7 @@ fn classify(kind: CallKind, endpoint: &Endpoint, status: &Status, timeout: Durat
                     _ => FailureKind::NotServing,
                 },
                 cause: error.message,
-                leader: error.leader.map(|leader| leader.endpoint),
+                leader: error.leader,
                 pause: error.retry_after.unwrap_or_default(),
             };
         }
@@ -349,8 +349,19 @@ pub(crate) fn is_transport_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 
-fn is_stopping(status: &Status) -> bool {
-    ApiError::from_status(status).reason == Some(Reason::Stopping)
+fn is_wrong_member(status: &Status) -> bool {
+    ApiError::from_status(status).reason == Some(Reason::WrongMember)
+}
+
+/// Whether the connection has failed, closes soon, or may lead to another server than its name does now. A node that is not ready may
+/// have no identity, and may never get one.
+fn needs_new_connection(status: &Status) -> bool {
+    let reason = ApiError::from_status(status).reason;
+    is_transport_error(status)
+        || matches!(
+            reason,
+            Some(Reason::Stopping | Reason::NotReady | Reason::WrongMember)
+        )
 }
 
 /// Formats a status without details: its message, or the innermost cause.

@@ -30,11 +30,9 @@ impl Client {
                     .await
             })
             .await?;
-        let addresses = response
-            .members
-            .iter()
-            .map(|member| member.client_endpoint.as_str());
-        self.inner.pool.set_members(addresses, &self.inner.options);
+        self.inner
+            .pool
+            .set_members(&response.members, &self.inner.options);
         Ok((header, response.members))
     }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
+use super::member_channel::MemberChannel;
 use super::pipeline::{Pipeline, PipelineError, VALUE_BYTES_MAX};
 use super::rpc;
 use crate::MESSAGE_BYTES_MAX;
@@ -22,7 +22,7 @@ const PROGRESS_BYTES_MIN: u64 = 1 << 10;
 
 /// A connection to one server, with the pipeline for puts, deletes and gets.
 pub(crate) struct Connection {
-    pub(crate) channel: Channel,
+    pub(crate) channel: MemberChannel,
     transferred: Arc<AtomicU64>,
     /// Each waiting call has a clone.
     waiting: Arc<()>,
@@ -41,14 +41,14 @@ pub(crate) trait PointRequest: Clone {
 
     fn call(
         self,
-        channel: Channel,
+        channel: MemberChannel,
         timeout: Duration,
     ) -> impl Future<Output = Result<Response<Self::Response>, Status>> + Send;
 }
 
 impl Connection {
     /// `transferred` counts the bytes of the connection.
-    pub(crate) fn new(channel: Channel, transferred: Arc<AtomicU64>, pipelined: bool) -> Connection {
+    pub(crate) fn new(channel: MemberChannel, transferred: Arc<AtomicU64>, pipelined: bool) -> Connection {
         Connection {
             channel,
             transferred,
@@ -148,7 +148,11 @@ macro_rules! impl_point_request {
                 }
             }
 
-            async fn call(self, channel: Channel, timeout: Duration) -> Result<Response<$response>, Status> {
+            async fn call(
+                self,
+                channel: MemberChannel,
+                timeout: Duration,
+            ) -> Result<Response<$response>, Status> {
                 rpc::kv(channel)
                     .$method(rpc::with_timeout(self, timeout))
                     .await

@@ -1,7 +1,7 @@
 use std::error::Error as StdError;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -10,6 +10,7 @@ use tokio::time::error::Elapsed;
 
 use super::connection::Connection;
 use super::dial::Dialer;
+use super::member_channel::MemberChannel;
 use super::{ClientError, ClientOptions};
 
 /// Flow-control window of one stream, in bytes: a few scan chunks, or thirty values of 64 KiB.
@@ -36,6 +37,10 @@ pub(crate) struct Endpoint {
     dialer: Dialer,
     /// Bytes that the connections have sent and received.
     transferred: Arc<AtomicU64>,
+    /// The cluster of the client; 0 until it is known.
+    cluster_id: Arc<AtomicU64>,
+    /// The member that has this address according to the cluster; 0 if unknown.
+    node_id: AtomicU64,
     pipelined: bool,
     /// Connecting is separate from sending, so that a caller knows whether its request was sent.
     state: Mutex<ConnectionState>,
@@ -58,7 +63,11 @@ struct ConnectionState {
 
 impl Endpoint {
     /// Parses `address` (`host:port`, with or without a scheme); does not connect.
-    pub(crate) fn new(address: &str, options: &ClientOptions) -> Result<Endpoint, ClientError> {
+    pub(crate) fn new(
+        address: &str,
+        options: &ClientOptions,
+        cluster_id: Arc<AtomicU64>,
+    ) -> Result<Endpoint, ClientError> {
         let invalid = |reason: &str| ClientError::InvalidEndpoint {
             endpoint: address.to_owned(),
             reason: reason.to_owned(),
@@ -85,6 +94,8 @@ impl Endpoint {
             transport,
             dialer: options.dialer.clone().with_counter(transferred.clone()),
             transferred,
+            cluster_id,
+            node_id: AtomicU64::new(0),
             pipelined: options.pipelined,
             state: Mutex::default(),
             penalty: parking_lot::Mutex::default(),
@@ -96,20 +107,36 @@ impl Endpoint {
         &self.address
     }
 
+    /// Records that the cluster lists this address for member `node_id`.
+    pub(crate) fn expect_member(&self, node_id: u64) {
+        self.node_id.store(node_id, Ordering::Relaxed);
+    }
+
+    /// Returns the open connection and its generation. Drops a connection that leads to another member or cluster.
+    fn open_connection(&self, state: &mut ConnectionState) -> Option<(Arc<Connection>, u64)> {
+        let channel = &state.connection.as_ref()?.channel;
+        if channel.is_misdirected(self.node_id.load(Ordering::Relaxed)) {
+            state.connection = None;
+            // The id may be outdated, because a new member can take over an address. The next leader hint or member list sets it again.
+            self.expect_member(0);
+        }
+        Some((state.connection.clone()?, state.generation))
+    }
+
     /// Returns the open connection, or opens one; also returns its generation.
     ///
     /// Concurrent callers share one attempt and its error.
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<(Arc<Connection>, u64), String> {
-        if let Ok(state) = self.state.try_lock()
-            && let Some(connection) = &state.connection
+        if let Ok(mut state) = self.state.try_lock()
+            && let Some(open) = self.open_connection(&mut state)
         {
-            return Ok((connection.clone(), state.generation));
+            return Ok(open);
         }
         let requested_at = Instant::now();
         let waiting = async {
             let mut state = self.state.lock().await;
-            if let Some(connection) = &state.connection {
-                return Ok((connection.clone(), state.generation));
+            if let Some(open) = self.open_connection(&mut state) {
+                return Ok(open);
             }
             if let Some((at, cause)) = &state.last_failure
                 && *at >= requested_at
@@ -118,6 +145,7 @@ impl Endpoint {
             }
             match self.dialer.connect(self.transport.clone()).await {
                 Ok(channel) => {
+                    let channel = MemberChannel::with_shared_cluster(channel, self.cluster_id.clone());
                     let connection =
                         Arc::new(Connection::new(channel, self.transferred.clone(), self.pipelined));
                     state.generation += 1;

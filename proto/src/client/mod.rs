@@ -5,6 +5,8 @@
 //!   failures of a write are [`ClientError::OutcomeUnknown`].
 //! - Reads are always retried, at another endpoint if there is one.
 //! - Watches resume at the next revision, on any member.
+//! - A client stays with the cluster that has served its first call. If a name leads to another member or cluster, the client resolves
+//!   it again. After `kvd recover`, which gives the cluster a new id, create a new client.
 //! - Errors state the cause for each endpoint.
 
 mod call;
@@ -19,6 +21,7 @@ mod hash;
 mod history;
 mod kv;
 mod lease;
+mod member_channel;
 mod options;
 mod pipeline;
 mod pool;
@@ -35,6 +38,7 @@ pub use dial::{Dial, Dialer};
 pub use endpoint::strip_scheme;
 pub use error::{ClientError, EndpointFailure, FailureKind, ScanPosition};
 pub use kv::{Condition, DeleteResult, GetResult, PutResult, VersionedValue};
+pub use member_channel::{CLUSTER_ID_HEADER, FROM_HEADER, MemberChannel, TO_HEADER, header_number};
 pub use nezha_tls::{ConnectorOptions, TlsConnector, TlsError};
 pub use options::ClientOptions;
 pub use scan::Scan;

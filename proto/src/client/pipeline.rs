@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use slab::Slab;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
+use super::member_channel::MemberChannel;
 use crate::errors::{ApiError, Reason, is_safe_to_retry};
 use crate::v1::pipeline_request::Operation;
 use crate::v1::pipeline_service_client::PipelineServiceClient;
@@ -71,7 +71,7 @@ impl CloseReason {
 
 impl Pipeline {
     /// Opens a stream on `channel`; operations can be sent at once.
-    pub(crate) fn open(channel: Channel) -> Pipeline {
+    pub(crate) fn open(channel: MemberChannel) -> Pipeline {
         let (queue, requests) = mpsc::channel(QUEUE_CAPACITY);
         let pending = Arc::<Mutex<PendingRequests>>::default();
         tokio::spawn(run(channel, requests, pending.clone()));
@@ -115,7 +115,7 @@ impl Pipeline {
 
 /// Runs the stream until it closes, then fails all pending requests.
 async fn run(
-    channel: Channel,
+    channel: MemberChannel,
     requests: mpsc::Receiver<PipelineRequest>,
     pending: Arc<Mutex<PendingRequests>>,
 ) {

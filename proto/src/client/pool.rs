@@ -1,9 +1,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::endpoint::{Endpoint, strip_scheme};
 use super::{ClientError, ClientOptions};
+use crate::v1::Member;
 use parking_lot::RwLock;
 
 /// The known endpoints of a cluster, and its leader.
@@ -13,6 +14,8 @@ pub(crate) struct Pool {
     /// Endpoint to try first if the leader is unknown; advances when that endpoint fails.
     start: AtomicUsize,
     discovered: RwLock<Discovered>,
+    /// The cluster that has served the first call; 0 until then.
+    cluster_id: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
@@ -26,8 +29,9 @@ struct Discovered {
 impl Pool {
     pub(crate) fn new(endpoints: &[String], options: &ClientOptions) -> Result<Pool, ClientError> {
         let mut configured: Vec<Arc<Endpoint>> = Vec::new();
+        let cluster_id = Arc::<AtomicU64>::default();
         for address in endpoints {
-            let endpoint = Endpoint::new(address, options)?;
+            let endpoint = Endpoint::new(address, options, cluster_id.clone())?;
             if configured
                 .iter()
                 .all(|known| known.address() != endpoint.address())
@@ -46,6 +50,7 @@ impl Pool {
             configured,
             start,
             discovered: RwLock::default(),
+            cluster_id,
         })
     }
 
@@ -94,27 +99,24 @@ impl Pool {
         if let Some(known) = self.discovered().others.get(plain) {
             return Ok(known.clone());
         }
-        Endpoint::new(address, options).map(Arc::new)
+        Endpoint::new(address, options, self.cluster_id.clone()).map(Arc::new)
     }
 
     /// Remembers the leader. Ignores an invalid address, because it came from the network.
-    pub(crate) fn set_leader(&self, address: &str, options: &ClientOptions) {
+    pub(crate) fn set_leader(&self, id: u64, address: &str, options: &ClientOptions) {
         let plain = strip_scheme(address);
         if plain.is_empty() {
             return;
         }
-        let known = |discovered: &Discovered| {
-            discovered
-                .leader
-                .as_ref()
-                .is_some_and(|known| known.address() == plain)
-        };
-        if known(&self.discovered()) {
-            return;
+        if let Some(known) = &self.discovered().leader
+            && known.address() == plain
+        {
+            return known.expect_member(id);
         }
         let Ok(leader) = self.get(plain, options) else {
             return;
         };
+        leader.expect_member(id);
         let mut discovered = self.discovered.write();
         if self
             .configured
@@ -127,20 +129,19 @@ impl Pool {
     }
 
     /// Replaces the discovered endpoints with the client addresses of the members.
-    pub(crate) fn set_members<'a>(&self, addresses: impl Iterator<Item = &'a str>, options: &ClientOptions) {
+    pub(crate) fn set_members(&self, members: &[Member], options: &ClientOptions) {
         let mut others = BTreeMap::new();
-        for address in addresses {
-            let plain = strip_scheme(address);
-            if plain.is_empty()
-                || self
-                    .configured
-                    .iter()
-                    .any(|configured| configured.address() == plain)
-            {
+        for member in members {
+            let Ok(endpoint) = self.get(&member.client_endpoint, options) else {
                 continue;
-            }
-            if let Ok(endpoint) = self.get(plain, options) {
-                others.insert(plain.to_owned(), endpoint);
+            };
+            endpoint.expect_member(member.id);
+            if !self
+                .configured
+                .iter()
+                .any(|configured| Arc::ptr_eq(configured, &endpoint))
+            {
+                others.insert(endpoint.address().to_owned(), endpoint);
             }
         }
         self.discovered.write().others = others;

@@ -234,10 +234,11 @@ impl Scan {
             Some(Reason::ScanExpired) => Err(self.interrupted(endpoint, FailureKind::Broken, error.message)),
             Some(reason) if reason.is_transient() => {
                 if let Some(leader) = &error.leader {
-                    self.client
-                        .inner
-                        .pool
-                        .set_leader(&leader.endpoint, &self.client.inner.options);
+                    self.client.inner.pool.set_leader(
+                        leader.id,
+                        &leader.endpoint,
+                        &self.client.inner.options,
+                    );
                 }
                 Ok(error.message)
             }

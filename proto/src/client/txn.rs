@@ -1,9 +1,9 @@
 use bytes::Bytes;
 use prost::Message;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::call::CallKind;
+use super::member_channel::MemberChannel;
 use super::{Client, ClientError, rpc};
 use crate::etcd::request_op::Request as Operation;
 use crate::etcd::{
@@ -60,7 +60,7 @@ impl Client {
         &self,
         kind: CallKind,
         message: Q,
-        send: impl Fn(Channel, Request<Q>) -> F,
+        send: impl Fn(MemberChannel, Request<Q>) -> F,
     ) -> Result<T, ClientError>
     where
         F: Future<Output = Result<Response<T>, Status>>,

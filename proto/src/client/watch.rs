@@ -5,11 +5,11 @@ use futures::channel::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::call::{CallKind, describe_status, full_jitter};
 use super::endpoint::Endpoint;
+use super::member_channel::MemberChannel;
 use super::{Client, ClientError, EndpointFailure, FailureKind, rpc};
 use crate::errors::{self, ApiError, Reason};
 use crate::etcd::watch_request::RequestUnion;
@@ -28,8 +28,6 @@ pub struct Watch {
     client: Client,
     /// `start_revision` is the first revision that was not returned yet.
     request: WatchCreateRequest,
-    /// From the first stream. The revisions of another cluster are unrelated.
-    cluster_id: Option<u64>,
     stream: Option<WatchStream>,
     /// At most one task, which opens the stream. It continues if the caller cancels [`Watch::next`].
     opening: JoinSet<Result<WatchStream, ClientError>>,
@@ -70,7 +68,6 @@ impl Client {
                 progress_notify: true,
                 ..request
             },
-            cluster_id: None,
             stream: None,
             opening: JoinSet::new(),
             awaits_progress: false,
@@ -84,8 +81,8 @@ impl Watch {
     /// starts. Cancel-safe.
     ///
     /// Errors: [`ClientError::Unavailable`] if no member serves the watch within [`ClientOptions::timeout`](super::ClientOptions);
-    /// `REVISION_COMPACTED` if the history lacks the next revision; `INVALID_REQUEST`; `INVALID_STATE` if a member belongs to another
-    /// cluster. After an error, the next call tries again at the same revision.
+    /// `REVISION_COMPACTED` if the history lacks the next revision; `INVALID_REQUEST`. After an error, the next call tries again at the same
+    /// revision.
     pub async fn next(&mut self) -> Result<WatchUpdate, ClientError> {
         loop {
             match self.receive().await {
@@ -133,10 +130,6 @@ impl Watch {
             return Err(canceled(&stream.endpoint, &response));
         }
         let revision = if response.created {
-            let cluster_id = *self.cluster_id.get_or_insert(header.cluster_id);
-            if header.cluster_id != cluster_id {
-                return Err(other_cluster(&stream.endpoint, cluster_id, header.cluster_id));
-            }
             if self.request.start_revision != 0 {
                 return Ok(None);
             }
@@ -250,7 +243,7 @@ type Created = (
 );
 
 /// Opens a stream with one watch.
-async fn create(channel: Channel, request: WatchCreateRequest) -> Result<Response<Created>, Status> {
+async fn create(channel: MemberChannel, request: WatchCreateRequest) -> Result<Response<Created>, Status> {
     let (mut requests, receiver) = mpsc::channel(1);
     let request_union = Some(RequestUnion::CreateRequest(request));
     let _ = requests.try_send(WatchRequest { request_union });
@@ -280,14 +273,6 @@ fn canceled(endpoint: &Endpoint, response: &WatchResponse) -> ClientError {
         ),
     };
     refused(endpoint, &status)
-}
-
-fn other_cluster(endpoint: &Endpoint, expected: u64, found: u64) -> ClientError {
-    let text = format!(
-        "the member belongs to cluster {found:016x}, but the watch has started in cluster {expected:016x}; \
-         check the endpoints, read the keys again, and start a new watch"
-    );
-    refused(endpoint, &errors::refused(Reason::InvalidState, &text))
 }
 
 fn refused(endpoint: &Endpoint, status: &Status) -> ClientError {

@@ -141,6 +141,10 @@ mod tests {
             (not_ready("n1", "applied 3 of 9"), Reason::NotReady),
             (stopping("n1"), Reason::Stopping),
             (
+                wrong_member("n1", "is member 1, not member 2"),
+                Reason::WrongMember,
+            ),
+            (
                 overloaded("n1", "64 MiB in flight", Duration::from_millis(20)),
                 Reason::Overloaded,
             ),

@@ -108,6 +108,14 @@ pub fn stopping(node: &str) -> Status {
     transient(Reason::Stopping, node, text, false, Some(LIFECYCLE_RETRY_DELAY))
 }
 
+/// The request is for another member or cluster; nothing was proposed. `difference` follows the name of this member.
+pub fn wrong_member(node: &str, difference: &str) -> Status {
+    let text = format!(
+        "wrong member: {node} {difference}; connect again, and check names and addresses if this continues"
+    );
+    transient(Reason::WrongMember, node, text, false, Some(ELECTION_RETRY_DELAY))
+}
+
 /// Too many requests or bytes are in flight; nothing was proposed.
 pub fn overloaded(node: &str, what: &str, retry_after: Duration) -> Status {
     let text = format!(

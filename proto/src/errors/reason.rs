@@ -18,6 +18,8 @@ pub enum Reason {
     NotReady,
     /// The member is shutting down. Not proposed.
     Stopping,
+    /// The address leads to another member or cluster than the request states. Not proposed.
+    WrongMember,
     /// Too many requests or bytes are in flight; retry after the stated delay. Not proposed.
     Overloaded,
     /// Writes are stalled until gc has freed space: log and values have nearly reached their space limit. Not proposed.
@@ -63,7 +65,7 @@ pub enum Reason {
 }
 
 /// Reason, its name on the wire, its gRPC code, and whether a retry may succeed.
-const TABLE: [(Reason, &str, Code, bool); 27] = [
+const TABLE: [(Reason, &str, Code, bool); 28] = [
     (Reason::NotLeader, "NOT_LEADER", Code::Unavailable, true),
     (Reason::NoLeader, "NO_LEADER", Code::Unavailable, true),
     (
@@ -75,6 +77,7 @@ const TABLE: [(Reason, &str, Code, bool); 27] = [
     (Reason::TimedOut, "TIMED_OUT", Code::Unavailable, true),
     (Reason::NotReady, "NOT_READY", Code::Unavailable, true),
     (Reason::Stopping, "STOPPING", Code::Unavailable, true),
+    (Reason::WrongMember, "WRONG_MEMBER", Code::Unavailable, true),
     (Reason::Overloaded, "OVERLOADED", Code::ResourceExhausted, true),
     (
         Reason::WriteStalled,
@@ -194,6 +197,7 @@ mod tests {
                 | Reason::TimedOut
                 | Reason::NotReady
                 | Reason::Stopping
+                | Reason::WrongMember
                 | Reason::Overloaded
                 | Reason::WriteStalled
                 | Reason::KeyEmpty

@@ -177,7 +177,7 @@ async fn wrong_responses_are_not_repaired() {
 }
 
 #[tokio::test]
-async fn canceled_watches_and_other_clusters_are_errors() {
+async fn canceled_watches_are_errors() {
     let mut fixture = Fixture::new(3, PATIENCE).await;
     let compacted = WatchResponse {
         canceled: true,
@@ -189,10 +189,6 @@ async fn canceled_watches_and_other_clusters_are_errors() {
         cancel_reason: "the range is empty".into(),
         ..created(9)
     };
-    let foreign = WatchResponse {
-        header: Some(ResponseHeader::default()),
-        ..created(9)
-    };
     for (responses, reason, text) in [
         (
             vec![created(9), compacted],
@@ -200,11 +196,6 @@ async fn canceled_watches_and_other_clusters_are_errors() {
             "starts at revision 7",
         ),
         (vec![refused], Reason::InvalidRequest, "the range is empty"),
-        (
-            vec![foreign],
-            Reason::InvalidState,
-            "started in cluster 0000000000000007",
-        ),
     ] {
         let _call = fixture.accept(3, responses).await;
         let error = fixture.next().await.unwrap_err();

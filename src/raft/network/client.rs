@@ -1,6 +1,5 @@
 //! `RaftNetworkV2` over gRPC, with separate connections for replication, control messages and snapshots.
 
-use std::collections::HashMap;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -8,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::{FutureExt, Stream, StreamExt, stream};
-use nezha_api::client::{Dialer, describe_status};
+use nezha_api::client::{Dialer, MemberChannel, describe_status};
 use nezha_api::peer;
 use nezha_api::peer::peer_service_client::PeerServiceClient;
 use openraft::OptionalSend;
@@ -19,12 +18,11 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 
+use super::connections::{ConnectionClass, Connections};
 use super::failures::PeerFailures;
 use super::identity::PeerIdentity;
 use super::inflights::Inflights;
@@ -41,15 +39,6 @@ use crate::raft::types::{MemberAddrs, NodeId, TypeConfig, Vote};
 /// Maximum bytes in flight to one follower. One request is always allowed.
 const WINDOW_BYTES: u64 = 8 << 20;
 
-/// Maximum time to open a connection, including the TLS handshake. It is longer for log entries and snapshots, so that they also
-/// work over very slow networks.
-const CONTROL_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const BULK_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum time until a member responds to a ping on the connection for heartbeats and votes, which has no large messages. A network
-/// device can drop this connection although it accepts new ones.
-const CONTROL_PONG_TIMEOUT: Duration = Duration::from_secs(8);
-
 /// First and longest pause after an append stream failed to open. It doubles after each failure. openraft pauses only
 /// when the stream requests the next message, which never happens if the stream does not open.
 const REOPEN_PAUSE: Duration = Duration::from_millis(50);
@@ -65,24 +54,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Log interval during an outage.
 const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Kind of messages on a connection. Separate connections ensure that replication never delays a heartbeat or a vote.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum ConnectionClass {
-    Control,
-    Bulk,
-    Snapshot,
-}
-
-/// Creates clients for peers. Connections are lazy, and shared by address and class.
+/// Creates clients for peers.
 #[derive(Clone)]
 pub struct NetworkFactory {
     identity: Arc<PeerIdentity>,
     message_bytes_max: usize,
     transfer_limits: TransferLimits,
-    dialer: Dialer,
     purge_limit: PurgeLimit,
     failures: PeerFailures,
-    channels: Arc<Mutex<HashMap<(String, ConnectionClass), Channel>>>,
+    connections: Connections,
 }
 
 impl NetworkFactory {
@@ -95,37 +75,13 @@ impl NetworkFactory {
         purge_limit: PurgeLimit,
     ) -> Self {
         Self {
+            connections: Connections::new(dialer, identity.cluster_id),
             identity,
             message_bytes_max,
             transfer_limits,
-            dialer,
             purge_limit,
             failures: PeerFailures::default(),
-            channels: Arc::default(),
         }
-    }
-
-    /// Does not block: the first request opens the connection.
-    fn channel(&self, addr: &str, class: ConnectionClass) -> Result<Channel, tonic::transport::Error> {
-        let mut channels = self.channels.lock();
-        if let Some(channel) = channels.get(&(addr.to_owned(), class)) {
-            return Ok(channel.clone());
-        }
-        let connect_timeout = match class {
-            ConnectionClass::Control => CONTROL_CONNECT_TIMEOUT,
-            ConnectionClass::Bulk | ConnectionClass::Snapshot => BULK_CONNECT_TIMEOUT,
-        };
-        let to = Endpoint::from_shared(format!("http://{addr}"))?
-            .connect_timeout(connect_timeout)
-            .initial_stream_window_size(8 << 20)
-            .initial_connection_window_size(16 << 20);
-        let dialer = match class {
-            ConnectionClass::Control => self.dialer.clone().with_pong_timeout(CONTROL_PONG_TIMEOUT),
-            ConnectionClass::Bulk | ConnectionClass::Snapshot => self.dialer.clone(),
-        };
-        let channel = dialer.lazy(to);
-        channels.insert((addr.to_owned(), class), channel.clone());
-        Ok(channel)
     }
 
     /// Members that do not respond.
@@ -176,7 +132,8 @@ impl NetworkFactory {
     }
 
     async fn identify(&self, target: NodeId, addr: &str) -> Option<peer::IdentifyResponse> {
-        let mut client = PeerServiceClient::new(self.channel(addr, ConnectionClass::Control).ok()?);
+        let channel = self.connections.channel(target, addr, ConnectionClass::Control);
+        let mut client = PeerServiceClient::new(channel.ok()?);
         let response = tokio::time::timeout(PROBE_TIMEOUT, client.identify(peer::IdentifyRequest::default()));
         let member = response.await.ok()?.ok()?.into_inner();
         ((member.cluster_id, member.node_id) == (self.identity.cluster_id, target)).then_some(member)
@@ -233,10 +190,11 @@ impl PeerClient {
         self.network.identity.addr_of(self.target).unwrap_or_default()
     }
 
-    fn rpc(&self, class: ConnectionClass) -> Result<PeerServiceClient<Channel>, RPCError<TypeConfig>> {
+    fn rpc(&self, class: ConnectionClass) -> Result<PeerServiceClient<MemberChannel>, RPCError<TypeConfig>> {
         let channel = self
             .network
-            .channel(&self.addr(), class)
+            .connections
+            .channel(self.target, &self.addr(), class)
             .map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
         Ok(PeerServiceClient::new(channel)
             .max_decoding_message_size(self.network.message_bytes_max)

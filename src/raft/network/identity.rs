@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use nezha_api::client::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER};
 use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
@@ -15,11 +16,8 @@ use crate::raft::types::NodeId;
 /// Exit code if the cluster rejects the data directory.
 pub const EXIT_REFUSED: i32 = 13;
 
-const CLUSTER: &str = "nezha-cluster-id";
-const FROM: &str = "nezha-from";
 const FROM_INCARNATION: &str = "nezha-from-incarnation";
 const FROM_START: &str = "nezha-from-start";
-const TO: &str = "nezha-to";
 /// Set on an error after which the caller must stop.
 const REFUSED: &str = "nezha-refused";
 
@@ -136,8 +134,8 @@ impl PeerIdentity {
     fn insert(&self, metadata: &mut MetadataMap, to: NodeId) {
         let start = self.known_peers.lock().announced.get(&to).copied().unwrap_or(0);
         for (name, value) in [
-            (CLUSTER, self.cluster_id),
-            (FROM, self.node_id),
+            (CLUSTER_ID_HEADER, self.cluster_id),
+            (FROM_HEADER, self.node_id),
             (FROM_INCARNATION, self.incarnation),
             (FROM_START, start),
         ] {
@@ -148,7 +146,7 @@ impl PeerIdentity {
     /// Adds sender and receiver to a request.
     pub(crate) fn sign(&self, metadata: &mut MetadataMap, to: NodeId) {
         self.insert(metadata, to);
-        metadata.insert(TO, MetadataValue::from(to));
+        metadata.insert(TO_HEADER, MetadataValue::from(to));
     }
 
     /// Creates a response to member `to` that contains the identity of this member.
@@ -158,25 +156,12 @@ impl PeerIdentity {
         response
     }
 
-    /// Checks that a request is for this member, and is from a recorded start of a member of this cluster. Returns the
-    /// sender.
+    /// Checks that a request is from a recorded start of a member of this cluster, and returns the sender. The port has already
+    /// rejected requests for another member or cluster (`server/router/addressee.rs`).
     ///
     /// Errors: FAILED_PRECONDITION with the difference; UNAVAILABLE if the sender has not announced its start yet.
     pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<NodeId, Status> {
-        let (cluster, to) = (number(metadata, CLUSTER)?, number(metadata, TO)?);
-        if cluster != self.cluster_id {
-            return Err(Status::failed_precondition(format!(
-                "wrong cluster: this member belongs to {:016x}, the caller to {cluster:016x}",
-                self.cluster_id
-            )));
-        }
-        if to != self.node_id {
-            return Err(Status::failed_precondition(format!(
-                "wrong member: this is member {}, the request is for member {to}",
-                self.node_id
-            )));
-        }
-        let from = number(metadata, FROM)?;
+        let from = number(metadata, FROM_HEADER)?;
         self.check_sender(from, metadata).map_err(|refused| {
             let mut status = refusal(&refused);
             if matches!(
@@ -194,7 +179,10 @@ impl PeerIdentity {
 
     /// Checks that a response is from a recorded start of member `target`.
     pub(crate) fn verify(&self, metadata: &MetadataMap, target: NodeId) -> Result<(), Status> {
-        let (cluster, from) = (number(metadata, CLUSTER)?, number(metadata, FROM)?);
+        let (cluster, from) = (
+            number(metadata, CLUSTER_ID_HEADER)?,
+            number(metadata, FROM_HEADER)?,
+        );
         if cluster != self.cluster_id || from != target {
             return Err(Status::failed_precondition(format!(
                 "wrong member: expected {target} of cluster {:016x}, connected to {from} of cluster {cluster:016x}",

@@ -2,6 +2,7 @@
 //! member.
 
 mod client;
+mod connections;
 mod failures;
 mod heartbeat;
 mod identity;

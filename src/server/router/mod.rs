@@ -1,5 +1,6 @@
 //! Routes the calls of both ports to their handlers. `methods` has the table of all methods.
 
+mod addressee;
 mod grpc_call;
 mod large_reads;
 mod methods;
@@ -27,6 +28,7 @@ use super::http::HttpEndpoints;
 use grpc_call::{GrpcCall, ResponseFuture};
 use methods::Methods;
 
+pub use addressee::AddresseeCheck;
 pub use peer::PeerRouter;
 
 /// Maximum number of concurrent calls on all connections. The number of calls that wait for admission has a lower

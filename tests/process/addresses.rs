@@ -1,0 +1,182 @@
+//! Goal: members and the Rust client resolve a name again if its connection leads to the wrong member or cluster.
+//! Method: a relay takes the place of each name. Like a change in DNS, a new target affects only new connections.
+
+use std::time::Duration;
+
+use nezha_api::client::{Client, ClientOptions, Condition};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+
+use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
+use crate::harness::{block_on, eventually};
+
+/// A name that the test can point to any address.
+struct Name {
+    addr: String,
+    target: watch::Sender<String>,
+}
+
+impl Name {
+    /// Listens on the host of `target`, so that only the certificate of this member is valid for the name.
+    async fn of(target: &str) -> Name {
+        let (host, _) = target.split_once(':').unwrap();
+        let listener = TcpListener::bind((host, 0)).await.unwrap();
+        let name = Name {
+            addr: listener.local_addr().unwrap().to_string(),
+            target: watch::Sender::new(target.to_owned()),
+        };
+        let target = name.target.subscribe();
+        tokio::spawn(async move {
+            while let Ok((mut caller, _)) = listener.accept().await {
+                let target = target.borrow().clone();
+                if let Ok(mut server) = TcpStream::connect(target).await {
+                    tokio::spawn(
+                        async move { tokio::io::copy_bidirectional(&mut caller, &mut server).await },
+                    );
+                }
+            }
+        });
+        name
+    }
+
+    fn point_to(&self, target: &str) {
+        self.target.send_replace(target.to_owned());
+    }
+}
+
+/// Starts `cluster` with a name for each peer port.
+async fn start_with_names(cluster: &mut Cluster) -> Vec<Name> {
+    let (mut names, mut list) = (Vec::new(), Vec::new());
+    for node in &mut cluster.nodes {
+        let name = Name::of(&node.peer).await;
+        node.extra.push(format!("--advertise-peer={}", name.addr));
+        list.push(format!("{}={}", node.name, name.addr));
+        names.push(name);
+    }
+    for node in &mut cluster.nodes {
+        node.origin = vec![format!("--initial-cluster={}", list.join(","))];
+    }
+    cluster.start_all();
+    cluster.wait_serving().await;
+    names
+}
+
+async fn put_through_each(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        let conn = node.conn();
+        let put = || async { conn.put("key", "value").await.map_err(|s| s.to_string()) };
+        eventually("a put", SERVING_PATIENCE, put).await;
+    }
+}
+
+/// With TLS, the wrong member fails in the handshake.
+#[test]
+fn members_that_exchange_their_addresses_elect_a_leader() {
+    for mut cluster in [Cluster::new(3).plaintext(), Cluster::new(3)] {
+        block_on(async {
+            let names = start_with_names(&mut cluster).await;
+            cluster.kill_all();
+            for (i, name) in names.iter().enumerate() {
+                name.point_to(&cluster.nodes[(i + 1) % 3].peer);
+            }
+            cluster.start_all();
+            for node in &cluster.nodes {
+                let conn = node.conn();
+                eventually("a failed election", SERVING_PATIENCE, || async {
+                    let status = conn.status().await.map_err(|s| s.to_string())?;
+                    let has_tried_both = status.unreachable_members.len() == 2;
+                    has_tried_both.then_some(()).ok_or(format!("{status:?}"))
+                })
+                .await;
+            }
+            for (name, node) in names.iter().zip(&cluster.nodes) {
+                name.point_to(&node.peer);
+            }
+            put_through_each(&cluster).await;
+        });
+    }
+}
+
+#[test]
+fn a_follower_forwards_to_the_leader_when_its_name_is_right_again() {
+    let mut cluster = Cluster::new(3).plaintext().steady();
+    block_on(async {
+        let names = start_with_names(&mut cluster).await;
+        let leader = cluster.leader().await;
+        let (follower, other) = (&cluster.nodes[(leader + 1) % 3], &cluster.nodes[(leader + 2) % 3]);
+        // Large messages have their own connection, which is not open yet.
+        let (conn, value) = (follower.conn(), "v".repeat(100 << 10));
+        names[leader].point_to(&other.peer);
+        let status = conn.put("key", value.clone()).await.unwrap_err();
+        assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
+        assert!(nezha_api::errors::is_safe_to_retry(&status), "{status}");
+        names[leader].point_to(&cluster.nodes[leader].peer);
+        let put = || async { conn.put("key", value.clone()).await.map_err(|s| s.to_string()) };
+        eventually("a forwarded put", SERVING_PATIENCE, put).await;
+    });
+}
+
+fn client(endpoint: &str) -> Client {
+    let options = ClientOptions {
+        sync_interval: None,
+        timeout: Duration::from_secs(2),
+        ..ClientOptions::default()
+    };
+    Client::connect([endpoint], options).unwrap()
+}
+
+#[test]
+fn the_client_writes_nothing_to_another_cluster_and_returns_to_its_own() {
+    let mut cluster = Cluster::new(1).plaintext();
+    let other = Cluster::new(1).plaintext().start_and_serve();
+    block_on(async {
+        let name = Name::of(&cluster.nodes[0].client).await;
+        let node = &mut cluster.nodes[0];
+        node.origin = vec![format!("--initial-cluster=n1={}", node.peer)];
+        node.extra.push(format!("--advertise-client={}", name.addr));
+        node.start();
+        let client = client(&name.addr);
+        let put = || async {
+            let put = client.put("key", "value", Condition::None).await;
+            put.map_err(|error| error.to_string())
+        };
+        eventually("the first put", SERVING_PATIENCE, put).await;
+        name.point_to(&other.nodes[0].client);
+        node.kill();
+        eventually("a rejected put", SERVING_PATIENCE, || async {
+            let error = put().await.expect_err("the other cluster has accepted the put");
+            error.contains("belongs to cluster").then_some(()).ok_or(error)
+        })
+        .await;
+        node.start();
+        name.point_to(&node.client);
+        eventually("a put", SERVING_PATIENCE, put).await;
+        assert!(!other.nodes[0].conn().get("key").await.unwrap().found);
+    });
+}
+
+#[test]
+fn the_client_leaves_a_connection_to_the_wrong_member() {
+    let mut cluster = Cluster::new(2).plaintext();
+    block_on(async {
+        let name = Name::of(&cluster.nodes[0].client).await;
+        name.point_to(&cluster.nodes[1].client);
+        cluster.nodes[0]
+            .extra
+            .push(format!("--advertise-client={}", name.addr));
+        start_with_names(&mut cluster).await;
+        let client = client(&name.addr);
+        let status = || async { client.status(&name.addr).await.map_err(|error| error.to_string()) };
+        assert_eq!(
+            eventually("a status", SERVING_PATIENCE, status).await.1.name,
+            "n2"
+        );
+        name.point_to(&cluster.nodes[0].client);
+        eventually("the status of n1", SERVING_PATIENCE, || async {
+            client.member_list().await.map_err(|error| error.to_string())?;
+            let (_, status) = status().await?;
+            (status.name == "n1").then_some(()).ok_or(status.name)
+        })
+        .await;
+    });
+}
