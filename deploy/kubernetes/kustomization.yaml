@@ -7,6 +7,7 @@ kind: Kustomization
 resources:
   - values.yaml
   - manifests/certificates.yaml
+  - manifests/cluster-state.yaml
   - manifests/disruption-budget.yaml
   - manifests/network-policy.yaml
   - manifests/rbac.yaml

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use nezha_api::client::Dialer;
-use nezha_api::peer::{AnnounceStartRequest, IdentifyRequest, IdentifyResponse};
+use nezha_api::peer::{AnnounceStartRequest, IdentifyRequest, IdentifyResponse, KnownMember};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
@@ -21,8 +21,8 @@ use crate::config::Config;
 use crate::data_dir::{OlderCopy, PeerRecords, Peers, RecordError, StartRecord};
 use crate::raft::{MemberAddrs, NodeId, PeerIdentity, RaftHandle, RaftStatus, ServerState};
 
-/// Interval at which this member looks for members that have not recorded its start.
-const INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which this member calls the members that have not recorded its start, or with which it has lost contact.
+pub(super) const INTERVAL: Duration = Duration::from_millis(200);
 /// After this many intervals, it asks all members whether it was removed: the leader sends nothing to a removed member.
 const CHECK_ALL_TICKS: u64 = 25;
 /// Maximum time to record new addresses in the membership.
@@ -106,7 +106,7 @@ impl Announcer {
                     Err(error) => tracing::warn!(%error, "announcing the start failed"),
                 }
             }
-            if raft.was_removed() {
+            if raft.was_removed(self.identity.node_id) {
                 return self.removed();
             }
             let metrics = raft.metrics();
@@ -117,8 +117,12 @@ impl Announcer {
                 self.identity
                     .set_advertised_addrs(me, &self.me.peer_addr, &self.me.client_addr);
             }
+            // Members without contact may have lost their disks, and must learn in time that the cluster exists.
             let is_due = |id| {
-                !is_recorded || !self.identity.is_announced_to(id) || tick.is_multiple_of(CHECK_ALL_TICKS)
+                !is_recorded
+                    || !self.identity.is_announced_to(id)
+                    || raft.has_lost_contact(id)
+                    || tick.is_multiple_of(CHECK_ALL_TICKS)
             };
             let members = metrics.members.iter().filter(|member| member.id != me);
             let mut addrs: Vec<String> = members
@@ -137,7 +141,8 @@ impl Announcer {
             // leader, so this check also runs periodically.
             if metrics.leader.is_none() || tick.is_multiple_of(CHECK_ALL_TICKS) {
                 let recorded = self.identity.peers.addrs().into_iter();
-                let unannounced = recorded.filter(|(id, _)| !self.identity.is_announced_to(*id));
+                let unannounced =
+                    recorded.filter(|(id, _)| !self.identity.is_announced_to(*id) && !raft.was_removed(*id));
                 addrs.extend(unannounced.map(|(_, addr)| addr));
             }
             for addr in addrs {
@@ -159,12 +164,17 @@ impl Announcer {
     async fn attempt(&self, addr: &str, with_addrs: bool) -> Result<NodeId, AttemptError> {
         let identity = &self.identity;
         let included = |addr: &String| if with_addrs { addr.clone() } else { String::new() };
+        let is_known = identity.peers.addrs().iter().any(|(_, known)| known == addr);
         let request = IdentifyRequest {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
             incarnation: identity.incarnation,
             peer_addr: included(&self.me.peer_addr),
             client_addr: included(&self.me.client_addr),
+            known_member: is_known.then(|| KnownMember {
+                addr: addr.to_owned(),
+                caller_addr: self.me.peer_addr.clone(),
+            }),
         };
         let before = identity.peers.records();
         let found = identify(&self.dialer, addr, request)

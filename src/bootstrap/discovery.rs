@@ -14,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use super::BootstrapError;
-use crate::config::{Config, InitialMember};
+use crate::config::{Bootstrap, Config, InitialMember};
 
 /// Timeouts of a connection and of a request.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,6 +31,28 @@ pub(super) fn other_members<'m>(
     members.iter().filter(|member| member.name != config.name)
 }
 
+/// Another node that the configuration names.
+pub(super) struct Peer {
+    /// `None` if only its address is known.
+    pub(super) name: Option<String>,
+    pub(super) addr: String,
+}
+
+/// Returns the other members of `--initial-cluster` or `--join`.
+pub(super) fn configured_peers(config: &Config) -> Vec<Peer> {
+    let peer = |name: Option<&String>, addr: &String| Peer {
+        name: name.cloned(),
+        addr: addr.clone(),
+    };
+    match &config.bootstrap {
+        Bootstrap::InitialCluster(members) => other_members(config, members)
+            .map(|member| peer(Some(&member.name), &member.peer_addr))
+            .collect(),
+        Bootstrap::Join(addrs) => addrs.iter().map(|addr| peer(None, addr)).collect(),
+        Bootstrap::None => Vec::new(),
+    }
+}
+
 /// The response of another node to an Identify request.
 #[derive(Debug, Clone)]
 pub struct IdentifiedPeer {
@@ -40,37 +62,26 @@ pub struct IdentifiedPeer {
     pub response: IdentifyResponse,
 }
 
-/// Waits until all other members of a new cluster have responded with the expected names.
-pub(super) async fn identify_members(
-    dialer: &Dialer,
-    config: &Config,
-    members: &[InitialMember],
-    request: &IdentifyRequest,
-) -> Vec<IdentifiedPeer> {
-    let names: BTreeMap<&str, &str> = other_members(config, members)
-        .map(|m| (m.peer_addr.as_str(), m.name.as_str()))
-        .collect();
-    let addrs: Vec<String> = names.keys().map(|addr| (*addr).to_owned()).collect();
-    let needed = addrs.len();
-    // Retry instead of failing: another process may use the port for some seconds after the right one has stopped.
-    let right_name = |identified: &IdentifiedPeer| match names.get(identified.addr.as_str()) {
-        Some(wanted) if identified.response.name != *wanted => Err(format!(
-            "unexpected member '{}', expected '{wanted}'; check --initial-cluster",
-            identified.response.name
-        )),
-        _ => Ok(()),
-    };
-    identify_all(dialer, addrs, request, needed, right_name).await
-}
-
-/// Sends `request` to all `addrs`, and retries until `needed` of them have sent a response that `is_valid` accepts.
+/// Sends `request` to `members`, each a name and a peer address, and retries until `needed` of them have responded.
+///
+/// Responses of another member or cluster do not count, and are no error: an address may lead to another process for some seconds.
 pub(super) async fn identify_all(
     dialer: &Dialer,
-    addrs: Vec<String>,
+    members: impl Iterator<Item = (&str, &str)>,
     request: &IdentifyRequest,
     needed: usize,
-    is_valid: impl Fn(&IdentifiedPeer) -> Result<(), String>,
 ) -> Vec<IdentifiedPeer> {
+    let names: BTreeMap<&str, &str> = members.map(|(name, addr)| (addr, name)).collect();
+    let is_valid = |IdentifiedPeer { addr, response }: &IdentifiedPeer| {
+        let wanted = names[addr.as_str()];
+        if response.name == wanted && [0, request.cluster_id].contains(&response.cluster_id) {
+            return Ok(());
+        }
+        Err(format!(
+            "'{}' of cluster {:016x} responds, expected '{wanted}' of cluster {:016x}",
+            response.name, response.cluster_id, request.cluster_id
+        ))
+    };
     let mut responses: Vec<IdentifiedPeer> = Vec::new();
     let mut requests = JoinSet::new();
     let send = |requests: &mut JoinSet<_>, addr: String, delay: Duration| {
@@ -81,8 +92,8 @@ pub(super) async fn identify_all(
             (addr, identified)
         });
     };
-    for addr in addrs {
-        send(&mut requests, addr, Duration::ZERO);
+    for addr in names.keys() {
+        send(&mut requests, (*addr).to_owned(), Duration::ZERO);
     }
     let mut logged = Instant::now();
     while responses.len() < needed {

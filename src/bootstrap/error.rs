@@ -14,8 +14,8 @@ pub enum BootstrapError {
     /// The data directory is new, and the configuration names no cluster.
     #[error(
         "{dir} is not a member's data directory yet. Next: to create a cluster, start all members with the same \
-         --initial-cluster n1=HOST:PORT,...; to join a running one, run `kvctl member add {name} ...` and start with \
-         --join PEER_ADDRESS"
+         --initial-cluster n1=HOST:PORT,... and the default --initial-cluster-state; to join a running one, run \
+         `kvctl member add {name} ...` and start with --join PEER_ADDRESS"
     )]
     NoCluster {
         /// The data directory.
@@ -77,16 +77,6 @@ pub enum BootstrapError {
         id: NodeId,
         /// The data directory.
         dir: String,
-    },
-    /// An unexpected node responds at the address of a member.
-    #[error("{found} responds at {addr}, expected {wanted}. Next: check --initial-cluster and the addresses")]
-    UnexpectedNode {
-        /// The address.
-        addr: String,
-        /// The node that responds.
-        found: String,
-        /// The expected node.
-        wanted: String,
     },
     /// The cluster to join has no member with this name.
     #[error(

@@ -11,20 +11,27 @@ pub mod announce;
 pub mod auto_join;
 mod discovery;
 mod error;
+mod formation;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use nezha_api::client::Dialer;
 use nezha_api::peer::IdentifyRequest;
 use nezha_api::v1::Member;
+use tokio::time::{Instant, sleep};
 
 use crate::config::{Bootstrap, Config, InitialMember};
 use crate::data_dir::{DataDir, Identity, Peers};
 use crate::raft::{MemberAddrs, NodeId};
 
 pub use discovery::identify;
-use discovery::{IdentifiedPeer, find_member, identify_all, identify_members, other_members};
+use discovery::{
+    IdentifiedPeer, RETRY_DELAY, WAIT_LOG_INTERVAL, configured_peers, find_member, identify_all,
+    other_members,
+};
 pub use error::BootstrapError;
+pub use formation::NewNode;
+use formation::{Formation, Obstacle};
 
 /// A new identity and the other members.
 #[derive(Debug)]
@@ -46,8 +53,8 @@ pub fn records_needed(others: usize) -> usize {
     others - responses_needed(others) + usize::from(others > 0)
 }
 
-/// Returns the id of a new cluster: FNV-1a over the members, sorted by name, and the token.
-pub fn cluster_id(members: &[InitialMember], token: &str) -> u64 {
+/// Returns the part of a cluster id that the configuration determines: FNV-1a over the members, sorted by name, and the token.
+fn config_hash(members: &[InitialMember], token: &str) -> u32 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     let mut eat = |text: &str| {
         for byte in text.bytes().chain([0]) {
@@ -59,14 +66,14 @@ pub fn cluster_id(members: &[InitialMember], token: &str) -> u64 {
         eat(&member.peer_addr);
     }
     eat(token);
-    // Zero means "no cluster yet" between members.
-    hash.max(1)
+    // Zero means "no list" between members.
+    Identity::config_hash_of(hash).max(1)
 }
 
-/// Returns the id that the cluster had at its creation, if the configuration lists its first members.
-pub fn configured_cluster_id(config: &Config) -> Option<u64> {
+/// Returns the hash of `--initial-cluster` and `--cluster-token`, if the configuration lists the first members.
+pub fn configured_hash(config: &Config) -> Option<u32> {
     match &config.bootstrap {
-        Bootstrap::InitialCluster(members) => Some(cluster_id(members, &config.cluster_token)),
+        Bootstrap::InitialCluster(members) => Some(config_hash(members, &config.cluster_token)),
         Bootstrap::Join(_) | Bootstrap::None => None,
     }
 }
@@ -77,7 +84,7 @@ pub fn configured_cluster_id(config: &Config) -> Option<u64> {
 pub fn existing_identity(config: &Config, data: &DataDir) -> Result<Option<Identity>, BootstrapError> {
     match (data.identity()?, &config.bootstrap) {
         (Some(identity), _) => {
-            data.expect(&identity, Some(&config.name), configured_cluster_id(config))?;
+            data.expect(&identity, Some(&config.name), configured_hash(config))?;
             Ok(Some(identity))
         }
         (None, Bootstrap::None) => Err(no_cluster(config)),
@@ -85,7 +92,7 @@ pub fn existing_identity(config: &Config, data: &DataDir) -> Result<Option<Ident
     }
 }
 
-/// Creates the identity of a new data directory with `incarnation`, and makes it durable. Waits for the other members
+/// Creates the identity of a new data directory, and makes it durable. Waits for the other members
 /// without a limit.
 ///
 /// Errors: the cluster knows this node with another incarnation, or not at all.
@@ -93,13 +100,21 @@ pub async fn establish(
     dialer: &Dialer,
     config: &Config,
     data: &DataDir,
-    incarnation: u64,
+    node: &NewNode,
 ) -> Result<Established, BootstrapError> {
     let (identity, others) = match &config.bootstrap {
-        Bootstrap::InitialCluster(members) => form(dialer, config, members, incarnation).await?,
-        Bootstrap::Join(endpoints) => join(dialer, config, endpoints, incarnation).await?,
+        Bootstrap::InitialCluster(members) => form(dialer, config, members, node).await?,
+        Bootstrap::Join(endpoints) => join(dialer, config, endpoints, node.incarnation).await?,
         Bootstrap::None => return Err(no_cluster(config)),
     };
+    create_identity(data, identity, others)
+}
+
+fn create_identity(
+    data: &DataDir,
+    identity: Identity,
+    others: Vec<String>,
+) -> Result<Established, BootstrapError> {
     data.create_identity(&identity)?;
     tracing::info!(
         cluster = format!("{:016x}", identity.cluster_id),
@@ -152,30 +167,34 @@ fn no_cluster(config: &Config) -> BootstrapError {
     }
 }
 
-/// Returns the identity of this node in a new cluster of `members`; `None` if it is not one of them.
-fn initial_identity(config: &Config, members: &[InitialMember], incarnation: u64) -> Option<Identity> {
-    let position = members.iter().position(|member| member.name == config.name)?;
-    Some(Identity {
-        cluster_id: cluster_id(members, &config.cluster_token),
-        node_id: position as u64 + 1,
-        incarnation,
-        name: config.name.clone(),
-    })
-}
-
-/// Creates the identity of a member of a new cluster. All members must respond, so that each lost disk is detected.
+/// Creates the identity of an initial member.
 async fn form(
     dialer: &Dialer,
     config: &Config,
     members: &[InitialMember],
-    incarnation: u64,
+    node: &NewNode,
 ) -> Result<(Identity, Vec<String>), BootstrapError> {
-    let identity = initial_identity(config, members, incarnation).ok_or_else(|| no_cluster(config))?;
-    let request = request(&identity);
-    for identified in identify_members(dialer, config, members, &request).await {
-        check(&identity, &identified)?;
+    let formation = Formation::new(dialer, config, members, node).ok_or_else(|| no_cluster(config))?;
+    let peers = configured_peers(config);
+    let (mut logged, mut has_warned) = (Instant::now(), false);
+    loop {
+        let is_due = logged.elapsed() > WAIT_LOG_INTERVAL;
+        match formation.attempt(&peers).await {
+            Ok(identity) => return Ok((identity, stated_others(config, members))),
+            Err(Obstacle::Used(error)) => return Err(error),
+            // An exit would be unsafe: the next process might not be called by the member with the data in time.
+            Err(Obstacle::Exists(reason)) if is_due || !has_warned => {
+                (logged, has_warned) = (Instant::now(), true);
+                tracing::warn!(reason, "not creating a cluster: it already exists");
+            }
+            Err(Obstacle::Undecided(reason)) if is_due => {
+                logged = Instant::now();
+                tracing::info!(reason, "waiting for the other members");
+            }
+            Err(_) => {}
+        }
+        sleep(RETRY_DELAY).await;
     }
-    Ok((identity, stated_others(config, members)))
 }
 
 /// Creates the identity of a member that was added to a running cluster.
@@ -223,18 +242,18 @@ async fn join(
         incarnation,
         name: config.name.clone(),
     };
-    let others = all_but(&me, members);
-    let needed = responses_needed(others.len());
-    let request = request(&identity);
-    for identified in identify_all(dialer, others.clone(), &request, needed, |_| Ok(())).await {
+    let others = members.iter().filter(|member| member.id != me.id);
+    let others = others.map(|member| (member.name.as_str(), member.peer_endpoint.as_str()));
+    let needed = responses_needed(members.len() - 1);
+    for identified in identify_all(dialer, others, &request(&identity), needed).await {
         check(&identity, &identified)?;
     }
-    Ok((identity, others))
+    Ok((identity, all_but(&me, members)))
 }
 
 /// Returns the first members if this node must create the cluster; this is the member with the lowest id.
 ///
-/// Errors: the cluster is already running, so this node has lost its log; an unexpected member responds at an address.
+/// Errors: the cluster is already running, so this node has lost its log.
 pub async fn initial_members(
     dialer: &Dialer,
     config: &Config,
@@ -247,7 +266,9 @@ pub async fn initial_members(
         return Ok(None);
     }
     let mut identified = BTreeMap::new();
-    for other in identify_members(dialer, config, members, &request(identity)).await {
+    let others =
+        other_members(config, members).map(|member| (member.name.as_str(), member.peer_addr.as_str()));
+    for other in identify_all(dialer, others, &request(identity), members.len() - 1).await {
         check(identity, &other)?;
         if other.response.initialized {
             return Err(BootstrapError::LogLost {
@@ -284,18 +305,9 @@ fn request(identity: &Identity) -> IdentifyRequest {
     }
 }
 
+/// Checks that another member of the cluster has recorded no other incarnation for `identity`.
 fn check(identity: &Identity, identified: &IdentifiedPeer) -> Result<(), BootstrapError> {
     let response = &identified.response;
-    if response.cluster_id != 0 && response.cluster_id != identity.cluster_id {
-        return Err(BootstrapError::UnexpectedNode {
-            addr: identified.addr.clone(),
-            found: format!(
-                "node {} of cluster {:016x}",
-                response.node_id, response.cluster_id
-            ),
-            wanted: format!("a member of cluster {:016x}", identity.cluster_id),
-        });
-    }
     if response.known_incarnation != 0 && response.known_incarnation != identity.incarnation {
         return Err(BootstrapError::Wiped {
             name: identity.name.clone(),
@@ -340,13 +352,13 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_id_depends_on_members_and_token() {
+    fn the_config_hash_depends_on_members_and_token() {
         let a = [member("n1", "h:1"), member("n2", "h:2")];
         let b = [member("n1", "h:1"), member("n2", "h:3")];
-        assert_eq!(cluster_id(&a, ""), cluster_id(&a, ""));
-        assert_ne!(cluster_id(&a, ""), cluster_id(&b, ""));
-        assert_ne!(cluster_id(&a, ""), cluster_id(&a, "t"));
-        assert_ne!(cluster_id(&a[..1], ""), 0);
+        assert_eq!(config_hash(&a, ""), config_hash(&a, ""));
+        assert_ne!(config_hash(&a, ""), config_hash(&b, ""));
+        assert_ne!(config_hash(&a, ""), config_hash(&a, "t"));
+        assert_ne!(config_hash(&a[..1], ""), 0);
     }
 
     /// Regression: a member that was stopped right after its first start did not announce the second one to all
@@ -408,7 +420,5 @@ mod tests {
             text.contains("kvctl member remove n1") && text.contains("kvctl member add"),
             "{text}"
         );
-        let error = check(&identity, &identified(8, 0)).unwrap_err();
-        assert!(matches!(error, BootstrapError::UnexpectedNode { .. }), "{error}");
     }
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::memory::memory_bytes;
 use super::{
-    Bootstrap, Config, ConfigError, GcMode, InitialMember, LOG_LEVEL, LogFormat, MIB, MetricsUrl, Options,
-    PortTls, VALUE_BYTES_CEILING,
+    Bootstrap, Config, ConfigError, GcMode, InitialClusterState, InitialMember, LOG_LEVEL, LogFormat, MIB,
+    MetricsUrl, Options, PortTls, VALUE_BYTES_CEILING,
 };
 
 const EXAMPLE: &str = "kvd --name n1 --data-dir n1 --initial-cluster n1=127.0.0.1:7380";
@@ -41,7 +41,20 @@ impl Options {
         let auto_membership = self.membership.auto_membership.unwrap_or(false);
         // Other nodes join the cluster through the listed members.
         let listed_name = (!auto_membership).then_some(name.as_str());
+        let initial_cluster_state = self.initial_cluster_state.unwrap_or_default();
         let bootstrap = match (self.initial_cluster, self.join) {
+            // As in etcd, the list then has the current members, which may differ from the first ones.
+            (Some(list), _) if initial_cluster_state == InitialClusterState::Existing && !auto_membership => {
+                let others = parse_initial_cluster(&list, listed_name)?
+                    .into_iter()
+                    .filter(|member| member.name != name);
+                let addrs: Vec<String> = others.map(|member| member.peer_addr).collect();
+                if addrs.is_empty() {
+                    Bootstrap::None
+                } else {
+                    Bootstrap::Join(addrs)
+                }
+            }
             (Some(list), _) => Bootstrap::InitialCluster(parse_initial_cluster(&list, listed_name)?),
             (None, Some(list)) => Bootstrap::Join(parse_endpoints(&list)?),
             (None, None) => Bootstrap::None,
@@ -124,6 +137,7 @@ impl Options {
             client_tls,
             peer_tls,
             bootstrap,
+            initial_cluster_state,
             cluster_token: self.cluster_token.unwrap_or_default(),
             auto_membership,
             cluster_size_from: self.membership.cluster_size_from,

@@ -38,6 +38,27 @@ fn parse_source(text: &str) -> Result<SizeSource, &'static str> {
     }
 }
 
+/// Whether the cluster may be created.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum InitialClusterState {
+    /// Empty initial members create the cluster, unless they find a member with data.
+    #[default]
+    New,
+    /// Empty nodes never create the cluster.
+    Existing,
+    /// `New` until a member has recorded `Existing` in this ConfigMap.
+    ConfigMap(String),
+}
+
+pub(super) fn parse_cluster_state(text: &str) -> Result<InitialClusterState, &'static str> {
+    match (text, text.strip_prefix("configmap:")) {
+        ("new", _) => Ok(InitialClusterState::New),
+        ("existing", _) => Ok(InitialClusterState::Existing),
+        (_, Some(name)) if !name.is_empty() => Ok(InitialClusterState::ConfigMap(name.to_owned())),
+        _ => Err("expected new, existing or configmap:NAME"),
+    }
+}
+
 /// Splits a name such as `nezha-3` into prefix and ordinal.
 pub fn split_ordinal(name: &str) -> Option<(&str, u64)> {
     let (prefix, digits) = name.rsplit_once('-')?;

@@ -22,7 +22,7 @@ use clap::ValueEnum;
 pub use check::{addr_problem, name_problem};
 pub use error::ConfigError;
 pub use history::{HISTORY_BYTES_MIN, HistoryConfig, HistoryMode, HistoryOptions, Retention};
-pub use membership::{MembershipOptions, SizeSource, split_ordinal};
+pub use membership::{InitialClusterState, MembershipOptions, SizeSource, split_ordinal};
 pub use options::{Options, parse_bytes};
 pub use tls::{PortTls, TlsOptions};
 
@@ -111,6 +111,8 @@ pub struct Config {
     pub peer_tls: PortTls,
     /// How a new node becomes a member.
     pub bootstrap: Bootstrap,
+    /// Whether empty nodes may create the cluster.
+    pub initial_cluster_state: InitialClusterState,
     /// Distinguishes the id of a new cluster from others with the same members; default empty.
     pub cluster_token: String,
     /// Whether members are added, promoted and replaced automatically; default false.

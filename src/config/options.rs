@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser};
 
+use super::membership::{InitialClusterState, parse_cluster_state};
 use super::{Config, ConfigError, GcMode, HistoryOptions, LogFormat, MembershipOptions, TlsOptions};
 
 /// Options of one source; an unset option is taken from the next source.
@@ -38,10 +39,15 @@ pub struct Options {
     /// Members of a new cluster: NAME=PEER[/CLIENT],...; use the same list on each
     #[arg(long, value_name = "LIST")]
     pub initial_cluster: Option<String>,
+    /// Whether empty nodes may create the cluster: new, existing or configmap:NAME. With existing, an empty node joins through the other
+    /// members of --initial-cluster. With configmap:NAME, the members record in this ConfigMap of their pod's namespace that the cluster
+    /// exists [default: new]
+    #[arg(long, value_name = "STATE", value_parser = parse_cluster_state)]
+    pub initial_cluster_state: Option<InitialClusterState>,
     /// Peer addresses of a running cluster to join, after `kvctl member add`: HOST:PORT,...
     #[arg(long, value_name = "LIST", conflicts_with = "initial_cluster")]
     pub join: Option<String>,
-    /// Token that distinguishes the id of a new cluster from others with the same member list
+    /// Token that distinguishes this cluster from others with the same member list; nodes and data directories with another token are refused
     #[arg(long, value_name = "TOKEN")]
     pub cluster_token: Option<String>,
     /// Maximum value size, up to 64MiB [default: 16MiB]
@@ -247,6 +253,7 @@ impl Options {
             advertise_peer: self.advertise_peer.or(lower.advertise_peer),
             initial_cluster: self.initial_cluster.or(lower_initial),
             join: self.join.or(lower_join),
+            initial_cluster_state: self.initial_cluster_state.or(lower.initial_cluster_state),
             cluster_token: self.cluster_token.or(lower.cluster_token),
             value_bytes_max: self.value_bytes_max.or(lower.value_bytes_max),
             proposal_bytes_max: self.proposal_bytes_max.or(lower.proposal_bytes_max),

@@ -10,7 +10,7 @@ use super::*;
 
 fn identity() -> Identity {
     Identity {
-        cluster_id: 0xc1,
+        cluster_id: 0xc1_0000_0007,
         node_id: 2,
         incarnation: 77,
         name: "n2".to_owned(),

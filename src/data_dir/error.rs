@@ -79,14 +79,14 @@ pub enum DataDirError {
         wanted: String,
     },
     /// The directory belongs to another cluster.
-    #[error("{} belongs to cluster {found:016x}, not to the cluster of --initial-cluster and --cluster-token ({wanted:016x}). Next: correct these options, or choose another --data-dir; if the peer address of a member has changed, start without --initial-cluster", dir.display())]
+    #[error("{} belongs to cluster {found:016x}, not to the cluster of --initial-cluster and --cluster-token (whose id starts with {wanted:08x}). Next: correct these options, or choose another --data-dir; if the peer address of a member has changed, start without --initial-cluster", dir.display())]
     OtherCluster {
         /// The directory.
         dir: PathBuf,
         /// Cluster id in the directory.
         found: u64,
-        /// Cluster id of the configuration.
-        wanted: u64,
+        /// Hash of the configuration.
+        wanted: u32,
     },
     /// `kvd recover` was interrupted.
     #[error("the recovery of {} was interrupted. Next: run `kvd recover {}` again", dir.display(), dir.display())]

@@ -14,7 +14,7 @@ const NAME_BYTES_MAX: usize = 128;
 /// Identity of a node. Written once, when its directory is created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Id of the cluster.
+    /// Id of the cluster: see [`Identity::new_cluster_id`]. `kvd recover` replaces it by a random number.
     pub cluster_id: u64,
     /// Id of the node in the cluster; never reused.
     pub node_id: u64,
@@ -36,6 +36,17 @@ impl Identity {
         }
     }
 
+    /// Returns the id of a new cluster. Its upper half is the hash of the first members and the token, by which a node recognizes its
+    /// cluster. Its lower half is random, so that clusters with the same configuration differ.
+    pub fn new_cluster_id(config_hash: u32) -> u64 {
+        u64::from(config_hash) << 32 | u64::from(rand::random::<u32>())
+    }
+
+    /// Returns the upper half of a cluster id.
+    pub fn config_hash_of(cluster_id: u64) -> u32 {
+        (cluster_id >> 32) as u32
+    }
+
     fn validate(&self) -> Result<(), DataDirError> {
         let bad = self.name.is_empty()
             || self.name.len() > NAME_BYTES_MAX
@@ -53,7 +64,7 @@ impl Identity {
 #[derive(Serialize, Deserialize)]
 struct IdentityFile {
     identity: Identity,
-    /// Differs from the current id after `kvd recover`. The configuration may still list the first members, from which it is derived.
+    /// Differs from the current id after `kvd recover`. The configuration may still list the first members, which determine its upper half.
     first_cluster_id: u64,
     /// Whether `kvd recover` has started and not finished.
     is_recovering: bool,
@@ -126,12 +137,12 @@ impl DataDir {
         self.sync_parent()
     }
 
-    /// Deletes the data of a removed member, if there is any, and writes a new identity; durable on return. `first_cluster_id` is the
-    /// id that the configuration gives, if it lists the first members.
+    /// Deletes the data of a removed member, if there is any, and writes a new identity; durable on return. `config_hash` is
+    /// that of the configuration, if it lists the first members.
     ///
     /// After a crash, the directory may still have the old identity with a part of its data. The cluster has removed that identity, so
     /// the node repeats this call when another member responds at its start.
-    pub fn reset(&self, identity: &Identity, first_cluster_id: Option<u64>) -> Result<(), DataDirError> {
+    pub fn reset(&self, identity: &Identity, config_hash: Option<u32>) -> Result<(), DataDirError> {
         identity.validate()?;
         while let Some(name) = self.find_data()? {
             let path = self.path.join(&name);
@@ -148,7 +159,7 @@ impl DataDir {
             .map_err(io_error("sync", &self.path))?;
         self.write_identity_file(&IdentityFile {
             identity: identity.clone(),
-            first_cluster_id: first_cluster_id.unwrap_or(identity.cluster_id),
+            first_cluster_id: config_hash.map_or(identity.cluster_id, |hash| u64::from(hash) << 32),
             is_recovering: false,
         })?;
         self.sync_parent()
@@ -160,15 +171,19 @@ impl DataDir {
             .map_err(io_error("sync the parent directory of", &self.path))
     }
 
-    /// Checks that the identity belongs to node `name` of cluster `cluster_id` (`None`: any).
+    /// Checks that the identity belongs to node `name` of a cluster that was created with `config_hash` (`None`: any).
     pub fn expect(
         &self,
         found: &Identity,
         name: Option<&str>,
-        cluster_id: Option<u64>,
+        config_hash: Option<u32>,
     ) -> Result<(), DataDirError> {
-        if let Some(wanted) = cluster_id.filter(|wanted| *wanted != found.cluster_id)
-            && self.read_identity()?.map(|file| file.first_cluster_id) != Some(wanted)
+        if let Some(wanted) =
+            config_hash.filter(|wanted| *wanted != Identity::config_hash_of(found.cluster_id))
+            && self
+                .read_identity()?
+                .map(|file| Identity::config_hash_of(file.first_cluster_id))
+                != Some(wanted)
         {
             return Err(DataDirError::OtherCluster {
                 dir: self.path.clone(),

@@ -79,21 +79,24 @@ impl KubernetesApi {
         Ok(scale["spec"]["replicas"].as_u64().unwrap_or(0))
     }
 
-    /// Returns a Secret.
-    pub(super) async fn secret(&self, name: &str) -> Result<Value, KubernetesError> {
-        self.call(Method::GET, &self.secret_path(name), None).await
+    /// Returns an object of the core API, such as one of the resource `secrets`.
+    pub(super) async fn get(&self, resource: &str, name: &str) -> Result<Value, KubernetesError> {
+        self.call(Method::GET, &self.path(resource, name), None).await
     }
 
-    /// Replaces a Secret. Fails if it has changed since it was read.
-    pub(super) async fn replace_secret(&self, name: &str, secret: &Value) -> Result<(), KubernetesError> {
-        let replaced = self
-            .call(Method::PUT, &self.secret_path(name), Some(secret))
-            .await;
-        replaced.map(drop)
+    /// Replaces an object of the core API. Fails if it has changed since it was read.
+    pub(super) async fn replace(
+        &self,
+        resource: &str,
+        name: &str,
+        object: &Value,
+    ) -> Result<(), KubernetesError> {
+        let path = self.path(resource, name);
+        self.call(Method::PUT, &path, Some(object)).await.map(drop)
     }
 
-    fn secret_path(&self, name: &str) -> String {
-        format!("/api/v1/namespaces/{}/secrets/{name}", self.namespace)
+    fn path(&self, resource: &str, name: &str) -> String {
+        format!("/api/v1/namespaces/{}/{resource}/{name}", self.namespace)
     }
 
     async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, KubernetesError> {

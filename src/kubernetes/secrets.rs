@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{KubernetesApi, KubernetesError};
 
+const RESOURCE: &str = "secrets";
 /// Validity of the CA and of the certificates. No process renews them.
 const VALIDITY: Duration = Duration::from_hours(10 * 365 * 24);
 /// Failed requests are retried for this time, because the Secrets and the permissions may be created after this pod.
@@ -63,9 +64,9 @@ pub fn fill_secrets(options: &SecretsOptions) -> anyhow::Result<()> {
 /// Stores the CA first, so that a repeated or concurrent run issues the other certificates from the same CA.
 async fn fill(api: &KubernetesApi, options: &SecretsOptions) -> anyhow::Result<()> {
     // Read in the opposite order of the writes: a concurrent run must not look like certificates from another source.
-    let client = api.secret(&options.client_secret).await?;
-    let member = api.secret(&options.member_secret).await?;
-    let ca = api.secret(&options.ca_secret).await?;
+    let client = api.get(RESOURCE, &options.client_secret).await?;
+    let member = api.get(RESOURCE, &options.member_secret).await?;
+    let ca = api.get(RESOURCE, &options.ca_secret).await?;
     let valid_until = SystemTime::now() + VALIDITY;
     let authority = if is_filled(&ca) {
         load_authority(&ca).with_context(|| format!("invalid CA in Secret {}", options.ca_secret))?
@@ -113,7 +114,7 @@ fn load_authority(secret: &Value) -> anyhow::Result<Authority> {
 async fn store(api: &KubernetesApi, name: &str, mut secret: Value, pems: [&str; 3]) -> anyhow::Result<()> {
     let [cert, key, ca] = pems.map(|pem| BASE64_STANDARD.encode(pem));
     secret["data"] = json!({ "tls.crt": cert, "tls.key": key, "ca.crt": ca });
-    api.replace_secret(name, &secret).await?;
+    api.replace(RESOURCE, name, &secret).await?;
     outln!("filled Secret {name}");
     Ok(())
 }

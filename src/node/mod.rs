@@ -18,12 +18,13 @@ use tokio::task::JoinHandle;
 
 use crate::bootstrap::BootstrapError;
 use crate::bootstrap::announce::Announcer;
-use crate::bootstrap::{self, auto_join};
+use crate::bootstrap::{self, NewNode, auto_join};
 use crate::cluster_size::ClusterSize;
 use crate::compactor::Compactor;
-use crate::config::{Config, PortTls};
+use crate::config::{Config, InitialClusterState, PortTls};
 use crate::data_dir::{DataDir, Identity};
 use crate::gc::{GcWorker, WriteController};
+use crate::kubernetes;
 use crate::lease::Lessor;
 use crate::logging;
 use crate::platform::Platform;
@@ -164,7 +165,13 @@ impl Node {
             (None, Some(_)) => DirContents::RemovedMember,
             (None, None) => DirContents::Empty,
         };
-        let peer_port = PeerPort::new(&config.name, &config.advertise_client, incarnation, contents);
+        let peer_port = PeerPort::new(
+            &config.name,
+            &config.advertise_peer,
+            &config.advertise_client,
+            incarnation,
+            contents,
+        );
         let certificates = Certificates::new(client_tls.clone(), peer_tls.clone());
         let (client_limits, peer_limits) = server::port_limits(server::raise_open_files_limit());
         let mut clients = Vec::new();
@@ -211,11 +218,14 @@ impl Node {
             Some(identity) => (identity, None),
             None => {
                 let (dialer, removed) = (&net.dialer, removed.as_ref());
+                let node = NewNode {
+                    incarnation,
+                    caller: peer_port.caller(),
+                };
                 let new = if config.auto_membership {
-                    auto_join::establish(dialer, &config, size.as_deref(), &data, removed, incarnation)
-                        .await?
+                    auto_join::establish(dialer, &config, size.as_deref(), &data, removed, &node).await?
                 } else {
-                    bootstrap::establish(dialer, &config, &data, incarnation).await?
+                    bootstrap::establish(dialer, &config, &data, &node).await?
                 };
                 (new.identity, Some(new.others))
             }
@@ -282,7 +292,7 @@ impl Node {
         });
         let announcer = tokio::spawn(announcer.run(state.raft.clone(), others));
         tokio::spawn(state.raft.clone().complete_upgrade());
-        tokio::spawn(become_ready(state.clone()));
+        tokio::spawn(become_ready(state.clone(), config.initial_cluster_state.clone()));
         let leadership = Leadership::new(state.clone(), gc.write_controller().clone(), net.dialer.clone());
         tokio::spawn(leadership.watch());
         if config.auto_membership {
@@ -424,11 +434,14 @@ async fn create_cluster(
     Ok(())
 }
 
-async fn become_ready(state: Arc<NodeState>) {
+async fn become_ready(state: Arc<NodeState>, cluster_state: InitialClusterState) {
     match state.raft.wait_ready().await {
         Ok(()) => {
             state.set_ready();
             tracing::info!("ready: replayed the Raft log");
+            if let InitialClusterState::ConfigMap(name) = cluster_state {
+                kubernetes::record_cluster(&name).await;
+            }
         }
         Err(error) => tracing::error!(%error, "replaying the Raft log failed"),
     }

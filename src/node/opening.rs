@@ -73,7 +73,7 @@ pub(super) async fn open_data_dir(
     let data = run_blocking(executor, "opening the data directory", move || open(fs, &dir)).await?;
     let data = Arc::new(data.map_err(BootstrapError::from)?);
     let (identity, removed) = match bootstrap::existing_identity(config, &data)? {
-        Some(old) if checks_removal && auto_join::was_removed(dialer, config, &data, &old).await => {
+        Some(old) if checks_removal && auto_join::was_removed(dialer, config, &old).await => {
             (None, Some(old))
         }
         identity => {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use openraft::ChangeMembers;
 use openraft::raft::Precondition;
+use openraft::{ChangeMembers, ServerState};
 
 use super::errors::{AdminError, admin_error};
 use super::handle::RaftHandle;
@@ -159,9 +159,19 @@ impl RaftHandle {
         self.raft.runtime_config().elect(campaigns);
     }
 
-    /// Returns whether a committed change has removed this member.
-    pub fn was_removed(&self) -> bool {
-        was_removed(&self.store, *self.raft.node_id()).unwrap_or(false)
+    /// Returns whether a committed change has removed member `id`.
+    pub fn was_removed(&self, id: NodeId) -> bool {
+        was_removed(&self.store, id).unwrap_or(false)
+    }
+
+    /// Returns whether member `id` may have failed. The leader knows this from its last request. Another member assumes it while no leader
+    /// replicates to it.
+    pub fn has_lost_contact(&self, id: NodeId) -> bool {
+        if self.metrics().role == ServerState::Leader {
+            self.network.failures().has_failed(id)
+        } else {
+            !self.network.identity().has_append_stream()
+        }
     }
 
     /// Changes the membership, unless it has changed since `metrics`, for which the change was checked.

@@ -8,9 +8,11 @@ use std::sync::{Arc, OnceLock};
 
 use nezha_api::peer;
 use nezha_api::peer::peer_service_server::PeerService;
+use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::config::addr_problem;
 use crate::raft::PeerServer;
 
 /// Implements `PeerService`, and forwards calls to [`PeerServer`] when it is available.
@@ -22,9 +24,12 @@ pub struct PeerPort {
 
 struct OwnIdentity {
     name: String,
+    peer_addr: String,
     client_addr: String,
     incarnation: u64,
     contents: DirContents,
+    /// See [`PeerPort::caller`].
+    caller: watch::Sender<Option<String>>,
 }
 
 /// Contents of the data directory when the node starts.
@@ -40,16 +45,46 @@ pub enum DirContents {
 
 impl PeerPort {
     /// Creates the service of a node that is starting. `incarnation`: the existing or future one.
-    pub fn new(name: &str, client_addr: &str, incarnation: u64, contents: DirContents) -> Self {
+    pub fn new(
+        name: &str,
+        peer_addr: &str,
+        client_addr: &str,
+        incarnation: u64,
+        contents: DirContents,
+    ) -> Self {
         let own = OwnIdentity {
             name: name.to_owned(),
+            peer_addr: peer_addr.to_owned(),
             client_addr: client_addr.to_owned(),
             incarnation,
             contents,
+            caller: watch::Sender::default(),
         };
         Self {
             own: Arc::new(own),
             server: Arc::default(),
+        }
+    }
+
+    /// Returns the peer address of the last member that has called this empty node as a member of its cluster.
+    pub fn caller(&self) -> watch::Receiver<Option<String>> {
+        self.own.caller.subscribe()
+    }
+
+    /// Returns the response of a node without an identity.
+    fn identify_as_new(&self, request: peer::IdentifyRequest) -> peer::IdentifyResponse {
+        let own = &self.own;
+        if let Some(known) = request.known_member
+            && known.addr == own.peer_addr
+            && addr_problem(&known.caller_addr, false).is_none()
+        {
+            own.caller.send_replace(Some(known.caller_addr));
+        }
+        peer::IdentifyResponse {
+            incarnation: own.incarnation,
+            // Empty nodes must not create a new cluster. A removed member would join it, and delete the last copy of the data.
+            initialized: own.contents == DirContents::RemovedMember || own.caller.borrow().is_some(),
+            ..Default::default()
         }
     }
 
@@ -89,12 +124,7 @@ impl PeerService for PeerPort {
             None if self.own.contents == DirContents::Member => {
                 return Err(self.starting());
             }
-            None => Response::new(peer::IdentifyResponse {
-                incarnation: self.own.incarnation,
-                // Empty nodes must not create a new cluster: this node would join it, and delete the last copy of the data.
-                initialized: self.own.contents == DirContents::RemovedMember,
-                ..Default::default()
-            }),
+            None => Response::new(self.identify_as_new(request.into_inner())),
         };
         let message = response.get_mut();
         message.name.clone_from(&self.own.name);
@@ -164,9 +194,26 @@ mod tests {
     use super::*;
 
     async fn identify(contents: DirContents) -> Result<Response<peer::IdentifyResponse>, Status> {
-        let port = PeerPort::new("n1", "127.0.0.1:1", 7, contents);
+        let port = PeerPort::new("n1", "n1:2", "n1:1", 7, contents);
         port.identify(Request::new(peer::IdentifyRequest::default()))
             .await
+    }
+
+    #[test]
+    fn only_a_call_for_its_own_address_stops_an_empty_node() {
+        let port = PeerPort::new("n1", "n1:2", "n1:1", 7, DirContents::Empty);
+        for (addr, is_stopped) in [("other:2", false), ("n1:2", true), ("other:2", true)] {
+            let known_member = Some(peer::KnownMember {
+                addr: addr.into(),
+                caller_addr: "n4:2".into(),
+            });
+            let response = port.identify_as_new(peer::IdentifyRequest {
+                known_member,
+                ..Default::default()
+            });
+            assert_eq!(response.initialized, is_stopped, "{addr}");
+        }
+        assert_eq!(port.caller().borrow().as_deref(), Some("n4:2"));
     }
 
     #[tokio::test]

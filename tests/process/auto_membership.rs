@@ -56,7 +56,7 @@ fn resize(cluster: &Cluster, size: usize) {
 }
 
 /// Kills the node and deletes its data and its log.
-fn wipe(node: &mut Node) {
+pub fn wipe(node: &mut Node) {
     node.kill();
     std::fs::remove_dir_all(&node.dir).unwrap();
     std::fs::remove_file(&node.log).unwrap();
@@ -66,7 +66,7 @@ fn has_logged(node: &Node, text: &str) -> bool {
     std::fs::read_to_string(&node.log).unwrap().contains(text)
 }
 
-async fn wait_logged(node: &Node, text: &str) {
+pub async fn wait_logged(node: &Node, text: &str) {
     eventually(text, SERVING_PATIENCE, || async {
         let is_logged = has_logged(node, text);
         is_logged
@@ -89,7 +89,7 @@ async fn members(cluster: &Cluster) -> String {
     members.join(" ")
 }
 
-async fn wait_members(cluster: &Cluster, wanted: &str) {
+pub async fn wait_members(cluster: &Cluster, wanted: &str) {
     eventually(wanted, SERVING_PATIENCE, || async {
         let members = members(cluster).await;
         if members == wanted { Ok(()) } else { Err(members) }

@@ -17,6 +17,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::auto_membership::wait_logged;
 use crate::harness::cluster::{Cluster, Node};
 use crate::harness::process::{program, run};
 use crate::harness::{block_on, eventually};
@@ -301,10 +302,10 @@ fn a_member_of_another_cluster_with_the_same_ca_is_rejected() {
     other.nodes[0].name = "n2".into();
     other.nodes[0].origin = vec!["--initial-cluster".into(), format!("n1={foreign},n2={own}")];
     other.nodes[0].start();
-    let (code, log) = other.nodes[0].ends();
-    assert_eq!(code, 13, "{log}");
-    assert!(log.contains("of cluster"), "{log}");
     block_on(async {
+        // The node waits, because a name can lead to another cluster for some seconds.
+        wait_logged(&other.nodes[0], "has another --initial-cluster").await;
+        assert!(!other.nodes[0].dir.join("IDENTITY").exists());
         // Requests without the identity of a member: of Raft, and a forwarded write.
         let channel = connect(&foreign, &tls::dialer());
         let vote = PeerServiceClient::new(channel.clone())

@@ -1,4 +1,4 @@
-# The members may read the number of replicas.
+# The members may read the number of replicas, and record that the cluster exists.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -12,6 +12,7 @@ metadata:
   labels: {app.kubernetes.io/name: nezha}
 rules:
   - {apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [nezha], verbs: [get]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [nezha-state], verbs: [get, update]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -72,6 +72,7 @@ spec:
             # The same list for any number of replicas, so that scaling restarts no pod.
             - name: KVD_INITIAL_CLUSTER
               value: nezha-0=nezha-0.$(DOMAIN):7380,nezha-1=nezha-1.$(DOMAIN):7380,nezha-2=nezha-2.$(DOMAIN):7380
+            - {name: KVD_INITIAL_CLUSTER_STATE, value: "configmap:nezha-state"}
             - {name: KVD_AUTO_MEMBERSHIP, value: "true"}
             - {name: KVD_CLUSTER_SIZE_FROM, value: "statefulset:nezha"}
             - {name: KVD_CERT_FILE, value: /tls/tls.crt}

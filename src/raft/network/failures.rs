@@ -49,6 +49,11 @@ impl PeerFailures {
         self.0.lock().clear();
     }
 
+    /// Returns whether the last request to `peer` has failed.
+    pub(in crate::raft) fn has_failed(&self, peer: NodeId) -> bool {
+        self.0.lock().contains_key(&peer)
+    }
+
     /// Returns the members that have not responded for some seconds.
     pub fn reportable(&self) -> Vec<(NodeId, PeerFailure)> {
         let failures = self.0.lock();

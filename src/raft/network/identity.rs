@@ -34,6 +34,8 @@ pub struct PeerIdentity {
     /// Runs blocking work, and stops the process.
     pub executor: Executor,
     known_peers: Mutex<KnownPeers>,
+    /// Each open append stream from a leader has a clone.
+    pub(super) append_streams: Arc<()>,
 }
 
 /// State of the other members that is not persisted.
@@ -67,7 +69,13 @@ impl PeerIdentity {
             peers,
             executor,
             known_peers: Mutex::default(),
+            append_streams: Arc::default(),
         }
+    }
+
+    /// Returns whether a leader has an open append stream to this member.
+    pub(crate) fn has_append_stream(&self) -> bool {
+        Arc::strong_count(&self.append_streams) > 1
     }
 
     /// Returns whether member `id` has recorded this start. Until then it accepts no messages.

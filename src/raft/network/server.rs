@@ -186,7 +186,8 @@ impl PeerService for PeerServer {
     ) -> Result<Response<peer::IdentifyResponse>, Status> {
         let identity = &self.identity;
         let caller = request.into_inner();
-        let is_member = caller.cluster_id == identity.cluster_id && caller.node_id != 0;
+        // A node without an identity asks about its initial id.
+        let is_member = [0, identity.cluster_id].contains(&caller.cluster_id) && caller.node_id != 0;
         let (initialized, removed) = match self.running.get() {
             Some(running) => (
                 running.raft.is_initialized().await.map_err(fatal)?,
@@ -273,6 +274,7 @@ impl PeerService for PeerServer {
         let (pending, finished) = std::sync::mpsc::channel();
         let broken = Arc::new(Mutex::new(None));
         let reported = broken.clone();
+        let open_stream = self.identity.append_streams.clone();
         let requests = request
             .into_inner()
             // While the disk is full, requests stay in the connection, and flow control stops the sender.
@@ -285,7 +287,7 @@ impl PeerService for PeerServer {
                 }
             })
             .map(move |message| append_from_peer(&running, message?))
-            .scan((), move |(), item| {
+            .scan(open_stream, move |_, item| {
                 let item = item.inspect_err(|status| {
                     tracing::warn!(from, %status, "append stream from the leader failed");
                     *broken.lock() = Some(status.clone());

@@ -38,8 +38,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Implements `JoinService`, and changes the membership in the background.
 pub struct AutoMembership {
     is_enabled: bool,
-    /// Cluster id derived from `--initial-cluster` and `--cluster-token` of this member.
-    configured_cluster_id: Option<u64>,
+    /// Hash of `--initial-cluster` and `--cluster-token` of this member.
+    config_hash: Option<u32>,
     size: Option<Arc<ClusterSize>>,
     cluster: Arc<ClusterHandler>,
     maintenance: MaintenanceHandler,
@@ -59,7 +59,7 @@ impl AutoMembership {
     ) -> Self {
         Self {
             is_enabled: config.auto_membership,
-            configured_cluster_id: bootstrap::configured_cluster_id(config),
+            config_hash: bootstrap::configured_hash(config),
             size,
             cluster,
             maintenance,
@@ -136,12 +136,12 @@ impl AutoMembership {
     fn check_cluster(&self, request: &JoinRequest) -> Result<(), String> {
         let leader = &self.cluster.node.name;
         let cluster_id = self.cluster.node.local_header().cluster_id;
-        let has_same_config = |ours| [0, ours].contains(&request.configured_cluster_id);
+        let has_same_config = |ours| [0, ours].contains(&request.config_hash);
         if !self.is_enabled {
             Err(format!(
                 "the leader {leader} runs without --auto-membership. Next: set it on all members"
             ))
-        } else if !self.configured_cluster_id.is_none_or(has_same_config) {
+        } else if !self.config_hash.is_none_or(has_same_config) {
             Err(format!(
                 "the leader {leader} has another --initial-cluster or --cluster-token. Next: use the same values on all members"
             ))

@@ -208,6 +208,13 @@ def lost_initial_volumes(nezha, random):
 
 
 @case
+def all_volumes_lost(nezha, random):
+    """All three pods lose their volumes at once. They do not form a new, empty cluster."""
+    with nezha.step("delete three of three volumes, and restore them"):
+        lose_majority(nezha, [0, 1, 2])
+
+
+@case
 def both_directions(nezha, random):
     """SIGKILL ends the leader of the kvd cluster that stores Kubernetes, during scaling and during a rolling restart."""
     store = nezha.cluster.store
