@@ -135,6 +135,9 @@ fn members(options: &LocalOptions, tls: Option<&ClusterCertificates>) -> Result<
         if let Some(tls) = tls {
             let certified = tls.node_options(&name, "127.0.0.1");
             args.extend(certified.map_err(|error| error.to_string())?);
+            // The certificate of clients is from the same CA.
+            let names: Vec<String> = (1..=options.nodes).map(|n| format!("n{n}")).collect();
+            args.push(format!("--peer-cert-allowed-cn={}", names.join(",")));
         }
         args.extend(options.node_options.iter().cloned());
         Ok(Member {

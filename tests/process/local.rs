@@ -4,8 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use nezha_api::client::Dialer;
+use nezha_api::client::{ConnectorOptions, Dialer};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use tonic::transport::Endpoint;
 
 use crate::harness::client::Conn;
 use crate::harness::process::{Process, kvd};
@@ -164,5 +165,31 @@ fn a_cluster_starts_again_after_its_supervisor_was_killed() {
         assert_eq!(third.exit_code(PATIENCE).unwrap(), 14, "{}", third.log_tail(10));
         second.signal(Signal::TERM);
         assert_eq!(second.exit_code(PATIENCE).unwrap(), 0, "{}", second.log_tail(40));
+    });
+}
+
+#[test]
+fn the_client_certificate_does_not_open_the_peer_port() {
+    let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (dir, log) = (root.path().join("cluster"), root.path().join("local.out"));
+    block_on(async {
+        let (mut process, _) = start(&dir, &log, &["--tls"]);
+        let file = |name: &str| dir.join("tls").join(name);
+        let dialer = eventually("the certificates", PATIENCE, || async {
+            let options = ConnectorOptions {
+                trusted_ca_file: Some(file("ca.pem")),
+                client_cert: Some((file("client.pem"), file("client-key.pem"))),
+                ..ConnectorOptions::default()
+            };
+            Dialer::with_tls_options(options).map_err(|error| error.to_string())
+        })
+        .await;
+        let (client, peer) = ports(&dir);
+        serves(&Conn::to(&format!("127.0.0.1:{client}"), &dialer)).await;
+        let peer_port = Endpoint::from_shared(format!("http://127.0.0.1:{peer}")).unwrap();
+        let is_accepted = dialer.connect(peer_port).await.is_ok();
+        process.signal(Signal::TERM);
+        process.wait(PATIENCE).unwrap();
+        assert!(!is_accepted);
     });
 }
