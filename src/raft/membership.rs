@@ -32,7 +32,7 @@ impl RaftStatus {
 impl RaftHandle {
     /// Adds a learner, which starts to catch up immediately.
     pub async fn add_learner(&self, id: NodeId, node: MemberAddrs) -> Result<(), AdminError> {
-        let metrics = self.metrics();
+        let metrics = self.complete_change().await?;
         self.check_majority(&metrics, &[], &[]).await?;
         self.change(
             &metrics,
@@ -45,7 +45,7 @@ impl RaftHandle {
     /// Makes a learner a voter. Errors: `Refused` with the lag if the learner was never reached or lags by more than
     /// 1,000 entries.
     pub async fn promote(&self, id: NodeId) -> Result<(), AdminError> {
-        let metrics = self.metrics();
+        let metrics = self.complete_change().await?;
         // For a member that is already a voter, this only waits until the change is committed.
         let learner = metrics.members.iter().find(|m| m.id == id && !m.voter);
         if let Some(matched) = learner
@@ -68,7 +68,7 @@ impl RaftHandle {
 
     /// Removes a voter or learner. Its id is never reused.
     pub async fn remove(&self, id: NodeId) -> Result<(), AdminError> {
-        let metrics = self.metrics();
+        let metrics = self.complete_change().await?;
         let voter = metrics.members.iter().any(|m| m.id == id && m.voter);
         let ids = BTreeSet::from([id]);
         let change = if voter {
@@ -82,19 +82,26 @@ impl RaftHandle {
 
     /// Completes a promotion or removal whose leader has failed between its two log entries. Until then, each commit needs a
     /// majority of the old voters and a majority of the new ones.
-    pub async fn complete_change(&self) -> Result<(), AdminError> {
-        let metrics = self.metrics();
-        tokio::time::sleep(JOINT_CONFIG_GRACE).await;
-        if self.metrics().membership_at != metrics.membership_at {
-            return Ok(());
+    ///
+    /// Each change starts with this call, and is checked against the returned status, which has no joint configuration. Otherwise
+    /// openraft would end the joint configuration with the next change, and could keep a removed voter as a learner.
+    pub async fn complete_change(&self) -> Result<RaftStatus, AdminError> {
+        loop {
+            let metrics = self.metrics();
+            if !metrics.is_joint {
+                return Ok(metrics);
+            }
+            tokio::time::sleep(JOINT_CONFIG_GRACE).await;
+            if self.metrics().membership_at == metrics.membership_at {
+                self.change(&metrics, ChangeMembers::AddVoterIds(BTreeSet::new()), false)
+                    .await?;
+            }
         }
-        self.change(&metrics, ChangeMembers::AddVoterIds(BTreeSet::new()), false)
-            .await
     }
 
     /// Changes the addresses of a member.
     pub async fn update_member(&self, id: NodeId, node: MemberAddrs) -> Result<(), AdminError> {
-        let metrics = self.metrics();
+        let metrics = self.complete_change().await?;
         // openraft would add a missing member.
         if !metrics.members.iter().any(|member| member.id == id) {
             let reason = format!("member {id} was removed");

@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use nezha_jepsen::cluster::disk::TinyDisk;
-use nezha_jepsen::cluster::trace::Tracer;
 use rustix::process::Signal;
 
 use crate::corruption;
@@ -392,31 +391,6 @@ fn only_a_smaller_size_removes_a_member() {
         cluster.nodes[3].kill();
         resize(&cluster, 3);
         wait_members(&cluster, "m-0=1 m-1=2 m-2=3").await;
-    });
-}
-
-#[test]
-fn the_next_leader_completes_an_interrupted_removal() {
-    let mut cluster = describe(3, 3).start_and_serve();
-    block_on(async {
-        cluster.transfer_leader(1, 0).await;
-        cluster.wait_caught_up().await;
-        let before = cluster.status(2).await.last_log_index;
-        // The joint configuration cannot be committed without m-1.
-        let (pid, trace) = (cluster.nodes[1].process().pid(), cluster.root().join("trace"));
-        let slow_disk = Tracer::attach(pid, trace, &["fdatasync:delay_enter=60000000"]).unwrap();
-        let leader = cluster.nodes[0].conn().patience(Duration::from_secs(3));
-        // Retry, because the leader refuses the removal if a member responds too slowly.
-        eventually("an uncommitted removal", SERVING_PATIENCE / 2, || async {
-            let status = leader.remove_member("m-2").await.unwrap_err();
-            let is_appended = cluster.status(2).await.last_log_index > before;
-            is_appended.then_some(()).ok_or(status.to_string())
-        })
-        .await;
-        cluster.nodes[0].kill();
-        slow_disk.abandon();
-        cluster.nodes[0].start();
-        wait_members(&cluster, "m-0=1 m-1=2").await;
     });
 }
 

@@ -32,6 +32,7 @@ mod gc_raft;
 mod history;
 mod history_space;
 mod idle;
+mod interrupted_removal;
 mod kills;
 mod large_ranges;
 mod large_values;

@@ -382,11 +382,16 @@ fn append_to_peer(
     request: AppendEntriesRequest<TypeConfig>,
     purge_limit: &PurgeLimit,
 ) -> peer::AppendRequest {
+    // openraft reads the commit after it has checked the leadership. A commit of a later leader does not cover the entries of this
+    // request, which that leader may have overwritten (see OPENRAFT.md).
+    let leader_commit = request
+        .leader_commit
+        .filter(|commit| commit.leader_id <= request.vote.leader_id);
     peer::AppendRequest {
         purge_limit: purge_limit.get(),
         vote: Some(vote_to_peer(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_peer),
-        leader_commit: request.leader_commit.as_ref().map(log_id_to_peer),
+        leader_commit: leader_commit.as_ref().map(log_id_to_peer),
         entries: request.entries.into_iter().map(entry_to_peer).collect(),
     }
 }
@@ -523,5 +528,25 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             expected: req.last_log_id().copied(),
             actual: None,
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::raft_test::log_id;
+
+    #[test]
+    fn an_append_has_no_commit_of_a_later_leader() {
+        for (commit_term, is_sent) in [(4, true), (5, true), (6, false)] {
+            let request = AppendEntriesRequest {
+                vote: Vote::new_committed(5, 1),
+                prev_log_id: Some(log_id(4, 8)),
+                entries: Vec::new(),
+                leader_commit: Some(log_id(commit_term, 9)),
+            };
+            let sent = append_to_peer(request, &PurgeLimit::new(0));
+            assert_eq!(sent.leader_commit.is_some(), is_sent, "term {commit_term}");
+        }
     }
 }

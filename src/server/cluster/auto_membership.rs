@@ -277,7 +277,7 @@ impl AutoMembership {
         let raft = &self.cluster.node.raft;
         let metrics = raft.metrics();
         if metrics.is_joint {
-            let complete = |raft: RaftHandle| async move { raft.complete_change().await };
+            let complete = |raft: RaftHandle| async move { raft.complete_change().await.map(drop) };
             return self.cluster.change(&call, "cluster", complete).await;
         }
         // Promotions come first: the size may be unknown, and a removal may need the new voter.

@@ -1,0 +1,59 @@
+//! Goal: a removal whose leader fails between its two log entries still removes the member.
+//! Method: a slow disk delays the commit of the joint configuration, and the test kills the leader in this time.
+
+use std::time::Duration;
+
+use nezha_jepsen::cluster::trace::Tracer;
+
+use crate::auto_membership::{describe, wait_members};
+use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
+use crate::harness::{block_on, eventually};
+
+/// Leaves a joint configuration that removes the last of three members.
+async fn interrupt_removal(cluster: &mut Cluster) {
+    cluster.transfer_leader(1, 0).await;
+    cluster.wait_caught_up().await;
+    let before = cluster.status(2).await.last_log_index;
+    // The joint configuration cannot be committed without the second member.
+    let (pid, trace) = (cluster.nodes[1].process().pid(), cluster.root().join("trace"));
+    let slow_disk = Tracer::attach(pid, trace, &["fdatasync:delay_enter=60000000"]).unwrap();
+    let leader = cluster.nodes[0].conn().patience(Duration::from_secs(3));
+    // Retry, because the leader refuses the removal if a member responds too slowly.
+    eventually("an uncommitted removal", SERVING_PATIENCE / 2, || async {
+        let status = leader.remove_member(&cluster.nodes[2].name).await.unwrap_err();
+        let is_appended = cluster.status(2).await.last_log_index > before;
+        is_appended.then_some(()).ok_or(status.to_string())
+    })
+    .await;
+    cluster.nodes[0].kill();
+    slow_disk.abandon();
+    cluster.nodes[0].start();
+}
+
+#[test]
+fn the_next_leader_completes_it_with_auto_membership() {
+    let mut cluster = describe(3, 3).start_and_serve();
+    block_on(async {
+        interrupt_removal(&mut cluster).await;
+        wait_members(&cluster, "m-0=1 m-1=2").await;
+    });
+}
+
+/// Regression: openraft kept the removed voter as a learner.
+#[test]
+fn the_next_change_completes_it() {
+    let mut cluster = Cluster::serving_steadily(3);
+    let added = cluster.describe_joiner();
+    block_on(async {
+        interrupt_removal(&mut cluster).await;
+        let (conn, new) = (cluster.nodes[0].conn(), &cluster.nodes[added]);
+        eventually("a new learner", SERVING_PATIENCE, || async {
+            match conn.add_member(&new.name, &new.peer, &new.client).await {
+                Err(status) if status.code() != tonic::Code::AlreadyExists => Err(status.to_string()),
+                _ => Ok(()),
+            }
+        })
+        .await;
+        wait_members(&cluster, "n1=1 n2=2 n4=4?").await;
+    });
+}
