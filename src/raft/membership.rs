@@ -161,11 +161,6 @@ impl RaftHandle {
         })
     }
 
-    /// Sets whether this member starts elections. It votes in any case.
-    pub fn set_campaigns(&self, campaigns: bool) {
-        self.raft.runtime_config().elect(campaigns);
-    }
-
     /// Returns whether a committed change has removed member `id`.
     pub fn was_removed(&self, id: NodeId) -> bool {
         was_removed(&self.store, id).unwrap_or(false)

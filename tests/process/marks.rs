@@ -167,8 +167,7 @@ fn a_corrupt_record_is_read_from_others_and_marked_until_it_is_overwritten() {
     );
     let mut cluster = corruption::filled(seed, |cluster| {
         for node in &mut cluster.nodes {
-            node.extra
-                .extend(["--log-cache-bytes=1MiB", "--history=on"].map(String::from));
+            node.extra.push("--log-cache-bytes=1MiB".into());
         }
     });
     let key = corruption::key(0);
