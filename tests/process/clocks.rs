@@ -11,7 +11,8 @@ use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::process::run;
 use crate::history::{history, kvctl, wait_history};
 
-const YEAR: i64 = 365 * 24 * 3600;
+/// Error of a wrong clock in seconds. The certificates of the tests are valid for longer.
+const ERROR: i64 = 100 * 24 * 3600;
 /// The offset in seconds is the target of the symbolic link `$CLOCK_OFFSET`.
 const LIBRARY: &str = r#"
 #include <stdlib.h>
@@ -55,8 +56,7 @@ impl Clock {
 
 #[test]
 fn reads_at_a_time_are_right_before_and_after_a_wrong_clock() {
-    // Certificates would expire.
-    let mut cluster = Cluster::new(3).steady().plaintext();
+    let mut cluster = Cluster::new(3).steady();
     let clock = Clock::attach(&mut cluster);
     let cluster = cluster.start_and_serve();
     block_on(cluster.transfer_leader(0, 0));
@@ -69,7 +69,7 @@ fn reads_at_a_time_are_right_before_and_after_a_wrong_clock() {
         std::thread::sleep(Duration::from_millis(1100));
     };
     write("first".into());
-    for (offset, words) in [(YEAR, "ahead of the others"), (-YEAR, "behind the others")] {
+    for (offset, words) in [(ERROR, "ahead of the others"), (-ERROR, "behind the others")] {
         clock.set_offset(offset);
         ok(&["put", "other", "wrong time"]);
         assert!(
@@ -106,7 +106,7 @@ fn compaction_by_age_continues_after_a_wrong_clock() {
     cluster.nodes[0]
         .extra
         .push("--auto-compaction-retention=1s".into());
-    clock.set_offset(YEAR);
+    clock.set_offset(ERROR);
     let cluster = cluster.start_and_serve();
     block_on(async {
         let conn = cluster.nodes[0].conn();
