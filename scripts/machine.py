@@ -99,7 +99,7 @@ NODE = Need(
     "containerd, iptables and 12 GiB of memory",
     """containerd --version
     scripts/isolate.sh iptables --table nat --list
-    awk '/^MemTotal/ { print; exit $2 < 12 * 2 ^ 20 }' /proc/meminfo""",
+    awk 'NR == 1 { print; exit $2 < 12 * 2 ^ 20 }' /proc/meminfo""",
 )
 
 # The folders with Rust tests that have requirements, and the calls that show each requirement.

@@ -46,7 +46,7 @@ class MachineTest(unittest.TestCase):
 
     def test_ci_fails_if_a_part_cannot_run(self):
         self.assertNotEqual(run_sections("--strict")[0], 0)
-        ci = subprocess.check_output([ROOT / ".ci/run"], env=os.environ | {"MAKEFLAGS": "--dry-run"}, text=True)
+        ci = subprocess.check_output([ROOT / ".ci/run"], env=os.environ | {"MAKEFLAGS": "-n"}, text=True)
         self.assertIn("--strict", ci)
 
     def test_rust_modules_have_the_needs_of_the_modules_that_they_use(self):
@@ -59,7 +59,7 @@ class MachineTest(unittest.TestCase):
         for part in docs_test.GROUPS["local"] + docs_test.GROUPS["containers"]:
             for _, commands, _ in docs_test.blocks(docs_test.text_of(part)):
                 self.assertNotRegex(commands, r"local-cluster|127\.0\.0\.1:7379|nezha_")
-        command = subprocess.check_output(["make", "--dry-run", "run"], cwd=ROOT, env=docs_test.ENV, text=True)
+        command = subprocess.check_output(["make", "-n", "run"], cwd=ROOT, env=docs_test.ENV, text=True)
         self.assertIn(f'"{ROOT / docs_test.DATA_DIR}" "{docs_test.CLIENT_PORT}"', command)
 
     def test_scripts_name_no_mirror(self):
