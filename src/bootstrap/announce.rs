@@ -137,8 +137,8 @@ impl Announcer {
                 addrs.clone_from(&others);
             }
             // A member that was added while this one was down is missing from the membership here. It sends no log and
-            // accepts no vote until this start is announced to it. After a restart, `leader` may still name the previous
-            // leader, so this check also runs periodically.
+            // accepts no vote until this start is announced to it. The current leader may be another member, so this
+            // check also runs periodically.
             if metrics.leader.is_none() || tick.is_multiple_of(CHECK_ALL_TICKS) {
                 let recorded = self.identity.peers.addrs().into_iter();
                 let unannounced =

@@ -162,6 +162,8 @@ impl GcWorker {
                         tracing::warn!(%error, "gc job stopped at a corrupt segment, continuing with other segments");
                         self.state().last_error = Some(error.to_string());
                     }
+                    // The node is stopping. Its next start deletes the output of the job.
+                    Err(_) if self.raft.metrics().stopped.is_some() => return,
                     Err(error) => {
                         tracing::error!(%error, "gc job failed; its input segments are kept");
                         self.set_failed(&error);

@@ -6,6 +6,7 @@
 //! - A keep-alive is acknowledged only after a majority has confirmed the leader, and no lease expires while one of its
 //!   keep-alives waits for that.
 //! - A new leader gives each lease its whole TTL, or the remaining time of its last checkpoint, and one election timeout.
+//!   So does a leader that regains its majority: no keep-alive was acknowledged without it.
 //! - After a pause of the process, every lease is extended by the pause: its keep-alives may still wait in the sockets.
 
 mod planted_bugs;
@@ -21,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::raft::{RaftHandle, ReadError, ServerState};
+use crate::raft::{RaftHandle, ReadError};
 use crate::storage::index::Lease;
 use crate::storage::txn::Refusal;
 use crate::storage::{Store, command};
@@ -31,6 +32,8 @@ use timers::{Timers, seconds_to_duration};
 pub const TTL_MIN: i64 = 2;
 /// Longest TTL in seconds, as in etcd.
 pub const TTL_MAX: i64 = 9_000_000_000;
+/// Maximum number of leases in one call of [`Lessor::renew`].
+pub const RENEWALS_MAX: usize = CHECKPOINT_LEASES_MAX;
 
 /// Interval at which the leader looks for expired leases.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -53,7 +56,7 @@ pub struct Lessor {
 
 #[derive(Default)]
 struct LessorState {
-    /// Term of this leader; `None` while another member leads.
+    /// Term of this leader; `None` while this member does not lead a majority.
     term: Option<u64>,
     /// Whether `timers` has all leases.
     is_loaded: bool,
@@ -79,7 +82,7 @@ impl LessorState {
         self.timers.renew(id, lease, now);
     }
 
-    /// Forgets all timers, because another member leads.
+    /// Forgets all timers, because this member does not lead a majority.
     fn stop(&mut self) {
         (self.term, self.is_loaded) = (None, false);
         self.timers.clear();
@@ -113,7 +116,7 @@ impl Lessor {
             if metrics.stopped.is_some() {
                 return;
             }
-            if metrics.role != ServerState::Leader {
+            if !metrics.is_leader() {
                 if planted_bugs::lease_local_clock() {
                     self.measure_as_follower().await;
                 } else {
@@ -158,7 +161,7 @@ impl Lessor {
             return;
         };
         let metrics = self.raft.metrics();
-        if (metrics.term, metrics.role) != (term, ServerState::Leader) || point.term != term {
+        if !metrics.is_leader() || metrics.term != term || point.term != term {
             return;
         }
         let now = Instant::now();
@@ -267,19 +270,46 @@ impl Lessor {
             if self.state.lock().is_loaded {
                 return true;
             }
-            if self.raft.metrics().role != ServerState::Leader {
+            if !self.raft.metrics().is_leader() {
                 return false;
             }
             let _ = tokio::time::timeout(INTERVAL, changed).await;
         }
     }
 
-    /// Gives a lease its whole TTL again. Returns the TTL; `None` if the lease does not exist.
+    /// Gives up to [`RENEWALS_MAX`] leases their whole TTL again. Returns the TTL of each; 0 if it does not exist.
     ///
     /// Errors: this member is not the leader, or cannot confirm it.
-    pub async fn renew(&self, id: i64) -> Result<Option<i64>, ReadError> {
-        let _renewal = Renewal::start(self, id);
+    pub async fn renew(&self, ids: &[i64]) -> Result<Vec<i64>, ReadError> {
+        let _renewal = Renewal::start(self, ids);
         self.raft.read_barrier().await?;
+        let (mut ttls, mut checkpointed) = (Vec::with_capacity(ids.len()), Vec::new());
+        for &id in ids {
+            let lease = self.restart_timer(id).await?;
+            ttls.push(lease.map_or(0, |lease| lease.ttl));
+            if let Some(lease) = lease.filter(|lease| lease.remaining_ttl != 0) {
+                checkpointed.push(lease_checkpoint::Lease {
+                    id,
+                    grant_index: lease.grant_index,
+                    remaining_ttl: 0,
+                });
+            }
+            // Raft needs this thread, too.
+            tokio::task::consume_budget().await;
+        }
+        if !checkpointed.is_empty() {
+            // A new leader must not use the remaining time of the last checkpoint after a renewal.
+            let clear = LogRequest::LeaseCheckpoint(LeaseCheckpoint { leases: checkpointed });
+            let written = self.raft.write(command::request(clear)).await;
+            written.map(drop).map_err(|error| ReadError::Unavailable {
+                reason: error.to_string(),
+            })?;
+        }
+        Ok(ttls)
+    }
+
+    /// Restarts the timer of a lease when no revocation or checkpoint of it is in flight. Returns the lease; `None` if it does not exist.
+    async fn restart_timer(&self, id: i64) -> Result<Option<Lease>, ReadError> {
         loop {
             // Registers before the check, so that no notification is lost.
             let changed = self.changed.notified();
@@ -292,12 +322,13 @@ impl Lessor {
             };
             if renewed {
                 // Reads the lease again: a checkpoint may have ended just before the renewal.
-                if self.read_lease(id)?.is_some_and(|lease| lease.remaining_ttl != 0) {
-                    self.clear_checkpoint(id, &lease).await?;
-                }
-                return Ok(Some(lease.ttl));
+                let remaining_ttl = self.read_lease(id)?.map_or(0, |lease| lease.remaining_ttl);
+                return Ok(Some(Lease {
+                    remaining_ttl,
+                    ..lease
+                }));
             }
-            if self.raft.metrics().role != ServerState::Leader {
+            if !self.raft.metrics().is_leader() {
                 return Err(ReadError::NotLeader { leader: None });
             }
             let _ = tokio::time::timeout(INTERVAL, changed).await;
@@ -307,22 +338,6 @@ impl Lessor {
     fn read_lease(&self, id: i64) -> Result<Option<Lease>, ReadError> {
         let lease = self.store.index().lease(id);
         lease.map_err(|error| ReadError::Unavailable {
-            reason: error.to_string(),
-        })
-    }
-
-    /// Removes the remaining time of the last checkpoint: a new leader must not use it after a renewal.
-    async fn clear_checkpoint(&self, id: i64, lease: &Lease) -> Result<(), ReadError> {
-        let cleared = lease_checkpoint::Lease {
-            id,
-            grant_index: lease.grant_index,
-            remaining_ttl: 0,
-        };
-        let checkpoint = LogRequest::LeaseCheckpoint(LeaseCheckpoint {
-            leases: vec![cleared],
-        });
-        let written = self.raft.write(command::request(checkpoint)).await;
-        written.map(drop).map_err(|error| ReadError::Unavailable {
             reason: error.to_string(),
         })
     }
@@ -346,22 +361,24 @@ fn seconds_rounded_up(time: Duration) -> i64 {
         .cast_signed()
 }
 
-/// A keep-alive in progress. Its lease cannot expire until this is dropped.
+/// Keep-alives in progress. Their leases cannot expire until this is dropped.
 struct Renewal<'a> {
     lessor: &'a Lessor,
-    id: i64,
+    ids: &'a [i64],
 }
 
 impl<'a> Renewal<'a> {
-    fn start(lessor: &'a Lessor, id: i64) -> Self {
-        lessor.state.lock().timers.start_renewal(id);
-        Self { lessor, id }
+    fn start(lessor: &'a Lessor, ids: &'a [i64]) -> Self {
+        let mut state = lessor.state.lock();
+        ids.iter().for_each(|id| state.timers.start_renewal(*id));
+        Self { lessor, ids }
     }
 }
 
 impl Drop for Renewal<'_> {
     fn drop(&mut self) {
-        self.lessor.state.lock().timers.end_renewal(self.id);
+        let mut state = self.lessor.state.lock();
+        self.ids.iter().for_each(|id| state.timers.end_renewal(*id));
     }
 }
 

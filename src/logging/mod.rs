@@ -125,6 +125,17 @@ pub fn set_level(level: &str) -> Result<(), String> {
     }
 }
 
+/// Disables the log lines of the crate `target`.
+pub fn disable(target: &str) {
+    let (level, off) = (level(), format!("{target}=off"));
+    // Directives for modules of the crate would take precedence.
+    let others = level
+        .split(',')
+        .filter(|directive| !directive.starts_with(target));
+    // Fails only if this process has no log output.
+    let _ = set_level(&others.chain([&*off]).collect::<Vec<_>>().join(","));
+}
+
 /// Returns the filter of log lines.
 pub fn level() -> String {
     let filter = FILTER.lock();

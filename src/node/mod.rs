@@ -15,6 +15,7 @@ use std::time::Duration;
 use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::client::Dialer;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use crate::bootstrap::BootstrapError;
 use crate::bootstrap::announce::Announcer;
@@ -372,7 +373,7 @@ impl Node {
         }
     }
 
-    /// Stops gracefully: rejects new requests, finishes those in flight, transfers leadership, flushes the index and
+    /// Stops gracefully: rejects new requests, transfers leadership, finishes the calls in flight, flushes the index and
     /// closes the connections.
     ///
     /// Errors: the log failed.
@@ -380,15 +381,18 @@ impl Node {
         let state = &self.state;
         state.stop_admission();
         self.gc.pause();
-        if !self.services.requests.wait_idle(self.shutdown_timeout).await {
-            tracing::warn!(
-                bytes = self.services.requests.acquired(),
-                "stopping with requests in flight; their outcome is unknown"
-            );
+        let began = Instant::now();
+        // First, because the calls of all members wait for the new leader.
+        state.raft.resign(self.shutdown_timeout).await;
+        let remaining = self.shutdown_timeout.saturating_sub(began.elapsed());
+        if !self.services.wait_idle(remaining).await {
+            tracing::warn!("stopping with calls in flight; their outcome is unknown");
         }
         // From now on, requests are rejected because this node is stopping.
         self.raft_ended.abort();
         self.announcer.abort();
+        // openraft logs an error for each message that arrives after its stop, also from its own tasks.
+        logging::disable("openraft");
         if tokio::time::timeout(CLOSE_TIMEOUT, state.raft.shutdown())
             .await
             .is_err()
@@ -435,14 +439,12 @@ async fn create_cluster(
 }
 
 async fn become_ready(state: Arc<NodeState>, cluster_state: InitialClusterState) {
-    match state.raft.wait_ready().await {
-        Ok(()) => {
-            state.set_ready();
-            tracing::info!("ready: replayed the Raft log");
-            if let InitialClusterState::ConfigMap(name) = cluster_state {
-                kubernetes::record_cluster(&name).await;
-            }
+    // Fails only if Raft has stopped, which `Node::ended` reports.
+    if state.raft.wait_ready().await.is_ok() {
+        state.set_ready();
+        tracing::info!("ready: replayed the Raft log");
+        if let InitialClusterState::ConfigMap(name) = cluster_state {
+            kubernetes::record_cluster(&name).await;
         }
-        Err(error) => tracing::error!(%error, "replaying the Raft log failed"),
     }
 }

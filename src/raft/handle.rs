@@ -20,6 +20,7 @@ use tonic::metadata::MetadataMap;
 use super::catch_up_limiter::CatchUpLimiter;
 use super::clock::LogClock;
 use super::errors::{AdminError, ReadError, StartError, WriteError, leader_of};
+use super::leader_contact::LeaderContact;
 use super::log_reader::FirstCorruption;
 use super::log_storage::LogStore;
 use super::log_writer::LogWriter;
@@ -61,6 +62,7 @@ pub struct RaftHandle {
     pub(super) raft: Raft,
     pub(super) store: Arc<Store>,
     pub(super) network: NetworkFactory,
+    pub(super) contact: LeaderContact,
     reads: ReadIndex,
     watch_hub: Arc<Hub>,
     clock: Arc<LogClock>,
@@ -113,12 +115,14 @@ impl RaftHandle {
             catch_up_limiter.clone(),
         );
         let purge_limit = PurgeLimit::new(store.log().purged().map_or(0, |id| id.index));
+        let contact = LeaderContact::new(&config);
         let network = NetworkFactory::new(
             identity.clone(),
             settings.message_bytes_max,
             transfer_limits,
             dialer,
             purge_limit.clone(),
+            contact.clone(),
         );
         let started = Raft::new(identity.node_id, config, network.clone(), log, state_machine).await;
         let raft = started.map_err(|error| match corruption.get() {
@@ -126,19 +130,22 @@ impl RaftHandle {
             None => StartError::Raft(error),
         })?;
         is_started.store(true, Ordering::Release);
+        contact.attach(raft.metrics());
         peers
             .attach(
                 raft.clone(),
                 store.clone(),
                 purge_limit.clone(),
                 network.failures().clone(),
+                contact.clone(),
             )
             .map_err(StartError::Twice)?;
-        let reads = ReadIndex::spawn(raft.clone());
+        let reads = ReadIndex::spawn(raft.clone(), contact.clone());
         Ok(Self {
             raft,
             store,
             network,
+            contact,
             reads,
             watch_hub,
             clock: Arc::new(LogClock::new(settings.history_bytes_max)),
@@ -235,11 +242,6 @@ impl RaftHandle {
         rx.await.unwrap_or_else(|_| Err(raft_stopped()))
     }
 
-    /// Whether this member is a leader that no quorum has confirmed for an election timeout.
-    pub fn has_lost_quorum(&self) -> bool {
-        super::read_index::has_lost_quorum(&self.raft)
-    }
-
     /// Waits until a quorum confirms that this member is the leader, and every entry committed before the call is
     /// applied.
     pub async fn read_barrier(&self) -> Result<ReadPoint, ReadError> {
@@ -288,6 +290,7 @@ impl RaftHandle {
             Ok(to) => to,
             Err(reason) => return refused(reason),
         };
+        self.contact.expect_successor();
         self.raft
             .trigger()
             .transfer_leader(to)
@@ -417,14 +420,25 @@ impl RaftHandle {
         Ok(purged.unwrap_or(0))
     }
 
-    /// Transfers leadership, stops Raft, flushes the index and closes the log. Before this, the server must stop
-    /// accepting requests and finish the running ones.
-    pub async fn shutdown(&self) {
+    /// Transfers leadership before a stop, if this member has it. First waits for at most `limit` until the log is committed: the
+    /// successor might discard entries that it has not received yet.
+    pub async fn resign(&self, limit: Duration) {
+        let is_settled = |m: &RaftMetrics<TypeConfig>| {
+            self.contact.leader(m) != Some(m.id) || m.local_committed.map(|id| id.index) >= m.last_log_index
+        };
+        let wait = self.raft.wait(Some(limit));
+        // After a timeout, the transfer is still better than an election.
+        let _ = wait.metrics(is_settled, "the log is committed").await;
         if self.metrics().role == ServerState::Leader
             && let Err(error) = self.transfer_leader(None).await
         {
             tracing::warn!(%error, "leadership transfer failed; the other members will elect a leader");
         }
+    }
+
+    /// Stops Raft, flushes the index and closes the log. Before this, the server must stop accepting requests and finish the
+    /// running ones.
+    pub async fn shutdown(&self) {
         let mut stopping = pin!(self.raft.shutdown());
         let stopped = match tokio::time::timeout(STOP_WAIT, &mut stopping).await {
             Ok(stopped) => stopped,

@@ -14,6 +14,7 @@ mod errors;
 mod force_new_cluster;
 mod full_disk;
 mod handle;
+mod leader_contact;
 mod log_reader;
 mod log_storage;
 mod log_writer;

@@ -143,6 +143,11 @@ pub(super) async fn unconfirmed(
     }))
 }
 
+/// Whether a leader without a majority continues to serve calls, so that clients can notice the two bugs of reads.
+pub(super) fn keeps_deposed_leader() -> bool {
+    is_enabled(Bug::StaleReadDeposed) || is_enabled(Bug::ReadIndexReused)
+}
+
 /// `read-index-reused`: result of the last round.
 #[derive(Clone, Default)]
 pub(super) struct LastRound(Arc<Mutex<LastRoundState>>);

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
-use openraft::{Instant as _, ReadPolicy};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::errors::ReadError;
+use super::leader_contact::LeaderContact;
 use super::state_machine::Raft;
 use super::types::ReadPoint;
 
@@ -34,7 +35,7 @@ pub(crate) struct ReadIndex {
 
 impl ReadIndex {
     /// Starts the task that runs the rounds. It ends when the last clone is dropped.
-    pub(crate) fn spawn(raft: Raft) -> Self {
+    pub(super) fn spawn(raft: Raft, contact: LeaderContact) -> Self {
         let (queue, mut waiting) = mpsc::channel::<Waiter>(QUEUE);
         let slots = Arc::new(Semaphore::new(ROUNDS_MAX));
         #[cfg(debug_assertions)]
@@ -45,8 +46,8 @@ impl ReadIndex {
                 if waiting.recv_many(&mut round, QUEUE).await == 0 {
                     return;
                 }
-                let raft = raft.clone();
-                let confirmed = async move { confirm(&raft).await };
+                let (raft, contact) = (raft.clone(), contact.clone());
+                let confirmed = async move { confirm(&raft, &contact).await };
                 #[cfg(debug_assertions)]
                 let confirmed = last_round.clone().reuse(confirmed);
                 tokio::spawn(async move {
@@ -73,35 +74,17 @@ impl ReadIndex {
     }
 }
 
-/// Whether this member is a leader that no quorum has confirmed for the longest election timeout. etcd's leader would step down,
-/// but openraft's does not.
-pub(super) fn has_lost_quorum(raft: &Raft) -> bool {
-    // A follower waits for the lease and then for its timeout: see `RaftSettings::to_openraft`.
-    let limit = Duration::from_millis(2 * raft.config().election_timeout_max);
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let needs_others = metrics
-        .membership_config
-        .membership()
-        .voter_ids()
-        .any(|id| id != metrics.id);
-    needs_others
-        && metrics
-            .last_quorum_acked
-            .is_some_and(|acked| acked.into_inner().elapsed() > limit)
-}
-
-async fn wait_quorum_lost(raft: &Raft) -> ReadError {
+async fn wait_quorum_lost(contact: &LeaderContact) -> ReadError {
     loop {
         tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
-        if has_lost_quorum(raft) {
+        if contact.has_lost_quorum() {
             let reason = "no responses within the election timeout".into();
             return ReadError::Unavailable { reason };
         }
     }
 }
 
-async fn confirm(raft: &Raft) -> Result<ReadPoint, ReadError> {
+async fn confirm(raft: &Raft, contact: &LeaderContact) -> Result<ReadPoint, ReadError> {
     #[cfg(debug_assertions)]
     if let Some(point) = super::planted_bugs::unconfirmed(raft).await? {
         return Ok(point);
@@ -111,7 +94,7 @@ async fn confirm(raft: &Raft) -> Result<ReadPoint, ReadError> {
         let confirmed = tokio::select! {
             biased;
             confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex) => confirmed,
-            error = wait_quorum_lost(raft) => return Err(error),
+            error = wait_quorum_lost(contact) => return Err(error),
         };
         match confirmed {
             Ok(linearizer) => {

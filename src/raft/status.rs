@@ -29,9 +29,9 @@ pub struct MemberInfo {
 pub struct RaftStatus {
     /// Current term.
     pub term: u64,
-    /// Role of this member.
+    /// Role of this member in Raft. A leader without a majority keeps it: see [`RaftStatus::is_leader`].
     pub role: ServerState,
-    /// Leader, if this member knows it.
+    /// The leader, if a majority has recently confirmed it: see `leader_contact.rs`.
     pub leader: Option<(NodeId, MemberAddrs)>,
     /// Last log index on this member. 0 if there is none, as in the fields below.
     pub last_log_index: u64,
@@ -53,6 +53,13 @@ pub struct RaftStatus {
     pub is_joint: bool,
     /// Error that stopped Raft, if any.
     pub stopped: Option<String>,
+}
+
+impl RaftStatus {
+    /// Whether this member is the leader, and has a majority.
+    pub fn is_leader(&self) -> bool {
+        self.role == ServerState::Leader && self.leader.is_some()
+    }
 }
 
 /// The disk of a member. Both sizes are `u64::MAX` if the member has not reported them.
@@ -90,6 +97,16 @@ impl RaftHandle {
         applied.map(drop).map_err(|e| ReadError::Stopped {
             reason: e.to_string(),
         })
+    }
+
+    /// Records that the leader is stopping. See [`RaftHandle::is_leader_changing`].
+    pub fn expect_successor(&self) {
+        self.contact.expect_successor();
+    }
+
+    /// Whether leadership is being transferred, or a new leader is about to serve. Calls then wait instead of failing.
+    pub fn is_leader_changing(&self) -> bool {
+        self.contact.is_changing()
     }
 
     /// Returns the current state.
@@ -149,8 +166,9 @@ impl RaftHandle {
         RaftStatus {
             term: m.current_term,
             role: m.state,
-            leader: m
-                .current_leader
+            leader: self
+                .contact
+                .leader(&m)
                 .and_then(|id| membership.get_node(&id).map(|node| (id, node.clone()))),
             last_log_index: m.last_log_index.unwrap_or(0),
             committed: index(&m.local_committed),

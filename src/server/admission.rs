@@ -200,6 +200,7 @@ impl Budget {
     }
 
     /// Returns the number of reserved bytes.
+    #[cfg(test)]
     pub fn acquired(&self) -> u64 {
         u64::from(self.total).saturating_sub(self.free.available_permits() as u64)
     }

@@ -1,4 +1,4 @@
-//! Serves a call on this member, or forwards it to the leader, at most once. `router/methods.rs` states the [`Access`] of each method.
+//! Serves a call on this member, or forwards it to the leader. `router/methods.rs` states the [`Access`] of each method.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use super::node_state::NodeState;
 /// Maximum time for which a call of the etcd API waits until its member has started, and again until there is a leader. etcd waits
 /// too, so its clients do not repeat writes. Longer than a normal election, and shorter than Patroni's timeout of 1.7 s.
 pub const LEADER_WAIT: Duration = Duration::from_millis(1500);
-/// Interval at which such a call looks for a leader.
+/// Interval at which a waiting call looks for a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which a forwarded read checks whether there is a new leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -97,7 +97,7 @@ impl Forwarder {
         let node = &self.node;
         node.check_not_stopping()?;
         if access == Access::Local {
-            return Ok(Route::Local);
+            return node.check_leader(call).map(|()| Route::Local);
         }
         // Until here, nothing was proposed. After forwarding, an expired call would have an unknown outcome.
         if call.deadline <= Instant::now() {
@@ -113,15 +113,14 @@ impl Forwarder {
         }
     }
 
-    /// Serves a unary call with `handler`, or forwards it. Repeats a call of the etcd API for up to [`LEADER_WAIT`] while there is no
-    /// leader and nothing was changed.
+    /// Serves a unary call with `handler`, or forwards it. Waits for a leader as [`Forwarder::dispatch`] does.
     ///
     /// Errors: from `handler`, [`Forwarder::route`] and [`Forwarder::forward`].
     pub async fn serve<Q, A, F>(
         &self,
         access: Access,
-        mut message: Q,
-        mut call: CallContext,
+        message: Q,
+        call: CallContext,
         handler: impl Fn(Q, CallContext) -> F,
     ) -> Reply<A>
     where
@@ -129,44 +128,85 @@ impl Forwarder {
         A: Message + Default + 'static,
         F: Future<Output = Reply<A>>,
     {
+        let forward = |leader: LeaderHint, message, call: CallContext| async move {
+            let sent = Instant::now();
+            let result = self.forward(&leader, access, message, &call).await;
+            result.inspect(|_| self.node.log_slow_forward(call.arrived, sent, &leader.endpoint))
+        };
+        self.dispatch(access, message, call, handler, forward).await
+    }
+
+    /// Like [`Forwarder::serve`], for a call of `nezha.v1` with a stream of responses. Flow control limits their memory.
+    pub async fn serve_stream<Q, A, F>(
+        self: &Arc<Self>,
+        access: Access,
+        message: Q,
+        call: CallContext,
+        handler: impl Fn(Q, CallContext) -> F,
+    ) -> StreamReply<A>
+    where
+        Q: Message + Clone + 'static,
+        A: Message + Default + 'static,
+        F: Future<Output = StreamReply<A>>,
+    {
+        let forward = |leader, message, call| self.clone().forward_stream(leader, access, message, call);
+        self.dispatch(access, message, call, handler, forward).await
+    }
+
+    /// Passes a call to `handler` or to `forward`. Repeats it if it has found no leader and has changed nothing: each call while
+    /// leadership is being transferred, and a call of the etcd API for up to [`LEADER_WAIT`].
+    async fn dispatch<Q, R, F, G>(
+        &self,
+        access: Access,
+        mut message: Q,
+        mut call: CallContext,
+        handler: impl Fn(Q, CallContext) -> F,
+        forward: impl Fn(LeaderHint, Q, CallContext) -> G,
+    ) -> Result<R, Status>
+    where
+        Q: Clone,
+        F: Future<Output = Result<R, Status>>,
+        G: Future<Output = Result<R, Status>>,
+    {
         let started = Instant::now();
         loop {
+            let route = self.route(access, &call);
             // Other calls keep no copy, so that the handler can free a large value early.
-            let copy = call.waits_for_leader().then(|| (message.clone(), call.clone()));
-            let result = match self.route(access, &call) {
+            let may_repeat = call.waits_for_leader() || !matches!(route, Ok(Route::Local));
+            let copy = may_repeat.then(|| (message.clone(), call.clone()));
+            let result = match route {
                 Ok(Route::Local) => handler(message, call).await,
-                Ok(Route::Forward(leader)) => {
-                    let sent = Instant::now();
-                    // Boxed, so that the future of a local call stays small.
-                    let result = Box::pin(self.forward(&leader, access, message, &call)).await;
-                    result.inspect(|_| self.node.log_slow_forward(call.arrived, sent, &leader.endpoint))
-                }
+                // Boxed, so that the future of a local call stays small.
+                Ok(Route::Forward(leader)) => Box::pin(forward(leader, message, call)).await,
                 Err(status) => Err(status),
             };
             (message, call) = match (result, copy) {
-                (Err(status), Some(copy)) if lacks_leader(&status) && started.elapsed() < LEADER_WAIT => copy,
+                (Err(status), Some(copy)) if lacks_leader(&status) && self.may_wait(&copy.1, started) => copy,
                 (result, _) => return result,
             };
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Like [`Forwarder::serve`], for a call of `nezha.v1` with a stream of responses. Flow control limits their memory.
-    pub async fn serve_stream<Q, A, F>(
+    /// Whether a call that has looked for a leader since `started` waits any longer.
+    fn may_wait(&self, call: &CallContext, started: Instant) -> bool {
+        let is_expected = call.may_forward() && self.node.raft.is_leader_changing();
+        let is_patient = call.waits_for_leader() && started.elapsed() < LEADER_WAIT;
+        (is_expected || is_patient) && Instant::now() + RETRY_INTERVAL < call.deadline
+    }
+
+    /// Sends a call with a stream of responses to the peer port of `leader`. Errors: as [`Forwarder::forward`].
+    async fn forward_stream<Q, A>(
         self: Arc<Self>,
+        leader: LeaderHint,
         access: Access,
         message: Q,
         call: CallContext,
-        handler: impl FnOnce(Q, CallContext) -> F,
     ) -> StreamReply<A>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
-        F: Future<Output = StreamReply<A>>,
     {
-        let Route::Forward(leader) = self.route(access, &call)? else {
-            return handler(message, call).await;
-        };
         let (channel, request, path) = self.prepare(&leader, message, &call)?;
         let sending = async {
             let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
@@ -183,7 +223,7 @@ impl Forwarder {
 
     /// Sends a unary call to the peer port of `leader`.
     ///
-    /// Errors: from the leader, unchanged. NOT_LEADER (proposed=false) if the leader is unreachable, or if the
+    /// Errors: from the leader, unchanged. NOT_LEADER (proposed=false) if the leader is unreachable or stopping, or if the
     /// connection broke or the leader changed during a read. TIMED_OUT if a read timed out. OUTCOME_UNKNOWN if the connection broke
     /// or the deadline expired after a write may have been sent.
     pub async fn forward<Q, A>(
@@ -291,15 +331,13 @@ impl Forwarder {
         }
     }
 
-    /// Waits until this node knows another leader than `leader`.
+    /// Waits until this node has another leader than `leader`, or has had none for longer than an election takes.
     async fn wait_successor(&self, leader: &LeaderHint) {
-        while self
-            .node
-            .leader_info()
-            .leader
-            .as_ref()
-            .is_none_or(|now| now.id == leader.id)
-        {
+        let is_replaced = || match &self.node.leader_info().leader {
+            Some(now) => now.id != leader.id,
+            None => self.node.is_leaderless(),
+        };
+        while !is_replaced() {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
     }
@@ -307,9 +345,14 @@ impl Forwarder {
     /// Converts an error of the leader or of the connection to the error for the client.
     fn client_error(&self, leader: &LeaderHint, access: Access, status: Status) -> Status {
         // Only errors of a Nezha server have a reason; all others come from the connection.
-        let reason = ApiError::from_status(&status).reason;
-        if reason.is_some_and(|reason| reason != Reason::WrongMember) {
-            return status;
+        match ApiError::from_status(&status).reason {
+            // The client must not conclude that this member is stopping.
+            Some(Reason::Stopping) => {
+                self.node.raft.expect_successor();
+                return errors::not_leader(&self.node.name, self.node.leader_info().term, None);
+            }
+            None | Some(Reason::WrongMember) => {}
+            Some(_) => return status,
         }
         tracing::debug!(leader = leader.endpoint, %status, "forwarding failed");
         connection_error(

@@ -11,13 +11,14 @@ use nezha_api::etcd::{
 };
 use nezha_api::log::request::Request as LogRequest;
 use nezha_api::log::{LeaseGrant, LeaseRevoke};
+use nezha_api::peer::{RenewRequest, RenewResponse};
 use tonic::Status;
 
 use super::admission::{Admitted, Reply};
 use super::call_context::CallContext;
 use super::kv::KvHandler;
 use super::refusal::refusal_status;
-use crate::lease::{Lessor, TTL_MAX, TTL_MIN};
+use crate::lease::{Lessor, RENEWALS_MAX, TTL_MAX, TTL_MIN};
 use crate::raft::ReadError;
 use crate::storage::command;
 use crate::storage::index::{IndexError, IndexView};
@@ -116,23 +117,30 @@ impl LeaseHandler {
         request: LeaseKeepAliveRequest,
         call: CallContext,
     ) -> Reply<LeaseKeepAliveResponse> {
-        let node = &self.kv.node;
-        // Before the renewal: if the lease ends later, its deletes have a higher revision.
-        let header = Some(self.kv.node.local_etcd_header());
-        let renewed = tokio::time::timeout_at(call.deadline, self.lessor.renew(request.id)).await;
-        let ttl = match renewed {
-            Ok(Ok(ttl)) => ttl.unwrap_or(0),
-            Ok(Err(ReadError::Stopped { .. })) => return Err(errors::stopping(&node.name)),
-            Ok(Err(ReadError::NotLeader { .. } | ReadError::Unavailable { .. })) => {
-                return Err(node.not_leader());
-            }
-            Err(_) => return Err(errors::timed_out(&node.name, "a majority to confirm the leader")),
-        };
+        let ids = vec![request.id];
+        let RenewResponse { header, ttls } = self.renew(RenewRequest { ids }, call).await?.0;
         Ok(Admitted::from(LeaseKeepAliveResponse {
             header,
             id: request.id,
-            ttl,
+            ttl: ttls[0],
         }))
+    }
+
+    /// Gives several leases their whole TTL again.
+    pub async fn renew(&self, request: RenewRequest, call: CallContext) -> Reply<RenewResponse> {
+        if request.ids.len() > RENEWALS_MAX {
+            let text = format!("has {} leases, limit {RENEWALS_MAX}", request.ids.len());
+            return Err(errors::invalid_request("ids", &text));
+        }
+        let node = &self.kv.node;
+        // Before the renewal: if a lease ends later, its deletes have a higher revision.
+        let header = Some(node.local_etcd_header());
+        match tokio::time::timeout_at(call.deadline, self.lessor.renew(&request.ids)).await {
+            Ok(Ok(ttls)) => Ok(RenewResponse { header, ttls }.into()),
+            Ok(Err(ReadError::Stopped { .. })) => Err(errors::stopping(&node.name)),
+            Ok(Err(ReadError::NotLeader { .. } | ReadError::Unavailable { .. })) => Err(node.not_leader()),
+            Err(_) => Err(errors::timed_out(&node.name, "a majority to confirm the leader")),
+        }
     }
 
     /// Returns the remaining time of a lease, and its keys if they are requested.

@@ -30,7 +30,7 @@ use super::admission::Reply;
 use super::call_context::CallContext;
 use super::etcd;
 use super::forward::{Access, StreamReply};
-use super::txn::unconditional_txn;
+use super::txn::{access, unconditional_txn};
 use super::watch::read_error;
 use crate::watch::{KeyRange, Update, Watch, Watcher};
 
@@ -442,6 +442,10 @@ impl LockCall {
         let call = self
             .call
             .operation("/etcdserverpb.KV/Txn", Duration::ZERO, permit);
-        self.services.client.txn(request, call).await
+        let Services { forwarder, txn, .. } = &*self.services;
+        let handler = |request, call| txn.txn(request, call);
+        // Boxed, so that the future of a waiting call stays small.
+        let reply = Box::pin(forwarder.serve(access(&request), request, call, handler));
+        Ok(reply.await?.0)
     }
 }

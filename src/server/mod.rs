@@ -16,7 +16,6 @@ mod forward;
 mod health;
 mod http;
 mod incoming;
-mod internal_client;
 mod kv;
 mod leader_connection;
 mod lease;
@@ -37,6 +36,7 @@ mod watch;
 mod watch_connection;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use nezha_api::client::Dialer;
 
@@ -48,7 +48,6 @@ use admission::Budget;
 use cluster::{AutoMembership, ClusterHandler};
 use etcd::{EtcdCluster, EtcdMaintenance};
 use forward::Forwarder;
-use internal_client::InternalClient;
 use kv::KvHandler;
 use lease::LeaseHandler;
 use maintenance::{Hasher, MaintenanceHandler};
@@ -72,7 +71,6 @@ pub struct Services {
     txn: Arc<TxnHandler>,
     leases: LeaseHandler,
     watches: Arc<WatchHandler>,
-    client: InternalClient,
     cluster: Arc<ClusterHandler>,
     /// Automatic changes of the members.
     pub auto_membership: Arc<AutoMembership>,
@@ -81,12 +79,21 @@ pub struct Services {
     etcd_cluster: EtcdCluster,
     etcd_maintenance: EtcdMaintenance,
     /// Bytes of requests in flight.
-    pub requests: Budget,
+    requests: Budget,
     /// Bytes of large messages that the streams of the JSON gateway convert.
     json_messages: Budget,
+    /// Each call that another member has forwarded holds a receiver until its response was sent.
+    forwarded_calls: tokio::sync::watch::Sender<()>,
 }
 
 impl Services {
+    /// Waits until the admitted requests and the forwarded calls are complete. Returns `false` if this takes longer than `limit`.
+    pub async fn wait_idle(&self, limit: Duration) -> bool {
+        let forwarded = tokio::time::timeout(limit, self.forwarded_calls.closed());
+        let (is_idle, forwarded) = tokio::join!(self.requests.wait_idle(limit), forwarded);
+        is_idle && forwarded.is_ok()
+    }
+
     /// Creates the services of `node`. `version` is the version of the program. `dialer` connects to other members.
     pub fn new(
         config: &Config,
@@ -112,15 +119,10 @@ impl Services {
         let maintenance = MaintenanceHandler::new(version, kv.clone(), gc, hasher, forwarder.clone());
         let [client_tls, peer_tls] =
             [&config.client_tls, &config.peer_tls].map(|tls| *tls != PortTls::Disabled);
-        let client = InternalClient {
-            forwarder: forwarder.clone(),
-            txn: txn.clone(),
-        };
         let cluster = Arc::new(ClusterHandler::new(node.clone()));
         let auto_membership = AutoMembership::new(config, size, cluster.clone(), maintenance.clone(), dialer);
         Self {
-            watches: WatchHandler::spawn(config, node.clone(), client.clone()),
-            client,
+            watches: Arc::new(WatchHandler::new(config, node.clone())),
             cluster,
             auto_membership: Arc::new(auto_membership),
             etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls),
@@ -130,6 +132,7 @@ impl Services {
             kv,
             txn,
             forwarder,
+            forwarded_calls: tokio::sync::watch::Sender::new(()),
             json_messages: Budget::new(
                 "JSON messages",
                 &config.name,

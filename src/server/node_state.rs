@@ -8,9 +8,11 @@ use arc_swap::ArcSwap;
 use nezha_api::errors::{self, LeaderHint};
 use nezha_api::etcd;
 use nezha_api::v1::ResponseHeader;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tonic::Status;
 
+use super::call_context::CallContext;
 use super::certificates::Certificates;
 use crate::config::Config;
 use crate::data_dir::Identity;
@@ -21,8 +23,13 @@ use crate::storage::{Store, StoreError};
 
 /// Minimum interval between updates of the leader, because the metrics of Raft change with each write.
 const LEADER_INTERVAL: Duration = Duration::from_millis(1);
-/// Maximum interval, in case a change was missed.
+/// Maximum interval, because the loss of the leader does not change the metrics.
 const LEADER_INTERVAL_MAX: Duration = Duration::from_millis(50);
+/// Number of election timeouts without a leader after which the streams that require one end. With the time until the loss of the
+/// leader is noticed, this is at least three, as in etcd.
+const LEADERLESS_TIMEOUTS: u32 = 2;
+/// Maximum time for which a stale read or a progress notification waits for a revision that this member has returned.
+pub(super) const REVISION_WAIT: Duration = Duration::from_secs(1);
 
 /// Identity, leader and readiness of this node.
 pub struct NodeState {
@@ -38,6 +45,9 @@ pub struct NodeState {
     /// Certificates of the ports.
     pub certificates: Certificates,
     leader: ArcSwap<LeaderInfo>,
+    /// Whether this node has had no leader for [`LEADERLESS_TIMEOUTS`].
+    is_leaderless: watch::Sender<bool>,
+    election_timeout: Duration,
     stopping: AtomicBool,
     stopped: Notify,
     ready: AtomicBool,
@@ -98,6 +108,8 @@ impl NodeState {
             raft,
             store,
             certificates,
+            is_leaderless: watch::Sender::new(false),
+            election_timeout: config.election_timeout,
             stopping: AtomicBool::new(false),
             stopped: Notify::new(),
             ready: AtomicBool::new(false),
@@ -112,12 +124,32 @@ impl NodeState {
         self.stopped.notify_waiters();
     }
 
-    /// Waits until this node rejects requests because it is stopping.
-    pub async fn wait_stopping(&self) {
+    /// Waits until a stream or a waiting call must end, and returns its error: this node is stopping, or has lost the leader that
+    /// the call requires.
+    pub(super) async fn interrupted(&self, call: &CallContext) -> Status {
         let stopped = self.stopped.notified();
-        if !self.stopping.load(Ordering::Acquire) {
-            stopped.await;
+        if let Err(status) = self.check_not_stopping() {
+            return status;
         }
+        let leaderless = async { drop(self.is_leaderless.subscribe().wait_for(|is_lost| *is_lost).await) };
+        tokio::select! {
+            biased;
+            () = stopped => errors::stopping(&self.name),
+            () = leaderless, if call.requires_leader => self.not_leader(),
+        }
+    }
+
+    /// Checks that this node has a leader or is about to have one, if `call` requires that. Errors: NO_LEADER.
+    pub(super) fn check_leader(&self, call: &CallContext) -> Result<(), Status> {
+        if call.requires_leader && self.leader.load().leader.is_none() && !self.raft.is_leader_changing() {
+            return Err(self.not_leader());
+        }
+        Ok(())
+    }
+
+    /// Whether this node has had no leader for longer than an election takes.
+    pub(super) fn is_leaderless(&self) -> bool {
+        *self.is_leaderless.borrow()
     }
 
     /// Records the revision in the response to a forwarded call.
@@ -130,6 +162,34 @@ impl NodeState {
     pub fn known_revision(&self) -> u64 {
         let leader_revision = self.leader_revision.load(Ordering::Relaxed);
         leader_revision.max(self.store.index().revision())
+    }
+
+    /// Waits until this node has applied the [`NodeState::known_revision`]: for at most [`REVISION_WAIT`], and at most half of the
+    /// time until `deadline`. Returns the revision that it then has.
+    pub(super) async fn wait_known_revision(&self, deadline: Instant) -> u64 {
+        let (wanted, applied) = (
+            self.leader_revision.load(Ordering::Relaxed),
+            self.store.index().revision(),
+        );
+        if applied >= wanted {
+            return applied;
+        }
+        let limit = REVISION_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let mut changes = self.raft.changes();
+        let wait = async { while self.store.index().revision() < wanted && changes.next().await.is_ok() {} };
+        // Boxed, so that the future of other reads stays small.
+        let _ = Box::pin(tokio::time::timeout(limit, wait)).await;
+        self.store.index().revision()
+    }
+
+    /// Checks that a read of `revision` does not call it a future revision after this node has returned it. Errors: TIMED_OUT.
+    pub(super) fn check_applied(&self, revision: u64) -> Result<(), Status> {
+        let returned = self.leader_revision.load(Ordering::Relaxed);
+        if (1..=returned).contains(&revision) && revision > self.store.index().revision() {
+            let what = format!("this member to apply revision {revision}");
+            return Err(errors::timed_out(&self.name, &what));
+        }
+        Ok(())
     }
 
     /// Allows local reads, because this node has replayed its log.
@@ -173,11 +233,11 @@ impl NodeState {
     /// up to it.
     ///
     /// Errors: NOT_LEADER, NO_LEADER, TIMED_OUT, NOT_READY, STOPPING.
-    pub async fn read_point(&self, stale: bool, deadline: tokio::time::Instant) -> Result<u64, Status> {
+    pub async fn read_point(&self, stale: bool, deadline: Instant) -> Result<u64, Status> {
         self.check_not_minority()?;
         if stale {
             self.check_local_read()?;
-            return Ok(self.store.index().revision());
+            return Ok(self.wait_known_revision(deadline).await);
         }
         let barrier = tokio::time::timeout_at(deadline, self.raft.read_barrier());
         let Ok(point) = barrier.await else {
@@ -203,10 +263,18 @@ impl NodeState {
     pub async fn follow_raft(&self) -> String {
         let mut changes = self.raft.changes();
         let mut last_leader = None;
+        let mut had_leader = Instant::now();
         loop {
             let metrics = self.raft.metrics();
             self.raft.track_commits();
             let info = LeaderInfo::from(&metrics);
+            if info.leader.is_some() {
+                had_leader = Instant::now();
+            }
+            let is_leaderless = had_leader.elapsed() > LEADERLESS_TIMEOUTS * self.election_timeout;
+            if is_leaderless != self.is_leaderless() {
+                self.is_leaderless.send_replace(is_leaderless);
+            }
             if info != **self.leader.load() {
                 if info.leader != self.leader.load().leader {
                     match &info.leader {

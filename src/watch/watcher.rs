@@ -185,6 +185,11 @@ impl Watcher {
         !self.unread.is_empty()
     }
 
+    /// Returns the revision that the hub had published at the start of the round.
+    pub fn published(&self) -> u64 {
+        self.published
+    }
+
     /// Returns the revision up to which a watch has returned all its events, and no later ones. `None` if it is behind, or if this
     /// member has not reached its start: a client that resumed at the next revision would receive events twice.
     pub fn progress(&self, id: WatchId) -> Option<u64> {

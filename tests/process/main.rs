@@ -25,6 +25,7 @@ mod corrupt_replica;
 mod corruption;
 mod etcd;
 mod flush_order;
+mod followers;
 mod formation;
 mod forwarding;
 mod gc;

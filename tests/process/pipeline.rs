@@ -100,6 +100,24 @@ fn delete(key: impl Into<Bytes>) -> Operation {
     })
 }
 
+/// Regression: a stale get waited until an earlier linearizable get had failed.
+#[test]
+fn a_stale_get_does_not_wait_for_a_majority() {
+    let mut cluster = Cluster::serving_steadily(3);
+    block_on(async {
+        let leader = cluster.leader().await;
+        cluster.wait_caught_up().await;
+        let mut pipe = Pipe::open(&cluster.nodes[leader].conn()).await;
+        cluster.nodes[(leader + 1) % 3].kill();
+        cluster.nodes[(leader + 2) % 3].kill();
+        pipe.send(get("key", Consistency::Linearizable)).await;
+        // The gets must not arrive together.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        let stale = pipe.send(get("key", Consistency::Stale)).await;
+        assert_eq!(pipe.next().await.unwrap().id, stale);
+    });
+}
+
 #[test]
 fn operations_of_a_pipeline() {
     let cluster = Cluster::serving_steadily(3);

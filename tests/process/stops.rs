@@ -2,8 +2,17 @@
 //! Method: the test sends SIGTERM to the leader three times under load (a rolling restart), then to all nodes. Then it
 //! compares every key on every node. A node logs a message if it stops without a successful leadership transfer.
 
-use rustix::process::Signal;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use nezha_api::etcd::kv_client::KvClient;
+use nezha_api::etcd::{DeleteRangeRequest, PutRequest};
+use nezha_api::v1::ScanRequest;
+use rustix::process::Signal;
+use tonic::{Request, Status};
+
+use crate::harness::client::Conn;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE, STOP_PATIENCE};
 use crate::harness::ledger::Ledger;
 use crate::harness::load::Load;
@@ -41,6 +50,82 @@ fn rolling_restart_by_sigterm() {
         assert_holds_on_every_node(&cluster, &ledger).await;
     });
     cluster.kill_and_check();
+}
+
+/// Makes calls of both APIs without retries, until `is_done` is set.
+async fn call_until(conn: Conn, is_done: Arc<AtomicBool>) -> Result<(), Status> {
+    let mut etcd = KvClient::new(conn.channel());
+    while !is_done.load(Ordering::Relaxed) {
+        let mut put = Request::new(PutRequest {
+            key: "etcd".into(),
+            ..PutRequest::default()
+        });
+        put.metadata_mut().insert("hasleader", "true".parse().unwrap());
+        let delete = DeleteRangeRequest {
+            key: "etcd".into(),
+            ..DeleteRangeRequest::default()
+        };
+        let scan = ScanRequest {
+            prefix: "etcd".into(),
+            ..ScanRequest::default()
+        };
+        let mut other = etcd.clone();
+        tokio::try_join!(
+            etcd.put(put),
+            other.delete_range(delete),
+            conn.put("nezha", "value"),
+            conn.get("nezha"),
+            conn.scan(scan)
+        )?;
+    }
+    Ok(())
+}
+
+/// Regression: followers passed the error STOPPING of the leader on to their clients, and openraft logged errors after its stop.
+#[test]
+fn a_planned_stop_fails_no_call_to_another_member_and_logs_no_error() {
+    const ROWS: usize = 16;
+    let mut cluster = Cluster::serving_steadily(3);
+    block_on(async {
+        for row in 0..ROWS {
+            cluster.nodes[0]
+                .conn()
+                .put_surely(format!("row/{row}"), vec![7; 1 << 20])
+                .await;
+        }
+        for offset in [0, 1, 0] {
+            cluster.wait_caught_up().await;
+            let stopped = (cluster.leader().await + offset) % 3;
+            let others = [1, 2].map(|offset| cluster.nodes[(stopped + offset) % 3].conn());
+            let is_done = Arc::<AtomicBool>::default();
+            let clients = others
+                .clone()
+                .map(|conn| tokio::spawn(call_until(conn, is_done.clone())));
+            // This scan is larger than all buffers, and is read only during the stop.
+            let scan = ScanRequest {
+                prefix: "row/".into(),
+                ..ScanRequest::default()
+            };
+            let mut chunks = others[0].kv().scan(scan).await.unwrap().into_inner();
+            cluster.nodes[stopped].process().signal(Signal::TERM);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let mut rows = 0;
+            while let Some(chunk) = chunks.message().await.unwrap() {
+                rows += chunk.rows.len();
+            }
+            assert_eq!(rows, ROWS);
+            assert_eq!(cluster.nodes[stopped].ends().0, 0);
+            is_done.store(true, Ordering::Relaxed);
+            for client in clients {
+                client.await.unwrap().unwrap();
+            }
+            cluster.start_all();
+        }
+    });
+    for node in &mut cluster.nodes {
+        let log = node.process().log();
+        assert!(!log.contains(" ERROR "), "{log}");
+    }
 }
 
 #[test]

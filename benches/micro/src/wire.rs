@@ -74,6 +74,7 @@ fn append_request(criterion: &mut Criterion, size: usize, rows: &mut Rows) {
         prev_log_id: Some(log_id(1)),
         leader_commit: Some(log_id(1)),
         purge_limit: 0,
+        lacks_quorum: false,
         entries: (2..2 + BATCH)
             .map(|index| peer::Entry {
                 log_id: Some(log_id(index)),

@@ -160,11 +160,9 @@ impl Invariants {
         });
         seen.committed = metrics.committed;
         let leads = metrics.role == ServerState::Leader;
-        let Some((leader, _)) = metrics
-            .leader
-            .as_ref()
-            .filter(|(_, node)| leads && node.name == subject.name)
-        else {
+        let mut members = metrics.members.iter();
+        let own = members.find(|member| leads && member.node.name == subject.name);
+        let Some(leader) = own.map(|member| &member.id) else {
             return;
         };
         if self.leaders.insert((metrics.term, *leader)) {

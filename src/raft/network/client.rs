@@ -31,6 +31,7 @@ use crate::raft::codec::{
     append_result, entry_bytes, entry_to_peer, invalid_data, log_id_to_peer, vote_from_message,
     vote_to_message, vote_to_peer,
 };
+use crate::raft::leader_contact::LeaderContact;
 use crate::raft::purge_limit::PurgeLimit;
 use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotTransport};
 use crate::raft::snapshot::{SnapshotSender, TransferLimits};
@@ -61,6 +62,7 @@ pub struct NetworkFactory {
     message_bytes_max: usize,
     transfer_limits: TransferLimits,
     purge_limit: PurgeLimit,
+    contact: LeaderContact,
     failures: PeerFailures,
     connections: Connections,
 }
@@ -73,6 +75,7 @@ impl NetworkFactory {
         transfer_limits: TransferLimits,
         dialer: Dialer,
         purge_limit: PurgeLimit,
+        contact: LeaderContact,
     ) -> Self {
         Self {
             connections: Connections::new(dialer, identity.cluster_id),
@@ -80,6 +83,7 @@ impl NetworkFactory {
             message_bytes_max,
             transfer_limits,
             purge_limit,
+            contact,
             failures: PeerFailures::default(),
         }
     }
@@ -260,14 +264,17 @@ impl PeerClient {
             tokio::time::sleep(REOPEN_PAUSE_MAX).await;
         }
         let inflights = Arc::new(Inflights::new(WINDOW_BYTES));
-        let purge_limit = self.network.purge_limit.clone();
+        let (purge_limit, contact) = (self.network.purge_limit.clone(), self.network.contact.clone());
         let outbound = stream::unfold((input, inflights.clone()), move |(mut input, inflights)| {
-            let purge_limit = purge_limit.clone();
+            let (purge_limit, contact) = (purge_limit.clone(), contact.clone());
             async move {
                 inflights.wait_for_capacity().await;
                 let request = input.next().await?;
                 inflights.add(request.entries.iter().map(entry_bytes).sum::<u64>() + 64);
-                Some((append_to_peer(request, &purge_limit), (input, inflights)))
+                Some((
+                    append_to_peer(request, &purge_limit, &contact),
+                    (input, inflights),
+                ))
             }
         });
         let inbound = match self.open_append_stream(outbound).await {
@@ -381,6 +388,7 @@ impl SnapshotTransport for PeerClient {
 fn append_to_peer(
     request: AppendEntriesRequest<TypeConfig>,
     purge_limit: &PurgeLimit,
+    contact: &LeaderContact,
 ) -> peer::AppendRequest {
     // openraft reads the commit after it has checked the leadership. A commit of a later leader does not cover the entries of this
     // request, which that leader may have overwritten (see OPENRAFT.md).
@@ -389,6 +397,7 @@ fn append_to_peer(
         .filter(|commit| commit.leader_id <= request.vote.leader_id);
     peer::AppendRequest {
         purge_limit: purge_limit.get(),
+        lacks_quorum: contact.lacks_quorum(),
         vote: Some(vote_to_peer(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_peer),
         leader_commit: leader_commit.as_ref().map(log_id_to_peer),
@@ -406,7 +415,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let last = rpc.entries.last().map(|e| e.log_id).or(rpc.prev_log_id);
         let is_heartbeat = rpc.entries.is_empty();
-        let message = append_to_peer(rpc, &self.network.purge_limit);
+        let message = append_to_peer(rpc, &self.network.purge_limit, &self.network.contact);
         let mut client = self.rpc(ConnectionClass::Control)?;
         let sent = Instant::now();
         let response = self

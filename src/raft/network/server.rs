@@ -25,6 +25,7 @@ use crate::raft::codec::{
     check_sequence, entry_from_peer, log_id_from_peer, log_id_to_peer, vote_from_peer, vote_to_peer,
 };
 use crate::raft::conflict;
+use crate::raft::leader_contact::LeaderContact;
 use crate::raft::purge_limit::PurgeLimit;
 use crate::raft::snapshot::Snapshot;
 use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
@@ -40,6 +41,7 @@ struct Running {
     snapshot_receiver: SnapshotReceiver,
     purge_limit: PurgeLimit,
     leader_confirmation: LeaderConfirmation,
+    contact: LeaderContact,
 }
 
 /// Implements the peer protocol. Cheap to clone. May be served before Raft has started.
@@ -68,12 +70,13 @@ impl PeerServer {
     }
 
     /// Enables all calls. Errors: Raft was already attached.
-    pub(crate) fn attach(
+    pub(in crate::raft) fn attach(
         &self,
         raft: Raft,
         store: Arc<Store>,
         purge_limit: PurgeLimit,
         failures: PeerFailures,
+        contact: LeaderContact,
     ) -> Result<(), &'static str> {
         let snapshot_receiver =
             SnapshotReceiver::new(store.clone(), Arc::new(raft.clone()), TransferTimeouts::DEFAULT);
@@ -84,6 +87,7 @@ impl PeerServer {
             snapshot_receiver,
             purge_limit,
             leader_confirmation,
+            contact,
         };
         self.running.set(running).map_err(|_| "Raft was started twice")
     }
@@ -109,7 +113,9 @@ fn append_from_peer(
     message: peer::AppendRequest,
 ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
     running.purge_limit.set(message.purge_limit);
+    let lacks_quorum = message.lacks_quorum;
     let request = append_request(message).map_err(malformed)?;
+    running.contact.record_append(request.vote, lacks_quorum);
     conflict::check(&running.store, &request).map_err(Status::failed_precondition)?;
     Ok(request)
 }
@@ -331,6 +337,9 @@ impl PeerService for PeerServer {
     ) -> Result<Response<peer::VoteResponse>, Status> {
         let from = self.identity.check(request.metadata())?;
         let request = vote_request(request.into_inner()).map_err(malformed)?;
+        if request.leadership_transfer {
+            self.running()?.contact.expect_successor();
+        }
         let response = self.running()?.raft.vote(request).await.map_err(fatal)?;
         Ok(self.identity.respond(from, vote_response(&response)))
     }
@@ -352,6 +361,7 @@ impl PeerService for PeerServer {
         let from = self.identity.check(request.metadata())?;
         let message = request.into_inner();
         let from_leader = vote_from_peer(message.from_leader).map_err(malformed)?;
+        self.running()?.contact.expect_successor();
         let request =
             TransferLeaderRequest::new(from_leader, message.to, message.last_log_id.map(log_id_from_peer));
         let accepted = self

@@ -69,6 +69,7 @@ async fn send(node: &mut MemberAddrs, addr: &str, limits: TransferLimits) -> Res
         limits,
         nezha_api::client::Dialer::default(),
         PurgeLimit::new(0),
+        crate::raft::leader_contact::LeaderContact::new(&openraft::Config::default()),
     );
     let peer = types::MemberAddrs {
         peer_addr: addr.to_owned(),

@@ -11,6 +11,7 @@ use nezha_api::etcd::{
 use nezha_api::log::request::Request as LogRequest;
 use nezha_api::v1::maintenance_service_server::MaintenanceService;
 use nezha_api::{errors, v1};
+use tokio::time::Instant;
 use tonic::{Code, Request};
 
 use super::VERSION;
@@ -83,15 +84,13 @@ impl EtcdMaintenance {
     }
 
     /// Returns the state of this member.
-    pub async fn status(&self, _: StatusRequest, _: CallContext) -> Reply<StatusResponse> {
-        let status = self
-            .maintenance
-            .status(Request::new(v1::StatusRequest::default()));
-        let status = status.await?.into_inner();
+    pub async fn status(&self, _: StatusRequest, call: CallContext) -> Reply<StatusResponse> {
+        let mut request = Request::new(v1::StatusRequest::default());
+        request.set_timeout(call.deadline.saturating_duration_since(Instant::now()));
+        let status = self.maintenance.status(request).await?.into_inner();
         let node = self.node();
         let metrics = node.raft.metrics();
-        let leader = metrics.leader.filter(|_| !node.raft.has_lost_quorum());
-        let leader = leader.map_or(0, |(id, _)| id);
+        let leader = metrics.leader.map_or(0, |(id, _)| id);
         let mut alarms = node.store.index().state().alarms;
         self.maintenance.add_local_alarms(&mut alarms);
         // In the text format of protobuf, as in etcd.

@@ -124,6 +124,7 @@ impl KvHandler {
         call: &CallContext,
         read: impl FnOnce(&dyn IndexView, u64) -> Result<T, IndexError> + Send + 'static,
     ) -> Result<(Arc<SuperVersion>, T), Status> {
+        self.node.check_applied(revision)?;
         let (super_version, node) = (self.node.store.super_version(), self.node.clone());
         let read = self.on_reader(call, move || {
             let failed = |error: IndexError| node.store_error(&error.into());

@@ -49,6 +49,9 @@ impl Hasher {
         let node = &self.node;
         let asked = request.applied_index;
         let hash_options = hash_options(request, call)?;
+        if asked == 0 {
+            node.wait_known_revision(call.deadline).await;
+        }
         let wait = call.deadline.min(Instant::now() + self.admission_timeout);
         let slot = tokio::time::timeout_at(wait, self.slots.clone().acquire_owned()).await;
         let Ok(Ok(slot)) = slot else {

@@ -93,13 +93,13 @@ impl MaintenanceHandler {
         let raft = self.node.raft.metrics();
         to.gauge(
             "etcd_server_has_leader",
-            "Whether this member knows a leader.",
+            "Whether this member has a leader that a majority has recently confirmed.",
             raft.leader.is_some(),
         );
         to.gauge(
             "etcd_server_is_leader",
-            "Whether this member is the leader.",
-            raft.role == ServerState::Leader,
+            "Whether this member is the leader, and has a majority.",
+            raft.is_leader(),
         );
         to.gauge(
             "etcd_server_is_learner",

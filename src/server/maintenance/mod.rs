@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status};
 use crate::config::KEY_BYTES_MAX;
 use crate::gc::{self, GcWorker};
 use crate::logging;
-use crate::raft::{AdminError, ServerState};
+use crate::raft::{AdminError, RaftStatus, ServerState};
 use crate::server::call_context::CallContext;
 use crate::server::forward::{Access, Forwarder};
 use crate::server::kv::KvHandler;
@@ -221,10 +221,11 @@ pub enum Affects {
     Latency,
 }
 
-fn role(state: ServerState) -> Role {
-    match state {
-        ServerState::Leader => Role::Leader,
-        ServerState::Follower => Role::Follower,
+fn role(raft: &RaftStatus) -> Role {
+    match raft.role {
+        ServerState::Leader if raft.is_leader() => Role::Leader,
+        // etcd's leader steps down when it loses its majority.
+        ServerState::Leader | ServerState::Follower => Role::Follower,
         ServerState::Candidate => Role::Candidate,
         ServerState::Learner => Role::Learner,
         ServerState::Shutdown => Role::Unspecified,
@@ -307,8 +308,10 @@ fn gc_response(node: &NodeState, status: gc::Status) -> GcStatusResponse {
 impl MaintenanceService for MaintenanceHandler {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let node = &self.node;
+        let call = CallContext::of(&request);
+        node.wait_known_revision(call.deadline).await;
         let service = if request.get_ref().check_service {
-            self.check_service(CallContext::of(&request)).await
+            self.check_service(call).await
         } else {
             StatusResponse {
                 slow_commit: self.slow_commit(),
@@ -345,7 +348,7 @@ impl MaintenanceService for MaintenanceHandler {
             header: Some(node.local_header()),
             name: node.name.clone(),
             version: self.version.to_string(),
-            role: role(metrics.role) as i32,
+            role: role(&metrics) as i32,
             ready: node.is_ready(),
             last_log_index: metrics.last_log_index,
             committed_index: metrics.committed,

@@ -22,7 +22,7 @@ use nezha_api::v1::pipeline_service_server::PipelineService;
 use nezha_api::v1::{PipelineRequest, ResponseHeader};
 use nezha_tls::PROGRESS_TIMEOUT;
 use nezha_vlog::Command;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -34,7 +34,7 @@ use super::forward::{Access, Route};
 use super::kv::{delete_response, put_response, validate};
 use super::refusal::refusal_status;
 use crate::storage::txn::CommandResult;
-use gets::Get;
+use gets::{Get, Gets};
 pub use responses::VALUE_BYTES_MAX;
 use responses::{OperationSlot, QueuedResponse, ResponseSender, ResponseStream};
 
@@ -87,8 +87,7 @@ impl PipelineService for PipelineHandler {
         let call = CallContext::of_stream(&request);
         let permits = request.extensions().get::<PermitSlot>().cloned();
         let (responses, stream) = responses::channel(kv.clone());
-        let (gets, queue) = mpsc::unbounded_channel();
-        tokio::spawn(gets::serve(kv.clone(), responses.clone(), queue));
+        let gets = Gets::spawn(kv, &responses);
         let reader = Reader {
             services: self.services.clone(),
             method_of: self.method_of,
@@ -115,7 +114,7 @@ struct Reader {
     permits: PermitSlot,
     slots: Arc<Semaphore>,
     responses: ResponseSender,
-    gets: mpsc::UnboundedSender<Get>,
+    gets: Gets,
     _open: OwnedSemaphorePermit,
 }
 
@@ -193,15 +192,7 @@ impl Reader {
             }
             Some(Operation::Get(request)) if is_local && request.revision == 0 => {
                 match validate::get(&request) {
-                    Ok(stale) => {
-                        // The receiver is dropped only after this sender.
-                        let _ = self.gets.send(Get {
-                            request,
-                            stale,
-                            call,
-                            slot,
-                        });
-                    }
+                    Ok(is_stale) => self.gets.send(Get { request, call, slot }, is_stale),
                     Err(status) => self.responses.send(QueuedResponse::new(slot, Err(status))),
                 }
             }

@@ -2,23 +2,22 @@
 //! `serve_other` has the remaining calls.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::StreamExt;
+use futures::{StreamExt, TryStreamExt};
 use nezha_api::etcd::alarm_request::AlarmAction;
-use nezha_api::etcd::{self, AlarmRequest, AlarmResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use nezha_api::etcd::{self, AlarmRequest, AlarmResponse};
 use nezha_api::v1::maintenance_service_server::MaintenanceServiceServer;
 use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::pipeline_service_server::PipelineServiceServer;
 use nezha_api::v1::{self, ScanRequest};
 use prost::Message;
 use tokio::time::Instant;
-use tonic::{Request, Status, Streaming};
+use tonic::{Request, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
 use super::grpc_call::{GrpcCall, RequestLimits, ResponseFuture};
-use super::large_reads;
+use super::{keep_alive, large_reads};
 use crate::server::admission::{MessageLimit, Reply};
 use crate::server::call_context::CallContext;
 use crate::server::forward::Access::{self, LeaderRead, LeaderWrite, Local};
@@ -27,7 +26,7 @@ use crate::server::health::HealthHandler;
 use crate::server::lock::LockCall;
 use crate::server::maintenance::MaintenanceHandler;
 use crate::server::pipeline::PipelineHandler;
-use crate::server::{self, Services, txn};
+use crate::server::{Services, txn};
 
 /// Serves the methods of the client port.
 pub(super) struct Methods {
@@ -81,6 +80,7 @@ unary_methods! {
     "/etcdserverpb.Lease/LeaseTimeToLive" | "/nezha.v1.LeaseService/TimeToLive" => small, |_| LeaderRead, leases.time_to_live;
     "/etcdserverpb.Lease/LeaseLeases" | "/nezha.v1.LeaseService/List" => small, |_| LeaderRead, leases.list;
     "/nezha.v1.LeaseService/KeepAlive" => small, |_| LeaderRead, leases.keep_alive;
+    "/nezha.peer.v1.LeaseService/Renew" => small, |_| LeaderRead, leases.renew;
 
     "/nezha.v1.ClusterService/MemberList" => small, |list: &v1::MemberListRequest| Access::read(list.local), cluster.member_list;
     "/nezha.v1.ClusterService/MemberAdd" => small, |_| LeaderWrite, cluster.member_add;
@@ -171,7 +171,8 @@ impl Methods {
             }),
             SCAN => call.server_streaming(&limits.small, move |request| scan(services.clone(), request)),
             KEEP_ALIVE => call.streaming(&limits.small_stream, move |request| {
-                keep_alive(services.clone(), request)
+                let call = CallContext::of_stream(&request).with_path(KEEP_ALIVE);
+                keep_alive::serve(services.clone(), request.into_inner(), call)
             }),
             path @ (WATCH | ETCD_WATCH) => {
                 let path = if path == WATCH { WATCH } else { ETCD_WATCH };
@@ -226,27 +227,18 @@ async fn alarm(services: Arc<Services>, request: AlarmRequest, call: CallContext
 
 async fn scan(services: Arc<Services>, request: Request<ScanRequest>) -> StreamReply<v1::ScanResponse> {
     let (call, request) = (CallContext::of(&request).with_path(SCAN), request.into_inner());
-    let (forwarder, access) = (services.forwarder.clone(), Access::from(request.consistency()));
+    let access = Access::from(request.consistency());
     let handler = |request, call| services.kv.scan(request, call);
-    forwarder.serve_stream(access, request, call, handler).await
-}
-
-/// Routes each message like a unary call, so that the stream survives a change of the leader. As in etcd, one at a time.
-async fn keep_alive(
-    services: Arc<Services>,
-    request: Request<Streaming<LeaseKeepAliveRequest>>,
-) -> StreamReply<LeaseKeepAliveResponse> {
-    let stream = CallContext::of_stream(&request).with_path(KEEP_ALIVE);
-    let responses = request.into_inner().then(move |request| {
-        let services = services.clone();
-        let call = stream.operation("/nezha.v1.LeaseService/KeepAlive", Duration::ZERO, None);
-        async move {
-            let handler = |request, call| services.leases.keep_alive(request, call);
-            let reply = services.forwarder.serve(LeaderRead, request?, call, handler);
-            Ok(reply.await.map_err(server::etcd::convert)?.0)
-        }
-    });
-    Ok(responses.boxed())
+    let chunks = services
+        .forwarder
+        .serve_stream(access, request, call, handler)
+        .await?;
+    // The leader chooses the revision of a scan after it has sent the headers of the response.
+    let node = services.kv.node.clone();
+    let record = move |chunk: &v1::ScanResponse| {
+        node.record_leader_revision(chunk.header.as_ref().map_or(0, |header| header.revision));
+    };
+    Ok(chunks.inspect_ok(record).boxed())
 }
 
 /// Returns the services that all gRPC servers have: `grpc.health.v1` and `grpc.reflection`.

@@ -2,6 +2,7 @@
 
 mod addressee;
 mod grpc_call;
+mod keep_alive;
 mod large_reads;
 mod methods;
 mod peer;

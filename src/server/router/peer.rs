@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::task::{Context as TaskContext, Poll};
 
+use http_body_util::BodyExt;
 use nezha_api::peer::peer_service_server::PeerServiceServer;
 use nezha_api::{MESSAGE_BYTES_MAX, errors};
 use tonic::body::Body;
@@ -73,17 +74,25 @@ impl Service<Request<Body>> for PeerRouter {
             });
         }
         parts.headers = metadata.into_headers();
-        let (response, methods) = (
-            self.clients.call(Request::from_parts(parts, body)),
-            self.clients.methods.clone(),
-        );
+        let request = Request::from_parts(parts, body);
+        let Some(services) = self.clients.methods.get().map(|methods| methods.services.clone()) else {
+            return self.clients.call(request);
+        };
+        let in_flight = services.forwarded_calls.subscribe();
+        // Before admission, in which the call would wait until this member has finished all others.
+        if let Err(status) = services.kv.node.check_not_stopping() {
+            return reject(status);
+        }
+        let response = self.clients.call(request);
         Box::pin(async move {
             let mut response = response.await?;
-            if let Some(methods) = methods.get() {
-                let revision = methods.services.kv.node.store.index().revision();
-                response.headers_mut().insert(LEADER_REVISION, revision.into());
-            }
-            Ok(response)
+            let revision = services.kv.node.store.index().revision();
+            response.headers_mut().insert(LEADER_REVISION, revision.into());
+            let keep_in_flight = move |frame| {
+                let _in_flight = &in_flight;
+                frame
+            };
+            Ok(response.map(|body| Body::new(body.map_frame(keep_in_flight))))
         })
     }
 }

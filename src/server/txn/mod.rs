@@ -258,6 +258,11 @@ impl TxnHandler {
             self.node
                 .read_point(access == Access::Local, call.deadline)
                 .await?;
+            for operation in request.success.iter().chain(&request.failure) {
+                if let Some(TxnOperation::RequestRange(range)) = &operation.request {
+                    self.node.check_applied(range.revision.cast_unsigned())?;
+                }
+            }
             let (result, permit) = self.read_txn(request, &call, false).await?;
             return self.txn_response(result, permit, &call).await;
         }

@@ -18,7 +18,7 @@ use tonic::{Status, Streaming};
 use super::slow_responses::SlowResponses;
 use crate::config::Config;
 use crate::server::admission::{Budget, Permit};
-use crate::server::node_state::NodeState;
+use crate::server::node_state::{NodeState, REVISION_WAIT};
 use crate::server::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::watch::{EncodedEvent, EventReader, KeyRange, ReadError, Update, Watch, WatchId, Watcher};
 
@@ -32,8 +32,7 @@ const FRAGMENTED_BYTES_MIN: usize = 1 << 20;
 const WATCHES_BYTES_MAX: u64 = 512 << 20;
 /// Memory of a watch without its keys, in bytes.
 const WATCH_BYTES: usize = 1 << 10;
-/// A progress request waits this many times for this member to reach the start of each watch. Then it is dropped, as in etcd.
-const PROGRESS_ATTEMPTS: u32 = 50;
+/// Interval at which a due progress notification checks whether this member has reached its revision.
 const PROGRESS_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Settings and limits that all streams of a member share.
@@ -78,14 +77,27 @@ struct WatchOptions {
     _memory: Permit,
 }
 
+/// A progress notification that is due.
+#[derive(Clone, Copy)]
+struct DueProgress {
+    /// It must not be below this revision, which this member may have returned to the same client.
+    revision_min: u64,
+    /// It is dropped at this time if this member has not reached this revision, or the start of each watch. etcd drops it at once.
+    until: Instant,
+}
+
 pub(super) struct WatchStream<'a> {
     context: &'a StreamContext,
     watcher: Watcher,
     writer: &'a mut ResponseWriter,
     watches: BTreeMap<WatchId, WatchOptions>,
     next_id: WatchId,
-    /// Remaining attempts to respond to a progress request.
-    progress_attempts: u32,
+    /// The responses to the oldest and to the newest progress request that wait. One response may serve both.
+    requested: Vec<DueProgress>,
+    /// The notifications of the watches with `progress_notify`.
+    periodic: Option<DueProgress>,
+    /// Highest revision in the responses to requests that create or cancel a watch.
+    announced_revision: u64,
 }
 
 impl<'a> WatchStream<'a> {
@@ -96,7 +108,9 @@ impl<'a> WatchStream<'a> {
             writer,
             watches: BTreeMap::new(),
             next_id: 0,
-            progress_attempts: 0,
+            requested: Vec::new(),
+            periodic: None,
+            announced_revision: 0,
         }
     }
 
@@ -109,18 +123,16 @@ impl<'a> WatchStream<'a> {
         notifications.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut wants_notifications = false;
         loop {
-            let mut is_notification_due = false;
+            let is_progress_due = !self.requested.is_empty() || self.periodic.is_some();
             tokio::select! {
                 Some(request) = requests.next() => wants_notifications |= self.handle(request?).await?,
                 () = self.watcher.changed() => {}
-                _ = notifications.tick(), if wants_notifications => is_notification_due = true,
-                () = async { sleep(PROGRESS_RETRY_INTERVAL).await }, if self.progress_attempts > 0 => {}
+                _ = notifications.tick(), if wants_notifications => self.periodic = self.periodic.or(Some(self.due_progress())),
+                () = async { sleep(PROGRESS_RETRY_INTERVAL).await }, if is_progress_due => {}
                 status = self.writer.closed() => return Err(status),
             }
             self.send_events().await?;
-            if is_notification_due {
-                self.notify_progress().await?;
-            }
+            self.notify_progress().await?;
             self.respond_progress().await?;
             self.writer.flush().await?;
         }
@@ -130,7 +142,7 @@ impl<'a> WatchStream<'a> {
     async fn handle(&mut self, request: WatchRequest) -> Result<bool, Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                let revision = self.context.node.known_revision();
+                let revision = self.announce_revision();
                 let added = self.add(&create, revision);
                 let response = WatchResponse {
                     created: true,
@@ -144,7 +156,10 @@ impl<'a> WatchStream<'a> {
             Some(RequestUnion::CancelRequest(cancel)) => {
                 self.cancel(cancel.watch_id, 0, String::new()).await?
             }
-            Some(RequestUnion::ProgressRequest(_)) => self.progress_attempts = PROGRESS_ATTEMPTS,
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.requested.truncate(1);
+                self.requested.push(self.due_progress());
+            }
             None => {}
         }
         Ok(false)
@@ -214,11 +229,12 @@ impl<'a> WatchStream<'a> {
             return Ok(());
         }
         self.watcher.remove(id);
+        let revision = self.announce_revision();
         let response = WatchResponse {
             canceled: true,
             compact_revision: compact_revision.cast_signed(),
             cancel_reason,
-            ..self.response(id, self.context.node.known_revision())
+            ..self.response(id, revision)
         };
         self.start(&response, 0).await
     }
@@ -291,8 +307,33 @@ impl<'a> WatchStream<'a> {
         Ok(())
     }
 
-    /// Sends a progress notification to each watch that has requested them, unless it has had events.
+    /// Returns the revision for a response that creates or cancels a watch.
+    fn announce_revision(&mut self) -> u64 {
+        self.announced_revision = self.context.node.known_revision();
+        self.announced_revision
+    }
+
+    fn due_progress(&self) -> DueProgress {
+        DueProgress {
+            revision_min: self.context.node.known_revision(),
+            until: Instant::now() + REVISION_WAIT,
+        }
+    }
+
+    /// Whether a progress notification would not be below a revision that the client has seen.
+    fn has_reached(&self, due: DueProgress) -> bool {
+        self.watcher.published() >= due.revision_min.max(self.announced_revision)
+    }
+
+    /// Sends a due progress notification to each watch that has requested them, unless it has had events.
     async fn notify_progress(&mut self) -> Result<(), Status> {
+        let Some(due) = self.periodic.take() else {
+            return Ok(());
+        };
+        if !self.has_reached(due) {
+            self.periodic = (Instant::now() < due.until).then_some(due);
+            return Ok(());
+        }
         let mut idle = Vec::new();
         for (id, options) in &mut self.watches {
             if !std::mem::take(&mut options.has_events) && options.progress_notify {
@@ -307,15 +348,21 @@ impl<'a> WatchStream<'a> {
 
     /// Responds to a progress request if all watches have caught up. As in etcd, a stream without watches gets no response.
     async fn respond_progress(&mut self) -> Result<(), Status> {
-        if self.progress_attempts == 0 {
-            return Ok(());
-        }
+        let reached = self
+            .requested
+            .iter()
+            .filter(|due| self.has_reached(**due))
+            .count();
         let mut progress = self.watches.keys().map(|id| self.watcher.progress(*id));
-        if let Some(Some(revision)) = progress.try_fold(None, |_, revision| revision.map(Some)) {
-            self.progress_attempts = 0;
+        if reached > 0
+            && let Some(Some(revision)) = progress.try_fold(None, |_, revision| revision.map(Some))
+        {
+            self.requested.drain(..reached);
             return self.start(&self.response(NO_WATCH, revision), 0).await;
         }
-        self.progress_attempts -= u32::from(!self.watcher.is_behind());
+        let is_behind = self.watcher.is_behind();
+        self.requested
+            .retain(|due| is_behind || Instant::now() < due.until);
         Ok(())
     }
 

@@ -75,6 +75,7 @@ impl KvHandler {
         let range = validate::range(&request)?;
         let is_stale = validate::is_stale(request.consistency)?;
         self.node.read_point(is_stale, call.deadline).await?;
+        self.node.check_applied(request.revision)?;
         let wait = self.admission_deadline(&call);
         let slot = tokio::time::timeout_at(wait, self.scans.clone().acquire_owned()).await;
         let Ok(Ok(slot)) = slot else {

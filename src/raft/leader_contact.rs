@@ -1,0 +1,113 @@
+//! Decides whether this member has a leader. Routing, streams, leases, metrics, Status and probes all use this one definition.
+//!
+//! A member has a leader if a majority has confirmed this leader within the longest election timeout. openraft's state is not
+//! sufficient: a follower that is cut off keeps its leader because of pre-votes, and a leader without a majority keeps its role
+//! and sends heartbeats to its minority. The leader therefore states in each append whether it has a majority.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::type_config::alias::WatchReceiverOf;
+use openraft::{Config, Instant as _, RaftMetrics, ServerState};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::types::{NodeId, TypeConfig, Vote};
+
+/// Number of timeouts for which a member expects the successor of a leader that resigns. An election follows a failed transfer.
+const TRANSFER_TIMEOUTS: u32 = 4;
+
+/// Contact of this member with its leader, or of this leader with its majority. Clones share it.
+#[derive(Clone)]
+pub(super) struct LeaderContact {
+    timeout: Duration,
+    metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>,
+    state: Arc<Mutex<ContactState>>,
+}
+
+#[derive(Default)]
+struct ContactState {
+    /// The newest leader that has sent an append, and the time of its last append with a majority.
+    last_append: Option<(Vote, Instant)>,
+    /// Until when this member expects a new leader to start serving.
+    changing_until: Option<Instant>,
+}
+
+impl LeaderContact {
+    pub(super) fn new(config: &Config) -> Self {
+        Self {
+            // A follower waits for the lease and then for its timeout: see `RaftSettings::to_openraft`.
+            timeout: Duration::from_millis(2 * config.election_timeout_max),
+            metrics: Arc::default(),
+            state: Arc::default(),
+        }
+    }
+
+    /// Connects the metrics of Raft, which starts after its network.
+    pub(super) fn attach(&self, metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>) {
+        let _ = self.metrics.set(metrics);
+    }
+
+    /// Returns the leader that this member has; `None` if it has none.
+    pub(super) fn leader(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<NodeId> {
+        let leader = metrics.current_leader?;
+        #[cfg(debug_assertions)]
+        if super::planted_bugs::keeps_deposed_leader() {
+            return Some(leader);
+        }
+        let is_confirmed = if leader == metrics.id {
+            self.has_quorum(metrics)
+        } else {
+            let last_append = self.state.lock().last_append;
+            last_append
+                .is_some_and(|(vote, at)| vote.leader_id.node_id == leader && at.elapsed() <= self.timeout)
+        };
+        is_confirmed.then_some(leader)
+    }
+
+    fn has_quorum(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {
+        let mut voters = metrics.membership_config.membership().voter_ids();
+        let acked = metrics.last_quorum_acked;
+        metrics.state == ServerState::Leader
+            && (voters.all(|id| id == metrics.id)
+                || acked.is_some_and(|acked| acked.into_inner().elapsed() <= self.timeout))
+    }
+
+    /// Whether this member must tell its followers that no majority has confirmed it recently.
+    pub(super) fn lacks_quorum(&self) -> bool {
+        let metrics = self.metrics.get();
+        metrics.is_some_and(|metrics| !self.has_quorum(&metrics.borrow_watched()))
+    }
+
+    /// Whether this member is a leader that a majority has confirmed before, but not recently.
+    pub(super) fn has_lost_quorum(&self) -> bool {
+        self.metrics.get().is_some_and(|metrics| {
+            let metrics = metrics.borrow_watched();
+            metrics.last_quorum_acked.is_some() && !self.has_quorum(&metrics)
+        })
+    }
+
+    /// Records an append or a heartbeat of the leader with this vote.
+    pub(super) fn record_append(&self, vote: Vote, lacks_quorum: bool) {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        match &mut state.last_append {
+            Some((last, at)) if vote == *last && !lacks_quorum => *at = now,
+            Some((last, _)) if vote <= *last => {}
+            // A majority has just elected this leader. It serves calls when the responses to its first appends arrive.
+            _ => (state.last_append, state.changing_until) = (Some((vote, now)), Some(now + self.timeout)),
+        }
+    }
+
+    /// Records that the leader is transferring leadership.
+    pub(super) fn expect_successor(&self) {
+        self.state.lock().changing_until = Some(Instant::now() + TRANSFER_TIMEOUTS * self.timeout);
+    }
+
+    /// Whether a leader is about to start serving, so that calls should wait for it.
+    pub(super) fn is_changing(&self) -> bool {
+        let until = self.state.lock().changing_until;
+        until.is_some_and(|until| Instant::now() < until)
+    }
+}
