@@ -113,6 +113,9 @@ fn compaction_by_age_continues_after_a_wrong_clock() {
         conn.put("k", "wrong time").await.unwrap();
         clock.set_offset(0);
         let revision = conn.put("k", "right time").await.unwrap().mod_revision;
-        wait_history(&cluster.nodes[0], |found| found.oldest_revision == revision).await;
+        wait_history(&cluster.nodes[0], |found| {
+            found.bytes_max > 0 && found.oldest_revision == revision
+        })
+        .await;
     });
 }
