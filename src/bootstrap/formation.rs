@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::discovery::{Peer, identify};
-use super::{BootstrapError, announce, config_hash};
+use super::{BootstrapError, announce};
 use crate::config::{Config, InitialClusterState, InitialMember};
 use crate::data_dir::Identity;
 use crate::kubernetes;
@@ -21,6 +21,23 @@ use crate::raft::NodeId;
 
 /// Time for which all initial members must be up and empty. Members that have lost contact with them call in this time.
 const QUIET_PERIOD: Duration = announce::INTERVAL.saturating_mul(2);
+
+/// Returns the part of a cluster id that the configuration determines: FNV-1a over the members, sorted by name, and the token.
+pub(super) fn config_hash(members: &[InitialMember], token: &str) -> u32 {
+    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
+    let mut eat = |text: &str| {
+        for byte in text.bytes().chain([0]) {
+            hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
+        }
+    };
+    for member in members {
+        eat(&member.name);
+        eat(&member.peer_addr);
+    }
+    eat(token);
+    // Zero means "no list" between members.
+    Identity::config_hash_of(hash).max(1)
+}
 
 /// A node without an identity.
 pub struct NewNode {

@@ -31,7 +31,7 @@ use discovery::{
 };
 pub use error::BootstrapError;
 pub use formation::NewNode;
-use formation::{Formation, Obstacle};
+use formation::{Formation, Obstacle, config_hash};
 
 /// A new identity and the other members.
 #[derive(Debug)]
@@ -51,23 +51,6 @@ pub fn responses_needed(others: usize) -> usize {
 /// [`responses_needed`] members include one of them.
 pub fn records_needed(others: usize) -> usize {
     others - responses_needed(others) + usize::from(others > 0)
-}
-
-/// Returns the part of a cluster id that the configuration determines: FNV-1a over the members, sorted by name, and the token.
-fn config_hash(members: &[InitialMember], token: &str) -> u32 {
-    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
-    let mut eat = |text: &str| {
-        for byte in text.bytes().chain([0]) {
-            hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
-        }
-    };
-    for member in members {
-        eat(&member.name);
-        eat(&member.peer_addr);
-    }
-    eat(token);
-    // Zero means "no list" between members.
-    Identity::config_hash_of(hash).max(1)
 }
 
 /// Returns the hash of `--initial-cluster` and `--cluster-token`, if the configuration lists the first members.
