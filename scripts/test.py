@@ -199,6 +199,8 @@ def simulation(section, options):
     section.cargo("build", "--release", "--bin=nezha-sim")
     TESTS.run(section, "jepsen/sim", "replay")
     section.run(PROGRAMS / "nezha-sim", "--seeds", 1500 if options.all else 25)
+    if options.all:
+        section.run(PROGRAMS / "nezha-sim", "--seeds", 100, "--schedule", "ordinary-day")
 
 
 def process(section, options):

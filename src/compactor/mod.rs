@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::config::HistoryConfig;
 use crate::gc::{Space, WriteController};
-use crate::raft::{RaftHandle, ServerState, WriteError, clock_ms};
+use crate::raft::{RaftHandle, ServerState, WriteError};
 use crate::storage::{Store, check_alarms, command};
 use limit::{LimitController, lowest_limit};
 use schedule::Schedule;
@@ -71,7 +71,7 @@ impl Compactor {
         let wanted = limits.next(Instant::now(), &state, &disks);
         let (bytes_max, clock_ms) = (
             wanted.max(lowest_limit(state.history.bytes_max, &space)),
-            clock_ms(),
+            self.store.executor().clock_ms(),
         );
         if bytes_max != state.history.bytes_max {
             self.write(Request::SetHistoryLimit(SetHistoryLimit { bytes_max, clock_ms }))

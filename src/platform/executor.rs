@@ -3,7 +3,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either};
@@ -32,6 +32,8 @@ pub trait SimulatedExecutor: Send + Sync {
     fn spawn_loop(&self, step: Box<dyn FnMut() -> ControlFlow<()> + Send>);
     /// May run other work. Called only within work that was passed to [`SimulatedExecutor::spawn_detached`].
     fn yield_now(&self);
+    /// Returns the date and time of the simulated machine.
+    fn wall_clock(&self) -> SystemTime;
     /// Ends the simulated process. Returns; its remaining work ends soon.
     fn exit(&self, code: i32);
 }
@@ -175,6 +177,16 @@ impl Executor {
         if let Some(simulated) = &self.0 {
             simulated.yield_now();
         }
+    }
+
+    /// Returns the time of this machine in milliseconds since 1970.
+    pub fn clock_ms(&self) -> u64 {
+        let now = self
+            .0
+            .as_ref()
+            .map_or_else(SystemTime::now, |simulated| simulated.wall_clock());
+        let since_1970 = now.duration_since(SystemTime::UNIX_EPOCH);
+        since_1970.map_or(0, |time| time.as_millis() as u64)
     }
 
     /// Ends the process immediately, without running destructors. In a simulation, returns and ends the node soon.

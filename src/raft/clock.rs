@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
@@ -16,13 +16,6 @@ use crate::storage::{Store, command};
 
 /// Minimum time between two entries with the time. The time of a change is at most this much too early.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Returns the time in milliseconds since 1970.
-pub fn clock_ms() -> u64 {
-    SystemTime::UNIX_EPOCH
-        .elapsed()
-        .map_or(0, |time| time.as_millis() as u64)
-}
 
 /// Decides when the log needs the time.
 pub(super) struct LogClock {
@@ -47,18 +40,21 @@ impl LogClock {
     }
 
     /// Whether the next write must call [`LogClock::propose`] first. A step of the clock takes effect at once.
-    pub(super) fn is_due(&self) -> bool {
-        let elapsed = clock_ms().checked_sub(self.logged_ms.load(Ordering::Acquire));
+    pub(super) fn is_due(&self, store: &Store) -> bool {
+        let elapsed = store
+            .executor()
+            .clock_ms()
+            .checked_sub(self.logged_ms.load(Ordering::Acquire));
         elapsed.is_none_or(|elapsed| Duration::from_millis(elapsed) >= CLOCK_INTERVAL)
     }
 
     /// Proposes the time, unless the history is off and stays off.
     pub(super) async fn propose(self: &Arc<Self>, raft: &Raft, store: &Store) {
         let _proposing = self.proposing.lock().await;
-        if !self.is_due() {
+        if !self.is_due(store) {
             return;
         }
-        let (clock_ms, bytes_max) = (clock_ms(), self.history_bytes_max);
+        let (clock_ms, bytes_max) = (store.executor().clock_ms(), self.history_bytes_max);
         let request = if store.index().state().history.is_on() {
             Request::ClockMs(clock_ms)
         } else if bytes_max > 0 {

@@ -214,7 +214,7 @@ impl RaftHandle {
         if needed > feature_level::FIRST && needed > self.store.index().state().feature_level {
             return done(Ok(Err(Refusal::FeatureLevel(needed))));
         }
-        if self.clock.is_due() {
+        if self.clock.is_due(&self.store) {
             // Boxed, so that the future of other writes stays small.
             Box::pin(self.clock.propose(&self.raft, &self.store)).await;
         }

@@ -42,7 +42,6 @@ mod purge_test;
 #[cfg(test)]
 mod raft_test;
 
-pub use clock::clock_ms;
 pub use conflict::EXIT_CONFLICT;
 pub use errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
 pub use force_new_cluster::force_new_cluster;

@@ -1,7 +1,7 @@
 //! Clients that run the workloads of the fault harness over the simulated network.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use nezha_jepsen::run::finals::{self, Extent};
@@ -12,8 +12,9 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
-use crate::host::client_addr;
+use crate::host::{Host, client_addr};
 use crate::net::dialer;
+use crate::{many_leases, revisions};
 
 /// Interval at which the signals are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -31,14 +32,22 @@ pub struct Signals {
     pub members: Mutex<Vec<String>>,
     /// The final reads are complete.
     pub done: AtomicBool,
+    /// Failed reads, stalled watches, and other violations that the clients have found.
+    pub violations: Mutex<Vec<String>>,
+    /// Number of pairs of revisions that were compared.
+    pub compared_revisions: AtomicU64,
+    /// Number of renewals of the client with many leases.
+    pub renewals: AtomicU64,
 }
 
 /// Parameters of the clients.
 pub struct Clients {
     /// Determines clients and operations.
     pub seed: u64,
-    /// Names of the members.
-    pub members: Vec<String>,
+    /// Machines of the members.
+    pub hosts: Vec<Arc<Host>>,
+    /// Whether one more client holds many leases.
+    pub holds_many_leases: bool,
     /// Workloads of the clients.
     pub workloads: Vec<Arc<dyn Workload>>,
     /// Number of clients.
@@ -60,13 +69,13 @@ async fn until(flag: &AtomicBool) {
 }
 
 impl Clients {
-    /// Runs the workloads until the stop signal, then the final reads. Returns a description of each failed read and
-    /// each stalled watch.
-    pub async fn run(self) -> anyhow::Result<Vec<String>> {
-        let endpoints: Vec<String> = self.members.iter().map(|name| client_addr(name)).collect();
+    /// Runs the workloads until the stop signal, then the final reads.
+    pub async fn run(self) -> anyhow::Result<()> {
+        let names: Vec<String> = self.hosts.iter().map(|host| host.name.clone()).collect();
+        let endpoints: Vec<String> = names.iter().map(|name| client_addr(name)).collect();
         let plan = Plan {
             seed: self.seed,
-            names: &self.members,
+            names: &names,
             endpoints: &endpoints,
             workloads: &self.workloads,
             clients: self.clients,
@@ -76,11 +85,27 @@ impl Clients {
         };
         let load = Load::start(&Handle::current(), &plan, &self.recorder)?;
         let watchers = Watchers::start(&Handle::current(), &plan, self.watchers, &self.recorder)?;
+        let mut checks = Vec::new();
+        for (host, seed) in self.hosts.iter().zip(self.seed / 2..) {
+            checks.push(tokio::spawn(revisions::check(
+                host.clone(),
+                seed,
+                self.signals.clone(),
+            )));
+        }
+        if self.holds_many_leases {
+            checks.push(tokio::spawn(many_leases::hold(names, self.signals.clone())));
+        }
         until(&self.signals.stop).await;
         load.stop().await?;
+        for check in checks {
+            let violation = check.await?.err();
+            self.signals.violations.lock().extend(violation);
+        }
         self.signals.stopped.store(true, Ordering::Relaxed);
         until(&self.signals.read).await;
-        let mut failures = watchers.stop().await?;
+        let stalled = watchers.stop().await?;
+        self.signals.violations.lock().extend(stalled);
         let names = std::mem::take(&mut *self.signals.members.lock());
         let members: Vec<(String, String)> = names
             .into_iter()
@@ -94,7 +119,7 @@ impl Clients {
             &dialer(),
         )
         .await?;
-        failures.extend(unread);
-        Ok(failures)
+        self.signals.violations.lock().extend(unread);
+        Ok(())
     }
 }

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -23,6 +23,10 @@ use tokio::time::sleep;
 const NORMAL_MICROS: std::ops::Range<u64> = 50..2_000;
 const SLOW_MICROS: std::ops::Range<u64> = 20_000..400_000;
 
+const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Years between 1970 and the start of the simulation, so that a clock can be behind.
+const START_YEARS: u32 = 50;
+
 /// Executor of a node between two restarts.
 pub struct Executor {
     shared: Mutex<Shared>,
@@ -31,6 +35,7 @@ pub struct Executor {
 struct Shared {
     rng: StdRng,
     has_slow_disk: bool,
+    clock_error_years: i32,
     exit: Option<i32>,
 }
 
@@ -41,6 +46,7 @@ impl Executor {
             shared: Mutex::new(Shared {
                 rng: StdRng::seed_from_u64(seed),
                 has_slow_disk: false,
+                clock_error_years: 0,
                 exit: None,
             }),
         })
@@ -49,6 +55,11 @@ impl Executor {
     /// Makes the disk slow, or fast again.
     pub fn set_slow_disk(&self, is_slow: bool) {
         self.shared().has_slow_disk = is_slow;
+    }
+
+    /// Sets how far the date is ahead.
+    pub fn set_clock_error(&self, years: i32) {
+        self.shared().clock_error_years = years;
     }
 
     /// Exit code of the process, once the node has ended it.
@@ -215,6 +226,10 @@ impl SimulatedExecutor for Executor {
         if self.shared().rng.random_ratio(1, 4) {
             self.block_on(sleep(self.delay()).boxed());
         }
+    }
+
+    fn wall_clock(&self) -> SystemTime {
+        SystemTime::now() + YEAR * START_YEARS.saturating_add_signed(self.shared().clock_error_years)
     }
 
     fn exit(&self, code: i32) {

@@ -7,6 +7,7 @@ use nezha_vlog::fs::InjectedError;
 use rand::RngExt;
 
 use crate::host::{Bootstrap, CrashKind, client_addr};
+use crate::net;
 use crate::operator::Request;
 use crate::plan::{self, Fault, Target};
 use crate::runner::{Runner, Scheduled};
@@ -170,6 +171,29 @@ impl Runner<'_> {
                 self.count_fault(name);
                 let position = self.resolve(*target);
                 self.hosts[position].jump(*by);
+            }
+            Fault::WrongClock {
+                target,
+                years,
+                duration,
+            } => {
+                self.count_fault(name);
+                let position = self.resolve(*target);
+                self.hosts[position].set_clock_error(*years);
+                self.after(*duration, Scheduled::EndWrongClock(position));
+            }
+            Fault::SwapAddresses { targets, duration } => {
+                self.count_fault(name);
+                let mut names = Vec::new();
+                for position in targets {
+                    names.push(self.hosts[*position].name.clone());
+                    if self.alive[*position] {
+                        self.crash(*position, CrashKind::Kill);
+                        self.after(Duration::ZERO, Scheduled::Start(*position));
+                    }
+                }
+                net::misdirect(&names);
+                self.after(*duration, Scheduled::CorrectNames);
             }
             Fault::Grow => {
                 self.count_fault(name);

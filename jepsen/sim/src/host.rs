@@ -18,7 +18,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 
 use crate::executor::Executor;
-use crate::net;
+use crate::plan::Schedule;
+use crate::{net, ordinary_day};
 
 /// Client port of every machine.
 pub const CLIENT_PORT: u16 = 7379;
@@ -76,6 +77,7 @@ pub struct Running {
 pub struct Host {
     /// Name of the machine and of its node.
     pub name: String,
+    schedule: Schedule,
     is_history_off: bool,
     state: Mutex<State>,
     stop: Notify,
@@ -92,6 +94,7 @@ struct State {
     ended: Option<ProcessExit>,
     /// Pending jump of the clock.
     jump: Duration,
+    interruptions: u64,
 }
 
 /// How a process exited.
@@ -124,9 +127,16 @@ pub fn peer_addr(name: &str) -> String {
 
 impl Host {
     /// A machine with an empty disk.
-    pub fn new(name: &str, bootstrap: Bootstrap, is_history_off: bool, seed: u64) -> Arc<Host> {
+    pub fn new(
+        name: &str,
+        bootstrap: Bootstrap,
+        schedule: Schedule,
+        is_history_off: bool,
+        seed: u64,
+    ) -> Arc<Host> {
         Arc::new(Host {
             name: name.to_owned(),
+            schedule,
             is_history_off,
             state: Mutex::new(State {
                 rng: StdRng::seed_from_u64(seed),
@@ -137,6 +147,7 @@ impl Host {
                 running: None,
                 ended: None,
                 jump: Duration::ZERO,
+                interruptions: 0,
             }),
             stop: Notify::new(),
         })
@@ -191,7 +202,9 @@ impl Host {
             },
             bytes_max: Some(1 << rng.random_range(16..23)),
             // Compactions by the number of revisions are five minutes apart, which is longer than a run.
-            retention: if rng.random_ratio(1, 3) {
+            retention: if self.schedule == Schedule::OrdinaryDay {
+                Retention::Period(ordinary_day::RETENTION)
+            } else if rng.random_ratio(1, 3) {
                 Retention::Unlimited
             } else {
                 Retention::Period(Duration::from_millis(rng.random_range(1..5000)))
@@ -216,6 +229,7 @@ impl Host {
         let (config, parts) = {
             let mut state = self.state();
             state.ended = None;
+            state.interruptions += 1;
             let executor = Executor::new(state.rng.random());
             state.executor = Some(executor.clone());
             let parts = NodeParts {
@@ -228,7 +242,7 @@ impl Host {
                 lock: false,
                 ..NodeParts::new(0)
             };
-            let fast = if state.rng.random_ratio(1, FAST_ONE_IN) {
+            let fast = if self.schedule != Schedule::OrdinaryDay && state.rng.random_ratio(1, FAST_ONE_IN) {
                 state.rng.random_range(FAST_PER_MILLE)
             } else {
                 0
@@ -289,6 +303,18 @@ impl Host {
     /// Moves the clock forward, as after a pause of the machine.
     pub fn jump(&self, by: Duration) {
         self.state().jump += by;
+    }
+
+    /// Sets how far the date is ahead, until the next start.
+    pub fn set_clock_error(&self, years: i32) {
+        if let Some(executor) = &self.state().executor {
+            executor.set_clock_error(years);
+        }
+    }
+
+    /// Counts the starts of the node and the jumps of its clock. Both end its waits early.
+    pub fn interruptions(&self) -> u64 {
+        self.state().interruptions
     }
 
     /// Flips one bit of a cold file: any file except the active log segment. Returns a description, or `None` if there is no
@@ -377,6 +403,7 @@ async fn run_clock(host: Arc<Host>, fast_per_mille: u32) {
     loop {
         tokio::time::sleep(CLOCK_STEP).await;
         let jump = std::mem::take(&mut host.state().jump);
+        host.state().interruptions += u64::from(!jump.is_zero());
         let ahead = CLOCK_STEP * fast_per_mille / 1_000 + jump;
         if !ahead.is_zero() {
             tokio::time::advance(ahead).await;

@@ -10,11 +10,14 @@ mod faults;
 mod host;
 mod invariants;
 pub mod many;
+mod many_leases;
 mod model;
 mod net;
 mod operator;
+mod ordinary_day;
 mod past;
 pub mod plan;
+mod revisions;
 pub mod run;
 mod runner;
 

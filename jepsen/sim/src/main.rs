@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Parser;
 use nezha_sim::many::{self, Load, SeedResult};
+use nezha_sim::plan::Schedule;
 use nezha_sim::run::{RunOptions, run};
 use nezha_sim::seal;
 
@@ -42,9 +43,9 @@ struct Args {
     /// Simulated duration of load and faults, in seconds
     #[arg(long, default_value_t = SECONDS)]
     seconds: u64,
-    /// Injects only power cuts of all members, the last one with a flipped bit in the last write of one member
-    #[arg(long)]
-    only_power_cuts: bool,
+    /// Kind of the run
+    #[arg(long, value_enum, default_value_t)]
+    schedule: Schedule,
     /// Numbers of planned faults to leave out
     #[arg(long, value_delimiter = ',')]
     without: Vec<usize>,
@@ -66,7 +67,7 @@ fn main() -> ExitCode {
     let args = Args::parse();
     let load = Load {
         seconds: args.seconds,
-        only_power_cuts: args.only_power_cuts,
+        schedule: args.schedule,
     };
     let done = match (&args.seeds, args.shrink) {
         (Some(seeds), _) => range(seeds).and_then(|seeds| {
@@ -132,12 +133,11 @@ fn replay(seed: u64, load: Load, without: &BTreeSet<usize>) -> String {
         SECONDS => String::new(),
         other => format!(" --seconds {other}"),
     };
-    let only = if load.only_power_cuts {
-        " --only-power-cuts"
-    } else {
-        ""
+    let schedule = match load.schedule {
+        Schedule::Mixed => String::new(),
+        other => format!(" --schedule {other}"),
     };
-    format!("nezha-sim --seed {seed}{seconds}{only}{without}")
+    format!("nezha-sim --seed {seed}{seconds}{schedule}{without}")
 }
 
 /// Runs one seed in this process. Returns whether it passed.
@@ -154,7 +154,7 @@ fn play(args: &Args, load: Load) -> bool {
     let options = RunOptions {
         seed,
         duration: Duration::from_secs(load.seconds),
-        only_power_cuts: load.only_power_cuts,
+        schedule: load.schedule,
         without: without.clone(),
     };
     let simulation = std::thread::spawn(move || {

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::plan::Schedule;
 use crate::run::RunResult;
 
 /// Seeds between two progress messages.
@@ -28,6 +29,10 @@ pub struct SeedResult {
     pub ok: u64,
     /// Number of events that watches have received.
     pub events: u64,
+    /// Number of pairs of revisions that were compared.
+    pub compared_revisions: u64,
+    /// Number of renewals of the client with many leases.
+    pub renewals: u64,
     /// Simulated seconds.
     pub simulated: f64,
     /// Number of injected faults by name.
@@ -47,6 +52,8 @@ impl SeedResult {
             operations: ran.history.operations.len() as u64,
             ok: ran.ok as u64,
             events: ran.history.watch_events() as u64,
+            compared_revisions: ran.compared_revisions,
+            renewals: ran.renewals,
             simulated: ran.simulated.as_secs_f64(),
             faults: ran.faults.clone(),
             planned: ran.planned,
@@ -60,8 +67,8 @@ impl SeedResult {
 pub struct Load {
     /// Simulated duration of load and faults, in seconds.
     pub seconds: u64,
-    /// Whether only power cuts of all members are injected.
-    pub only_power_cuts: bool,
+    /// Kind of the runs.
+    pub schedule: Schedule,
 }
 
 fn command(seed: u64, load: Load) -> Result<Command> {
@@ -70,7 +77,7 @@ fn command(seed: u64, load: Load) -> Result<Command> {
     command
         .args(["--seed", &seed.to_string()])
         .args(["--seconds", &load.seconds.to_string()])
-        .args(load.only_power_cuts.then_some("--only-power-cuts"));
+        .args(["--schedule", &load.schedule.to_string()]);
     Ok(command)
 }
 

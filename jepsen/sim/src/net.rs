@@ -1,5 +1,6 @@
 //! The simulated network: turmoil's TCP below tonic.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -9,12 +10,32 @@ use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use nezha::internals::{Accept, Accepted, Io, SimulatedNetwork, Transport};
 use nezha_api::client::{Dial, Dialer};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 use turmoil::net::{TcpListener, TcpStream};
 
+use crate::host::client_addr;
+
 /// Connections that were made and not yet accepted.
 const BACKLOG: usize = 64;
+
+/// The machine that a name leads to, if it is the wrong one. A process runs only one simulation.
+static WRONG_NAMES: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+
+/// Lets each name lead new connections to the machine of the next name, and all other names to their own machines.
+///
+/// Machines cannot change their addresses in turmoil. This has the same effect as a swap of addresses that the names have not followed yet.
+pub fn misdirect(names: &[String]) {
+    let next = names.iter().cycle().skip(1);
+    *WRONG_NAMES.lock() = names.iter().cloned().zip(next.cloned()).collect();
+}
+
+/// Returns a channel to the client port of a machine, which no wrong name can misdirect.
+pub fn channel_to_machine(name: &str) -> Channel {
+    let addr = client_addr(&turmoil::lookup(name).to_string());
+    Turmoil.lazy(Endpoint::from_shared(format!("http://{addr}")).expect("the address is valid"))
+}
 
 /// Network of a node or of clients.
 struct Turmoil;
@@ -31,7 +52,12 @@ pub fn net() -> Transport {
 
 async fn connect(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
     let missing = |what| io::Error::new(io::ErrorKind::InvalidInput, format!("{uri} has no {what}"));
-    let host = uri.host().ok_or_else(|| missing("host"))?.to_owned();
+    let name = uri.host().ok_or_else(|| missing("host"))?;
+    let host = WRONG_NAMES
+        .lock()
+        .get(name)
+        .map_or(name, String::as_str)
+        .to_owned();
     let port = uri.port_u16().ok_or_else(|| missing("port"))?;
     Ok(TokioIo::new(TcpStream::connect((host, port)).await?))
 }

@@ -1,7 +1,9 @@
 //! Fault schedule of a run, drawn from the seed before the run starts, so that `--without` can leave out single faults.
 
+use std::fmt;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use nezha_jepsen::nemesis::FaultKind;
 use nezha_vlog::fs::FsOperation;
 use rand::rngs::StdRng;
@@ -9,6 +11,24 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
 use crate::host::{CrashKind, PowerCutPoint};
+
+/// Kind of a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum Schedule {
+    /// Faults of processes, networks, disks and members, many of them at once
+    #[default]
+    Mixed,
+    /// Only power cuts of all members, the last one with a flipped bit in the last write of one member
+    PowerCuts,
+    /// Members 10 ms apart, a wrong clock, restarts and swapped addresses; no lease may be lost
+    OrdinaryDay,
+}
+
+impl fmt::Display for Schedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
+}
 
 /// A fault and its time.
 #[derive(Clone, Debug)]
@@ -144,6 +164,22 @@ pub enum Fault {
         /// How far.
         by: Duration,
     },
+    /// The date is wrong. Timers are not affected.
+    WrongClock {
+        /// Affected member.
+        target: Target,
+        /// How far the clock is ahead; negative if it is behind.
+        years: i32,
+        /// How long.
+        duration: Duration,
+    },
+    /// Members are killed, and start with each other's addresses. Their names follow later.
+    SwapAddresses {
+        /// Positions of the affected members.
+        targets: Vec<usize>,
+        /// Time until the names are right.
+        duration: Duration,
+    },
     /// A new member joins with an empty disk.
     Grow,
     /// A member is removed, and its process continues to run for a while.
@@ -168,6 +204,8 @@ impl Fault {
         let kind = match self {
             Fault::PowerCutAtCall { .. } => return "power-cut-at-call",
             Fault::ClockJump { .. } => return "clock-jump",
+            Fault::WrongClock { .. } => return "wrong-clock",
+            Fault::SwapAddresses { .. } => return "swap-addresses",
             Fault::CorruptLastWrite { .. } => return "corrupt-last-write",
             Fault::Crash { kind, .. } => match kind {
                 CrashKind::Kill => FaultKind::Kill,
@@ -219,7 +257,7 @@ pub fn draw(seed: u64, members: usize, duration: Duration) -> Vec<PlannedFault> 
 }
 
 /// Draws power cuts of all members, the last one with a flipped bit.
-pub fn only_power_cuts(seed: u64, members: usize, duration: Duration) -> Vec<PlannedFault> {
+pub fn power_cuts(seed: u64, members: usize, duration: Duration) -> Vec<PlannedFault> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut plan = Vec::new();
     let mut at = millis(&mut rng, 200..1_500);
@@ -330,7 +368,8 @@ fn member_changes(rng: &mut StdRng, members: usize, duration: Duration) -> Vec<F
     changes
 }
 
-fn millis(rng: &mut StdRng, range: std::ops::Range<u64>) -> Duration {
+/// Draws a duration from a range of milliseconds.
+pub(crate) fn millis(rng: &mut StdRng, range: std::ops::Range<u64>) -> Duration {
     Duration::from_millis(rng.random_range(range))
 }
 

@@ -9,8 +9,6 @@ use std::time::Duration;
 use nezha::internals::{HashOptions, ScanRange};
 use nezha_checker::Verdict;
 use nezha_checker::history::History;
-use parking_lot::Mutex;
-
 use nezha_jepsen::workload::{self, Lease, Recorder, Scan, Workload};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -20,7 +18,8 @@ use crate::clients::{Clients, Signals};
 use crate::host::{Bootstrap, Host, client_addr};
 use crate::invariants::{Invariants, Subject};
 use crate::operator::{self, OperatorQueue};
-use crate::plan;
+use crate::ordinary_day;
+use crate::plan::{self, Schedule};
 use crate::runner::{Runner, record_panics};
 
 pub use crate::runner::{RunOptions, RunResult};
@@ -58,17 +57,19 @@ pub fn run(options: &RunOptions) -> RunResult {
         .max_message_latency(Duration::from_millis(rng.random_range(1..20)))
         .simulation_duration(Duration::from_secs(100_000));
     let seeds: Vec<u64> = names.iter().map(|_| rng.random()).collect();
-    let plan = if options.only_power_cuts {
-        plan::only_power_cuts(rng.random(), members, options.duration)
-    } else {
-        plan::draw(rng.random(), members, options.duration)
+    let draw = match options.schedule {
+        Schedule::Mixed => plan::draw,
+        Schedule::PowerCuts => plan::power_cuts,
+        Schedule::OrdinaryDay => ordinary_day::draw,
     };
+    let plan = draw(rng.random(), members, options.duration);
+    let is_ordinary_day = options.schedule == Schedule::OrdinaryDay;
     let recorder = Arc::new(Recorder::default());
     let signals = Arc::new(Signals::default());
-    let unread = Arc::new(Mutex::new(Vec::new()));
-    let clients = Clients {
+    let mut clients = Clients {
         seed: rng.random(),
-        members: names.clone(),
+        hosts: Vec::new(),
+        holds_many_leases: is_ordinary_day,
         workloads: workloads(rng.random_ratio(1, LONG_ONE_IN)),
         clients: 16,
         watchers: 3,
@@ -94,7 +95,8 @@ pub fn run(options: &RunOptions) -> RunResult {
         operator: queue.clone(),
         is_healed: false,
         invariants: Invariants::new(StdRng::seed_from_u64(rng.random())),
-        is_history_off: rng.random_ratio(1, HISTORY_OFF_ONE_IN),
+        schedule: options.schedule,
+        is_history_off: !is_ordinary_day && rng.random_ratio(1, HISTORY_OFF_ONE_IN),
         rng,
         steps: 0,
         trace: Sha256::new(),
@@ -106,19 +108,21 @@ pub fn run(options: &RunOptions) -> RunResult {
     for (name, seed) in names.iter().zip(seeds) {
         runner.add(name, Bootstrap::Initial(names.clone()), seed);
     }
+    clients.hosts.clone_from(&runner.hosts);
+    if is_ordinary_day {
+        runner.move_members_apart();
+    }
     if runner.wait_for(
         "the cluster serves requests",
         BOOTSTRAP_TIMEOUT,
         Runner::is_serving,
     ) {
-        let (into, done) = (unread.clone(), signals.clone());
+        let shared = signals.clone();
         runner.sim.client("clients", async move {
-            let result = clients.run().await;
-            *into.lock() = match result {
-                Ok(unread) => unread,
-                Err(error) => vec![format!("{error:#}")],
-            };
-            done.done.store(true, Ordering::Relaxed);
+            if let Err(error) = clients.run().await {
+                shared.violations.lock().push(format!("{error:#}"));
+            }
+            shared.done.store(true, Ordering::Relaxed);
             Ok(())
         });
         let endpoints = names.iter().map(|name| client_addr(name)).collect();
@@ -134,12 +138,16 @@ pub fn run(options: &RunOptions) -> RunResult {
                 Runner::is_converged,
             )
         {
+            if is_ordinary_day {
+                runner.wait_for_compaction();
+            }
             runner.read(&signals);
-            let unread = unread.lock().clone();
-            runner.ran.violations.extend(unread);
             runner.compare();
         }
     }
+    runner.ran.violations.append(&mut signals.violations.lock());
+    runner.ran.compared_revisions = signals.compared_revisions.load(Ordering::Relaxed);
+    runner.ran.renewals = signals.renewals.load(Ordering::Relaxed);
     runner.check(recorder.history())
 }
 

@@ -15,8 +15,9 @@ use turmoil::Sim;
 
 use crate::host::{Bootstrap, CrashKind, Host, PowerCutPoint, ProcessExit, Running};
 use crate::invariants::{Invariants, Subject};
+use crate::net;
 use crate::operator::OperatorQueue;
-use crate::plan::{self, PlannedFault};
+use crate::plan::{self, PlannedFault, Schedule};
 
 /// Steps between two checks of the invariants.
 const CHECK_STEPS: u64 = 10;
@@ -34,8 +35,8 @@ pub struct RunOptions {
     pub seed: u64,
     /// Simulated duration of load and faults.
     pub duration: Duration,
-    /// Whether only power cuts of all members are injected.
-    pub only_power_cuts: bool,
+    /// Kind of the run.
+    pub schedule: Schedule,
     /// Numbers of planned faults to leave out.
     pub without: BTreeSet<usize>,
 }
@@ -55,6 +56,10 @@ pub struct RunResult {
     pub history: History,
     /// Number of successful operations.
     pub ok: usize,
+    /// Number of pairs of revisions that were compared (R22).
+    pub compared_revisions: u64,
+    /// Number of renewals of the client with many leases (R23).
+    pub renewals: u64,
     /// Simulated duration.
     pub simulated: Duration,
     /// Hash of all observations; the same seed gives the same hash.
@@ -85,6 +90,8 @@ pub(crate) enum Scheduled {
     EndLoss(Vec<(usize, usize)>),
     FreeDisk(usize),
     EndSlowDisk(usize),
+    EndWrongClock(usize),
+    CorrectNames,
     StopRemoved(usize),
     Replace(usize),
 }
@@ -115,6 +122,7 @@ pub(crate) struct Runner<'a> {
     pub(crate) is_healed: bool,
     /// Whether all members run with `--history off`.
     pub(crate) is_history_off: bool,
+    pub(crate) schedule: Schedule,
     pub(crate) invariants: Invariants,
     pub(crate) rng: StdRng,
     pub(crate) steps: u64,
@@ -125,7 +133,7 @@ pub(crate) struct Runner<'a> {
 impl<'a> Runner<'a> {
     /// Adds a host with an empty disk and its node.
     pub(crate) fn add(&mut self, name: &str, bootstrap: Bootstrap, seed: u64) {
-        let host = Host::new(name, bootstrap, self.is_history_off, seed);
+        let host = Host::new(name, bootstrap, self.schedule, self.is_history_off, seed);
         self.hosts.push(host.clone());
         self.alive.push(true);
         self.may_exit.push(false);
@@ -262,7 +270,7 @@ impl<'a> Runner<'a> {
         self.may_exit[position] = self.hosts[position].disk().space_is_limited();
         let name = self.hosts[position].name.clone();
         self.say(format!("{name} starts"));
-        if !self.is_healed {
+        if !self.is_healed && self.schedule != Schedule::OrdinaryDay {
             self.plan_power_cut(position);
         }
         self.sim.bounce(name.as_str());
@@ -313,6 +321,8 @@ impl<'a> Runner<'a> {
             }
             Scheduled::FreeDisk(position) => self.hosts[position].disk().set_capacity(None),
             Scheduled::EndSlowDisk(position) => self.hosts[position].set_slow_disk(false),
+            Scheduled::EndWrongClock(position) => self.hosts[position].set_clock_error(0),
+            Scheduled::CorrectNames => net::misdirect(&[]),
             Scheduled::StopRemoved(position) => {
                 if self.alive[position] {
                     self.crash(position, CrashKind::Kill);

@@ -30,7 +30,10 @@ fn the_same_seed_does_the_same() {
         assert_eq!(first.trace, second.trace, "seed {seed}");
         assert_eq!(first.operations, second.operations);
         assert!(first.violations.is_empty(), "{:?}", first.violations);
-        assert!(first.ok > 100 && first.events > 0, "{first:?}");
+        assert!(
+            first.ok > 100 && first.events > 0 && first.compared_revisions > 0,
+            "{first:?}"
+        );
         traces.push(first.trace);
     }
     traces.sort();
@@ -55,6 +58,18 @@ fn faults_can_be_left_out_and_logs_change_nothing() {
         "the timeline numbers the faults: {told}"
     );
     assert!(String::from_utf8_lossy(&logged.stderr).contains("listening"));
+}
+
+#[test]
+fn an_ordinary_day_costs_no_lease_and_does_not_stop_compaction() {
+    for seed in ["1", "2"] {
+        let day = line(&["--seed", seed, "--schedule", "ordinary-day", "--seconds", "20"]);
+        assert!(day.violations.is_empty(), "{day:?}");
+        assert!(day.renewals >= 10_000 && day.compared_revisions >= 100, "{day:?}");
+        for fault in ["wrong-clock", "swap-addresses"] {
+            assert!(day.faults.contains_key(fault), "{day:?}");
+        }
+    }
 }
 
 #[test]

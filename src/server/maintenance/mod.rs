@@ -372,7 +372,7 @@ impl MaintenanceService for MaintenanceHandler {
             value_bytes_max: self.kv.value_bytes_max(),
             key_bytes_max: KEY_BYTES_MAX,
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
-            clock_ms: crate::raft::clock_ms(),
+            clock_ms: node.store.executor().clock_ms(),
             read_error: service.read_error,
             write_error: service.write_error,
             slow_commit: service.slow_commit,
