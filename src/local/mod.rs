@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use clap::Args;
 use nezha_api::client::Dialer;
-use nezha_api::v1::StatusRequest;
-use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
+use nezha_api::v1::GetRequest;
+use nezha_api::v1::kv_service_client::KvServiceClient;
 use nezha_api::{errln, outln};
 use nezha_tls::ClusterCertificates;
 use nezha_vlog::fs::{OsFs, create_dir_durable};
@@ -356,7 +356,7 @@ fn remove_pid(dir: &Path) {
     drop(std::fs::remove_file(dir.join("kvd.pid")));
 }
 
-/// Prints a short guide when all nodes are ready and know a leader.
+/// Prints a short guide when all nodes serve reads.
 async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, members: &[Member]) {
     let dialer = match tls.map_or(Ok(Dialer::default()), |tls| {
         Dialer::with_tls_options(tls.client_options())
@@ -400,18 +400,19 @@ async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, 
     );
 }
 
-/// Returns the leader that the node knows, or `None` if the node is not ready.
+/// Returns the leader if the node serves a linearizable read. A node can know a leader that does not accept its calls yet.
 async fn ready_leader(dialer: &Dialer, client: &str) -> Option<u64> {
     let endpoint = Endpoint::from_shared(format!("http://{client}")).ok()?;
     let channel = dialer.connect(endpoint).await.ok()?;
-    let mut service = MaintenanceServiceClient::new(channel);
-    let status = tokio::time::timeout(Duration::from_secs(1), service.status(StatusRequest::default()))
-        .await
-        .ok()?
-        .ok()?;
-    let status = status.into_inner();
-    let leader = status.header.map_or(0, |header| header.leader_id);
-    (status.ready && leader != 0).then_some(leader)
+    let mut service = KvServiceClient::new(channel);
+    let request = GetRequest {
+        key: "any".into(),
+        keys_only: true,
+        ..GetRequest::default()
+    };
+    let response = tokio::time::timeout(Duration::from_secs(5), service.get(request)).await;
+    let leader = response.ok()?.ok()?.into_inner().header?.leader_id;
+    (leader != 0).then_some(leader)
 }
 
 #[cfg(test)]
