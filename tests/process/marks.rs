@@ -18,6 +18,8 @@ use crate::watches::WatchStream;
 /// Starts a member with the key `k`. Its snapshots lack this key.
 async fn start_with_planted_bug() -> Cluster {
     let mut cluster = Cluster::new(1);
+    // The receiver would notice that a part of the history is missing.
+    cluster.nodes[0].extra.push("--history=off".into());
     cluster.nodes[0].program = planted_kvd();
     cluster.nodes[0].env = vec![("NEZHA_PLANTED_BUG".into(), "snapshot-misses-last".into())];
     cluster.start_all();
