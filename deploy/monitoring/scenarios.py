@@ -163,8 +163,9 @@ def prepare_wrong_snapshot(cluster):
     """Stops a follower, so that it needs a snapshot, which lacks a key. Returns the leader, the other follower, and this one."""
     cluster.binary, cluster.prefix = cluster.programs.planted_kvd, ("env", "NEZHA_PLANTED_BUG=snapshot-misses-last")
     # The receiver would notice that a part of the history is missing.
-    cluster.restart("--history=off")
-    cluster.wait_ready()
+    cluster.options += ("--history=off",)
+    cluster.stop()
+    cluster.start()
     leader, follower, wrong = cluster.leader_first()
     cluster.kill(wrong)
     cluster.put("key", "value")
