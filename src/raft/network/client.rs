@@ -554,7 +554,8 @@ mod tests {
                 entries: Vec::new(),
                 leader_commit: Some(log_id(commit_term, 9)),
             };
-            let sent = append_to_peer(request, &PurgeLimit::new(0));
+            let contact = LeaderContact::new(&openraft::Config::default());
+            let sent = append_to_peer(request, &PurgeLimit::new(0), &contact);
             assert_eq!(sent.leader_commit.is_some(), is_sent, "term {commit_term}");
         }
     }
