@@ -61,7 +61,7 @@ impl Compactor {
         }
     }
 
-    /// Updates limit and time of the history, and compacts it at the revision `expired`.
+    /// Updates limit and time of the history, and compacts it at the revision `expired` unless this is done.
     async fn check(&self, limits: &mut LimitController, expired: Option<u64>) -> Result<(), WriteError> {
         if self.config.limit(0) == 0 && !self.store.index().state().history.is_on() {
             return Ok(());

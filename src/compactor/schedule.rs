@@ -19,6 +19,8 @@ const SAMPLES: u32 = 10;
 pub(super) struct Schedule {
     retention: Retention,
     last_due: Instant,
+    /// Revision of the last compaction that was due.
+    due: Option<u64>,
     /// Revisions that this member has had, oldest first. Only the first one may be older than the retention.
     samples: VecDeque<(Instant, u64)>,
 }
@@ -28,11 +30,12 @@ impl Schedule {
         Self {
             retention,
             last_due: now,
+            due: None,
             samples: VecDeque::new(),
         }
     }
 
-    /// Records the current revision. Returns the revision to compact if a compaction is due.
+    /// Records the current revision. Returns the revision of the last compaction that was due, so that the caller can retry it.
     pub(super) fn next(&mut self, now: Instant, revision: u64) -> Option<u64> {
         let (interval, expired) = match self.retention {
             Retention::Unlimited => return None,
@@ -51,11 +54,10 @@ impl Schedule {
                 (interval, self.samples[0].1)
             }
         };
-        if now - self.last_due < interval {
-            return None;
+        if now - self.last_due >= interval {
+            (self.last_due, self.due) = (now, Some(expired));
         }
-        self.last_due = now;
-        Some(expired)
+        self.due
     }
 }
 
@@ -73,7 +75,17 @@ mod tests {
                 schedule.next(start + Duration::from_mins(minute), minute)?,
             ))
         };
-        (0..=minutes).filter_map(next).collect()
+        let mut compactions: Vec<_> = (0..=minutes).filter_map(next).collect();
+        compactions.dedup_by_key(|(_, revision)| *revision);
+        compactions
+    }
+
+    #[test]
+    fn a_compaction_stays_due() {
+        let start = Instant::now();
+        let mut schedule = Schedule::new(Retention::Revisions(1), start);
+        let due = [4, 5, 6].map(|minute| schedule.next(start + Duration::from_mins(minute), minute));
+        assert_eq!(due, [None, Some(4), Some(4)]);
     }
 
     #[test]

@@ -67,6 +67,8 @@ impl RaftStatus {
 pub struct MemberDisk {
     /// True: voter; false: learner.
     pub is_voter: bool,
+    /// Whether it is the disk of this member.
+    pub is_local: bool,
     /// Size of the disk.
     pub total_bytes: u64,
     /// Free space above the reserve for gc.
@@ -117,7 +119,8 @@ impl RaftHandle {
     /// Returns the disks of all members, and requests them from the others.
     pub async fn member_disks(&self) -> Vec<MemberDisk> {
         let disk = async |member: MemberInfo| {
-            let (total, available) = if member.id == *self.raft.node_id() {
+            let is_local = member.id == *self.raft.node_id();
+            let (total, available) = if is_local {
                 *self.store.measured_disk.lock()
             } else {
                 let other = self.network.describe(member.id, &member.node).await;
@@ -126,6 +129,7 @@ impl RaftHandle {
             let reported = |bytes| if total == 0 { u64::MAX } else { bytes };
             MemberDisk {
                 is_voter: member.voter,
+                is_local,
                 total_bytes: reported(total),
                 available_bytes: reported(available),
             }

@@ -133,20 +133,22 @@ fn the_history_is_shorter_if_a_follower_has_a_small_disk() {
 fn the_history_survives_a_short_lack_of_space_on_one_follower() {
     let seed = random::seed("the_history_survives_a_short_lack_of_space_on_one_follower", 35);
     let mut cluster = with_small_segments(Cluster::new(3).steady(), &[]);
-    let disks = [1, 2].map(|i| LoopDisk::new(cluster.root(), &format!("disk{i}"), 128).unwrap());
-    (cluster.nodes[1].dir, cluster.nodes[2].dir) = (disks[0].data(), disks[1].data());
+    let disks = [0, 1, 2].map(|i| LoopDisk::new(cluster.root(), &format!("disk{i}"), 128).unwrap());
+    for (node, disk) in cluster.nodes.iter_mut().zip(&disks) {
+        node.dir = disk.data();
+    }
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
         cluster.transfer_leader(0, 0).await;
         let conn = cluster.nodes[0].conn();
         overwrite(&conn, seed, 10, |bytes| bytes < 3 << 20).await;
-        disks[0].fill().unwrap();
+        disks[1].fill().unwrap();
         tokio::time::sleep(Duration::from_secs(4)).await;
         let history = conn.gc_status().await.unwrap().history.unwrap();
         assert_eq!(history.oldest_revision, 1, "{history:?}");
-        // Writes need space on a majority. Its disks are almost full, but still accept the new limit.
-        disks[0].free().unwrap();
+        // All disks are almost full, but still accept the new limit.
+        disks[1].free().unwrap();
         let ballast = disks
             .each_ref()
             .map(|disk| crate::space::fill(disk.path(), 5 << 20));

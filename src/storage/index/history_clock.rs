@@ -39,6 +39,10 @@ impl HistoryState {
         for step in &mut self.clock_steps {
             let has_jumped = before_ms.saturating_add(JUMP_MIN_MS) < step.before_ms;
             step.is_reverted = clock_ms >= step.before_ms && (step.is_reverted || has_jumped);
+            if clock_ms >= step.before_ms && !step.is_reverted {
+                // The clock has passed this time without a jump, so a later jump belongs to another step.
+                step.before_ms = 0;
+            }
         }
         if clock_ms < before_ms {
             self.clock_steps.push(ClockStep {
@@ -113,6 +117,11 @@ mod tests {
         assert_eq!(corrected(&[500, 1, 502, 3, 504], 0..0), [500, 500, 502, 502, 504]);
         // The right clock passes the wrong time while no client writes.
         assert_eq!(corrected(&[500, 601, 502, 700], 502..700), [500, 502, 502, 700]);
+        // A second wrong clock leaves the first correction in place.
+        assert_eq!(
+            corrected(&[500, 601, 502, 700, 1, 710], 502..700),
+            [500, 502, 502, 700, 700, 710]
+        );
     }
 
     #[test]

@@ -105,7 +105,6 @@ pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         });
     }
     let (source_revision, source_keys) = source.count().await?;
-    // The first etcd call on the target switches the history on, so that watches can start at the imported revisions.
     let (target_revision, _) = target.count().await?;
     // Only a bump that raises the revision cancels the watches of the target.
     let revision = source_revision
