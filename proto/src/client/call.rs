@@ -131,10 +131,9 @@ impl Client {
                         }
                         Some(Err(status)) => {
                             let error = classify(kind, &endpoint, &status, timeout);
-                            if is_transport_error(&status) || is_wrong_member(&status) {
-                                pool.failed(&endpoint);
-                            }
                             if needs_new_connection(&status) {
+                                // Without the penalty, each stale read at this endpoint would open a connection.
+                                pool.failed(&endpoint);
                                 endpoint.disconnect(generation).await;
                             }
                             error
@@ -347,10 +346,6 @@ fn timeout_error(kind: CallKind, endpoint: &Endpoint, timeout: Duration) -> Atte
 /// Whether the error is from the local transport and not from the server.
 pub(crate) fn is_transport_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
-}
-
-fn is_wrong_member(status: &Status) -> bool {
-    ApiError::from_status(status).reason == Some(Reason::WrongMember)
 }
 
 /// Whether the connection has failed, closes soon, or may lead to another server than its name does now. A node that is not ready may

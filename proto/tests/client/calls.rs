@@ -405,6 +405,25 @@ async fn stale_reads_use_the_configured_endpoints() {
 }
 
 #[tokio::test]
+async fn stale_reads_avoid_a_member_that_is_not_ready() {
+    let not_ready = Server::start(Script {
+        get: respond(|_, _| Err(errors::in_minority("n1"))),
+        ..Script::default()
+    })
+    .await;
+    let ready = Server::start(Script {
+        get: respond(|_, _| Ok(value("v"))),
+        ..Script::default()
+    })
+    .await;
+    let client = client(&[&not_ready.endpoint, &ready.endpoint]);
+    for _ in 0..100 {
+        client.get("k", Consistency::Stale).await.unwrap();
+    }
+    assert!((1..20).contains(&not_ready.gets()), "{}", not_ready.gets());
+}
+
+#[tokio::test]
 async fn error_has_the_cause_for_each_endpoint() {
     let closed = [closed_endpoint().await, closed_endpoint().await];
     let options = ClientOptions {
