@@ -96,6 +96,7 @@ impl Announcer {
     pub async fn run(self, raft: RaftHandle, others: Vec<String>) -> BootstrapError {
         let mut attempts = JoinSet::new();
         let mut in_flight = BTreeSet::new();
+        let mut extra_calls = JoinSet::new();
         let mut is_recorded = false;
         for tick in 1u64.. {
             sleep(INTERVAL).await;
@@ -106,6 +107,7 @@ impl Announcer {
                     Err(error) => tracing::warn!(%error, "announcing the start failed"),
                 }
             }
+            while extra_calls.try_join_next().is_some() {}
             if raft.was_removed(self.identity.node_id) {
                 return self.removed();
             }
@@ -125,7 +127,7 @@ impl Announcer {
                     || tick.is_multiple_of(CHECK_ALL_TICKS)
             };
             let members = metrics.members.iter().filter(|member| member.id != me);
-            let mut addrs: Vec<String> = members
+            let mut addrs: BTreeSet<String> = members
                 .filter(|member| is_due(member.id))
                 .map(|member| {
                     self.identity
@@ -134,7 +136,7 @@ impl Announcer {
                 })
                 .collect();
             if metrics.members.is_empty() {
-                addrs.clone_from(&others);
+                addrs.extend(others.iter().cloned());
             }
             // A member that was added while this one was down is missing from the membership here. It sends no log and
             // accepts no vote until this start is announced to it. The current leader may be another member, so this
@@ -152,6 +154,11 @@ impl Announcer {
                         let attempt = this.attempt(&addr, with_addrs).await;
                         (addr, attempt)
                     });
+                } else {
+                    // An attempt whose packets were dropped lasts longer than empty members wait for a call. This call announces
+                    // nothing, so it may overlap. Its timeouts limit such calls to 15 per address.
+                    let (dialer, request) = (self.dialer.clone(), self.request(&addr, false));
+                    extra_calls.spawn(async move { identify(&dialer, &addr, request).await });
                 }
             }
             self.record_addrs(&raft, &metrics).await;
@@ -159,13 +166,12 @@ impl Announcer {
         unreachable!("the counter does not overflow within the lifetime of a process")
     }
 
-    /// Announces the start to the member at `addr`, and returns its id. With `with_addrs`, the request includes the addresses of this
-    /// member.
-    async fn attempt(&self, addr: &str, with_addrs: bool) -> Result<NodeId, AttemptError> {
+    /// Returns the first request to the member at `addr`. With `with_addrs`, it includes the addresses of this member.
+    fn request(&self, addr: &str, with_addrs: bool) -> IdentifyRequest {
         let identity = &self.identity;
         let included = |addr: &String| if with_addrs { addr.clone() } else { String::new() };
         let is_known = identity.peers.addrs().iter().any(|(_, known)| known == addr);
-        let request = IdentifyRequest {
+        IdentifyRequest {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
             incarnation: identity.incarnation,
@@ -175,9 +181,14 @@ impl Announcer {
                 addr: addr.to_owned(),
                 caller_addr: self.me.peer_addr.clone(),
             }),
-        };
+        }
+    }
+
+    /// Announces the start to the member at `addr`, and returns its id.
+    async fn attempt(&self, addr: &str, with_addrs: bool) -> Result<NodeId, AttemptError> {
+        let identity = &self.identity;
         let before = identity.peers.records();
-        let found = identify(&self.dialer, addr, request)
+        let found = identify(&self.dialer, addr, self.request(addr, with_addrs))
             .await
             .map_err(AttemptError::Retry)?;
         let other = found.response;
