@@ -1,9 +1,9 @@
 //! Goal: empty members create no cluster while its data exists, and each new cluster has its own id.
 //! Method: each test deletes the data directories of all initial members, and starts them again.
 
-use crate::auto_membership::{wait_logged, wait_members, wipe};
 use crate::harness::block_on;
 use crate::harness::cluster::{Cluster, Node};
+use crate::harness::membership::{wait_logged, wait_members, wipe};
 
 fn has_identity(node: &Node) -> bool {
     node.dir.join("IDENTITY").exists()

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use nezha_jepsen::cluster::trace::Tracer;
 
-use crate::auto_membership::{describe, wait_members};
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
+use crate::harness::membership::{describe, wait_members};
 use crate::harness::{block_on, eventually};
 
 /// Leaves a joint configuration that removes the last of three members.

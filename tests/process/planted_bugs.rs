@@ -7,6 +7,7 @@ use crate::auto_membership::{self, FIVE, FOUR};
 use crate::corruption::{self, Conduct};
 use crate::flush_order::fault_after_cut;
 use crate::harness::cluster::Cluster;
+use crate::harness::membership::describe;
 use crate::harness::process::planted_kvd;
 use crate::harness::{block_on, random};
 use crate::sync_trace::early_acknowledgements;
@@ -97,7 +98,7 @@ fn flush_without_log_is_caught_by_a_power_cut() {
 }
 
 fn auto_cluster_with(bug: &str, initial: usize, count: usize) -> Cluster {
-    let mut cluster = auto_membership::describe(initial, count);
+    let mut cluster = describe(initial, count);
     for node in &mut cluster.nodes {
         (node.program, node.env) = (planted_kvd(), with_bug(bug));
     }

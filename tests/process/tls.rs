@@ -17,8 +17,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::auto_membership::wait_logged;
 use crate::harness::cluster::{Cluster, Node};
+use crate::harness::membership::wait_logged;
 use crate::harness::process::{program, run};
 use crate::harness::{block_on, eventually};
 

@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod collection;
 pub mod ledger;
 pub mod load;
+pub mod membership;
 pub mod process;
 pub mod random;
 pub mod verify;
