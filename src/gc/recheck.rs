@@ -55,7 +55,7 @@ impl Recheck {
                 None => matches!(store.data().fs().exists(&corrupt.file), Ok(false)),
             };
             if is_gone {
-                marks.clear(&corrupt.file);
+                marks.clear(&corrupt);
             }
         }
         Ok(())

@@ -103,12 +103,27 @@ impl GcWorker {
     /// Limits the puts of a leader to the disk space of a majority. A put that no majority can store would block the log, and
     /// all deletes after it. Runs until the runtime ends.
     pub(super) async fn monitor_followers(self: Arc<Self>) {
+        let mut has_limit = false;
         loop {
-            // A majority has received these writes, and has counted them.
+            if !self.raft.metrics().role.is_leader() {
+                self.write_controller.set_follower_limit(None);
+                has_limit = false;
+                tokio::time::sleep(TICK).await;
+                continue;
+            }
+            // Each follower has either counted these writes, or has them in its backlog.
             let finished_bytes = self.store.disk_budget().finished_bytes();
-            let follower = self.raft.fullest_needed_follower().await;
-            let limit = follower.map(|(name, bytes)| (name, finished_bytes.saturating_add(bytes)));
-            self.write_controller.set_follower_limit(limit);
+            // A new leader must not wait for its predecessor, which may hang. After an error, the last limit stays.
+            let is_urgent = !has_limit;
+            if let Ok(follower) = self.raft.fullest_needed_follower(is_urgent).await {
+                let limit = follower.map(|(name, bytes)| (name, finished_bytes.saturating_add(bytes)));
+                self.write_controller.set_follower_limit(limit);
+                has_limit = true;
+                if is_urgent {
+                    // Another follower may have more space.
+                    continue;
+                }
+            }
             tokio::time::sleep(TICK * SPACE_TICKS).await;
         }
     }

@@ -12,6 +12,7 @@
 mod planted_bugs;
 mod timers;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -150,13 +151,20 @@ impl Lessor {
         }
     }
 
-    /// Starts to measure the time of all leases, when this leader has applied the entries of its predecessors.
+    /// Starts to measure the time of all leases, when this leader has applied all entries that were proposed until now.
     async fn load(&self, term: u64) {
         // `granted` adds the leases of this term. Older ones are applied before the barrier.
         self.state.lock().start_term(term);
         let Ok(point) = self.raft.read_barrier().await else {
             return;
         };
+        // The barrier does not cover the revocations and checkpoints that this leader has proposed before it lost its majority.
+        let mut applied = pin!(self.raft.wait_applied(self.raft.metrics().last_log_index));
+        while tokio::time::timeout(INTERVAL, &mut applied).await.is_err() {
+            if !self.raft.metrics().is_leader() {
+                return;
+            }
+        }
         let Some(leases) = self.read_leases().await else {
             return;
         };

@@ -383,10 +383,14 @@ impl Node {
         self.gc.pause();
         let began = Instant::now();
         // First, because the calls of all members wait for the new leader.
-        state.raft.resign(self.shutdown_timeout).await;
+        let has_resigned = state.raft.resign(self.shutdown_timeout).await;
         let remaining = self.shutdown_timeout.saturating_sub(began.elapsed());
         if !self.services.wait_idle(remaining).await {
             tracing::warn!("stopping with calls in flight; their outcome is unknown");
+        }
+        if has_resigned {
+            // This member may have won an election in the meantime.
+            state.raft.resign(Duration::ZERO).await;
         }
         // From now on, requests are rejected because this node is stopping.
         self.raft_ended.abort();

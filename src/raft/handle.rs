@@ -421,8 +421,9 @@ impl RaftHandle {
     }
 
     /// Transfers leadership before a stop, if this member has it. First waits for at most `limit` until the log is committed: the
-    /// successor might discard entries that it has not received yet.
-    pub async fn resign(&self, limit: Duration) {
+    /// successor might discard entries that it has not received yet. Returns `false` if the transfer has failed.
+    pub async fn resign(&self, limit: Duration) -> bool {
+        self.network.identity().is_stopping.store(true, Ordering::Relaxed);
         let is_settled = |m: &RaftMetrics<TypeConfig>| {
             self.contact.leader(m) != Some(m.id) || m.local_committed.map(|id| id.index) >= m.last_log_index
         };
@@ -433,7 +434,9 @@ impl RaftHandle {
             && let Err(error) = self.transfer_leader(None).await
         {
             tracing::warn!(%error, "leadership transfer failed; the other members will elect a leader");
+            return false;
         }
+        true
     }
 
     /// Stops Raft, flushes the index and closes the log. Before this, the server must stop accepting requests and finish the

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -139,20 +140,27 @@ impl RaftHandle {
             .filter(is_wanted)
             .collect();
         voters.sort_by_key(|voter| Reverse(voter.matched));
-        let mut problems = Vec::new();
+        let (mut problems, mut corrupt) = (Vec::new(), None);
         for voter in voters {
             let state = self.network.describe(voter.id, &voter.node).await;
             let problem = if !state.initialized {
                 "is unreachable; start it, or choose another member"
+            } else if state.is_stopping {
+                "is stopping; choose another member"
             } else if state.is_minority {
                 "has other keys than the majority; choose another member"
             // A leader in the minority serves nothing, while a corrupt one still has the right keys.
             } else if state.is_corrupt && !self.store.is_minority() {
+                corrupt = corrupt.or(Some(voter.id));
                 "has corrupt files; choose another member"
             } else {
                 return Ok(voter.id);
             };
             problems.push(format!("{} {problem}", voter.node.name));
+        }
+        // After the stop of this member, a corrupt one would win the election anyway.
+        if let Some(id) = corrupt.filter(|_| self.network.identity().is_stopping.load(Ordering::Relaxed)) {
+            return Ok(id);
         }
         Err(match target {
             _ if !problems.is_empty() => problems.join(". "),

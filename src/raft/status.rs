@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ServerState};
@@ -137,25 +139,41 @@ impl RaftHandle {
         futures::future::join_all(self.metrics().members.into_iter().map(disk)).await
     }
 
-    /// Requests the free disk space of the followers. Returns the name of the fullest one that a majority needs, and the bytes of
-    /// puts that it can store. `None` if this member is not the leader, needs no follower, or reaches no majority.
-    pub async fn fullest_needed_follower(&self) -> Option<(String, u64)> {
-        let RaftStatus { role, members, .. } = self.metrics();
-        if !role.is_leader() {
-            return None;
-        }
+    /// Requests the free disk space of the other voters. Returns the name of the fullest one that a majority needs, and the bytes of
+    /// puts that it can store after it has caught up. `None` if this member needs no follower.
+    ///
+    /// `is_urgent`: does not wait for more responses than a majority needs. Errors: too few voters have responded.
+    pub async fn fullest_needed_follower(&self, is_urgent: bool) -> Result<Option<(String, u64)>, ReadError> {
+        let RaftStatus {
+            committed, members, ..
+        } = self.metrics();
         let voters = members.iter().filter(|member| member.voter);
         let needed = voters.clone().count() / 2;
+        let log = self.store.log();
         let requests = voters
             .filter(|member| member.id != *self.raft.node_id())
             .map(|member| async move {
+                // A new leader does not know the progress of its followers yet.
+                let matched = member.matched.filter(|matched| *matched > 0).unwrap_or(committed);
+                let backlog = log
+                    .bytes_since(matched)
+                    .saturating_sub(log.bytes_since(committed));
                 let response = self.network.describe(member.id, &member.node).await;
-                Some((member.node.name.clone(), response.put_bytes?))
+                Some((
+                    member.node.name.clone(),
+                    response.put_bytes?.saturating_sub(backlog),
+                ))
             });
-        let responses = futures::future::join_all(requests).await;
-        let mut followers: Vec<(String, u64)> = responses.into_iter().flatten().collect();
+        let responses = FuturesUnordered::from_iter(requests).filter_map(std::future::ready);
+        let wanted = if is_urgent { needed } else { usize::MAX };
+        let mut followers: Vec<(String, u64)> = responses.take(wanted).collect().await;
+        if followers.len() < needed {
+            let reason = "too few voters have reported their free space".into();
+            return Err(ReadError::Unavailable { reason });
+        }
         followers.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
-        followers.into_iter().nth(needed.checked_sub(1)?)
+        followers.truncate(needed);
+        Ok(followers.pop())
     }
 
     fn to_metrics(&self, m: RaftMetrics<TypeConfig>) -> RaftStatus {

@@ -323,7 +323,10 @@ impl Forwarder {
             Ok(Ok(response)) => {
                 let revision = response.metadata().get(LEADER_REVISION);
                 let revision = revision.and_then(|text| text.to_str().ok()?.parse().ok());
-                self.node.record_leader_revision(revision.unwrap_or(0));
+                // Health checks do not return this revision, and must not make the stale reads of a lagging member wait for it.
+                if !call.path.starts_with("/nezha.v1.MaintenanceService/") {
+                    self.node.record_leader_revision(revision.unwrap_or(0));
+                }
                 Ok(response.into_inner())
             }
             Ok(Err(status)) => Err(self.client_error(leader, access, status)),

@@ -4,7 +4,7 @@
 //! `server/maintenance/replica_check.rs` clears a difference. An installed snapshot is a new store without marks.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -149,8 +149,12 @@ impl Marks {
             return;
         };
         let segment = segment.map(SegmentId::get);
+        // Missing segments all have the path of their directory, and each needs its own mark.
+        let is_same = |known: &&mut CorruptFile| {
+            known.file == *file && known.segment.zip(segment).is_none_or(|(known, new)| known == new)
+        };
         self.change(|list| {
-            if let Some(known) = list.corrupt_files.iter_mut().find(|known| known.file == *file) {
+            if let Some(known) = list.corrupt_files.iter_mut().find(is_same) {
                 known.count += 1;
                 return segment.is_some() && std::mem::replace(&mut known.segment, segment) != segment;
             }
@@ -179,10 +183,11 @@ impl Marks {
     }
 
     /// Removes the mark of a corrupt file.
-    pub fn clear(&self, file: &Path) {
+    pub fn clear(&self, CorruptFile { file, segment, .. }: &CorruptFile) {
         tracing::info!(file = %file.display(), "corrupt data is no longer in use");
         self.change(|list| {
-            list.corrupt_files.retain(|corrupt| corrupt.file != file);
+            list.corrupt_files
+                .retain(|corrupt| (&corrupt.file, &corrupt.segment) != (file, segment));
             true
         });
     }
@@ -195,6 +200,12 @@ impl Marks {
     /// Whether a file is corrupt.
     pub fn is_corrupt(&self) -> bool {
         !self.list.lock().corrupt_files.is_empty()
+    }
+
+    /// Whether a corrupt file is not a quarantined segment, and so may belong to the index.
+    pub fn has_corrupt_index(&self) -> bool {
+        let list = self.list.lock();
+        list.corrupt_files.iter().any(|corrupt| corrupt.segment.is_none())
     }
 
     /// Returns the quarantined segments. Gc does not copy their records, and deletes them when they have no live bytes.

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use nezha_api::client::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER};
 use parking_lot::Mutex;
@@ -36,6 +37,8 @@ pub struct PeerIdentity {
     known_peers: Mutex<KnownPeers>,
     /// Each open append stream from a leader has a clone.
     pub(super) append_streams: Arc<()>,
+    /// Whether this member has begun a planned stop.
+    pub(in crate::raft) is_stopping: AtomicBool,
 }
 
 /// State of the other members that is not persisted.
@@ -70,6 +73,7 @@ impl PeerIdentity {
             executor,
             known_peers: Mutex::default(),
             append_streams: Arc::default(),
+            is_stopping: AtomicBool::new(false),
         }
     }
 

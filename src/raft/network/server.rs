@@ -231,6 +231,7 @@ impl PeerService for PeerServer {
                 .running
                 .get()
                 .map(|running| running.store.disk_budget().follower_put_bytes()),
+            is_stopping: identity.is_stopping.load(std::sync::atomic::Ordering::Relaxed),
             lost_log: identity.has_lost_log(caller.node_id),
             ..peer::IdentifyResponse::default()
         }))

@@ -1,4 +1,4 @@
-//! Compares keys and history of this member with those of all others, slowly and in the background, so that inconsistent
+//! Compares keys and history of this member with those of the voters, slowly and in the background, so that inconsistent
 //! replicas are found while others still have the right data.
 //!
 //! The majority of the hashes decides, and leadership does not matter. Each member marks only itself. It repeats a range while the
@@ -87,7 +87,7 @@ impl Pass {
 /// The hashes of one range at one log index.
 struct Comparison {
     ours: HashResponse,
-    /// For each member, including this one: whether it is a voter, and its hash.
+    /// For this member and each other voter: whether it is a voter, and its hash.
     members: Vec<(bool, Option<HashResponse>)>,
 }
 
@@ -224,14 +224,19 @@ impl ReplicaCheck {
     async fn try_compare(&mut self) -> Option<Comparison> {
         let (node, dialer) = (&self.node, &self.dialer);
         let members = node.raft.metrics().members;
-        let others = members.iter().filter(|member| member.id != node.node_id);
+        let others = members
+            .iter()
+            .filter(|member| member.voter && member.id != node.node_id);
+        let is_voter = members
+            .iter()
+            .any(|member| member.voter && member.id == node.node_id);
         let connecting = others.map(async |member| {
             let connected = timeout(
                 CONNECT_TIMEOUT,
                 member_client::connect(dialer, &node.raft, member),
             )
             .await;
-            (member.voter, connected.ok().and_then(Result::ok))
+            connected.ok().and_then(Result::ok)
         });
         let clients = join_all(connecting).await;
         let request = HashRequest {
@@ -243,17 +248,16 @@ impl ReplicaCheck {
             history_start: self.pass.history_start.max(1),
             ..HashRequest::default()
         };
-        let theirs = clients.into_iter().map(|(voter, client)| {
+        let theirs = clients.into_iter().map(|client| {
             let request = request.clone();
-            let hash = async move { timeout(HASH_TIMEOUT, client?.hash(request)).await.ok() };
-            async move { (voter, hash.await) }
+            async move { timeout(HASH_TIMEOUT, client?.hash(request)).await.ok() }
         });
         let call = CallContext::internal("/nezha.v1.MaintenanceService/Hash", HASH_TIMEOUT);
         let (ours, theirs) = tokio::join!(self.hasher.hash(request.clone(), &call), join_all(theirs));
         let has_passed = |status: &Status| ApiError::from_status(status).reason == Some(Reason::InvalidState);
         let is_too_early = theirs
             .iter()
-            .any(|(_, hash)| matches!(hash, Some(Err(status)) if has_passed(status)));
+            .any(|hash| matches!(hash, Some(Err(status)) if has_passed(status)));
         let ours = match ours {
             Ok(ours) => ours,
             Err(status) => {
@@ -265,13 +269,13 @@ impl ReplicaCheck {
                 return None;
             }
         };
-        let response = |(voter, hash): (bool, Option<Result<tonic::Response<HashResponse>, Status>>)| {
-            (voter, hash.and_then(Result::ok).map(tonic::Response::into_inner))
+        let response = |hash: Option<Result<tonic::Response<HashResponse>, Status>>| {
+            (true, hash.and_then(Result::ok).map(tonic::Response::into_inner))
         };
         let members = theirs
             .into_iter()
             .map(response)
-            .chain([(true, Some(ours.clone()))])
+            .chain([(is_voter, Some(ours.clone()))])
             .collect();
         let comparison = Comparison { ours, members };
         if is_too_early && comparison.majority().is_none() {
@@ -289,7 +293,7 @@ mod tests {
     use super::*;
 
     /// Returns the verdict of the first member. Each word is a hash, with `!` for the minority and `?` for a dispute; `-` is a voter
-    /// without a hash, and `l` a learner without one.
+    /// without a hash, and `l` marks a learner.
     fn verdict(members: &str) -> Option<Agreement> {
         let member = |word: &str| {
             let agreement = match &word[1..] {
@@ -302,7 +306,7 @@ mod tests {
                 agreement: agreement.into(),
                 ..HashResponse::default()
             };
-            (word != "l", Some(hash).filter(|_| !["-", "l"].contains(&word)))
+            (!word.ends_with('l'), Some(hash).filter(|_| word != "-"))
         };
         let members: Vec<_> = members.split(' ').map(member).collect();
         let ours = members[0].1.clone().unwrap();
@@ -312,10 +316,13 @@ mod tests {
     #[test]
     fn only_a_majority_of_all_voters_decides() {
         let cases: [(Option<Agreement>, &[&str]); 4] = [
-            (Some(Agreement::Unspecified), &["a", "a a b", "a! a -", "a a b l"]),
+            (
+                Some(Agreement::Unspecified),
+                &["a", "a a b", "a! a -", "a a b bl bl", "al a a b"],
+            ),
             (
                 Some(Agreement::Minority),
-                &["a b b", "a? b? b", "a b b l", "a a b b b"],
+                &["a b b", "a? b? b", "al b b a", "a a b b b"],
             ),
             (
                 Some(Agreement::Disputed),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use nezha_api::errors::{ApiError, Reason};
 use nezha_api::etcd::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use prost::Message;
 use tonic::{Response, Status};
@@ -10,7 +11,7 @@ use super::grpc_call::{UnaryResponse, streamed_response};
 use crate::server::Services;
 use crate::server::admission::Reply;
 use crate::server::call_context::CallContext;
-use crate::server::forward::Access;
+use crate::server::forward::{Access, Route};
 use crate::server::txn::{self, ResponseType};
 
 /// Serves a range.
@@ -61,12 +62,19 @@ where
             .await?
             .into_response());
     };
+    // Other members replace the corrupt records of a follower, but not its corrupt index. It then uses the whole response of the leader.
+    let node = &services.kv.node;
+    let has_corrupt_index = node.store.marks().has_corrupt_index()
+        && matches!(forwarder.route(access, &call), Ok(Route::Forward(_)));
     let mut routed_call = call.clone();
-    routed_call.may_stream = true;
+    routed_call.may_stream = !has_corrupt_index;
     let status = match forwarder.serve(access, request, routed_call, handler).await {
         Ok(response) => return Ok(response.into_response()),
         Err(status) => status,
     };
+    if has_corrupt_index && ApiError::from_status(&status).reason == Some(Reason::LimitExceeded) {
+        return Err(node.not_leader());
+    }
     let log_index = txn::streamed_log_index(&status).ok_or(status)?;
     // Boxed, so that the future of other calls stays small.
     let body = Box::pin(services.txn.clone().stream(read, response_type, log_index, call));
