@@ -452,7 +452,7 @@ fn a_compaction_after_a_large_delete_frees_its_values_and_keeps_its_events() {
         let mut store = Fixture::new(bytes_max);
         for key in (0..300).chain(0..100) {
             store.append(Command::put(format!("{key:03}").as_bytes(), &[0; 4 << 10]));
-            if store.node.last() % 50 == 0 {
+            if store.node.last().is_multiple_of(50) {
                 store.apply();
             }
         }
