@@ -107,6 +107,12 @@ fn fatal(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("Raft stopped on this member: {error}"))
 }
 
+/// Asks Raft in a separate task, because openraft logs an error if the caller cancels its call.
+async fn is_initialized(raft: Raft) -> Result<bool, Status> {
+    let asked = tokio::spawn(async move { raft.is_initialized().await });
+    asked.await.map_err(fatal)?.map_err(fatal)
+}
+
 /// Decodes an append request. Errors: it is malformed, or contradicts a committed entry of this member.
 fn append_from_peer(
     running: &Running,
@@ -196,7 +202,7 @@ impl PeerService for PeerServer {
         let is_member = [0, identity.cluster_id].contains(&caller.cluster_id) && caller.node_id != 0;
         let (initialized, removed) = match self.running.get() {
             Some(running) => (
-                running.raft.is_initialized().await.map_err(fatal)?,
+                is_initialized(running.raft.clone()).await?,
                 is_member && was_removed(&running.store, caller.node_id).map_err(fatal)?,
             ),
             None => (self.was_initialized, false),
