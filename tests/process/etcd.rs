@@ -101,7 +101,9 @@ fn a_leader_without_a_majority_reports_no_leader() {
             error.contains("etcdserver: no leader").then_some(()).ok_or(error)
         })
         .await;
-        let status = client.clone().status().await.unwrap();
+        // As in etcd, Status with `hasleader` fails, too.
+        let client = Client::connect([&cluster.nodes[leader].client], None).await;
+        let status = client.unwrap().status().await.unwrap();
         assert_ne!(status.leader(), leader as u64 + 1);
     });
 }
