@@ -115,11 +115,16 @@ fn health_checks_are_truthful_with_and_without_a_majority() {
             code == 503 && body.contains("[-]linearizable_read failed: "),
             "{body}"
         );
-        let (code, body) = http(&addrs[0], "/health").await;
-        assert!(
-            code == 503 && body.starts_with(r#"{"health":"false","reason":"no majority"#),
-            "{body}"
-        );
+        eventually("the loss of the leader", PATIENCE, || async {
+            match http(&addrs[0], "/health").await {
+                (503, body) if body.starts_with(r#"{"health":"false","reason":"n1: no leader"#) => Ok(()),
+                (503, body) => Err(body),
+                other => panic!("{other:?}"),
+            }
+        })
+        .await;
+        let (_, metrics) = http(&addrs[0], "/metrics").await;
+        assert!(metrics.contains("\netcd_server_has_leader 0\n"), "{metrics}");
         for (path, code) in [
             ("/health?serializable=true", 200),
             ("/health?exclude=NOSPACE&serializable=true", 200),
