@@ -95,6 +95,8 @@ struct State {
     /// Pending jump of the clock.
     jump: Duration,
     interruptions: u64,
+    /// Time since the start of the node, on its own clock.
+    uptime: Duration,
 }
 
 /// How a process exited.
@@ -148,6 +150,7 @@ impl Host {
                 ended: None,
                 jump: Duration::ZERO,
                 interruptions: 0,
+                uptime: Duration::ZERO,
             }),
             stop: Notify::new(),
         })
@@ -317,6 +320,11 @@ impl Host {
         self.state().interruptions
     }
 
+    /// Returns the time since the start of the node on its own clock, which may be faster than that of the simulation.
+    pub fn uptime(&self) -> Duration {
+        self.state().uptime
+    }
+
     /// Flips one bit of a cold file: any file except the active log segment. Returns a description, or `None` if there is no
     /// cold file.
     pub fn rot(&self) -> Option<String> {
@@ -400,7 +408,9 @@ impl Host {
 
 /// Advances the clock of the machine, which all timers and instants of the node use.
 async fn run_clock(host: Arc<Host>, fast_per_mille: u32) {
+    let started = tokio::time::Instant::now();
     loop {
+        host.state().uptime = started.elapsed();
         tokio::time::sleep(CLOCK_STEP).await;
         let jump = std::mem::take(&mut host.state().jump);
         host.state().interruptions += u64::from(!jump.is_zero());

@@ -17,7 +17,7 @@ use nezha_api::v1::{Consistency, DeleteRequest, GetRequest};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 use tonic::transport::Channel;
 
@@ -27,8 +27,8 @@ use crate::net::channel_to_machine;
 
 /// No workload writes this key, so its deletes change nothing that the checkers would have to know.
 const KEY: &str = "absent";
-/// A member waits for a revision for 1 s on its own clock, which is up to twice as fast as that of the client.
-const WAIT_MIN: Duration = Duration::from_millis(500);
+/// A member waits for a revision for 1 s on its own clock, which the client reads with a small delay.
+const WAIT_MIN: Duration = Duration::from_millis(900);
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two pairs of calls, in milliseconds.
 const PAUSE_MS: Range<u64> = 50..350;
@@ -127,12 +127,12 @@ pub async fn check(host: Arc<Host>, seed: u64, signals: Arc<Signals>) -> Result<
     while !signals.stop.load(Ordering::Relaxed) {
         sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
         let [first, second] = [(); 2].map(|()| *CALLS.choose(&mut rng).expect("the list is not empty"));
-        let (began, interruptions) = (Instant::now(), host.interruptions());
+        let (began, interruptions) = (host.uptime(), host.interruptions());
         let pair = async { Some((client.revision(first).await?, client.revision(second).await?)) };
         let Ok(Some((before, after))) = timeout(TIMEOUT, pair).await else {
             continue;
         };
-        if began.elapsed() >= WAIT_MIN || host.interruptions() != interruptions {
+        if host.uptime().saturating_sub(began) >= WAIT_MIN || host.interruptions() != interruptions {
             continue;
         }
         signals.compared_revisions.fetch_add(1, Ordering::Relaxed);
