@@ -193,14 +193,16 @@ mod tests {
                 .adjust(&mut options);
             options
         };
-        assert_eq!(adjusted(Storage::Nezha, Options::default()), Options::default());
+        let mut without_history = Options::default();
+        without_history.history.history = Some(HistoryMode::Off);
+        assert_eq!(adjusted(Storage::Nezha, Options::default()), without_history);
         assert_eq!(
             adjusted(Storage::NezhaNogc, Options::default()).gc,
             Some(GcMode::Manual)
         );
         let stated = Options {
             space_floor_bytes: Some(1 << 30),
-            ..Options::default()
+            ..without_history
         };
         assert_eq!(adjusted(Storage::Pasv, stated.clone()), stated);
     }
