@@ -71,7 +71,7 @@ install_packages() { # [name]
 install_build() {
     need gcc has cc
     need g++ has c++
-    # scripts/cxx.sh uses clang++, which compiles RocksDB in half of g++'s time.
+    # .cargo/cxx.sh uses clang++, which compiles RocksDB in half of g++'s time.
     need clang has clang++
     # bindgen (librocksdb-sys) needs libclang at build time.
     need libclang-dev in_system_or_cache "usr/lib/llvm-*/lib/libclang.so"
@@ -86,7 +86,7 @@ install_build() {
 
 in_system_or_cache() { exists "/$1" || exists "$cache/debian/build/$1"; }
 
-# scripts/cxx.sh caches the objects of RocksDB with ccache, and scripts/rustc.sh caches compiled dependencies with sccache.
+# .cargo/cxx.sh caches the objects of RocksDB with ccache, and .cargo/rustc.sh caches compiled dependencies with sccache.
 # Debian's sccache is too old for the current rustc, so it comes from PyPI.
 install_cache() (
     need ccache has ccache
