@@ -21,13 +21,13 @@ SCALE_OPTIONS ?=
 # Image that `make up` builds and deploy/compose.yaml runs.
 export NEZHA_IMAGE ?= nezha:dev
 
-# Sections that `make test` runs, separated by commas. scripts/test.py --help lists them.
+# Sections that `make test` runs, separated by commas. tests/run.py --help lists them.
 ONLY ?=
 # With STRICT=1, a test that this machine cannot run is a failure.
 STRICT ?=
-TEST := scripts/test.py $(if $(ONLY),--only "$(ONLY)") $(if $(STRICT),--strict)
+TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(STRICT),--strict)
 
-# The programs that scripts/deps.sh has installed for a user without root.
+# The programs that deploy/setup/deps.sh has installed for a user without root.
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
 .PHONY: help run up down test test-all verify fix build tools jepsen jepsen-bugs sim sim-bugs bench paper scale report \
@@ -51,7 +51,7 @@ help:
 	@echo "make report       create the reports again from the existing results of make bench and make paper"
 
 run: deps-build build
-	scripts/run-local.sh "$(DATA_DIR)" "$(CLIENT_PORT)" "$(PEER_PORT)"
+	deploy/run-local.sh "$(DATA_DIR)" "$(CLIENT_PORT)" "$(PEER_PORT)"
 
 up:
 	deploy/up.sh
@@ -66,7 +66,7 @@ test-all: deps-test
 	$(TEST) --all
 
 verify: deps-build
-	scripts/test.py --only verify
+	tests/run.py --only verify
 
 fix: deps-build
 	cargo fmt --all
@@ -83,7 +83,7 @@ tools:
 # Repeats runs of five minutes until HOURS have passed or a run fails. Each run has a folder with a report in target/jepsen.
 HOURS ?= 1
 jepsen: deps-build deps-test build tools
-	scripts/jepsen.sh "$(HOURS)"
+	jepsen/repeat.sh "$(HOURS)"
 
 jepsen-bugs: deps-build deps-test tools
 	target/debug/nezha-jepsen bugs --dir target/jepsen-bugs
@@ -95,7 +95,7 @@ sim: deps-build
 
 sim-bugs: deps-build
 	cargo build --profile planted $(CARGO_SELECT) --bin nezha-sim
-	scripts/sim-bugs.sh
+	jepsen/sim/bugs.sh
 
 # Continues an interrupted run. To start again, remove target/bench/bench.jsonl or paper.jsonl.
 bench paper: deps-build deps-bench
@@ -105,18 +105,18 @@ bench paper: deps-build deps-bench
 
 # Continues an interrupted run. To start again, remove target/bench/scale.jsonl.
 scale: deps-build deps-bench build
-	scripts/python.sh benches/scale.py $(SCALE_OPTIONS)
+	deploy/setup/python.sh benches/scale.py $(SCALE_OPTIONS)
 
 report: deps-bench
 	for results in bench paper; do \
-	    if [ -e "$(BENCH_DIR)/$$results.jsonl" ]; then scripts/python.sh benches/report.py "$(BENCH_DIR)/$$results.jsonl"; fi; \
+	    if [ -e "$(BENCH_DIR)/$$results.jsonl" ]; then deploy/setup/python.sh benches/report.py "$(BENCH_DIR)/$$results.jsonl"; fi; \
 	done
 
 deps-build:
-	scripts/deps.sh build cache
+	deploy/setup/deps.sh build cache
 
 deps-test:
-	scripts/deps.sh build cache test
+	deploy/setup/deps.sh build cache test
 
 deps-bench:
-	scripts/deps.sh build cache bench
+	deploy/setup/deps.sh build cache bench

@@ -332,7 +332,7 @@ class Tables(unittest.TestCase):
         self.assertRegex(puts["etcd"][0], r"^\d+\.\d\d \(\d+\.\d\d-\d+\.\d\d\)$")
 
 
-@unittest.skipUnless(report, "matplotlib or Jinja2 is missing: run scripts/deps.sh bench")
+@unittest.skipUnless(report, "matplotlib or Jinja2 is missing: run deploy/setup/deps.sh bench")
 class Page(unittest.TestCase):
     def test_the_page_and_its_plots_come_from_a_recorded_file(self):
         with tempfile.TemporaryDirectory() as folder:

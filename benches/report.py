@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Creates a report of the results of paper.py: one HTML file without external resources, and its plots as SVG and PNG.
 
-Needs matplotlib and Jinja2. scripts/python.sh finds a Python that has them.
+Needs matplotlib and Jinja2. deploy/setup/python.sh finds a Python that has them.
 """
 
 import argparse

@@ -4,7 +4,7 @@
 The script loads the keys by puts, so that log, index and gc are in the same state as on a node in production. One store grows from
 each number of keys to the next. For each number, the script appends a JSON line to --output. To continue an interrupted run,
 start it again with the same options: it loads the keys again, but measures only the missing numbers. To start from the beginning,
-remove the file. Needs matplotlib and Jinja2, which scripts/python.sh finds.
+remove the file. Needs matplotlib and Jinja2, which deploy/setup/python.sh finds.
 """
 
 import argparse

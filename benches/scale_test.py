@@ -37,7 +37,7 @@ def measured(cpu_us):
     }
 
 
-@unittest.skipUnless(scale, "matplotlib or Jinja2 is missing: run scripts/deps.sh bench")
+@unittest.skipUnless(scale, "matplotlib or Jinja2 is missing: run deploy/setup/deps.sh bench")
 class ScaleTest(unittest.TestCase):
     def run_in(self, folder, *more):
         """Runs the script without a node. Returns the measured pairs of (keys before, keys), and the output."""

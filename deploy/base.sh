@@ -19,7 +19,7 @@ if ! docker image inspect "$base" >/dev/null 2>&1; then
     root=$(mktemp -d)
     trap 'rm -rf "$root"' EXIT
     echo "creating $base from Debian packages (takes about a minute)" >&2
-    mirror=$("$(dirname "$0")/../scripts/debian.sh" mirror)
+    mirror=$("$(dirname "$0")/setup/debian.sh" mirror)
     # debootstrap does not read the settings of apt.
     eval "$(apt-config shell http_proxy Acquire::http::Proxy https_proxy Acquire::https::Proxy)"
     export http_proxy https_proxy

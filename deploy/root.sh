@@ -12,9 +12,9 @@ root=${1:?directory for the root file system is missing} volume=${2:?directory f
 if [ "$#" -gt 2 ]; then
     binaries=$3
 elif command -v cargo >/dev/null; then
-    scripts/deps.sh build
-    cargo build --release --workspace --locked --bin kvd --bin kvctl
-    binaries=target/release
+    deploy/setup/deps.sh build
+    cargo build --profile dist --workspace --locked --bin kvd --bin kvctl
+    binaries=target/dist
 else
     binaries=target/image
 fi

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Creates the report of a run of nezha-jepsen, or a summary of the runs in a folder, as index.html in the given folder.
 
-A folder with a verdict.json is a run. Needs matplotlib and Jinja2. scripts/python.sh finds a Python that has them.
+A folder with a verdict.json is a run. Needs matplotlib and Jinja2. deploy/setup/python.sh finds a Python that has them.
 """
 
 import argparse

@@ -106,7 +106,7 @@ pub(super) fn lowest_limit(current: u64, space: &Space) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use nezha_values::gc_plan::{Limits, SpaceState, Usage, pressure};
+    use nezha_gc::plan::{Limits, SpaceState, Usage, pressure};
 
     use super::*;
     use crate::config::{HistoryMode, Retention};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nezha_tls::{AcceptorOptions, AllowedNames};
+use nezha_transport::{AcceptorOptions, AllowedNames};
 
 use super::ConfigError;
 

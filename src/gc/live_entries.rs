@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
-use nezha_values::gc_plan::{KeyRange, LEVEL_HISTORY};
+use nezha_gc::plan::{KeyRange, LEVEL_HISTORY};
 use nezha_vlog::SegmentId;
 
 use super::key_batch::KeyBatch;

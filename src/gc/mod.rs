@@ -1,7 +1,7 @@
 //! Garbage collection of one node, and the write stalls that keep its files below their space limit.
 //!
 //! [`GcWorker`] plans and runs one job at a time. A job copies the live records of some segments into value segments, so
-//! that the old files can be deleted. Gc works on the files of this node only, and the planner is in the crate `nezha_values`.
+//! that the old files can be deleted. Gc works on the files of this node only, and the planner is in the crate `nezha_gc`.
 
 mod blocking_rate_limiter;
 mod catch_up_controller;

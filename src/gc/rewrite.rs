@@ -11,8 +11,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_values::SegmentWriter;
-use nezha_values::gc_plan::{GcJob, LEVEL_HISTORY};
+use nezha_gc::SegmentWriter;
+use nezha_gc::plan::{GcJob, LEVEL_HISTORY};
 use nezha_vlog::SegmentId;
 
 use super::live_entries::{SearchEvent, find_in_bucket, find_live};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use nezha_values::gc_plan::{Pressure, SpaceState, pressure};
+use nezha_gc::plan::{Pressure, SpaceState, pressure};
 use nezha_vlog::{Log, SegmentId};
 use tokio::time::Instant;
 
@@ -229,7 +229,7 @@ fn needed_rate(write_rate: u64, pressure: Option<Pressure>) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use nezha_values::gc_plan::{Limits, Usage};
+    use nezha_gc::plan::{Limits, Usage};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use nezha_api::v1::HistoryStatus;
-use nezha_values::gc_plan::{Debt, SegmentStat, debt};
+use nezha_gc::plan::{Debt, SegmentStat, debt};
 
 use super::worker::{GcWorker, Progress};
 use super::write_stall::{Space, WriteStalls};

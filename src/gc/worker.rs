@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use nezha_values::gc_plan::{GcJob, Limits, plan};
+use nezha_gc::plan::{GcJob, Limits, plan};
 use nezha_vlog::SegmentId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};

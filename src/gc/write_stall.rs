@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use nezha_values::gc_plan::{Pressure, SpaceState};
+use nezha_gc::plan::{Pressure, SpaceState};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -296,7 +296,7 @@ impl WriteController {
 
 #[cfg(test)]
 mod tests {
-    use nezha_values::gc_plan::{Limits, Usage, pressure};
+    use nezha_gc::plan::{Limits, Usage, pressure};
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
 use nezha_api::client::Dialer;
-use nezha_tls::ConnectorOptions;
+use nezha_transport::ConnectorOptions;
 use serde_json::Value;
 use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, header};

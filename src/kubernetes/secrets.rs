@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
 use nezha_api::{errln, outln};
-use nezha_tls::Authority;
+use nezha_transport::Authority;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 

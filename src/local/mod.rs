@@ -13,7 +13,7 @@ use nezha_api::client::Dialer;
 use nezha_api::v1::GetRequest;
 use nezha_api::v1::kv_service_client::KvServiceClient;
 use nezha_api::{errln, outln};
-use nezha_tls::ClusterCertificates;
+use nezha_transport::ClusterCertificates;
 use nezha_vlog::fs::{OsFs, create_dir_durable};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;

@@ -63,7 +63,7 @@ pub enum NodeError {
     },
     /// A certificate file is missing or invalid.
     #[error(transparent)]
-    Tls(#[from] nezha_tls::TlsError),
+    Tls(#[from] nezha_transport::TlsError),
     /// `--cluster-size-from` names a StatefulSet, but this process is not in a pod.
     #[error("--cluster-size-from: {0}")]
     Kubernetes(#[from] KubernetesError),
@@ -129,7 +129,7 @@ impl NodeError {
             // An I/O error does not mean that the data is corrupt.
             Self::Store(
                 StoreError::Log(nezha_vlog::Error::Io { .. })
-                | StoreError::Values(nezha_values::Error::Io { .. }),
+                | StoreError::Values(nezha_gc::Error::Io { .. }),
             ) => OTHER,
             Self::Store(
                 StoreError::Inconsistent { .. }
@@ -177,7 +177,7 @@ pub fn offline_exit_code(error: &OfflineError) -> i32 {
         OfflineError::NoNode { .. } => WRONG_DIRECTORY,
         OfflineError::Output(_)
         | OfflineError::Log(nezha_vlog::Error::Io { .. })
-        | OfflineError::Values(nezha_values::Error::Io { .. }) => OTHER,
+        | OfflineError::Values(nezha_gc::Error::Io { .. }) => OTHER,
         OfflineError::Store(_) | OfflineError::Log(_) | OfflineError::Values(_) | OfflineError::Index(_) => {
             DATA_REFUSED
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_api::client::Dialer;
-use nezha_values::gc_plan::Limits;
+use nezha_gc::plan::Limits;
 use nezha_vlog::fs::{DiskSpace, Fs};
 
 use super::NodeParts;

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use nezha_tls::TlsAcceptor;
+use nezha_transport::TlsAcceptor;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 

@@ -1,7 +1,7 @@
 //! TLS of the ports of a node, and of its connections to other members.
 
 use nezha_api::client::Dialer;
-use nezha_tls::{
+use nezha_transport::{
     AcceptorOptions, AllowedNames, ConnectorOptions, TlsAcceptor, TlsConnector, TlsError, self_signed,
 };
 

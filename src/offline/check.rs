@@ -147,8 +147,8 @@ fn check_log(
 
 fn check_values(stopped: &StoppedNode, report: &mut CheckReport) {
     let dir = stopped.values.dir().to_path_buf();
-    let problem = |report: &mut CheckReport, error: &nezha_values::Error| match error {
-        nezha_values::Error::Corruption { path, offset, reason } => report.problem(path, *offset, reason),
+    let problem = |report: &mut CheckReport, error: &nezha_gc::Error| match error {
+        nezha_gc::Error::Corruption { path, offset, reason } => report.problem(path, *offset, reason),
         other => report.problem(&dir, 0, other),
     };
     for error in &stopped.unreadable {

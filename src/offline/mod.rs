@@ -15,7 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nezha_values::ValueSegments;
+use nezha_gc::ValueSegments;
 
 use crate::data_dir::{DataDir, DataDirError, Identity};
 use crate::storage::StoreError;
@@ -49,7 +49,7 @@ pub enum OfflineError {
     Log(#[from] nezha_vlog::Error),
     /// The value segments cannot be listed.
     #[error(transparent)]
-    Values(#[from] nezha_values::Error),
+    Values(#[from] nezha_gc::Error),
     /// The index cannot be opened.
     #[error(transparent)]
     Index(#[from] IndexError),
@@ -66,7 +66,7 @@ struct StoppedNode {
     index: Box<dyn Index>,
     values: ValueSegments,
     /// Value segments that could not be opened.
-    unreadable: Vec<nezha_values::Error>,
+    unreadable: Vec<nezha_gc::Error>,
 }
 
 impl StoppedNode {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use nezha_values::ValueSegments;
+use nezha_gc::ValueSegments;
 use nezha_vlog::fs::{File, Fs};
 use nezha_vlog::{SegmentId, ValueRef, decode_record, format, record_len};
 
@@ -30,7 +30,7 @@ impl Records<'_> {
         if !at.segment.is_log() {
             return match self.values.read_value(at, key, log_index) {
                 Ok(_) => Ok(()),
-                Err(nezha_values::Error::Corruption { path, offset, reason }) => Err(Problem {
+                Err(nezha_gc::Error::Corruption { path, offset, reason }) => Err(Problem {
                     file: path,
                     offset,
                     reason: about(key, reason),

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
 use nezha_api::client::Dialer;
-use nezha_tls::set_socket_options;
+use nezha_transport::set_socket_options;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, lookup_host};
 

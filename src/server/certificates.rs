@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nezha_tls::TlsAcceptor;
+use nezha_transport::TlsAcceptor;
 use tokio::time::{Instant, sleep};
 
 use crate::metrics::CERTIFICATE_EXPIRY;

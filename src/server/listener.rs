@@ -9,7 +9,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
-use nezha_tls::{Interceptor, PONG_TIMEOUT, ProgressTimeout, TlsAcceptor};
+use nezha_transport::{Interceptor, PONG_TIMEOUT, ProgressTimeout, TlsAcceptor};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tonic::body::Body;
 use tonic::codegen::Service;

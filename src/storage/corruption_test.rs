@@ -2,7 +2,7 @@
 //! jobs rewrite only the other segments, and the corrupt one is deleted when it has no live records.
 //! Method: the node without Raft of `store_test`, with flipped bits in sealed log segments and in value segments.
 
-use nezha_values::gc_plan::{GcJob, GcReason, LEVEL_LOG, SegmentStat};
+use nezha_gc::plan::{GcJob, GcReason, LEVEL_LOG, SegmentStat};
 use nezha_vlog::SegmentId;
 use nezha_vlog::fs::CrashFs;
 use std::ops::ControlFlow;
@@ -206,7 +206,7 @@ fn corrupt_table_does_not_prevent_planning() {
     let super_version = node.store.super_version();
     let segment = super_version.values().segments()[0].clone();
     let summary = segment.summary();
-    let table = nezha_values::format::HEADER_BYTES as u64 + summary.record_bytes + 6;
+    let table = nezha_gc::format::HEADER_BYTES as u64 + summary.record_bytes + 6;
     assert!(fs.flip_bit(segment.path(), table, 1));
     let result = segment.key_range();
     assert!(result.is_err(), "the flipped bit is not in the table: {result:?}");

@@ -47,7 +47,7 @@ pub enum StoreError {
     Log(nezha_vlog::Error),
     /// Error of a value segment.
     #[error(transparent)]
-    Values(nezha_values::Error),
+    Values(nezha_gc::Error),
     /// Error of the index.
     #[error(transparent)]
     Index(IndexError),
@@ -99,14 +99,14 @@ impl StoreError {
     }
 
     /// Converts an error of the value segments in `values_dir`.
-    pub(crate) fn values(values_dir: &Path, error: nezha_values::Error) -> StoreError {
+    pub(crate) fn values(values_dir: &Path, error: nezha_gc::Error) -> StoreError {
         match error {
-            nezha_values::Error::Corruption { path, offset, reason } => StoreError::Corruption {
+            nezha_gc::Error::Corruption { path, offset, reason } => StoreError::Corruption {
                 file: path,
                 offset,
                 reason: reason.to_string(),
             },
-            nezha_values::Error::NoSuchSegment(segment) => StoreError::Corruption {
+            nezha_gc::Error::NoSuchSegment(segment) => StoreError::Corruption {
                 file: values_dir.to_path_buf(),
                 offset: 0,
                 reason: format!("{segment} is missing"),

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use nezha_values::gc_plan::{GcJob, GcReason};
+use nezha_gc::plan::{GcJob, GcReason};
 use nezha_vlog::fs::{CrashFs, FsOperation, InjectedError};
 use nezha_vlog::{Command, Entry, Payload, SegmentId};
 use rand::rngs::StdRng;

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use nezha_values::gc_plan::{GcJob, GcReason};
+use nezha_gc::plan::{GcJob, GcReason};
 use nezha_vlog::fs::CrashFs;
 use rand::SeedableRng;
 use rand::rngs::StdRng;

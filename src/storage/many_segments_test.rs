@@ -4,7 +4,7 @@
 
 use std::ops::ControlFlow;
 
-use nezha_values::gc_plan::{GcReason, Limits, plan};
+use nezha_gc::plan::{GcReason, Limits, plan};
 use nezha_vlog::fs::CrashFs;
 use nezha_vlog::{Command, Entry, Payload};
 

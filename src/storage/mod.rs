@@ -48,7 +48,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use nezha_values::ValueSegments;
+use nezha_gc::ValueSegments;
 use nezha_vlog::fs::DiskSpace;
 use nezha_vlog::{Log, LogId, RecoveryReport, SegmentId, Writer};
 use parking_lot::Mutex;

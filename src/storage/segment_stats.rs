@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use nezha_values::gc_plan::{KeyRange, LEVEL_HISTORY, LEVEL_LOG, Limits, SegmentStat, Usage};
+use nezha_gc::plan::{KeyRange, LEVEL_HISTORY, LEVEL_LOG, Limits, SegmentStat, Usage};
 use nezha_vlog::SegmentId;
 
 use super::Store;

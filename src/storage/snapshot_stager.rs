@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use nezha_values::SegmentWriter;
-use nezha_values::gc_plan::{LEVEL_BOTTOM, LEVEL_HISTORY};
+use nezha_gc::SegmentWriter;
+use nezha_gc::plan::{LEVEL_BOTTOM, LEVEL_HISTORY};
 use nezha_vlog::{Log, LogId, SegmentId, decode_record};
 use parking_lot::Mutex;
 
@@ -343,7 +343,7 @@ impl SnapshotStager {
         self.data.values_dir(self.dir_guard.number)
     }
 
-    fn values_error(&self, error: nezha_values::Error) -> StoreError {
+    fn values_error(&self, error: nezha_gc::Error) -> StoreError {
         StoreError::values(&self.values_dir(), error)
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use nezha_values::gc_plan::KeyRange;
-use nezha_values::{ValueSegment, ValueSegments};
+use nezha_gc::plan::KeyRange;
+use nezha_gc::{ValueSegment, ValueSegments};
 use nezha_vlog::{Log, SegmentBytes, SegmentId, encode_record};
 
 use super::error::StoreError;
@@ -169,7 +169,7 @@ impl SuperVersion {
         read.map_err(|e| StoreError::log(&self.log_dir, e))
     }
 
-    fn values_result<T>(&self, read: Result<T, nezha_values::Error>) -> Result<T, StoreError> {
+    fn values_result<T>(&self, read: Result<T, nezha_gc::Error>) -> Result<T, StoreError> {
         read.map_err(|e| StoreError::values(self.values.dir(), e))
     }
 

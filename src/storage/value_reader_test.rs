@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use nezha_values::gc_plan::{GcJob, GcReason};
+use nezha_gc::plan::{GcJob, GcReason};
 use nezha_vlog::fs::{CrashFs, DiskSpace, File, Fs};
 use nezha_vlog::{Command, Payload};
 use rand::rngs::StdRng;

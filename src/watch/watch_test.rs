@@ -14,7 +14,7 @@ use nezha_api::etcd::request_op::Request as Operation;
 use nezha_api::etcd::{DeleteRangeRequest, Event, KeyValue, PutRequest, RequestOp, TxnRequest};
 use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
-use nezha_values::gc_plan::{Limits, plan};
+use nezha_gc::plan::{Limits, plan};
 use nezha_vlog::fs::CrashFs;
 use nezha_vlog::{Command, Entry, LogId, Payload, Vote, Writer};
 use rand::rngs::StdRng;

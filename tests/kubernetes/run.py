@@ -105,7 +105,7 @@ def choose(options):
 def main():
     options = parse()
     install_kubernetes()
-    isolate = ROOT / "scripts/isolate.sh"
+    isolate = ROOT / "tests/isolate.sh"
     # The checks also work without namespaces, on free ports.
     if os.getppid() != 1 and subprocess.run([isolate, "true"], capture_output=True).returncode == 0:
         os.execv(isolate, [isolate, sys.executable, *sys.argv])

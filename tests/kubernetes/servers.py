@@ -25,7 +25,7 @@ SERVICE_NETWORK = "10.96.0.0/16"
 
 def install_kubernetes():
     """Installs Kubernetes if it is missing. Exits after the script's error message if that fails."""
-    if code := subprocess.run([ROOT / "scripts/deps.sh", "kubernetes"]).returncode:
+    if code := subprocess.run([ROOT / "deploy/setup/deps.sh", "kubernetes"]).returncode:
         raise SystemExit(code)
 
 

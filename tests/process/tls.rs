@@ -12,7 +12,7 @@ use nezha_api::peer::peer_service_client::PeerServiceClient;
 use nezha_api::peer::{IdentifyRequest, VoteRequest};
 use nezha_api::v1::Consistency;
 use nezha_jepsen::cluster::tls;
-use nezha_tls::{Authority, ClusterCertificates, IssuedCertificate};
+use nezha_transport::{Authority, ClusterCertificates, IssuedCertificate};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};

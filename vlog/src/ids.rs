@@ -57,7 +57,7 @@ impl fmt::Display for Vote {
     }
 }
 
-/// Id of a log segment or of a value segment (crate nezha-values). Never reused.
+/// Id of a log segment or of a value segment (crate nezha-gc). Never reused.
 ///
 /// The high bit is set for value segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

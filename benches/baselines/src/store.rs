@@ -10,7 +10,7 @@ use nezha::NodeParts;
 use nezha::internals::{
     ApplyContext, DataDir, ScanItem, ScanRange, Store, StoreError, StoreOptions, ValueReader, rewrite,
 };
-use nezha_values::gc_plan::{Limits, plan};
+use nezha_gc::plan::{Limits, plan};
 use nezha_vlog::{Command, Entry, LogId, Payload, Writer};
 use std::ops::{Bound, ControlFlow};
 

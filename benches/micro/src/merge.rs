@@ -7,10 +7,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, SamplingMode};
-use nezha_values::SegmentWriter;
-use nezha_values::gc_plan::{
-    KeyRange, LEVEL_BOTTOM, LEVEL_LOG, LEVEL_RUNS, Limits, SegmentStat, Usage, plan,
-};
+use nezha_gc::SegmentWriter;
+use nezha_gc::plan::{KeyRange, LEVEL_BOTTOM, LEVEL_LOG, LEVEL_RUNS, Limits, SegmentStat, Usage, plan};
 use nezha_vlog::{Command, Log, Options, Payload, SegmentId, ValueRef};
 
 use crate::group::{of_bytes, of_elements};

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use anyhow::{Context, Result};
 use nezha_api::client::Dialer;
-use nezha_tls::ClusterCertificates;
+use nezha_transport::ClusterCertificates;
 
 static CERTIFICATES: OnceLock<ClusterCertificates> = OnceLock::new();
 

@@ -175,7 +175,7 @@ fn schedule(run: &Run<'_>) -> String {
 /// Errors: one line with the reason, and the command that makes the page later.
 pub fn make_page(dir: &Path) -> anyhow::Result<()> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let mut command = Command::new(repository.join("scripts/python.sh"));
+    let mut command = Command::new(repository.join("deploy/setup/python.sh"));
     command.arg(repository.join("html_reports/faults.py")).arg(dir);
     let reason = match command.output() {
         Ok(output) if output.status.success() => return Ok(()),
@@ -187,7 +187,7 @@ pub fn make_page(dir: &Path) -> anyhow::Result<()> {
         Err(error) => error.to_string(),
     };
     anyhow::bail!(
-        "{reason}; to make it, run in the repository: scripts/deps.sh test && scripts/python.sh html_reports/faults.py {}",
+        "{reason}; to make it, run in the repository: deploy/setup/deps.sh test && deploy/setup/python.sh html_reports/faults.py {}",
         dir.display()
     )
 }

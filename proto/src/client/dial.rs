@@ -10,7 +10,7 @@ use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
-use nezha_tls::{
+use nezha_transport::{
     ConnectorOptions, Http2Stream, PONG_TIMEOUT, ProgressTimeout, TlsConnector, TlsError, set_socket_options,
 };
 use tonic::codegen::Service;

@@ -18,7 +18,7 @@ pub enum ClientError {
     },
     /// A certificate file is missing or invalid.
     #[error(transparent)]
-    Tls(#[from] nezha_tls::TlsError),
+    Tls(#[from] nezha_transport::TlsError),
     /// The server rejected the request, which had no effect.
     #[error("{endpoint}: {}", error.message)]
     Refused {

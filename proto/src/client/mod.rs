@@ -39,7 +39,7 @@ pub use endpoint::strip_scheme;
 pub use error::{ClientError, EndpointFailure, FailureKind, ScanPosition};
 pub use kv::{Condition, DeleteResult, GetResult, PutResult, VersionedValue};
 pub use member_channel::{CLUSTER_ID_HEADER, FROM_HEADER, MemberChannel, TO_HEADER, header_number};
-pub use nezha_tls::{ConnectorOptions, TlsConnector, TlsError};
+pub use nezha_transport::{ConnectorOptions, TlsConnector, TlsError};
 pub use options::ClientOptions;
 pub use scan::Scan;
 pub use txn::prefix_range;

@@ -20,7 +20,7 @@ use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::pipeline_response::Result as Outcome;
 use nezha_api::v1::pipeline_service_server::PipelineService;
 use nezha_api::v1::{PipelineRequest, ResponseHeader};
-use nezha_tls::PROGRESS_TIMEOUT;
+use nezha_transport::PROGRESS_TIMEOUT;
 use nezha_vlog::Command;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::MissedTickBehavior;

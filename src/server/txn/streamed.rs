@@ -14,7 +14,7 @@ use bytes::Bytes;
 use nezha_api::codec::field_len;
 use nezha_api::errors::{self, Reason};
 use nezha_api::etcd::{RangeResponse, ResponseHeader, TxnRequest, TxnResponse};
-use nezha_tls::PROGRESS_TIMEOUT;
+use nezha_transport::PROGRESS_TIMEOUT;
 use prost::Message;
 use prost::encoding::{self, WireType};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};

@@ -12,7 +12,7 @@ use nezha_api::etcd::request_op::Request as Op;
 use nezha_api::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
-use nezha_values::gc_plan::{Limits, plan};
+use nezha_gc::plan::{Limits, plan};
 use nezha_vlog::fs::CrashFs;
 use nezha_vlog::{Command, Payload};
 use rand::rngs::StdRng;

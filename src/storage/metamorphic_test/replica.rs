@@ -4,7 +4,7 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_values::gc_plan::{GcJob, GcReason, Limits, plan};
+use nezha_gc::plan::{GcJob, GcReason, Limits, plan};
 use nezha_vlog::fs::CrashFs;
 use nezha_vlog::{LogId, Writer};
 use rand::rngs::StdRng;

@@ -11,7 +11,7 @@ mod recorder;
 
 use std::ops::ControlFlow;
 
-use nezha_values::gc_plan::GcJob;
+use nezha_gc::plan::GcJob;
 use nezha_vlog::encode_record;
 use rand::SeedableRng;
 use rand::rngs::StdRng;

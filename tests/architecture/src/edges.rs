@@ -4,20 +4,20 @@ use crate::graph::{Graph, metadata};
 
 /// Allowed dependencies of each workspace crate. Any other dependency is a violation, and so is a crate without a row.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    ("nezha", &["nezha-values", "nezha-vlog", "nezha-api", "nezha-tls"]),
-    ("nezha-values", &["nezha-vlog"]),
+    (
+        "nezha",
+        &["nezha-gc", "nezha-vlog", "nezha-api", "nezha-transport"],
+    ),
+    ("nezha-gc", &["nezha-vlog"]),
     ("nezha-vlog", &[]),
-    ("nezha-api", &["nezha-tls"]),
-    ("nezha-tls", &[]),
+    ("nezha-api", &["nezha-transport"]),
+    ("nezha-transport", &[]),
     ("nezha-ycsb", &["nezha-api"]),
     ("kvctl", &["nezha-api", "nezha-ycsb"]),
-    ("nezha-baselines", &["nezha", "nezha-values", "nezha-vlog"]),
-    (
-        "nezha-micro",
-        &["nezha", "nezha-values", "nezha-vlog", "nezha-api"],
-    ),
+    ("nezha-baselines", &["nezha", "nezha-gc", "nezha-vlog"]),
+    ("nezha-micro", &["nezha", "nezha-gc", "nezha-vlog", "nezha-api"]),
     ("nezha-checker", &[]),
-    ("nezha-jepsen", &["nezha-api", "nezha-checker", "nezha-tls"]),
+    ("nezha-jepsen", &["nezha-api", "nezha-checker", "nezha-transport"]),
     (
         "nezha-sim",
         &[
@@ -37,9 +37,12 @@ const ALLOWED_DEV_DEPENDENCIES: &[(&str, &str)] = &[("nezha", "nezha-jepsen")];
 /// Crates that a workspace crate must not depend on, directly or indirectly.
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("nezha-vlog", STORAGE_CORE),
-    ("nezha-values", STORAGE_CORE),
+    ("nezha-gc", STORAGE_CORE),
     ("nezha-api", &["openraft", "rocksdb", "librocksdb-sys"]),
-    ("nezha-tls", &["openraft", "rocksdb", "librocksdb-sys", "tonic"]),
+    (
+        "nezha-transport",
+        &["openraft", "rocksdb", "librocksdb-sys", "tonic"],
+    ),
     ("nezha-ycsb", &["openraft", "rocksdb", "librocksdb-sys"]),
     ("kvctl", &["openraft", "rocksdb", "librocksdb-sys"]),
     (
@@ -106,8 +109,8 @@ fn a_planted_wrong_edge_is_refused() {
     let planted = [
         (
             "nezha-vlog",
-            "nezha-values",
-            "nezha-vlog -> nezha-values is not an allowed dependency",
+            "nezha-gc",
+            "nezha-vlog -> nezha-gc is not an allowed dependency",
         ),
         (
             "nezha-vlog",
@@ -121,8 +124,8 @@ fn a_planted_wrong_edge_is_refused() {
         ),
         (
             "kvctl",
-            "nezha-values",
-            "kvctl -> nezha-values is not an allowed dependency",
+            "nezha-gc",
+            "kvctl -> nezha-gc is not an allowed dependency",
         ),
         (
             "nezha",
@@ -151,12 +154,12 @@ fn a_planted_wrong_development_edge_is_refused() {
     let mut graph = Graph::of(&metadata());
     graph
         .dev
-        .entry("nezha-values".into())
+        .entry("nezha-gc".into())
         .or_default()
         .insert("nezha".into());
     assert_eq!(
         violations(&graph),
-        ["nezha-values -> nezha is not an allowed dependency"]
+        ["nezha-gc -> nezha is not an allowed dependency"]
     );
 }
 

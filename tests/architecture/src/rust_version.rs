@@ -11,7 +11,7 @@ fn the_minimum_version_of_rust_is_the_same_everywhere() {
     for (file, text) in [
         ("docs/quickstart.md", format!("Rust {version} or newer")),
         ("README.md", format!("Rust {version} or newer")),
-        ("scripts/deps.sh", format!("Rust {version} or newer")),
+        ("deploy/setup/deps.sh", format!("Rust {version} or newer")),
         ("deploy/Dockerfile", format!("rust:{version}-")),
     ] {
         let path = metadata.workspace_root.join(file);

@@ -98,5 +98,5 @@ def run_isolated(arguments):
     expect(os.geteuid() == 0, "a Kubernetes node needs root")
     install_kubernetes()
     with private_cgroup() as name:
-        command = [ROOT / "scripts/isolate.sh", sys.executable, sys.argv[0], *arguments]
+        command = [ROOT / "tests/isolate.sh", sys.executable, sys.argv[0], *arguments]
         return subprocess.run(command, env=os.environ | {CGROUP_VARIABLE: name}).returncode

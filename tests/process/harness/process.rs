@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use nezha_jepsen::cluster::tls;
-use nezha_tls::ClusterCertificates;
+use nezha_transport::ClusterCertificates;
 
 pub use nezha_jepsen::cluster::process::{Process, log_of, tail};
 

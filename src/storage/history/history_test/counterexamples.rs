@@ -1,6 +1,6 @@
 //! Sequences of events that break a simpler design of the history. The numbers are those of the design review.
 
-use nezha_values::gc_plan::LEVEL_HISTORY;
+use nezha_gc::plan::LEVEL_HISTORY;
 
 use super::*;
 use crate::storage::index::MapEngine;

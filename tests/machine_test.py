@@ -64,7 +64,7 @@ class MachineTest(unittest.TestCase):
 
     def test_scripts_name_no_mirror(self):
         mirror = re.compile(r"\b(debian|pypi|pythonhosted|anaconda|proxy\.golang)\.org|\bcrates\.io|--no-r[c]\b")
-        for folder in ("scripts", "deploy", "tests", "benches"):
+        for folder in ("deploy", "tests", "benches"):
             for file in [*(ROOT / folder).rglob("*.sh"), *(ROOT / folder).rglob("*.py")]:
                 self.assertIsNone(mirror.search(file.read_text()), file)
 

@@ -10,8 +10,8 @@ use super::super::{
 };
 use super::{Segment, Sim};
 
-/// Checks that a job keeps the guarantees of [`crate::gc_plan::plan`].
-pub(in crate::gc_plan) fn check_job(job: &GcJob, stats: &[SegmentStat], usage: Usage, limits: &Limits) {
+/// Checks that a job keeps the guarantees of [`crate::plan::plan`].
+pub(in crate::plan) fn check_job(job: &GcJob, stats: &[SegmentStat], usage: Usage, limits: &Limits) {
     let by_id: BTreeMap<SegmentId, &SegmentStat> = stats.iter().map(|stat| (stat.id, stat)).collect();
     let inputs: BTreeSet<SegmentId> = job.inputs.iter().copied().collect();
     assert_eq!(inputs.len(), job.inputs.len(), "an input twice: {job:?}");
@@ -105,7 +105,7 @@ impl Sim {
     }
 
     /// Checks that index, segments and totals agree.
-    pub(in crate::gc_plan) fn assert_consistent(&self) {
+    pub(in crate::plan) fn assert_consistent(&self) {
         let live: u64 = self.index.values().map(|entry| entry.bytes).sum();
         assert_eq!(live, self.live_bytes);
         for (id, segment) in &self.segments {

@@ -1,5 +1,5 @@
 //! File format of a value segment, `L<level>-<number as 16 hex digits>.val`. All integers are little-endian and have a
-//! fixed width. Reserved bytes are zero; the decoders reject other values. `values/testdata/` has an example as a golden hex
+//! fixed width. Reserved bytes are zero; the decoders reject other values. `gc/testdata/` has an example as a golden hex
 //! file.
 //!
 //! ```text
@@ -78,7 +78,7 @@ pub fn parse_file_name(name: &Path) -> Option<(u8, SegmentId)> {
 /// The header of a value segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Level of the segment: 1 to 3, see [`mod@crate::gc_plan`].
+    /// Level of the segment: 1 to 3, see [`mod@crate::plan`].
     pub level: u8,
     /// Id of the segment.
     pub id: SegmentId,
@@ -87,7 +87,7 @@ pub struct Header {
 impl Header {
     /// Whether the keys of the records ascend.
     pub(crate) fn is_sorted(self) -> bool {
-        self.level != crate::gc_plan::LEVEL_HISTORY
+        self.level != crate::plan::LEVEL_HISTORY
     }
 }
 

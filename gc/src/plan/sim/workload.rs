@@ -7,7 +7,7 @@ use super::super::Limits;
 use super::{Metrics, RECORD_BYTES, SEGMENT_BYTES, Sim};
 
 /// Distribution of keys.
-pub(in crate::gc_plan) enum Keys {
+pub(in crate::plan) enum Keys {
     Uniform(u64),
     /// Cumulative probability of each rank.
     Zipfian(Vec<f64>),
@@ -15,7 +15,7 @@ pub(in crate::gc_plan) enum Keys {
 
 impl Keys {
     /// A zipfian distribution over `keys` keys, with the constant of YCSB.
-    pub(in crate::gc_plan) fn zipfian(keys: u64) -> Keys {
+    pub(in crate::plan) fn zipfian(keys: u64) -> Keys {
         let mut total = 0.0;
         let mut shares: Vec<f64> = Vec::new();
         for rank in 1..=keys {
@@ -25,7 +25,7 @@ impl Keys {
         Keys::Zipfian(shares.into_iter().map(|share| share / total).collect())
     }
 
-    pub(in crate::gc_plan) fn draw(&self, rng: &mut StdRng) -> u64 {
+    pub(in crate::plan) fn draw(&self, rng: &mut StdRng) -> u64 {
         match self {
             Keys::Uniform(keys) => rng.random_range(0..*keys),
             Keys::Zipfian(shares) => {
@@ -39,22 +39,22 @@ impl Keys {
 }
 
 /// Maps consecutive numbers to keys all over the key space.
-pub(in crate::gc_plan) fn spread(number: u64) -> u64 {
+pub(in crate::plan) fn spread(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 24
 }
 
-pub(in crate::gc_plan) fn keys_of(segments: u64) -> u64 {
+pub(in crate::plan) fn keys_of(segments: u64) -> u64 {
     segments * SEGMENT_BYTES / RECORD_BYTES
 }
 
-pub(in crate::gc_plan) fn load(sim: &mut Sim, segments: u64) -> Metrics {
+pub(in crate::plan) fn load(sim: &mut Sim, segments: u64) -> Metrics {
     (0..keys_of(segments)).for_each(|number| sim.put(spread(number)));
     let metrics = sim.metrics.clone();
     sim.reset_metrics();
     metrics
 }
 
-pub(in crate::gc_plan) fn overwrite(sim: &mut Sim, keys: &Keys, times: u64) {
+pub(in crate::plan) fn overwrite(sim: &mut Sim, keys: &Keys, times: u64) {
     for _ in 0..times {
         let number = keys.draw(&mut sim.rng);
         sim.put(spread(number));
@@ -62,7 +62,7 @@ pub(in crate::gc_plan) fn overwrite(sim: &mut Sim, keys: &Keys, times: u64) {
 }
 
 /// Loads a data set and overwrites it five times. Returns the metrics of both phases.
-pub(in crate::gc_plan) fn overwritten(
+pub(in crate::plan) fn overwritten(
     seed: u64,
     limits: &Limits,
     segments: u64,
@@ -84,7 +84,7 @@ pub(in crate::gc_plan) fn overwritten(
     (loaded, metrics)
 }
 
-pub(in crate::gc_plan) fn seeds(count: u64) -> Vec<u64> {
+pub(in crate::plan) fn seeds(count: u64) -> Vec<u64> {
     match std::env::var("NEZHA_SEED") {
         Ok(seed) => vec![seed.parse().expect("NEZHA_SEED is a decimal number")],
         Err(_) => (0..count).collect(),
@@ -92,7 +92,7 @@ pub(in crate::gc_plan) fn seeds(count: u64) -> Vec<u64> {
 }
 
 /// Prints the seed if the test panics.
-pub(in crate::gc_plan) struct PrintSeed(pub(in crate::gc_plan) u64);
+pub(in crate::plan) struct PrintSeed(pub(in crate::plan) u64);
 
 impl Drop for PrintSeed {
     fn drop(&mut self) {

@@ -127,7 +127,7 @@ impl Sim {
     }
 
     /// Simulates a crash during the running job: some outputs exist, and some of their records are relocated.
-    pub(in crate::gc_plan) fn crash(&mut self) {
+    pub(in crate::plan) fn crash(&mut self) {
         if let Some(running) = self.running.take() {
             let relocated = self.rng.random_range(0..=1000);
             self.install(running, relocated);
@@ -160,7 +160,7 @@ impl Sim {
     }
 
     /// Runs gc without writes until there is no job left, and returns the number of jobs.
-    pub(in crate::gc_plan) fn run_gc(&mut self) -> u64 {
+    pub(in crate::plan) fn run_gc(&mut self) -> u64 {
         let jobs = |sim: &Sim| sim.metrics.jobs.values().sum::<u64>();
         let before = jobs(self);
         self.changed = true;

@@ -5,9 +5,9 @@ use bytes::Bytes;
 use super::super::{GcJob, KeyRange};
 
 /// Length of an output segment. A log segment is twice as long, as with the default options.
-pub(in crate::gc_plan) const SEGMENT_BYTES: u64 = 64 * RECORD_BYTES;
+pub(in crate::plan) const SEGMENT_BYTES: u64 = 64 * RECORD_BYTES;
 /// Average length of a record.
-pub(in crate::gc_plan) const RECORD_BYTES: u64 = 4 << 10;
+pub(in crate::plan) const RECORD_BYTES: u64 = 4 << 10;
 /// Length of the header and the footer of an output segment.
 pub(super) const OVERHEAD_BYTES: u64 = 160;
 

@@ -50,7 +50,7 @@ NAMESPACES = Need(
     ip netns exec nezha-probe-$$ nft 'add table ip probe; add chain ip probe output { type nat hook output priority 0; }
         add rule ip probe output ct mark 1 drop'""",
 )
-ISOLATION = Need("root with namespaces for processes, mounts and the network", "scripts/isolate.sh true")
+ISOLATION = Need("root with namespaces for processes, mounts and the network", "tests/isolate.sh true")
 MOUNTS = Need(
     "root with loop mounts",
     """mkdir "$tmp/disk"
@@ -81,7 +81,7 @@ RUSTFMT = Need("rustfmt (rustup component add rustfmt)", "cargo fmt --version")
 CLIPPY = Need("clippy (rustup component add clippy)", "cargo clippy --version")
 GIT = Need("git, and a clone instead of an archive", "git ls-files --error-unmatch Makefile")
 OPENSSL = Need("the package openssl", "openssl version")
-PLOTS = Need("the packages python3-jinja2 and python3-matplotlib", "scripts/python.sh -c 'import jinja2, matplotlib'")
+PLOTS = Need("the packages python3-jinja2 and python3-matplotlib", "deploy/setup/python.sh -c 'import jinja2, matplotlib'")
 PROMETHEUS = Need("the package prometheus", "prometheus --version; promtool --version")
 ETCD = Need("etcd 3.5 from a mirror that has Debian 13", in_etcd_tests("import servers; servers.find_etcd()"))
 ETCD3GW = Need("etcd3gw from PyPI", in_etcd_tests("import gateway_client; gateway_client.install()"))
@@ -98,12 +98,12 @@ KUBERNETES = Need(
 NODE = Need(
     "containerd, iptables and 12 GiB of memory",
     """containerd --version
-    scripts/isolate.sh iptables --table nat --list
+    tests/isolate.sh iptables --table nat --list
     awk 'NR == 1 { print; exit $2 < 12 * 2 ^ 20 }' /proc/meminfo""",
 )
 
 # The folders with Rust tests that have requirements, and the calls that show each requirement.
-RUST_FOLDERS = ["tests/process", "jepsen/src/cluster", "tls/src"]
+RUST_FOLDERS = ["tests/process", "jepsen/src/cluster", "proto/transport/src"]
 RUST_CALLS = {
     NAMESPACES: r"\bNetwork::new\(",
     MOUNTS: r"\b(Loop|Tiny)Disk::new\(",

@@ -2,8 +2,8 @@
 # Installs what is missing: Debian packages with apt, sccache and Patroni with pip, and Kubernetes with micromamba. Each tool
 # takes its mirror from the settings of this machine. Needs no network if nothing is missing.
 #
-# A user other than root installs packages with sudo. Without sudo, scripts/install-for-user.sh unpacks those that work in
-# any directory. The groups `cache` and `test` install as much as they can, and never fail: scripts/test.py reports the tests
+# A user other than root installs packages with sudo. Without sudo, deploy/setup/install-for-user.sh unpacks those that work in
+# any directory. The groups `cache` and `test` install as much as they can, and never fail: tests/run.py reports the tests
 # that cannot run.
 set -euo pipefail
 
@@ -11,7 +11,7 @@ USAGE="usage: deps.sh build|cache|test|postgresql|kubernetes|bench..."
 PATRONI_VERSION=4.1.5
 KUBERNETES_VERSION=1.34.3
 scripts=$(cd "$(dirname "$0")" && pwd)
-target=$scripts/../target
+target=$scripts/../../target
 cache=${XDG_CACHE_HOME:-${HOME:-}/.cache}/nezha
 PATH=$cache/debian/bin:$PATH:/usr/sbin:/sbin
 
@@ -61,7 +61,7 @@ install_packages() { # [name]
         apt_install "${packages[@]}"
     elif [ "$#" -gt 0 ]; then
         echo "installing for this user, in $cache/debian: ${all[*]}"
-        "$scripts/install-for-user.sh" "$1" "${all[@]}"
+        "$deploy/setup/install-for-user.sh" "$1" "${all[@]}"
     else
         echo "cannot install packages without root: run 'apt-get install ${packages[*]}' as root" >&2
         return 1
@@ -79,7 +79,7 @@ install_build() {
     need protobuf-compiler has protoc
     need libprotobuf-dev in_system_or_cache usr/include/google/protobuf/descriptor.proto
     install_packages build || return
-    # For scripts/test.py, and to install sccache and the Python packages of the tests.
+    # For tests/run.py, and to install sccache and the Python packages of the tests.
     need python3-pip python3 -m pip --version
     install_packages python
 }
@@ -104,8 +104,8 @@ install_cache() (
 
 # For the reports of benchmarks and fault tests.
 install_bench() {
-    need python3-jinja2 "$scripts/python.sh" -c "import jinja2"
-    need python3-matplotlib "$scripts/python.sh" -c "import matplotlib"
+    need python3-jinja2 "$deploy/setup/python.sh" -c "import jinja2"
+    need python3-matplotlib "$deploy/setup/python.sh" -c "import matplotlib"
     install_packages
 }
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use nezha_vlog::fs::{File, Fs};
 use nezha_vlog::{DecodeError, SegmentId, ValueRef, decode_record};
 
-use crate::error::Error;
-use crate::format::{self, Block, BlockIndex, Header, Trailer};
+use super::error::Error;
+use super::format::{self, Block, BlockIndex, Header, Trailer};
 
 /// Records are buffered up to this many bytes, then written together.
 const BUFFER_BYTES: usize = 1 << 20;

@@ -1,8 +1,8 @@
 #!/bin/bash
 # Prints how many seeds the simulation needs to find each planted bug, at most 500. Ends with exit code 1 if it misses a bug.
-# Default: all bugs that the simulation can find. Usage: sim-bugs.sh [BUG...]
+# Default: all bugs that the simulation can find. Usage: bugs.sh [BUG...]
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 # The simulation cannot find vote-unordered: Raft waits for each write, so that a vote cannot overtake a queued write. The crash
 # tests of the log find this bug.

@@ -9,9 +9,9 @@ use nezha_vlog::fs::{Fs, create_dir_durable};
 use nezha_vlog::{SegmentBytes, SegmentId, ValueRef};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::error::Error;
-use crate::format;
-use crate::value_segment::ValueSegment;
+use super::error::Error;
+use super::format;
+use super::reader::ValueSegment;
 
 /// The value segments of a directory, open for reading. Segments can be added and removed while other threads read.
 #[derive(Debug)]

@@ -218,7 +218,7 @@ mod tests {
         };
         let ineligible = SegmentStat {
             id: SegmentId::new(1),
-            level: crate::gc_plan::LEVEL_LOG,
+            level: crate::plan::LEVEL_LOG,
             bytes: 1000,
             live_bytes: 0,
             overhead_bytes: 0,

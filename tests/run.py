@@ -186,8 +186,8 @@ def verify(section, options):
             section.compile("cargo", "test", "--locked", "--package=nezha-architecture")
     # These programs skip their tests of plots without the libraries.
     section.can_run("plots of reports", machine.PLOTS)
-    for each in sorted(file for folder in ("benches", "html_reports", "scripts") for file in ROOT.glob(f"{folder}/*_test.py")):
-        section.run("scripts/python.sh", each)
+    for each in sorted(file for folder in ("benches", "html_reports", "tests") for file in ROOT.glob(f"{folder}/*_test.py")):
+        section.run("deploy/setup/python.sh", each)
 
 
 def unit(section, options):
@@ -370,7 +370,7 @@ def list_left_out(sections):
         for part, needs in section.left_out.items():
             print(f"  {section.name:<12}{part}: needs {'; '.join(need.what for need in needs)}")
             unmet |= dict.fromkeys(needs)
-    print("\nResults of the probes in scripts/machine.py:")
+    print("\nResults of the probes in tests/machine.py:")
     for need in unmet:
         print(f"  {need.what}: {need.problem()}")
 

@@ -10,8 +10,8 @@ use nezha_vlog::{
     DecodeError, Record, SegmentBytes, SegmentId, ValueRef, decode_record, record_len, verify_record,
 };
 
-use crate::error::Error;
-use crate::format::{self, BlockIndex, HEADER_BYTES, Header, HeaderError, TRAILER_BYTES, Trailer};
+use super::error::Error;
+use super::format::{self, BlockIndex, HEADER_BYTES, Header, HeaderError, TRAILER_BYTES, Trailer};
 
 /// Bytes per read of [`ValueSegment::walk`]; a longer record is read at once.
 const BUFFER_BYTES: u64 = 1 << 20;
@@ -21,7 +21,7 @@ const BUFFER_BYTES: u64 = 1 << 20;
 pub struct ValueSegmentSummary {
     /// Id of the segment.
     pub id: SegmentId,
-    /// Level of the segment: 1 to 3, see [`mod@crate::gc_plan`].
+    /// Level of the segment: 1 to 3, see [`mod@crate::plan`].
     pub level: u8,
     /// Number of records.
     pub records: u64,

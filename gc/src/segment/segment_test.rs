@@ -13,7 +13,7 @@ use nezha_vlog::{DecodeError, SegmentId, ValueRef, encode_record};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::{Error, SegmentWriter, ValueSegments, format};
+use super::{Error, SegmentWriter, ValueSegments, format};
 
 const LEVEL: u8 = 2;
 
@@ -78,7 +78,7 @@ fn golden_bytes() {
     let shown: String = written.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(
         written,
-        golden(include_str!("../testdata/segment.hex")),
+        golden(include_str!("../../testdata/segment.hex")),
         "written: {shown}"
     );
 }
