@@ -3,16 +3,10 @@
 //! The root of the crate exports what `kvd` uses. [`internals`] exports parts of the node for benchmarks and simulations.
 #![forbid(unsafe_code)]
 
-mod bootstrap;
-mod cluster_size;
-mod compactor;
 mod config;
-mod data_dir;
-mod gc;
-mod kubernetes;
-mod lease;
 mod local;
 mod logging;
+mod membership;
 mod metrics;
 mod node;
 mod offline;
@@ -20,17 +14,18 @@ mod offline;
 mod planted_bugs_test;
 mod platform;
 mod raft;
-mod rate_limiter;
 mod server;
-mod storage;
+mod space;
+mod tasks;
 #[cfg(test)]
+#[path = "store/tests/seeds.rs"]
 mod test_seeds;
 mod watch;
 
 pub use config::{Config, Options};
-pub use kubernetes::{SecretsOptions, fill_secrets};
 pub use local::{LocalOptions, run_local};
 pub use logging::flush_and_exit;
+pub use membership::kubernetes::{SecretsOptions, fill_secrets};
 pub use node::exit;
 pub use node::{NodeParts, run_process};
 pub use offline::{DumpFormat, OfflineError, Recovered, check, dump, recover};
@@ -43,23 +38,7 @@ pub mod internals {
 
     // A node, its Raft, and the interfaces that a simulation replaces.
     pub use crate::node::Node;
-    pub use crate::platform::{
-        Accept, Accepted, Executor, Io, Platform, SimulatedExecutor, SimulatedNetwork, Transport, Work,
-    };
+    pub use crate::platform::{Accept, Accepted, Io, Platform, SimulatedNetwork, Transport};
     pub use crate::raft::{RaftHandle, RaftStatus, ServerState};
-
-    // Storage without Raft.
-    pub use crate::data_dir::DataDir;
-    pub use crate::gc::rewrite;
-    pub use crate::storage::history::HistoryReader;
-    pub use crate::storage::{
-        ApplyContext, HashOptions, Store, StoreError, StoreOptions, SuperVersion, ValueReader, command,
-    };
-
-    // The index: its interface, its engines and its entries.
-    pub use crate::storage::index::{
-        AppliedState, Engine, Index, IndexEntry, IndexEntryMeta, IndexError, IndexView, Lease, MapEngine,
-        RocksEngine, RocksOptions, ScanItem, ScanRange, ValueLocation, WriteSet, block_cache,
-    };
     pub use nezha_api::etcd::AlarmMember;
 }

@@ -27,8 +27,6 @@ pub use options::{Options, parse_bytes};
 pub use tls::{PortTls, TlsOptions};
 
 pub const MIB: u64 = 1 << 20;
-/// Maximum key size in bytes.
-pub const KEY_BYTES_MAX: u64 = 8 << 10;
 /// Upper limit of `--value-bytes-max` in bytes.
 pub const VALUE_BYTES_CEILING: u64 = 64 * MIB;
 

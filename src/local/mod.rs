@@ -21,9 +21,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Endpoint;
 
-use crate::data_dir::{DataDir, DataDirError};
 use crate::node::exit;
 use crate::node::signals::{SUPERVISED, StopSignals};
+use nezha_store::data_dir::{DataDir, DataDirError};
 
 /// Delay before a restart, initially and at most; it doubles with each restart.
 const RESTART_DELAY: Duration = Duration::from_millis(250);

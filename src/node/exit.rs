@@ -6,13 +6,13 @@ use std::io;
 
 use thiserror::Error;
 
-use crate::bootstrap::BootstrapError;
-use crate::data_dir::DataDirError;
-use crate::kubernetes::KubernetesError;
+use crate::membership::bootstrap::BootstrapError;
+use crate::membership::kubernetes::KubernetesError;
 use crate::offline::OfflineError;
 use crate::raft::{AdminError, StartError};
-use crate::storage::index::IndexError;
-use crate::storage::{StoreError, caused_by_no_space};
+use nezha_store::data_dir::DataDirError;
+use nezha_store::index::IndexError;
+use nezha_store::{StoreError, caused_by_no_space};
 
 /// Any other error.
 pub const OTHER: i32 = 1;
@@ -90,7 +90,10 @@ pub enum NodeError {
         reason: String,
     },
     /// An entry of the log is corrupt.
-    #[error("corruption in the Raft log: {what}. Next: {}", crate::data_dir::REPLACE_NODE)]
+    #[error(
+        "corruption in the Raft log: {what}. Next: {}",
+        nezha_store::data_dir::REPLACE_NODE
+    )]
     Corruption {
         /// File, offset and kind of corruption.
         what: String,
@@ -152,7 +155,7 @@ impl NodeError {
 /// The next step, unless the message of the error contains it.
 fn next_step(error: &StoreError) -> String {
     match error {
-        StoreError::Corruption { .. } => format!(". Next: {}", crate::data_dir::REPLACE_NODE),
+        StoreError::Corruption { .. } => format!(". Next: {}", nezha_store::data_dir::REPLACE_NODE),
         _ => String::new(),
     }
 }

@@ -17,25 +17,27 @@ use nezha_api::client::Dialer;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::bootstrap::BootstrapError;
-use crate::bootstrap::announce::Announcer;
-use crate::bootstrap::{self, NewNode, auto_join};
-use crate::cluster_size::ClusterSize;
-use crate::compactor::Compactor;
 use crate::config::{Config, InitialClusterState, PortTls};
-use crate::data_dir::{DataDir, Identity};
-use crate::gc::{GcWorker, WriteController};
-use crate::kubernetes;
-use crate::lease::Lessor;
 use crate::logging;
+use crate::membership::bootstrap;
+use crate::membership::bootstrap::BootstrapError;
+use crate::membership::bootstrap::announce::Announcer;
+use crate::membership::bootstrap::{NewNode, auto_join};
+use crate::membership::cluster_size::ClusterSize;
+use crate::membership::kubernetes;
 use crate::platform::Platform;
 use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
-use crate::server::{
-    self, AddresseeCheck, Certificates, DirContents, Leadership, NodeState, PeerPort, PeerRouter, Router,
-    Services,
-};
-use crate::storage::Store;
-use crate::storage::index::NO_SPACE_LEFT;
+use crate::server;
+use crate::server::Services;
+use crate::server::{AddresseeCheck, DirContents, Leadership, NodeState, PeerPort, PeerRouter, Router};
+use crate::space::WriteController;
+use crate::tasks::certificate_expiry::Certificates;
+use crate::tasks::compactor::Compactor;
+use crate::tasks::gc::GcWorker;
+use crate::tasks::lease_expiry::Lessor;
+use nezha_store::Store;
+use nezha_store::data_dir::{DataDir, Identity};
+use nezha_store::index::NO_SPACE_LEFT;
 pub use parts::NodeParts;
 pub use serve::run_process;
 

@@ -10,14 +10,15 @@ use nezha_gc::plan::Limits;
 use nezha_vlog::fs::{DiskSpace, Fs};
 
 use super::NodeParts;
-use crate::bootstrap::{self, BootstrapError, auto_join};
 use crate::config::{Config, GcMode, MIB};
-use crate::data_dir::{DataDir, Identity};
-use crate::gc;
+use crate::membership::bootstrap;
+use crate::membership::bootstrap::{BootstrapError, auto_join};
 use crate::node::exit::NodeError;
-use crate::platform::Executor;
 use crate::raft::RaftSettings;
-use crate::storage::{Store, StoreOptions};
+use crate::tasks::gc;
+use nezha_store::Executor;
+use nezha_store::data_dir::{DataDir, Identity};
+use nezha_store::{Store, StoreOptions};
 
 /// Free disk space that a node needs to start with a new data directory.
 const START_FREE_BYTES_MIN: u64 = 64 * MIB;

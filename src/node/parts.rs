@@ -5,8 +5,8 @@ use std::sync::Arc;
 use nezha_vlog::fs::{Fs, OsFs};
 
 use crate::platform::Platform;
-use crate::storage::StoreOptions;
-use crate::storage::index::{Engine, RocksEngine, RocksOptions};
+use nezha_store::StoreOptions;
+use nezha_store::index::{Engine, RocksEngine, RocksOptions};
 
 /// Replaceable parts of a node. [`NodeParts::new`] returns the parts of the production node; benchmarks and simulations replace some.
 pub struct NodeParts {

@@ -11,8 +11,8 @@ use nezha_vlog::{LogId, SegmentId};
 use super::check_history::check_history;
 use super::records::Records;
 use super::{CheckReport, HistoryReport, IndexReport, LogReport, OfflineError, StoppedNode, ValuesReport};
-use crate::storage::index::{AppliedState, IndexEntry, IndexError, ScanItem, ScanRange, ValueLocation};
-use crate::storage::{LogFacts, check_order, check_segments};
+use nezha_store::index::{AppliedState, IndexEntry, IndexError, ScanItem, ScanRange, ValueLocation};
+use nezha_store::{LogFacts, check_order, check_segments};
 
 /// Verifies all files in the data directory of a stopped node, without changing them.
 ///

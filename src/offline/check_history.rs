@@ -6,8 +6,8 @@ use nezha_vlog::SegmentId;
 
 use super::CheckReport;
 use super::records::Records;
-use crate::storage::history::HistoryReader;
-use crate::storage::index::{Index, IndexError, ValueLocation};
+use nezha_store::history::HistoryReader;
+use nezha_store::index::{Index, IndexError, ValueLocation};
 
 /// Verifies each change with its shortcut and its old value, and the totals of each bucket. Adds the old values to `live`.
 pub(super) fn check_history(

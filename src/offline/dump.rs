@@ -11,8 +11,8 @@ use nezha_vlog::{Record, ValueRef};
 use serde::Serialize;
 
 use super::{OfflineError, StoppedNode};
-use crate::storage::history::HistoryReader;
-use crate::storage::index::{IndexError, IndexView, ScanItem, ScanRange, ValueLocation};
+use nezha_store::history::HistoryReader;
+use nezha_store::index::{IndexError, IndexView, ScanItem, ScanRange, ValueLocation};
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

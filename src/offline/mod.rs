@@ -17,9 +17,9 @@ use std::sync::Arc;
 
 use nezha_gc::ValueSegments;
 
-use crate::data_dir::{DataDir, DataDirError, Identity};
-use crate::storage::StoreError;
-use crate::storage::index::{Index, IndexError, RocksIndex, RocksOptions};
+use nezha_store::StoreError;
+use nezha_store::data_dir::{DataDir, DataDirError, Identity};
+use nezha_store::index::{Index, IndexError, RocksIndex, RocksOptions};
 
 pub use check::check;
 pub use dump::{DumpFormat, dump};

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use nezha_vlog::{Command, Entry, LogId, Payload, RecordRef, SegmentId, ValueRef, Vote, encode_record};
 
 use super::*;
-use crate::storage::apply_entries;
-use crate::storage::index::AppliedState;
-use crate::storage::index::{IndexEntry, RocksEngine, ValueLocation, WriteSet};
-use crate::storage::{SnapshotKey, Store, StoreOptions};
+use nezha_store::apply_entries;
+use nezha_store::index::AppliedState;
+use nezha_store::index::{IndexEntry, RocksEngine, ValueLocation, WriteSet};
+use nezha_store::{SnapshotKey, Store, StoreOptions};
 
 fn id(index: u64) -> LogId {
     LogId {
@@ -132,7 +132,7 @@ impl Planted {
         let stopped = StoppedNode::open(self.path()).unwrap();
         let mut found = None;
         let mut visit = |item| {
-            if let crate::storage::index::ScanItem::Row { key, entry } = item
+            if let nezha_store::index::ScanItem::Row { key, entry } = item
                 && let ValueLocation::At(at) = entry.location
                 && at.segment.is_log() == in_log
                 && at.value_len > 50
@@ -144,7 +144,7 @@ impl Planted {
         };
         stopped
             .index
-            .scan(&crate::storage::index::ScanRange::all(), &mut visit)
+            .scan(&nezha_store::index::ScanRange::all(), &mut visit)
             .unwrap();
         let (key, entry, at) = found.unwrap();
         let file = if in_log {

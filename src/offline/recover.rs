@@ -6,10 +6,10 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::OfflineError;
-use crate::data_dir::{DataDir, Identity};
 use crate::raft::force_new_cluster;
-use crate::storage::index::{RocksEngine, RocksOptions};
-use crate::storage::{Store, StoreOptions};
+use nezha_store::data_dir::{DataDir, Identity};
+use nezha_store::index::{RocksEngine, RocksOptions};
+use nezha_store::{Store, StoreOptions};
 
 /// Result of [`recover`].
 #[derive(Debug, Serialize)]

@@ -3,10 +3,10 @@
 //! The default uses the operating system. A simulation runs everything on one thread, and decides when work runs, what
 //! the network does and what the end of a process means.
 
-mod executor;
 mod transport;
 
-pub use executor::{Executor, JoinError, SimulatedExecutor, Work};
+use nezha_store::Executor;
+
 pub use transport::{Accept, Accepted, Io, Listener, SimulatedNetwork, Transport};
 
 /// Threads and network of a node. Cheap to clone.
@@ -16,4 +16,12 @@ pub struct Platform {
     pub executor: Executor,
     /// Connects and listens.
     pub transport: Transport,
+}
+
+/// Writes the queued log lines and ends the process. In a simulation, returns and ends the node soon.
+pub fn exit(executor: &Executor, code: i32) {
+    if !executor.is_simulated() {
+        crate::logging::flush();
+    }
+    executor.exit(code);
 }

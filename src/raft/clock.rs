@@ -12,7 +12,7 @@ use nezha_api::log::request::Request;
 
 use super::responder::CallbackResponder;
 use super::state_machine::Raft;
-use crate::storage::{Store, command};
+use nezha_store::{Store, command};
 
 /// Minimum time between two entries with the time. The time of a change is at most this much too early.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);

@@ -4,7 +4,7 @@ use std::ops::Deref;
 
 use tokio::runtime::Handle;
 
-use crate::platform::Executor;
+use nezha_store::Executor;
 
 /// Drops its value on a blocking thread: closing RocksDB waits for the disk, and async workers must not block because
 /// they send heartbeats.

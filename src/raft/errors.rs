@@ -5,7 +5,7 @@ use std::io;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, ForwardToLeader, RaftError};
 
 use super::types::{MemberAddrs, NodeId, TypeConfig};
-use crate::platform::Executor;
+use nezha_store::Executor;
 
 /// Exit code if this build cannot use the data of its member.
 pub const EXIT_DATA_REFUSED: i32 = 12;
@@ -13,7 +13,7 @@ pub const EXIT_DATA_REFUSED: i32 = 12;
 /// Ends the process because a log entry or a snapshot needs a newer build. Skipping it would make the replicas differ.
 pub(super) fn stop_unsupported(executor: &Executor, error: &dyn std::error::Error) {
     tracing::error!("{error}");
-    executor.exit(EXIT_DATA_REFUSED);
+    crate::platform::exit(executor, EXIT_DATA_REFUSED);
 }
 
 /// Error of a write.

@@ -17,16 +17,16 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tonic::metadata::MetadataMap;
 
-use super::catch_up_limiter::CatchUpLimiter;
 use super::clock::LogClock;
 use super::errors::{AdminError, ReadError, StartError, WriteError, leader_of};
 use super::leader_contact::LeaderContact;
-use super::log_reader::FirstCorruption;
-use super::log_storage::LogStore;
-use super::log_writer::LogWriter;
+use super::log::catch_up_limiter::CatchUpLimiter;
+use super::log::purge_limit::PurgeLimit;
+use super::log::reader::FirstCorruption;
+use super::log::storage::LogStore;
+use super::log::writer::LogWriter;
 use super::network::{NetworkFactory, PeerServer};
 use super::pending_commit::OldestUncommitted;
-use super::purge_limit::PurgeLimit;
 use super::read_index::ReadIndex;
 use super::responder::CallbackResponder;
 use super::settings::RaftSettings;
@@ -34,9 +34,10 @@ use super::snapshot::{TransferLimits, TransferTimeouts};
 use super::state_machine::{Raft, StateMachine};
 use super::types::{MemberAddrs, NodeId, ReadPoint, TypeConfig};
 use super::write_stages::{GroupTimes, StageTimes, WriteStages};
-use crate::storage::txn::Refusal;
-use crate::storage::{ApplyResult, Store, command, feature_level};
 use crate::watch::Hub;
+use nezha_store::command::feature_level;
+use nezha_store::txn::Refusal;
+use nezha_store::{ApplyResult, Store, command};
 
 /// Maximum time to wait for Raft to stop before the log is closed.
 const STOP_WAIT: Duration = Duration::from_secs(5);

@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use super::codec::{entry_from_vlog, invalid_data, max_node_id};
 use super::errors::ReadError;
 use super::types::{Entry, ReadPoint, TypeConfig};
-use crate::storage::Store;
-use crate::storage::txn::{CommandResult, OperationResult, TxnResult};
-use crate::storage::{ApplyResult, apply_entries};
+use nezha_store::Store;
+use nezha_store::txn::{CommandResult, OperationResult, TxnResult};
+use nezha_store::{ApplyResult, apply_entries};
 
 /// A bug that the environment variable `NEZHA_PLANTED_BUG` enables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

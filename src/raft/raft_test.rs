@@ -25,15 +25,15 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 
-use super::log_storage::LogStore;
-use super::log_writer::LogWriter;
+use super::log::storage::LogStore;
+use super::log::writer::LogWriter;
 use super::state_machine::{FlushPolicy, StateMachine};
 use super::types::{Entry, LogId, TypeConfig, Vote};
-use crate::data_dir::DataDir;
-use crate::storage::index::{Engine, MapEngine, RocksEngine, RocksOptions};
-use crate::storage::{Store, StoreOptions};
 use crate::test_seeds::{PrintSeedOnPanic, seeds};
 use crate::watch::Hub;
+use nezha_store::data_dir::DataDir;
+use nezha_store::index::{Engine, MapEngine, RocksEngine, RocksOptions};
+use nezha_store::{Store, StoreOptions};
 
 fn small_segments() -> StoreOptions {
     StoreOptions {
@@ -126,13 +126,13 @@ impl MemberAddrs {
     }
 }
 
-pub(super) fn values(super_version: &crate::storage::SuperVersion) -> BTreeMap<Vec<u8>, Vec<u8>> {
+pub(super) fn values(super_version: &nezha_store::SuperVersion) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut keys = Vec::new();
-    let all = crate::storage::index::ScanRange::all();
+    let all = nezha_store::index::ScanRange::all();
     super_version
         .index()
         .scan(&all, &mut |item| {
-            if let crate::storage::index::ScanItem::Row { key, .. } = item {
+            if let nezha_store::index::ScanItem::Row { key, .. } = item {
                 keys.push(key);
             }
             std::ops::ControlFlow::Continue(())

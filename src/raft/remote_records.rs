@@ -11,7 +11,7 @@ use nezha_vlog::verify_record;
 use tokio::time::timeout;
 
 use super::handle::RaftHandle;
-use crate::storage::index::IndexEntry;
+use nezha_store::index::IndexEntry;
 
 /// Maximum time until a member returns a small record.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);

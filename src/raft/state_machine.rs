@@ -15,15 +15,15 @@ use tokio::sync::oneshot;
 use super::codec::{decode_membership, entry_to_vlog, log_id_from_vlog, max_node_id, stored_membership};
 use super::drop_on_blocking::DropOnBlocking;
 use super::errors::stop_unsupported;
-use super::full_disk::{SpaceRetry, retry_until_space};
-use super::log_writer::to_io;
+use super::log::writer::to_io;
 use super::snapshot::{Snapshot, SnapshotBuilder, SnapshotData, SnapshotStream};
 use super::types::{LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig};
+use super::wait_for_space::{SpaceRetry, retry_until_space};
 use super::write_stages::WriteStages;
 use crate::metrics::APPLY_SECONDS;
-use crate::storage::index::IndexError;
-use crate::storage::{ApplyContext, ApplyResult, Store};
 use crate::watch::Hub;
+use nezha_store::index::IndexError;
+use nezha_store::{ApplyContext, ApplyResult, Store};
 
 /// openraft with this state machine.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -69,7 +69,7 @@ pub struct StateMachine {
 impl StateMachine {
     /// Creates the state machine of an open store. `stages`: see [`LogStore::stages`].
     ///
-    /// [`LogStore::stages`]: super::log_storage::LogStore::stages
+    /// [`LogStore::stages`]: super::log::storage::LogStore::stages
     pub fn new(
         store: Arc<Store>,
         watch_hub: Arc<Hub>,

@@ -9,7 +9,7 @@ use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, OptionalSend, RaftTypeConfig};
 
 use super::responder::CallbackResponder;
-use crate::storage::ApplyResult;
+use nezha_store::ApplyResult;
 
 /// Id of a member. Ids are never reused, not even after the member was removed.
 pub type NodeId = u64;

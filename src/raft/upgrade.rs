@@ -8,7 +8,8 @@ use nezha_api::log::request::Request;
 use openraft::ServerState;
 
 use super::handle::RaftHandle;
-use crate::storage::{command, feature_level};
+use nezha_store::command;
+use nezha_store::command::feature_level;
 
 /// Interval at which the leader requests the levels of the members.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -12,9 +12,9 @@ use prost::Message;
 use prost::encoding::{self, WireType};
 use tokio::sync::Semaphore;
 
-use crate::platform::JoinError;
-use crate::storage::index::IndexEntry;
-use crate::storage::{Change, Store, StoreError, SuperVersion};
+use nezha_store::JoinError;
+use nezha_store::index::IndexEntry;
+use nezha_store::{Change, Store, StoreError, SuperVersion};
 
 /// Size of the events that a watch reads at a time, in bytes. A single event may be larger.
 pub(super) const PIECE_BYTES: usize = 64 << 10;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::event::{Event, Origin};
 use super::range_index::{KeyRange, RangeIndex};
 use crate::metrics::WATCH_HISTORY_READS;
-use crate::storage::history::{HistoryReader, PastChange};
-use crate::storage::index::{IndexEntry, IndexError, IndexView};
-use crate::storage::{Change, SuperVersion};
+use nezha_store::history::{HistoryReader, PastChange};
+use nezha_store::index::{IndexEntry, IndexError, IndexView};
+use nezha_store::{Change, SuperVersion};
 
 /// A page ends with the revision in which it reaches this number of events,
 const EVENTS_MAX: usize = 256;

@@ -14,8 +14,8 @@ use super::cache::EventCache;
 use super::event::{Event, Origin, Readers};
 use super::range_index::{KeyRange, RangeIndex};
 use crate::metrics::{WATCH_EVENTS, WATCH_HISTORY_READS, WATCH_STREAMS, WATCHES};
-use crate::storage::index::IndexError;
-use crate::storage::{ApplyContext, ApplyResult, Change, Store};
+use nezha_store::index::IndexError;
+use nezha_store::{ApplyContext, ApplyResult, Change, Store};
 
 /// Identifies a watcher: its group, and a unique number.
 pub(super) type WatcherId = (u64, u64);

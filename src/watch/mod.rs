@@ -4,7 +4,7 @@
 //! it has not read yet. A [`Watcher`] reads these revisions at the speed of its client: from the cache, or else from the history.
 //! No watch has a queue of events, so a slow client cannot overflow one (I12, I16).
 //!
-//! `server/watch/` translates between watchers and the messages of clients. `server/lock.rs` builds locks and elections on them.
+//! `server/api/watch/` translates between watchers and the messages of clients. `server/api/lock.rs` builds locks and elections on them.
 
 mod cache;
 mod event;

@@ -4,8 +4,8 @@ use nezha_vlog::Command;
 
 use super::Hub;
 use super::event::Origin;
-use crate::storage::Change;
-use crate::storage::index::{IndexEntry, ValueLocation};
+use nezha_store::Change;
+use nezha_store::index::{IndexEntry, ValueLocation};
 
 /// A bug that the environment variable `NEZHA_PLANTED_BUG` enables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

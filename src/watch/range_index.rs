@@ -102,7 +102,7 @@ impl<T: Ord> RangeIndex<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::txn::key_range;
+    use nezha_store::txn::key_range;
 
     #[test]
     fn a_search_selects_the_same_keys_as_a_range_request() {

@@ -21,11 +21,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::data_dir::DataDir;
-use crate::gc::rewrite;
-use crate::storage::index::MapEngine;
-use crate::storage::{ApplyContext, Store, StoreOptions, command, txn};
 use crate::test_seeds::{PrintSeedOnPanic, seeds};
+use nezha_store::data_dir::DataDir;
+use nezha_store::gc::rewrite;
+use nezha_store::index::MapEngine;
+use nezha_store::{ApplyContext, Store, StoreOptions, command, txn};
 
 const UNLIMITED: u64 = 1 << 40;
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use bytes::Bytes;
-use nezha::internals::block_cache;
+use nezha_store::index::block_cache;
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, CompactOptions, DB, DBCompressionType, Options,
     ReadOptions, WriteBatch, WriteOptions,

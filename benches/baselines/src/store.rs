@@ -7,10 +7,11 @@ use std::sync::Arc;
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use nezha::NodeParts;
-use nezha::internals::{
-    ApplyContext, DataDir, ScanItem, ScanRange, Store, StoreError, StoreOptions, ValueReader, rewrite,
-};
 use nezha_gc::plan::{Limits, plan};
+use nezha_store::data_dir::DataDir;
+use nezha_store::gc::rewrite;
+use nezha_store::index::{ScanItem, ScanRange};
+use nezha_store::{ApplyContext, Store, StoreError, StoreOptions, ValueReader};
 use nezha_vlog::{Command, Entry, LogId, Payload, Writer};
 use std::ops::{Bound, ControlFlow};
 

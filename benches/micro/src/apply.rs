@@ -6,9 +6,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
-use nezha::internals::{ApplyContext, DataDir, RocksEngine, RocksOptions, Store, StoreOptions, command};
 use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
+use nezha_store::data_dir::DataDir;
+use nezha_store::index::{RocksEngine, RocksOptions};
+use nezha_store::{ApplyContext, Store, StoreOptions, command};
 use nezha_vlog::{Command, Entry, LogId, Payload, RecordRef, SegmentId, ValueRef};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use nezha::internals::{SimulatedExecutor, Work};
+use nezha_store::{SimulatedExecutor, Work};
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha::internals::{
-    GcMode, HistoryConfig, HistoryMode, MapEngine, Node, Platform, RaftHandle, Retention, Store,
-};
+use nezha::internals::{GcMode, HistoryConfig, HistoryMode, Node, Platform, RaftHandle, Retention};
 use nezha::{Config, NodeParts, Options};
+use nezha_store::Store;
+use nezha_store::index::MapEngine;
 use nezha_vlog::format::segment_path;
 use nezha_vlog::fs::{CrashFs, FsOperation};
 use nezha_vlog::inspect::{self, Item};
@@ -239,7 +239,7 @@ impl Host {
                 engine: state.engine.clone(),
                 fs: Arc::new(state.fs.clone()),
                 platform: Platform {
-                    executor: nezha::internals::Executor::simulated(executor),
+                    executor: nezha_store::Executor::simulated(executor),
                     transport: net::net(),
                 },
                 lock: false,

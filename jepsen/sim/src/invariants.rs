@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha::internals::{Index, IndexEntry, RaftStatus, ScanItem, ScanRange, ServerState, SuperVersion};
+use nezha::internals::{RaftStatus, ServerState};
+use nezha_store::SuperVersion;
+use nezha_store::index::{Index, IndexEntry, ScanItem, ScanRange};
 use nezha_vlog::fs::CrashFs;
 use nezha_vlog::{Log, LogId, Payload, format};
 use rand::RngExt;

@@ -1,7 +1,7 @@
 //! Simulates clusters of production nodes on one thread: log, gc, Raft, state machine and server run over a simulated disk,
 //! network and clock. A seed determines all faults.
 //!
-//! An ordered map ([`nezha::internals::MapEngine`]) replaces RocksDB, because RocksDB uses its own threads and files.
+//! An ordered map ([`nezha_store::index::MapEngine`]) replaces RocksDB, because RocksDB uses its own threads and files.
 #![forbid(unsafe_code)]
 
 mod clients;

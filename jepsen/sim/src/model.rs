@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use nezha::internals::IndexEntry;
 use nezha_api::etcd::compare::{CompareResult, TargetUnion};
 use nezha_api::log::operation::Operation;
 use nezha_api::log::{Compare, Request, Txn, request};
+use nezha_store::index::IndexEntry;
 use nezha_vlog::{Command, LogId, Payload, Record};
 use prost::Message;
 
@@ -284,7 +284,7 @@ fn is_selected(key: &Bytes, start: &Bytes, end: &Bytes) -> bool {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-    use nezha::internals::command;
+    use nezha_store::command;
 
     use super::*;
 

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use nezha::internals::{HistoryReader, IndexView, ScanRange, StoreError, SuperVersion};
+use nezha_store::history::HistoryReader;
+use nezha_store::index::{IndexView, ScanRange};
+use nezha_store::{StoreError, SuperVersion};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;

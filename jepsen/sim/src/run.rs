@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nezha::internals::{HashOptions, ScanRange};
 use nezha_checker::Verdict;
 use nezha_checker::history::History;
 use nezha_jepsen::workload::{self, Lease, Recorder, Scan, Workload};
+use nezha_store::HashOptions;
+use nezha_store::index::ScanRange;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sha2::{Digest, Sha256};

@@ -32,7 +32,7 @@ use crate::raft::codec::{
     vote_to_message, vote_to_peer,
 };
 use crate::raft::leader_contact::LeaderContact;
-use crate::raft::purge_limit::PurgeLimit;
+use crate::raft::log::purge_limit::PurgeLimit;
 use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotTransport};
 use crate::raft::snapshot::{SnapshotSender, TransferLimits};
 use crate::raft::types::{MemberAddrs, NodeId, TypeConfig, Vote};

@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
-use crate::data_dir::{Identity, PeerError, Peers};
-use crate::platform::Executor;
 use crate::raft::types::NodeId;
+use nezha_store::Executor;
+use nezha_store::data_dir::{Identity, PeerError, Peers};
 
 /// Exit code if the cluster rejects the data directory.
 pub const EXIT_REFUSED: i32 = 13;
@@ -169,7 +169,7 @@ impl PeerIdentity {
     }
 
     /// Checks that a request is from a recorded start of a member of this cluster, and returns the sender. The port has already
-    /// rejected requests for another member or cluster (`server/router/addressee.rs`).
+    /// rejected requests for another member or cluster (`server/port/router/addressee.rs`).
     ///
     /// Errors: FAILED_PRECONDITION with the difference; UNAVAILABLE if the sender has not announced its start yet.
     pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<NodeId, Status> {
@@ -221,7 +221,7 @@ impl PeerIdentity {
             reason = status.message(),
             "data directory rejected by the cluster, stopping the process"
         );
-        self.executor.exit(EXIT_REFUSED);
+        crate::platform::exit(&self.executor, EXIT_REFUSED);
     }
 }
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use nezha_api::peer;
 
 use super::{chunk_checksum, stage_item};
-use crate::platform::Executor;
 use crate::raft::drop_on_blocking::DropOnBlocking;
 use crate::raft::snapshot::stream::{Snapshot, SnapshotData, snapshot_meta};
-use crate::storage::index::AppliedState;
-use crate::storage::{SnapshotStager, Store, StoreError};
+use nezha_store::Executor;
+use nezha_store::index::AppliedState;
+use nezha_store::{SnapshotStager, Store, StoreError};
 
 /// Why a chunk was not staged.
 #[derive(Debug, thiserror::Error)]

@@ -26,11 +26,11 @@ use nezha_api::peer;
 use parking_lot::Mutex;
 use prost::Message;
 
-use crate::raft::catch_up_limiter::CatchUpLimiter;
-use crate::rate_limiter::{RateLimiter, UNBOUNDED};
-use crate::storage::history::PastChange;
-use crate::storage::index::Lease;
-use crate::storage::{SnapshotKey, SnapshotStager, StoreError};
+use crate::raft::log::catch_up_limiter::CatchUpLimiter;
+use crate::space::rate_limiter::{RateLimiter, UNBOUNDED};
+use nezha_store::history::PastChange;
+use nezha_store::index::Lease;
+use nezha_store::{SnapshotKey, SnapshotStager, StoreError};
 
 pub(super) use builder::SnapshotBuilder;
 pub(super) use receiver::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses};

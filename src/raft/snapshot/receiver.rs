@@ -20,13 +20,14 @@ use tonic::Status;
 
 use super::chunk_stager::{ChunkStager, StageError};
 use super::{TransferTimeouts, response};
-use crate::platform::JoinError;
 use crate::raft::codec::{check_sequence, log_id_from_peer, vote_from_peer, vote_to_peer};
 use crate::raft::drop_on_blocking::DropOnBlocking;
 use crate::raft::errors::stop_unsupported;
 use crate::raft::snapshot::stream::{Snapshot, SnapshotData};
 use crate::raft::types::{NodeId, Vote};
-use crate::storage::{Store, feature_level};
+use nezha_store::JoinError;
+use nezha_store::Store;
+use nezha_store::command::feature_level;
 
 /// Messages that arrive on one connection.
 pub(in crate::raft) type SnapshotParts =

@@ -10,14 +10,14 @@ use nezha_api::peer;
 use nezha_vlog::encode_record;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::platform::Executor;
 use crate::raft::codec::{log_id_from_vlog, stored_membership};
 use crate::raft::drop_on_blocking::DropOnBlocking;
 use crate::raft::snapshot::stage_item;
 use crate::raft::types::{NodeId, SnapshotMeta, TypeConfig};
-use crate::storage::history::HistoryReader;
-use crate::storage::index::{AppliedState, IndexEntry, IndexView, Lease, ScanRange, ValueLocation};
-use crate::storage::{SnapshotPin, StagedSnapshot, Store, StoreError, SuperVersion, ValueReader};
+use nezha_store::Executor;
+use nezha_store::history::HistoryReader;
+use nezha_store::index::{AppliedState, IndexEntry, IndexView, Lease, ScanRange, ValueLocation};
+use nezha_store::{SnapshotPin, StagedSnapshot, Store, StoreError, SuperVersion, ValueReader};
 
 /// Maximum size of a chunk in bytes, as [`item_bytes`] counts them. A larger record gets its own chunk.
 pub const CHUNK_BYTES: u64 = 1 << 20;

@@ -23,9 +23,9 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::send_window::WINDOW_CHUNKS;
 use super::{SnapshotResponses, TransferLimits, TransferTimeouts, response};
-use crate::raft::catch_up_limiter::CatchUpLimiter;
+use crate::raft::log::catch_up_limiter::CatchUpLimiter;
+use crate::raft::log::purge_limit::PurgeLimit;
 use crate::raft::network::NetworkFactory;
-use crate::raft::purge_limit::PurgeLimit;
 use crate::raft::raft_test::{MemberAddrs, put, run};
 use crate::raft::types::{self, Vote};
 
@@ -87,7 +87,7 @@ fn unlimited(timeouts: TransferTimeouts) -> TransferLimits {
     TransferLimits::new(0, timeouts, CatchUpLimiter::new())
 }
 
-fn values(store: &crate::storage::Store) -> BTreeMap<Vec<u8>, Vec<u8>> {
+fn values(store: &nezha_store::Store) -> BTreeMap<Vec<u8>, Vec<u8>> {
     crate::raft::raft_test::values(&store.super_version())
 }
 
@@ -348,7 +348,7 @@ fn corrupt_records_are_never_sent() {
         let mut node = sender().await;
         let super_version = node.store.super_version();
         let entry = super_version.index().get(b"key00150").unwrap().unwrap();
-        let crate::storage::index::ValueLocation::At(at) = entry.location else {
+        let nezha_store::index::ValueLocation::At(at) = entry.location else {
             panic!("{entry:?}")
         };
         drop(super_version);

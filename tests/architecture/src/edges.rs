@@ -6,22 +6,36 @@ use crate::graph::{Graph, metadata};
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "nezha",
-        &["nezha-gc", "nezha-vlog", "nezha-api", "nezha-transport"],
+        &[
+            "nezha-store",
+            "nezha-gc",
+            "nezha-vlog",
+            "nezha-api",
+            "nezha-transport",
+        ],
     ),
+    ("nezha-store", &["nezha-gc", "nezha-vlog", "nezha-api"]),
     ("nezha-gc", &["nezha-vlog"]),
     ("nezha-vlog", &[]),
     ("nezha-api", &["nezha-transport"]),
     ("nezha-transport", &[]),
     ("nezha-ycsb", &["nezha-api"]),
     ("kvctl", &["nezha-api", "nezha-ycsb"]),
-    ("nezha-baselines", &["nezha", "nezha-gc", "nezha-vlog"]),
-    ("nezha-micro", &["nezha", "nezha-gc", "nezha-vlog", "nezha-api"]),
+    (
+        "nezha-baselines",
+        &["nezha", "nezha-store", "nezha-gc", "nezha-vlog"],
+    ),
+    (
+        "nezha-micro",
+        &["nezha-store", "nezha-gc", "nezha-vlog", "nezha-api"],
+    ),
     ("nezha-checker", &[]),
     ("nezha-jepsen", &["nezha-api", "nezha-checker", "nezha-transport"]),
     (
         "nezha-sim",
         &[
             "nezha",
+            "nezha-store",
             "nezha-vlog",
             "nezha-api",
             "nezha-jepsen",
@@ -38,6 +52,7 @@ const ALLOWED_DEV_DEPENDENCIES: &[(&str, &str)] = &[("nezha", "nezha-jepsen")];
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("nezha-vlog", STORAGE_CORE),
     ("nezha-gc", STORAGE_CORE),
+    ("nezha-store", &["openraft"]),
     ("nezha-api", &["openraft", "rocksdb", "librocksdb-sys"]),
     (
         "nezha-transport",

@@ -78,8 +78,8 @@ fn nodes(tree: &Tree, from: &str, to: &str) -> Option<(String, String, String)> 
     Some((from[..depth].concat(), from[depth].clone(), to[depth].clone()))
 }
 
-fn cycles(tree: &Tree) -> Vec<String> {
-    let modules = Modules::parse(tree);
+fn cycles(tree: &Tree, root: &'static str) -> Vec<String> {
+    let modules = Modules::parse(tree, root);
     let mut folders: BTreeMap<String, Folder> = BTreeMap::new();
     for (name, module) in &modules.0 {
         for path in &module.used {
@@ -105,7 +105,8 @@ fn cycles(tree: &Tree) -> Vec<String> {
 
 #[test]
 fn src_has_no_import_cycles() {
-    let found = cycles(&tree::repository());
+    let tree = tree::repository();
+    let found = ["src/", "src/store/"].map(|root| cycles(&tree, root)).concat();
     assert!(found.is_empty(), "{} cycles:\n{}", found.len(), found.join("\n"));
 }
 
@@ -126,7 +127,7 @@ fn planted(additions: &[(&str, &str)]) -> Vec<String> {
     for &(file, code) in additions {
         *tree.entry(file.into()).or_default() += code;
     }
-    cycles(&tree)
+    cycles(&tree, "src/")
 }
 
 #[test]

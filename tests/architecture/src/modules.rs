@@ -26,8 +26,8 @@ pub struct Module {
     globs: Vec<ItemPath>,
 }
 
-/// All modules, by their path from the root of the crate.
-pub struct Modules(pub BTreeMap<ItemPath, Module>);
+/// All modules, by their path from the root of the crate, and the folder of this root.
+pub struct Modules(pub BTreeMap<ItemPath, Module>, &'static str);
 
 /// A module, and the name of an item in it unless the path names the module itself.
 type Resolved = (ItemPath, Option<String>);
@@ -36,10 +36,10 @@ type Resolved = (ItemPath, Option<String>);
 const DEPTH_MAX: usize = 12;
 
 impl Modules {
-    /// Follows the `mod` items from the root of the library.
-    pub fn parse(tree: &Tree) -> Modules {
-        let mut modules = Modules(BTreeMap::new());
-        modules.add_file(tree, &[], "src/lib.rs");
+    /// Follows the `mod` items from `lib.rs` in the folder `root`.
+    pub fn parse(tree: &Tree, root: &'static str) -> Modules {
+        let mut modules = Modules(BTreeMap::new(), root);
+        modules.add_file(tree, &[], &format!("{root}lib.rs"));
         modules
     }
 
@@ -66,7 +66,7 @@ impl Modules {
                 continue;
             };
             let path = [path, &[child.ident.to_string()]].concat();
-            let stem = format!("src/{}", path.join("/"));
+            let stem = format!("{}{}", self.1, path.join("/"));
             if let Some((_, items)) = &child.content {
                 self.add(tree, &path, file, items);
             } else if tree.contains_key(&format!("{stem}/mod.rs")) {

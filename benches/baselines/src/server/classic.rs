@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha::internals::{
+use nezha_store::index::{
     AppliedState, Engine, Index, IndexEntry, IndexEntryMeta, IndexError, IndexView, Lease, ScanRange,
     ValueLocation, WriteSet,
 };

@@ -19,7 +19,8 @@
 //! that value, and a read needs only the row.
 
 use bytes::{Buf, BufMut, Bytes};
-use nezha::internals::{AlarmMember, AppliedState, IndexEntry, IndexEntryMeta, ValueLocation};
+use nezha::internals::AlarmMember;
+use nezha_store::index::{AppliedState, IndexEntry, IndexEntryMeta, ValueLocation};
 use nezha_vlog::LogId;
 
 /// Other versions are rejected.

@@ -14,8 +14,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use clap::ValueEnum;
-use nezha::internals::{Engine, GcMode, HistoryMode, RocksEngine};
+use nezha::internals::{GcMode, HistoryMode};
 use nezha::{NodeParts, Options};
+use nezha_store::index::{Engine, RocksEngine};
 
 pub use nosync::NoSyncFs;
 pub use settings::Settings;

@@ -9,7 +9,7 @@ use std::ops::{Bound, ControlFlow};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use nezha::internals::{ScanItem, ScanRange};
+use nezha_store::index::{ScanItem, ScanRange};
 use nezha_vlog::Command;
 
 use super::{Baseline, Settings, Storage};

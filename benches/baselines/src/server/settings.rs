@@ -8,7 +8,8 @@
 //! large as that of Nezha's index; memtables are larger, because they hold whole values.
 
 use clap::ValueEnum;
-use nezha::internals::{RocksOptions, StoreOptions, block_cache};
+use nezha_store::StoreOptions;
+use nezha_store::index::{RocksOptions, block_cache};
 use rocksdb::{BlockBasedOptions, DBCompressionType, DBRecoveryMode, LogLevel, Options};
 
 use super::format::ROW_HEAD_BYTES;

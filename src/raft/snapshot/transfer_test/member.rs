@@ -18,8 +18,6 @@ use tokio::sync::oneshot;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::data_dir::{DataDir, Identity};
-use crate::platform::Executor;
 use crate::raft::network::PeerIdentity;
 use crate::raft::raft_test::MemberAddrs;
 use crate::raft::snapshot::receiver::SnapshotParts;
@@ -27,7 +25,9 @@ use crate::raft::snapshot::stream::Snapshot;
 use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::Vote;
-use crate::storage::Store;
+use nezha_store::Executor;
+use nezha_store::Store;
+use nezha_store::data_dir::{DataDir, Identity};
 
 /// Fault of one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,0 +1,131 @@
+//! Errors that prevent a node from joining or rejoining its cluster.
+
+use thiserror::Error;
+
+use crate::raft::NodeId;
+use nezha_store::data_dir::DataDirError;
+
+/// Error that prevents a node from joining or rejoining its cluster. The messages contain the next step.
+#[derive(Debug, Error)]
+pub enum BootstrapError {
+    /// The data directory belongs to another node, is corrupt, or cannot be used.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The data directory is new, and the configuration names no cluster.
+    #[error(
+        "{dir} is not a member's data directory yet. Next: to create a cluster, start all members with the same \
+         --initial-cluster n1=HOST:PORT,... and the default --initial-cluster-state; to join a running one, run \
+         `kvctl member add {name} ...` and start with --join PEER_ADDRESS"
+    )]
+    NoCluster {
+        /// The data directory.
+        dir: String,
+        /// Name of this node.
+        name: String,
+    },
+    /// The cluster knows this id with another incarnation.
+    #[error(
+        "the data directory of {name} was wiped or replaced: its incarnation is {ours:016x}, but the member at {by} has \
+         recorded {known:016x} for id {id}. {}",
+        next_commands(name)
+    )]
+    Wiped {
+        /// Name of this node.
+        name: String,
+        /// The id.
+        id: NodeId,
+        /// Address of the member that has recorded another incarnation.
+        by: String,
+        /// The recorded incarnation.
+        known: u64,
+        /// Incarnation of this directory.
+        ours: u64,
+    },
+    /// The data directory is an older copy.
+    #[error(
+        "{dir} is an older copy of the data directory of {name}: member {by} has recorded a later start, or log entries \
+         that the copy lacks. Starting with it could lose acknowledged writes. {}",
+        next_commands(name)
+    )]
+    OlderCopy {
+        /// Name of this member.
+        name: String,
+        /// The data directory.
+        dir: String,
+        /// Name of the member with the later record.
+        by: String,
+    },
+    /// The cluster has removed this member.
+    #[error(
+        "{name} was removed from the cluster. Next: with --auto-membership, start kvd again to rejoin. Otherwise delete its \
+         data directory; to add this machine again, `kvctl member add NEWNAME --peer-addr HOST:PORT --client-addr \
+         HOST:PORT`, then start kvd with --name NEWNAME, --join PEER_ADDRESS and an empty --data-dir"
+    )]
+    Removed {
+        /// Name of this member.
+        name: String,
+    },
+    /// This node was a member before, but its data directory is empty.
+    #[error(
+        "{dir} is empty, but {name} (id {id}) has already received log entries: its data was lost. {}",
+        next_commands(name)
+    )]
+    EmptyDataDir {
+        /// Name of this node.
+        name: String,
+        /// Its id.
+        id: NodeId,
+        /// The data directory.
+        dir: String,
+    },
+    /// The cluster to join has no member with this name.
+    #[error(
+        "{name} is not a member of the cluster; members: {known}. Next: `kvctl member add {name} --peer-addr {peer} \
+         --client-addr {client}`, then start this node again"
+    )]
+    NotAdded {
+        /// Name of this node.
+        name: String,
+        /// Names of the members.
+        known: String,
+        /// Peer address of this node.
+        peer: String,
+        /// Client address of this node.
+        client: String,
+    },
+    /// This node was added with another address.
+    #[error(
+        "{name} was added with {what} {added}, but is configured with {stated}. Next: start it with --{option} {added}"
+    )]
+    AddressMismatch {
+        /// Name of this node.
+        name: String,
+        /// "peer address" or "client address".
+        what: &'static str,
+        /// Address in the member list.
+        added: String,
+        /// Configured address.
+        stated: String,
+        /// Option that sets the address.
+        option: &'static str,
+    },
+    /// The node that creates the cluster has lost its log.
+    #[error(
+        "the Raft log of {name} was lost: it is empty, but the cluster of the member at {by} is already running. {}",
+        next_commands(name)
+    )]
+    LogLost {
+        /// Name of this node.
+        name: String,
+        /// Address of a running member.
+        by: String,
+    },
+}
+
+/// The next step for a node that lost its data.
+fn next_commands(name: &str) -> String {
+    format!(
+        "Next: `kvctl member remove {name}`, then `kvctl member add NEWNAME --peer-addr HOST:PORT --client-addr \
+         HOST:PORT`, then start kvd with --name NEWNAME, --join PEER_ADDRESS and an empty --data-dir"
+    )
+}

@@ -1,0 +1,201 @@
+//! Decides whether an initial member with an empty data directory takes part in a new cluster, and gives the cluster its id.
+//!
+//! The first initial member creates the id, and only if all of these hold: the configuration allows a new cluster, all other initial
+//! members respond and are empty, and no member with data has called any of them. The others take the id from it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use nezha_api::client::Dialer;
+use nezha_api::peer::{IdentifyRequest, IdentifyResponse};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::discovery::{Peer, identify};
+use super::{BootstrapError, announce};
+use crate::config::{Config, InitialClusterState, InitialMember};
+use crate::membership::kubernetes;
+use crate::raft::NodeId;
+use nezha_store::data_dir::Identity;
+
+/// Time for which all initial members must be up and empty. Members that have lost contact with them call in this time.
+const QUIET_PERIOD: Duration = announce::INTERVAL.saturating_mul(2);
+
+/// Returns the part of a cluster id that the configuration determines: FNV-1a over the members, sorted by name, and the token.
+pub(super) fn config_hash(members: &[InitialMember], token: &str) -> u32 {
+    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
+    let mut eat = |text: &str| {
+        for byte in text.bytes().chain([0]) {
+            hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
+        }
+    };
+    for member in members {
+        eat(&member.name);
+        eat(&member.peer_addr);
+    }
+    eat(token);
+    // Zero means "no list" between members.
+    Identity::config_hash_of(hash).max(1)
+}
+
+/// A node without an identity.
+pub struct NewNode {
+    /// Incarnation of its future identity.
+    pub incarnation: u64,
+    /// Peer address of a member with data that has called this node as a member of its cluster.
+    pub caller: watch::Receiver<Option<String>>,
+}
+
+/// Why a node cannot become an initial member now.
+pub(super) enum Obstacle {
+    /// A node does not respond yet, or the first member has not created the cluster id yet.
+    Undecided(String),
+    /// The cluster exists.
+    Exists(String),
+    /// The cluster exists, and has used the id of this node.
+    Used(BootstrapError),
+}
+
+/// An attempt of a node to become an initial member.
+pub(super) struct Formation<'a> {
+    dialer: &'a Dialer,
+    config: &'a Config,
+    members: &'a [InitialMember],
+    node: &'a NewNode,
+    node_id: NodeId,
+}
+
+impl<'a> Formation<'a> {
+    /// Returns `None` if this node is not one of `members`.
+    pub(super) fn new(
+        dialer: &'a Dialer,
+        config: &'a Config,
+        members: &'a [InitialMember],
+        node: &'a NewNode,
+    ) -> Option<Self> {
+        let position = members.iter().position(|member| member.name == config.name)?;
+        Some(Self {
+            dialer,
+            config,
+            members,
+            node,
+            node_id: position as u64 + 1,
+        })
+    }
+
+    /// Asks `peers`, which include the other initial members, and returns the identity of this node.
+    pub(super) async fn attempt(&self, peers: &[Peer]) -> Result<Identity, Obstacle> {
+        let mut cluster_id = self.find_cluster_id(peers).await?;
+        if cluster_id.is_none() {
+            self.check_may_create().await?;
+            sleep(QUIET_PERIOD).await;
+            cluster_id = self.find_cluster_id(peers).await?;
+        }
+        Ok(Identity {
+            cluster_id: cluster_id.unwrap_or_else(|| Identity::new_cluster_id(self.config_hash())),
+            node_id: self.node_id,
+            incarnation: self.node.incarnation,
+            name: self.config.name.clone(),
+        })
+    }
+
+    fn config_hash(&self) -> u32 {
+        config_hash(self.members, &self.config.cluster_token)
+    }
+
+    async fn check_may_create(&self) -> Result<(), Obstacle> {
+        let source = match &self.config.initial_cluster_state {
+            InitialClusterState::New => None,
+            InitialClusterState::Existing => Some("--initial-cluster-state".to_owned()),
+            InitialClusterState::ConfigMap(name) => {
+                let exists = kubernetes::cluster_exists(name).await;
+                let exists = exists.map_err(|error| Obstacle::Undecided(error.to_string()))?;
+                exists.then(|| format!("the ConfigMap {name}"))
+            }
+        };
+        if let Some(source) = source {
+            return Err(Obstacle::Exists(format!(
+                "all initial members are empty, but {source} has the state `existing`. Next: restore their data; or set the state to `new` for an empty cluster"
+            )));
+        }
+        match self.members.first() {
+            Some(first) if self.node_id != 1 => Err(Obstacle::Undecided(format!(
+                "{} has not created the cluster yet",
+                first.name
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the cluster id of the initial members that have an identity; `None` if all peers are empty. All must respond, so that each
+    /// lost disk is detected.
+    async fn find_cluster_id(&self, peers: &[Peer]) -> Result<Option<u64>, Obstacle> {
+        let request = IdentifyRequest {
+            node_id: self.node_id,
+            incarnation: self.node.incarnation,
+            ..IdentifyRequest::default()
+        };
+        let requests = peers
+            .iter()
+            .map(|peer| identify(self.dialer, &peer.addr, request.clone()));
+        let (mut cluster_ids, mut exists, mut undecided) = (BTreeSet::new(), None, None);
+        for (Peer { name, addr }, response) in peers.iter().zip(join_all(requests).await) {
+            let name = name.as_deref().unwrap_or_default();
+            match response.map(|identified| identified.response) {
+                Err(reason) => undecided = Some(format!("{name} does not respond at {addr}: {reason}")),
+                // Not final, because the name may still lead to the previous address of the member.
+                Ok(other) if other.name != name => {
+                    undecided = Some(format!("'{}' responds at {addr}, expected '{name}'", other.name));
+                }
+                Ok(other) => match self.check_response(addr, &other) {
+                    Ok(()) => cluster_ids.extend((other.cluster_id != 0).then_some(other.cluster_id)),
+                    Err(used @ Obstacle::Used(_)) => return Err(used),
+                    Err(obstacle) => exists = Some(obstacle),
+                },
+            }
+        }
+        if let Some(caller) = &*self.node.caller.borrow() {
+            return Err(Obstacle::Exists(format!(
+                "the member at {caller} has data of the cluster. Next: restore the data of this node, or see docs/recovery.md; for an empty cluster, stop that member and restart this node"
+            )));
+        }
+        if cluster_ids.len() > 1 {
+            undecided = Some("the other initial members belong to different clusters".to_owned());
+        }
+        exists
+            .or(undecided.map(Obstacle::Undecided))
+            .map_or(Ok(cluster_ids.pop_first()), Err)
+    }
+
+    /// Checks that `other` is empty, or is an initial member of a cluster that has not used the id of this node.
+    fn check_response(&self, addr: &str, other: &IdentifyResponse) -> Result<(), Obstacle> {
+        let name = self.config.name.clone();
+        if other.cluster_id != 0 && Identity::config_hash_of(other.cluster_id) != self.config_hash() {
+            return Err(Obstacle::Exists(format!(
+                "member {} of cluster {:016x} responds at {addr}; this cluster was recovered, or has another --initial-cluster or --cluster-token",
+                other.name, other.cluster_id
+            )));
+        }
+        if other.known_incarnation != 0 {
+            return Err(Obstacle::Used(BootstrapError::Wiped {
+                name,
+                id: self.node_id,
+                by: addr.to_owned(),
+                known: other.known_incarnation,
+                ours: self.node.incarnation,
+            }));
+        }
+        if other.removed {
+            return Err(Obstacle::Used(BootstrapError::Removed { name }));
+        }
+        // Members that were added or removed may have no record of the initial members.
+        if other.initialized && !(1..=self.members.len() as u64).contains(&other.node_id) {
+            return Err(Obstacle::Exists(format!(
+                "{} has data of the cluster, or was called by a member with data. Next: see its log",
+                other.name
+            )));
+        }
+        Ok(())
+    }
+}

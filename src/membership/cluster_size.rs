@@ -1,0 +1,127 @@
+//! The desired number of members (`--cluster-size-from`), and which members it includes.
+//!
+//! Members are named PREFIX-ORDINAL, like the pods of a StatefulSet. A member is **surplus** if its ordinal is not below the
+//! size. Members of `--initial-cluster`, and members with other names, are never surplus.
+
+use std::path::PathBuf;
+
+use crate::config::{Bootstrap, Config, SizeSource, split_ordinal};
+use crate::membership::kubernetes::{KubernetesApi, KubernetesError};
+
+/// Above the size of any Raft cluster. Bounds the work that a wrong number causes.
+const SIZE_MAX: u64 = 100;
+
+/// Reads the desired number of members.
+pub struct ClusterSize {
+    source: Source,
+    prefix: String,
+    /// Names in `--initial-cluster`.
+    initial: Vec<String>,
+}
+
+enum Source {
+    StatefulSet(KubernetesApi, String),
+    File(PathBuf),
+}
+
+impl ClusterSize {
+    /// Returns `None` without `--cluster-size-from`. Errors: the source is a StatefulSet, and this process is not in a pod.
+    pub fn new(config: &Config) -> Result<Option<Self>, KubernetesError> {
+        let (Some(source), Bootstrap::InitialCluster(initial), Some((prefix, _))) = (
+            &config.cluster_size_from,
+            &config.bootstrap,
+            split_ordinal(&config.name),
+        ) else {
+            return Ok(None);
+        };
+        let source = match source {
+            SizeSource::StatefulSet(name) => Source::StatefulSet(KubernetesApi::in_pod()?, name.clone()),
+            SizeSource::File(path) => Source::File(path.clone()),
+        };
+        Ok(Some(Self {
+            source,
+            prefix: prefix.to_owned(),
+            initial: initial.iter().map(|member| member.name.clone()).collect(),
+        }))
+    }
+
+    /// Reads the current size. Errors: the source is unreadable, or has no valid size.
+    pub async fn read(&self) -> Result<u64, String> {
+        let size = match &self.source {
+            Source::StatefulSet(api, name) => api.replicas(name).await.map_err(|error| error.to_string())?,
+            Source::File(path) => {
+                let text = tokio::fs::read_to_string(path)
+                    .await
+                    .map_err(|error| error.to_string());
+                let size =
+                    text.and_then(|text| text.trim().parse().map_err(|_| "expected a number".to_owned()));
+                size.map_err(|reason| {
+                    format!("reading the cluster size failed: {}: {reason}", path.display())
+                })?
+            }
+        };
+        if size > SIZE_MAX {
+            return Err(format!("cluster size too large: {size}, limit {SIZE_MAX}"));
+        }
+        Ok(size)
+    }
+
+    /// Returns the ordinal of a member that scaling may add and remove.
+    pub fn scalable_ordinal(&self, name: &str) -> Option<u64> {
+        let (prefix, ordinal) = split_ordinal(name)?;
+        (prefix == self.prefix && !self.initial.iter().any(|initial| initial == name)).then_some(ordinal)
+    }
+
+    /// Returns the name of the member with this ordinal, if scaling may add and remove it.
+    pub fn scalable_name(&self, ordinal: u64) -> Option<String> {
+        Some(format!("{}-{ordinal}", self.prefix)).filter(|name| self.scalable_ordinal(name).is_some())
+    }
+
+    /// Returns whether a member must be removed at this size. A size below that of the initial cluster, such as 0, stops the
+    /// cluster and removes no member.
+    pub fn is_surplus(&self, name: &str, size: u64) -> bool {
+        size >= self.initial.len() as u64
+            && self.scalable_ordinal(name).is_some_and(|ordinal| ordinal >= size)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_file(path: PathBuf) -> ClusterSize {
+        ClusterSize {
+            source: Source::File(path),
+            prefix: "a-b".into(),
+            initial: ["a-b-0", "a-b-1", "a-b-7"].map(String::from).into(),
+        }
+    }
+
+    #[test]
+    fn only_added_members_beyond_a_sufficient_size_are_surplus() {
+        let size = with_file(PathBuf::new());
+        assert!(size.is_surplus("a-b-3", 3) && size.is_surplus("a-b-10", 9));
+        for (name, desired) in [
+            ("a-b-3", 4),
+            ("a-b-3", 2),
+            ("a-b-3", 0),
+            ("a-b-7", 3),
+            ("b-4", 3),
+            ("a-b-04", 3),
+        ] {
+            assert!(!size.is_surplus(name, desired), "{name} at size {desired}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_file_without_a_valid_size_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("size");
+        let size = with_file(file.clone());
+        assert!(size.read().await.is_err());
+        for (text, wanted) in [("5\n", Some(5)), ("", None), ("-1", None), ("101", None)] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(size.read().await.ok(), wanted, "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,11 @@
+//! The Raft log as openraft sees it: appends, reads, truncation and purge.
+
+pub mod catch_up_limiter;
+pub mod conflict;
+pub mod force_new_cluster;
+pub mod purge_limit;
+#[cfg(test)]
+mod purge_test;
+pub mod reader;
+pub mod storage;
+pub mod writer;

@@ -1,0 +1,266 @@
+//! `RaftLogReader`: complete entries for replication, keys and value locations for apply.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
+use std::sync::{Arc, OnceLock};
+
+use futures::Stream;
+use futures::stream;
+use nezha_vlog::{Log, Seq};
+use openraft::OptionalSend;
+use openraft::storage::RaftLogReader;
+use tokio::sync::watch;
+
+use super::catch_up_limiter::{CatchUpLimiter, REPLICATION_BYTES};
+use super::writer::to_io;
+use crate::raft::codec::{entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vlog};
+use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
+use nezha_store::Executor;
+use nezha_store::{Store, StoreError};
+
+/// Maximum number of entries that apply reads at once.
+const APPLY_ENTRIES: u64 = 512;
+
+/// Reads the log for replication and for apply. Cheap to clone.
+#[derive(Clone)]
+pub struct LogReader {
+    log: Log,
+    durable: watch::Receiver<Seq>,
+    inline_max: u32,
+    corruption: FirstCorruption,
+    executor: Executor,
+    catch_up_limiter: CatchUpLimiter,
+}
+
+/// First corruption that a reader found in the log. openraft stops on it, but keeps only its text.
+#[derive(Clone)]
+pub(crate) struct FirstCorruption {
+    text: Arc<OnceLock<String>>,
+    /// Receives a mark, so that this member does not lead after its restart.
+    store: Option<Arc<Store>>,
+}
+
+impl FirstCorruption {
+    /// Returns file and offset of the corruption, if any.
+    pub(crate) fn get(&self) -> Option<&str> {
+        self.text.get().map(String::as_str)
+    }
+
+    fn record(&self, error: nezha_vlog::Error) -> io::Error {
+        use nezha_vlog::Error;
+        if !matches!(
+            error,
+            Error::Corruption { .. } | Error::MissingSegment { .. } | Error::NoSuchSegment(_)
+        ) {
+            return to_io(error);
+        }
+        let text = error.to_string();
+        let _ = self.text.set(text.clone());
+        if let Some(store) = &self.store {
+            let error = StoreError::log(&store.data().log_dir(), error);
+            store.marks().record_other(&error);
+        }
+        io::Error::other(text)
+    }
+}
+
+impl LogReader {
+    pub(crate) fn new(
+        log: Log,
+        durable: watch::Receiver<Seq>,
+        inline_max: u32,
+        store: Option<Arc<Store>>,
+    ) -> Self {
+        let executor = store
+            .as_ref()
+            .map(|store| store.executor().clone())
+            .unwrap_or_default();
+        Self {
+            log,
+            durable,
+            inline_max,
+            corruption: FirstCorruption {
+                text: Arc::default(),
+                store,
+            },
+            executor,
+            catch_up_limiter: CatchUpLimiter::new(),
+        }
+    }
+
+    /// Corruption that this reader or a clone of it has found.
+    pub(crate) fn corruption(&self) -> FirstCorruption {
+        self.corruption.clone()
+    }
+
+    /// Rate limiter for lagging members. The clones of this reader have the same rate.
+    pub(crate) fn catch_up_limiter(&self) -> CatchUpLimiter {
+        self.catch_up_limiter.clone()
+    }
+
+    /// Returns keys and value locations of the first entries of a range, once this node has the whole range durably.
+    /// Returns at least one entry, unless the range is empty, and fewer than all if their inline values would take too
+    /// much memory.
+    ///
+    /// openraft applies entries that a quorum has flushed, which need not include this node, and RocksDB may flush at
+    /// any time. Without this wait, a value location could become durable before its value (I3). The wait compares
+    /// submission sequences, because a log index can be truncated and written again.
+    ///
+    /// Errors: the log writer stopped, or the first entry is missing, because apply must never skip one.
+    async fn durable_entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+        #[cfg(debug_assertions)]
+        if crate::raft::planted_bugs::is_enabled(crate::raft::planted_bugs::Bug::FlushWithoutLog) {
+            return crate::raft::planted_bugs::undurable_entries(&self.log, range);
+        }
+        let first = range.start;
+        let seq = self.log.seq_of(range.clone()).map_err(to_io)?;
+        let mut durable = self.durable.clone();
+        durable.wait_for(|at| *at >= seq).await.map_err(|_| {
+            io::Error::other("the log writer stopped before the entries to apply were durable")
+        })?;
+        let (log, inline_max) = (self.log.clone(), self.inline_max);
+        let entries = if log.is_cached(range.start) {
+            log.entries_without_values(range, inline_max)
+        } else {
+            self.blocking(move || log.entries_without_values(range, inline_max))
+                .await?
+        };
+        let entries = entries.map_err(|error| self.corruption.record(error))?;
+        if entries.first().is_none_or(|entry| entry.log_id.index != first) {
+            return Err(invalid_data(format!(
+                "log entry {first} is missing; {} later entries exist",
+                entries.len()
+            )));
+        }
+        entries.into_iter().map(entry_from_vlog).collect()
+    }
+
+    /// Runs a disk read on a blocking thread. Errors: the runtime is shutting down.
+    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        self.executor.spawn_blocking(work).await.map_err(io::Error::other)
+    }
+
+    fn clamp(&self, range: impl RangeBounds<u64>) -> Range<u64> {
+        let start = match range.start_bound() {
+            Bound::Included(n) => *n,
+            Bound::Excluded(n) => n.saturating_add(1),
+            Bound::Unbounded => 0,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(n) => n.saturating_add(1),
+            Bound::Excluded(n) => *n,
+            Bound::Unbounded => u64::MAX,
+        };
+        let start = start.max(self.log.first_index());
+        let end = end.min(self.log.last_log_id().map_or(0, |id| id.index.saturating_add(1)));
+        start..end.max(start)
+    }
+}
+
+impl RaftLogReader<TypeConfig> for LogReader {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> Result<Vec<Entry>, io::Error> {
+        let mut range = self.clamp(range);
+        let mut entries = Vec::new();
+        while !range.is_empty() {
+            let some = self.durable_entries(range.clone()).await?;
+            range.start += some.len() as u64;
+            entries.extend(some);
+        }
+        Ok(entries)
+    }
+
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        let start = range.start_bound().cloned();
+        let range = self.clamp(range);
+        let reader = self.clone();
+        // Apply must never skip an entry, so a range that starts with purged entries is an error.
+        let purged = matches!(start, Bound::Included(start) if start < range.start && !range.is_empty());
+        let refused = purged.then(|| {
+            Err(invalid_data(format!(
+                "log entries before {} are purged",
+                range.start
+            )))
+        });
+        let range = if purged { range.end..range.end } else { range };
+        let chunks = stream::unfold((reader, range), |(reader, range)| async move {
+            if range.is_empty() {
+                return None;
+            }
+            let end = range.end.min(range.start.saturating_add(APPLY_ENTRIES));
+            match reader.durable_entries(range.start..end).await {
+                Ok(entries) => {
+                    let next = range.start + entries.len() as u64;
+                    Some((entries.into_iter().map(Ok).collect(), (reader, next..range.end)))
+                }
+                Err(error) => Some((vec![Err(error)], (reader, range.end..range.end))),
+            }
+        });
+        let entries = futures::StreamExt::flat_map(chunks, stream::iter::<Vec<Result<Entry, io::Error>>>);
+        futures::StreamExt::chain(stream::iter(refused), entries)
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+        Ok(self.log.vote().map(vote_from_vlog))
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+        let range = self.clamp(start..end);
+        // Later entries would not follow the previous log id of the request.
+        if range.is_empty() || range.start != start {
+            return Ok(Vec::new());
+        }
+        let log = self.log.clone();
+        let is_cached = log.is_cached(range.start);
+        let missing_bytes = if is_cached {
+            0
+        } else {
+            log.bytes_since(range.start)
+        };
+        let is_lagging = self.catch_up_limiter.is_lagging(missing_bytes);
+        let entries = if is_cached {
+            log.entries(range, REPLICATION_BYTES)
+        } else if !is_lagging {
+            self.blocking(move || log.entries(range, REPLICATION_BYTES))
+                .await?
+        } else {
+            tokio::time::sleep_until(self.catch_up_limiter.available_at().into()).await;
+            let bytes_max = self.catch_up_limiter.request_bytes_max();
+            let read = self.blocking(move || log.entries(range, bytes_max)).await?;
+            let bytes = read.iter().flatten().map(nezha_vlog::Entry::encoded_len).sum();
+            self.catch_up_limiter.consume(bytes);
+            read
+        };
+        let entries = entries.map_err(|error| self.corruption.record(error))?;
+        entries.into_iter().map(entry_from_vlog).collect()
+    }
+
+    /// Returns the last log id of each leader in the range. openraft 0.10 expects this, although its documentation says
+    /// first.
+    async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> Result<Vec<LogId>, io::Error> {
+        let (first, last) = range.into_inner();
+        let starts: Vec<LogId> = self
+            .log
+            .leader_starts()
+            .into_iter()
+            .map(log_id_from_vlog)
+            .collect();
+        let mut ids: Vec<LogId> = starts
+            .windows(2)
+            .filter(|pair| pair[0].leader_id != pair[1].leader_id)
+            .map(|pair| LogId::new(pair[0].leader_id, pair[1].index - 1))
+            .filter(|id| first.index <= id.index && id.index < last.index)
+            .collect();
+        ids.push(last);
+        Ok(ids)
+    }
+}

@@ -1,0 +1,109 @@
+//! Behaviour of openraft's storage calls on a full disk.
+//!
+//! openraft treats each storage error as fatal: the node would stop, and could not restart without help. Therefore no
+//! storage call fails for lack of disk space. The calls wait for space while the other members continue, and a leader
+//! transfers its leadership (see `server::cluster::leadership`).
+//!
+//! | call | on a full disk |
+//! |---|---|
+//! | `append`, `truncate_after`, `purge`, `save_committed` | return immediately; the log writer waits ([`nezha_vlog::Writer`]) |
+//! | `save_vote` | waits until the vote is durable; until then the member takes no part in elections |
+//! | `apply` | waits before a batch that could make the index write files |
+//! | `build_snapshot` | waits, because it flushes the index |
+//! | `install_snapshot` | waits, because it replaces CURRENT. The staged files already have their space |
+//! | `get_current_snapshot` | waits while Raft starts, because it flushes the index; later it writes nothing |
+//!
+//! They wait only while the file system is full. If writes fail for lack of space although the file system has free space,
+//! because of a full device below it or a quota, the calls fail. The process then ends, so that another member can lead.
+//!
+//! `wait_for_space_test` tests each of these calls.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use nezha_store::index::{IndexError, NO_SPACE_LEFT};
+use nezha_store::{Store, StoreError};
+
+/// Pause between two attempts.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Maximum time for which writes may fail for lack of space although the file system has free space. RocksDB returns this error
+/// for some seconds after space was freed.
+const REFUSAL_MAX: Duration = Duration::from_secs(30);
+
+/// The wait of one operation for disk space. Logs its start and its end.
+pub(super) struct SpaceRetry {
+    store: Arc<Store>,
+    operation: &'static str,
+    is_waiting: bool,
+    /// Since when writes fail although the file system has free space.
+    refused_since: Option<Instant>,
+}
+
+impl SpaceRetry {
+    pub(super) fn new(store: &Arc<Store>, operation: &'static str) -> Self {
+        Self {
+            store: store.clone(),
+            operation,
+            is_waiting: false,
+            refused_since: None,
+        }
+    }
+
+    /// Pauses before the next attempt of an operation that has failed with `error`.
+    ///
+    /// Errors: `error`, if waiting for space does not help.
+    pub(super) async fn pause(&mut self, error: StoreError) -> io::Result<()> {
+        if !error.is_no_space() {
+            return Err(io::Error::other(error));
+        }
+        if !self.is_waiting {
+            self.is_waiting = true;
+            tracing::warn!(operation = self.operation, %error, "no disk space: waiting");
+        }
+        if self.is_disk_full(&error).await? {
+            self.refused_since = None;
+        } else if self.refused_since.get_or_insert_with(Instant::now).elapsed() > REFUSAL_MAX {
+            let text = format!("{NO_SPACE_LEFT}, although the file system has free space: {error}");
+            return Err(io::Error::other(text));
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+        Ok(())
+    }
+
+    async fn is_disk_full(&self, error: &StoreError) -> io::Result<bool> {
+        if matches!(error, StoreError::Index(IndexError::DiskFull { .. })) {
+            return Ok(true);
+        }
+        let store = self.store.clone();
+        let measured = self.store.executor().spawn_blocking(move || store.disk_space());
+        let space = measured.await.map_err(io::Error::other)?;
+        Ok(space.is_ok_and(|space| space.is_full_for(0)))
+    }
+}
+
+impl Drop for SpaceRetry {
+    fn drop(&mut self) {
+        if self.is_waiting {
+            tracing::info!(operation = self.operation, "no longer waiting for disk space");
+        }
+    }
+}
+
+/// Runs `attempt` on a blocking thread, and repeats it while the disk is full.
+pub(super) async fn retry_until_space<T: Send + 'static>(
+    store: &Arc<Store>,
+    operation: &'static str,
+    attempt: impl Fn() -> Result<T, StoreError> + Clone + Send + 'static,
+) -> io::Result<T> {
+    let mut wait = SpaceRetry::new(store, operation);
+    loop {
+        let result = store.executor().spawn_blocking(attempt.clone()).await;
+        match result.map_err(io::Error::other)? {
+            Ok(done) => return Ok(done),
+            Err(error) => wait.pause(error).await?,
+        }
+    }
+}

@@ -1,0 +1,413 @@
+//! `--auto-membership` on the leader: adds nodes that ask to join, replaces members that lost their data, promotes learners, and
+//! removes surplus members. It makes one change at a time, and keeps no state: a new leader continues from the membership.
+//!
+//! A member that does not respond is never removed for that reason. It is replaced only if a node without data responds at its
+//! address, and removed only if it is surplus.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use nezha_api::client::Dialer;
+use nezha_api::errors;
+use nezha_api::peer::{IdentifyRequest, JoinRequest, JoinResponse};
+use nezha_api::v1::{StatusRequest, StatusResponse};
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{sleep, timeout, timeout_at};
+use tonic::{Request, Status};
+
+use super::planted_bugs::{Bug, planted};
+use super::{ClusterHandler, check_node};
+use crate::config::Config;
+use crate::membership::bootstrap;
+use crate::membership::cluster_size::ClusterSize;
+use crate::raft::{MemberAddrs, MemberInfo, RaftHandle, ServerState};
+use crate::server::api::maintenance::MaintenanceHandler;
+use crate::server::api::member_client;
+use crate::server::gate::call_context::CallContext;
+use crate::server::memory::admission::{Admitted, Reply};
+
+/// Interval at which the leader looks for learners to promote and for surplus members.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Delay after a change has failed.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// A member is alive if it returns its status within this time.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Implements `JoinService`, and changes the membership in the background.
+pub struct AutoMembership {
+    is_enabled: bool,
+    /// Hash of `--initial-cluster` and `--cluster-token` of this member.
+    config_hash: Option<u32>,
+    size: Option<Arc<ClusterSize>>,
+    cluster: Arc<ClusterHandler>,
+    maintenance: MaintenanceHandler,
+    dialer: Dialer,
+    /// Held from the checks of a change until its end.
+    changing: Mutex<()>,
+}
+
+impl AutoMembership {
+    /// Changes the membership through `cluster`. `dialer` connects to peer ports.
+    pub(in crate::server) fn new(
+        config: &Config,
+        size: Option<Arc<ClusterSize>>,
+        cluster: Arc<ClusterHandler>,
+        maintenance: MaintenanceHandler,
+        dialer: Dialer,
+    ) -> Self {
+        Self {
+            is_enabled: config.auto_membership,
+            config_hash: bootstrap::configured_hash(config),
+            size,
+            cluster,
+            maintenance,
+            dialer,
+            changing: Mutex::default(),
+        }
+    }
+
+    /// Adds a node without data as a learner with a new id. First removes the member with the same name, if there is one.
+    ///
+    /// Errors: INVALID_STATE with the reason if the node must wait.
+    pub(in crate::server) async fn join(
+        &self,
+        request: JoinRequest,
+        call: CallContext,
+    ) -> Reply<JoinResponse> {
+        let node = MemberAddrs {
+            name: request.name.clone(),
+            peer_addr: request.peer_addr.clone(),
+            client_addr: request.client_addr.clone(),
+        };
+        let refused = |reason: String| errors::invalid_state(&node.name, &reason, None);
+        self.check_cluster(&request).map_err(refused)?;
+        // The node would delete its old data, which may be the correct copy.
+        if let Some(difference) = self.cluster.node.store.marks().difference() {
+            let leader = &self.cluster.node.name;
+            return Err(refused(format!(
+                "no node joins while the leader {leader} reports: {}",
+                difference.description
+            )));
+        }
+        let _changing = self.lock(&call).await?;
+        let members = self.cluster.agreed_members(&call).await?;
+        let (lost, others): (Vec<_>, Vec<_>) = members.iter().partition(|m| m.node.name == node.name);
+        check_node(others.iter().copied(), &node)?;
+        // After `kvd recover`, the leader must first record its own addresses.
+        if others.iter().any(|other| other.node.peer_addr.is_empty()) {
+            return Err(errors::not_ready(
+                &self.cluster.node.name,
+                "recording its addresses",
+            ));
+        }
+        self.check_ordinal(&node.name, &others).await.map_err(refused)?;
+        self.check_no_identity(&request).await.map_err(refused)?;
+        if !planted(Bug::ReplaceTwoAtOnce) {
+            check_no_learner(&others).map_err(refused)?;
+        }
+        if let Some(lost) = lost.first() {
+            check_address(lost, &node).map_err(refused)?;
+            // No majority depends on a learner. If it had to wait for a lost voter, each would block the other.
+            if lost.voter && !planted(Bug::ReplaceTwoAtOnce) {
+                self.check_other_voters(lost, &others).await.map_err(refused)?;
+            }
+            tracing::warn!(
+                id = lost.id,
+                name = node.name,
+                "replacing a member that lost its data"
+            );
+            self.cluster.remove(lost, &call).await?;
+        }
+        let added = self.cluster.add(node, &call).await?;
+        Ok(Admitted::from(JoinResponse {
+            cluster_id: self.cluster.node.local_header().cluster_id,
+            node_id: added.id,
+            other_peer_addrs: others.iter().map(|other| other.node.peer_addr.clone()).collect(),
+        }))
+    }
+
+    async fn lock(&self, call: &CallContext) -> Result<MutexGuard<'_, ()>, Status> {
+        let locked = timeout_at(call.deadline, self.changing.lock()).await;
+        locked.map_err(|_| errors::timed_out(&self.cluster.node.name, "another membership change"))
+    }
+
+    fn check_cluster(&self, request: &JoinRequest) -> Result<(), String> {
+        let leader = &self.cluster.node.name;
+        let cluster_id = self.cluster.node.local_header().cluster_id;
+        let has_same_config = |ours| [0, ours].contains(&request.config_hash);
+        if !self.is_enabled {
+            Err(format!(
+                "the leader {leader} runs without --auto-membership. Next: set it on all members"
+            ))
+        } else if !self.config_hash.is_none_or(has_same_config) {
+            Err(format!(
+                "the leader {leader} has another --initial-cluster or --cluster-token. Next: use the same values on all members"
+            ))
+        } else if ![0, cluster_id].contains(&request.cluster_id) {
+            Err(format!(
+                "the data of this node belongs to cluster {:016x}, not to {cluster_id:016x}. Next: delete its data directory",
+                request.cluster_id
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks that the desired size includes the node, and that it is the next one to add.
+    async fn check_ordinal(&self, name: &str, others: &[&MemberInfo]) -> Result<(), String> {
+        let Some((size, ordinal)) = self
+            .size
+            .as_ref()
+            .and_then(|size| Some((size, size.scalable_ordinal(name)?)))
+        else {
+            return Ok(());
+        };
+        let desired = size.read().await?;
+        if ordinal >= desired {
+            return Err(format!(
+                "the cluster size is {desired} (--cluster-size-from). Next: raise it, or stop this node"
+            ));
+        }
+        match ordinal
+            .checked_sub(1)
+            .and_then(|previous| size.scalable_name(previous))
+        {
+            Some(previous) if !others.iter().any(|other| other.node.name == previous) => {
+                Err(format!("{previous} must join first"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the sender of `request` responds at its peer address, and has no identity. A delayed copy of a request therefore
+    /// cannot remove a member that has received log entries.
+    async fn check_no_identity(&self, request: &JoinRequest) -> Result<(), String> {
+        let addr = &request.peer_addr;
+        match bootstrap::identify(&self.dialer, addr, IdentifyRequest::default()).await {
+            Ok(found) if (found.response.node_id, found.response.incarnation) == (0, request.incarnation) => {
+                Ok(())
+            }
+            Ok(_) => Err(format!(
+                "another node responds at {addr}. Next: check --advertise-peer"
+            )),
+            Err(reason) => Err(format!("the leader cannot reach this node at {addr}: {reason}")),
+        }
+    }
+
+    /// Checks that the other voters can replace `lost` safely: they are a majority, and all are alive and without corruption.
+    async fn check_other_voters(&self, lost: &MemberInfo, others: &[&MemberInfo]) -> Result<(), String> {
+        check_majority(others)?;
+        if let Some(corruption) = self.maintenance.corruption() {
+            return Err(format!(
+                "the leader {} reports corruption: {corruption}",
+                self.cluster.node.name
+            ));
+        }
+        let followers = others
+            .iter()
+            .filter(|other| other.id != self.cluster.node.node_id);
+        let checks = followers.map(async |follower| {
+            let name = &follower.node.name;
+            let status = self.status(follower).await.map_err(|reason| {
+                format!(
+                    "the old member is replaced only while all other voters are alive, and {name} is not ({reason}). Next: start \
+                     {name}; if its data is lost too, run `kvctl member remove {name}`"
+                )
+            })?;
+            if is_unmarked(&status) {
+                return Ok(());
+            }
+            Err(format!(
+                "the old member is not replaced while {name} is corrupt. Next: see `kvctl status`; restore the lost disk, or run \
+                 `kvctl member remove {}`",
+                lost.node.name
+            ))
+        });
+        join_all(checks).await.into_iter().collect()
+    }
+
+    /// Returns the status of another member. Errors: it does not respond with its id, or still replays its log.
+    async fn status(&self, member: &MemberInfo) -> Result<StatusResponse, String> {
+        let request = async {
+            let mut client = member_client::connect(&self.dialer, &self.cluster.node.raft, member).await?;
+            let response = client.status(StatusRequest::default()).await;
+            response.map_err(|status| status.message().to_owned())
+        };
+        match timeout(STATUS_TIMEOUT, request).await {
+            Ok(Ok(status)) if status.get_ref().ready => Ok(status.into_inner()),
+            Ok(Ok(_)) => Err("still replaying the Raft log".to_owned()),
+            Ok(Err(reason)) => Err(reason),
+            Err(_) => Err(format!("no response within {STATUS_TIMEOUT:?}")),
+        }
+    }
+
+    /// Returns whether this node is a surplus member. Waits at most three seconds; false if the size is unknown.
+    pub async fn is_surplus(&self) -> bool {
+        let name = &self.cluster.node.name;
+        match &self.size {
+            Some(size) if size.scalable_ordinal(name).is_some() => size
+                .read()
+                .await
+                .is_ok_and(|desired| size.is_surplus(name, desired)),
+            _ => false,
+        }
+    }
+
+    /// Promotes learners and removes surplus members while this node is the leader. Runs until the node stops.
+    pub async fn run(self: Arc<Self>) {
+        while self.cluster.node.check_not_stopping().is_ok() {
+            let is_leader = self.cluster.node.raft.metrics().role == ServerState::Leader;
+            if is_leader && let Err(status) = self.step().await {
+                tracing::warn!(
+                    error = status.message(),
+                    "automatic membership change failed, retrying"
+                );
+                sleep(RETRY_DELAY).await;
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Makes the next change, if one is due.
+    async fn step(&self) -> Result<(), Status> {
+        let call = CallContext::of(&Request::new(()));
+        let _changing = self.lock(&call).await?;
+        let raft = &self.cluster.node.raft;
+        let metrics = raft.metrics();
+        if metrics.is_joint {
+            let complete = |raft: RaftHandle| async move { raft.complete_change().await.map(drop) };
+            return self.cluster.change(&call, "cluster", complete).await;
+        }
+        // Promotions come first: the size may be unknown, and a removal may need the new voter.
+        for learner in metrics.members.iter().filter(|member| !member.voter) {
+            if metrics.has_caught_up(learner)
+                && self
+                    .status(learner)
+                    .await
+                    .is_ok_and(|status| is_unmarked(&status))
+            {
+                return self.cluster.promote(learner, &call).await;
+            }
+        }
+        let surplus = self
+            .surplus(&metrics.members)
+            .await
+            .map_err(Status::unavailable)?;
+        if surplus
+            .iter()
+            .any(|member| member.id == self.cluster.node.node_id)
+        {
+            return self.transfer_leadership(&metrics.members, &surplus).await;
+        }
+        // A member that is down is removed first, because the majority may depend on the other surplus members until then.
+        let statuses = join_all(surplus.iter().map(|member| self.status(member))).await;
+        let down = statuses.iter().rposition(Result::is_err);
+        match down.map(|at| &surplus[at]).or(surplus.last()) {
+            Some(member) => self.cluster.remove(member, &call).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the surplus members, by ordinal. Reads the size only if scaling has added a member.
+    async fn surplus<'m>(&self, members: &'m [MemberInfo]) -> Result<Vec<&'m MemberInfo>, String> {
+        let Some(size) = &self.size else {
+            return Ok(Vec::new());
+        };
+        let mut scalable: Vec<&MemberInfo> = members
+            .iter()
+            .filter(|m| size.scalable_ordinal(&m.node.name).is_some())
+            .collect();
+        scalable.sort_by_key(|member| size.scalable_ordinal(&member.node.name));
+        if planted(Bug::RemoveRestartingMember)
+            && let Some(last) = scalable
+                .last()
+                .filter(|last| last.voter && last.id != self.cluster.node.node_id)
+            && self.status(last).await.is_err()
+        {
+            return Ok(vec![last]);
+        }
+        if !scalable.is_empty() {
+            let desired = size.read().await?;
+            scalable.retain(|member| size.is_surplus(&member.node.name, desired));
+        }
+        Ok(scalable)
+    }
+
+    /// Transfers leadership to the most up-to-date voter that stays, because removing the leader would cost an election timeout.
+    async fn transfer_leadership(
+        &self,
+        members: &[MemberInfo],
+        surplus: &[&MemberInfo],
+    ) -> Result<(), Status> {
+        let stays = |member: &&MemberInfo| member.voter && surplus.iter().all(|other| other.id != member.id);
+        let mut voters: Vec<&MemberInfo> = members.iter().filter(stays).collect();
+        voters.sort_by_key(|voter| Reverse(voter.matched));
+        let mut result = Err(Status::failed_precondition("all voters are surplus"));
+        for voter in voters {
+            let transferred = self.cluster.node.raft.transfer_leader(Some(voter.id)).await;
+            result = transferred.map_err(|error| self.cluster.failure_status(&voter.node.name, error));
+            if result.is_ok() {
+                tracing::info!(
+                    to = voter.node.name,
+                    reason = "surplus member",
+                    "transferred leadership"
+                );
+                break;
+            }
+        }
+        result.map(drop)
+    }
+}
+
+fn is_unmarked(status: &StatusResponse) -> bool {
+    status.corrupt_files.is_empty() && status.inconsistency.is_empty()
+}
+
+/// Checks that no other member is being added or replaced.
+fn check_no_learner(others: &[&MemberInfo]) -> Result<(), String> {
+    match others.iter().find(|other| !other.voter) {
+        Some(learner) => Err(format!(
+            "members join one at a time, and {0} is still a learner. Next: wait; if {0} is lost, run `kvctl member remove {0}`",
+            learner.node.name
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Checks that `node` has the address of `lost`. A member at another address may only be restarting.
+fn check_address(lost: &MemberInfo, node: &MemberAddrs) -> Result<(), String> {
+    let MemberAddrs { name, peer_addr, .. } = &lost.node;
+    if *peer_addr == node.peer_addr {
+        return Ok(());
+    }
+    Err(format!(
+        "a member with this name has the peer address {peer_addr}. Next: if it is lost, run `kvctl member remove {name}`"
+    ))
+}
+
+/// Checks that the other voters are a majority of all voters, including the lost one.
+fn check_majority(others: &[&MemberInfo]) -> Result<(), String> {
+    let remaining = others.iter().filter(|other| other.voter).count();
+    let all = remaining + 1;
+    if remaining * 2 > all {
+        return Ok(());
+    }
+    Err(format!(
+        "the other voters are not a majority: {remaining} of {all}. Next: see docs/recovery.md"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::api::cluster::tests::member;
+
+    #[test]
+    fn the_other_voters_must_be_a_majority_of_the_old_voters() {
+        let (voter, other, learner) = (member(1, true), member(2, true), member(3, false));
+        assert!(check_majority(&[&voter, &other]).is_ok());
+        assert!(check_majority(&[&voter, &learner]).is_err());
+    }
+}

@@ -1,0 +1,172 @@
+//! `etcdserverpb.Maintenance`.
+
+use std::sync::Arc;
+
+use nezha_api::etcd::alarm_request::AlarmAction;
+use nezha_api::etcd::{
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
+    HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
+    StatusRequest, StatusResponse,
+};
+use nezha_api::log::request::Request as LogRequest;
+use nezha_api::v1::maintenance_service_server::MaintenanceService;
+use nezha_api::{errors, v1};
+use tokio::time::Instant;
+use tonic::{Code, Request};
+
+use super::VERSION;
+use super::errors::error;
+use crate::raft::{AdminError, ServerState};
+use crate::server::api::kv::KvHandler;
+use crate::server::api::maintenance::MaintenanceHandler;
+use crate::server::api::refusal::refusal_status;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::node_state::NodeState;
+use crate::server::memory::admission::{Admitted, Reply};
+use nezha_store::command;
+
+/// Implements `Maintenance`.
+pub struct EtcdMaintenance {
+    kv: Arc<KvHandler>,
+    maintenance: MaintenanceHandler,
+}
+
+impl EtcdMaintenance {
+    /// Translates the calls of `maintenance`. Alarms are written by `kv`.
+    pub fn new(kv: Arc<KvHandler>, maintenance: MaintenanceHandler) -> Self {
+        Self { kv, maintenance }
+    }
+
+    fn node(&self) -> &NodeState {
+        &self.kv.node
+    }
+
+    /// Returns the active alarms, or changes an alarm and returns it. Runs on the leader.
+    pub async fn alarm(&self, request: AlarmRequest, call: CallContext) -> Reply<AlarmResponse> {
+        let (Ok(action), Ok(alarm_type)) = (
+            AlarmAction::try_from(request.action),
+            AlarmType::try_from(request.alarm),
+        ) else {
+            return Err(errors::invalid_request("alarm", "unknown alarm or action"));
+        };
+        self.node().read_point(false, call.deadline).await?;
+        let active = self.node().store.index().state().alarms;
+        let alarm = AlarmMember {
+            member_id: request.member_id,
+            alarm: request.alarm,
+        };
+        let alarms = match action {
+            AlarmAction::Get => active,
+            AlarmAction::Activate if alarm_type == AlarmType::None => Vec::new(),
+            AlarmAction::Deactivate if !active.contains(&alarm) => Vec::new(),
+            AlarmAction::Activate | AlarmAction::Deactivate => {
+                let command = command::request(LogRequest::Alarm(request));
+                self.kv.write(command, call).await?.map_err(refusal_status)?;
+                tracing::warn!(
+                    action = action.as_str_name(),
+                    alarm = alarm_type.as_str_name(),
+                    member = alarm.member_id,
+                    "alarm changed by a client"
+                );
+                vec![alarm]
+            }
+        };
+        let header = Some(self.node().local_etcd_header());
+        Ok(AlarmResponse { header, alarms }.into())
+    }
+
+    /// Completes a list of alarms with the problems of this member, and keeps only the requested type.
+    pub fn add_local_alarms(&self, request: AlarmRequest, alarms: &mut Vec<AlarmMember>) {
+        if request.action() == AlarmAction::Get {
+            self.maintenance.add_local_alarms(alarms);
+            alarms.retain(|alarm| [AlarmType::None, alarm.alarm()].contains(&request.alarm()));
+        }
+    }
+
+    /// Returns the state of this member.
+    pub async fn status(&self, _: StatusRequest, call: CallContext) -> Reply<StatusResponse> {
+        let mut request = Request::new(v1::StatusRequest::default());
+        request.set_timeout(call.deadline.saturating_duration_since(Instant::now()));
+        let status = self.maintenance.status(request).await?.into_inner();
+        let node = self.node();
+        let metrics = node.raft.metrics();
+        let leader = metrics.leader.map_or(0, |(id, _)| id);
+        let mut alarms = node.store.index().state().alarms;
+        self.maintenance.add_local_alarms(&mut alarms);
+        // In the text format of protobuf, as in etcd.
+        let mut errors: Vec<String> = alarms
+            .iter()
+            .map(|alarm| {
+                format!(
+                    "memberID:{} alarm:{} ",
+                    alarm.member_id,
+                    alarm.alarm().as_str_name()
+                )
+            })
+            .collect();
+        if leader == 0 {
+            errors.insert(0, "etcdserver: no leader".to_owned());
+        }
+        Ok(Admitted::from(StatusResponse {
+            header: Some(self.node().local_etcd_header()),
+            version: VERSION.to_owned(),
+            db_size: status.disk_bytes.cast_signed(),
+            leader,
+            raft_index: status.committed_index,
+            raft_term: node.raft.durable_term(),
+            raft_applied_index: status.applied_index,
+            errors,
+            db_size_in_use: status.live_bytes.cast_signed(),
+            is_learner: metrics.role == ServerState::Learner,
+            storage_version: String::new(),
+            db_size_quota: 0,
+        }))
+    }
+
+    /// Gc frees space continuously, so there is nothing to do.
+    pub async fn defragment(&self, _: DefragmentRequest, _: CallContext) -> Reply<DefragmentResponse> {
+        Ok(Admitted::from(DefragmentResponse::default()))
+    }
+
+    /// Returns a hash of the keys, the values and the history of this member.
+    pub async fn hash(&self, _: HashRequest, call: CallContext) -> Reply<HashResponse> {
+        let HashKvResponse { header, hash, .. } = self.hash_kv(HashKvRequest::default(), call).await?.0;
+        Ok(HashResponse { header, hash }.into())
+    }
+
+    /// Like [`EtcdMaintenance::hash`], up to a revision.
+    pub async fn hash_kv(&self, request: HashKvRequest, call: CallContext) -> Reply<HashKvResponse> {
+        let request = v1::HashRequest {
+            revision: request.revision.max(0).cast_unsigned(),
+            history_start: 1,
+            ..v1::HashRequest::default()
+        };
+        let hashed = self.maintenance.hasher.hash(request, &call).await?;
+        Ok(Admitted::from(HashKvResponse {
+            header: Some(self.node().local_etcd_header()),
+            hash: hashed
+                .hash
+                .first_chunk()
+                .map_or(0, |first| u32::from_le_bytes(*first)),
+            compact_revision: match hashed.compacted_revision {
+                0 => -1,
+                compacted => compacted.cast_signed(),
+            },
+            hash_revision: hashed.header.map_or(0, |header| header.revision).cast_signed(),
+        }))
+    }
+
+    /// Transfers leadership. As in etcd, only the leader accepts this call.
+    pub async fn move_leader(&self, request: MoveLeaderRequest, _: CallContext) -> Reply<MoveLeaderResponse> {
+        let target = request.target_id;
+        match self.node().raft.transfer_leader(Some(target)).await {
+            Ok(_) => Ok(Admitted::from(MoveLeaderResponse::default())),
+            Err(AdminError::NotLeader { .. }) => Err(error(Code::FailedPrecondition, "not leader")),
+            Err(AdminError::Refused { reason, .. }) => {
+                tracing::info!(reason, "refused to transfer leadership");
+                Err(error(Code::FailedPrecondition, "bad leader transferee"))
+            }
+            Err(AdminError::Unknown { .. }) => Err(error(Code::Unavailable, "request timed out")),
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Serves the calls about past revisions.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use nezha_api::errors::{self, Reason};
+use nezha_api::etcd::{CompactionRequest, CompactionResponse};
+use nezha_api::log::request::Request;
+use nezha_api::v1::{
+    self, BumpRevisionRequest, BumpRevisionResponse, GetRequest, RevisionAtRequest, RevisionAtResponse,
+    VersionsRequest, VersionsResponse,
+};
+use tonic::Status;
+
+use super::read::{KeyRead, metadata};
+use super::{KvHandler, validate};
+use crate::server::api::refusal::refusal_status;
+use crate::server::gate::call_context::CallContext;
+use crate::server::memory::admission::{Reply, UNCOUNTED_BYTES_MAX};
+use nezha_store::history::{HistoryReader, KeyVersion};
+use nezha_store::index::{IndexError, IndexView};
+use nezha_store::txn::check_revision;
+use nezha_store::{SuperVersion, command};
+
+/// Maximum number of versions in a response, which then needs no permit.
+const VERSIONS_MAX: usize = 256;
+
+impl KvHandler {
+    /// Reads one key at the revision of the request.
+    pub(super) async fn get_past(&self, request: GetRequest, call: &CallContext) -> Result<KeyRead, Status> {
+        let (key, revision) = (request.key.clone(), request.revision);
+        let read = self.read_at(revision, call, move |view, revision| {
+            HistoryReader::new(view).get(&key, revision)
+        });
+        match read.await? {
+            (super_version, Some(entry)) => {
+                self.read_blocked(
+                    Some((super_version, entry)),
+                    request,
+                    revision,
+                    UNCOUNTED_BYTES_MAX,
+                    call,
+                )
+                .await
+            }
+            (_, None) => Ok(KeyRead::absent(revision)),
+        }
+    }
+
+    /// Lists the versions of a key.
+    pub async fn versions(&self, request: VersionsRequest, call: CallContext) -> Reply<VersionsResponse> {
+        validate::key(&request.key)?;
+        self.node.read_point(false, call.deadline).await?;
+        let node = self.node.clone();
+        let read = self.read_at(request.revision, &call, move |view, revision| {
+            let versions = HistoryReader::new(view).versions(&request.key, revision, VERSIONS_MAX + 1)?;
+            let oldest_revision = view.state().compacted().max(1);
+            Ok(VersionsResponse {
+                header: Some(node.header(view.state().revision)),
+                next_revision: versions
+                    .get(VERSIONS_MAX)
+                    .map_or(0, |next| next.revision.max(oldest_revision)),
+                versions: versions.iter().take(VERSIONS_MAX).map(version_message).collect(),
+                oldest_revision,
+            })
+        });
+        Ok(read.await?.1.into())
+    }
+
+    /// Returns the revision that the store had at a time.
+    pub async fn revision_at(
+        &self,
+        request: RevisionAtRequest,
+        call: CallContext,
+    ) -> Reply<RevisionAtResponse> {
+        self.node.read_point(false, call.deadline).await?;
+        let read = self.read_at(0, &call, move |view, _| {
+            let reader = HistoryReader::new(view);
+            let start_ms = Some(reader.start_ms()?).filter(|_| view.state().history.is_on());
+            Ok(reader.revision_at(request.time_ms)?.ok_or(start_ms))
+        });
+        let revision = read.await?.1.map_err(time_too_early)?;
+        Ok(RevisionAtResponse {
+            header: Some(self.node.local_header()),
+            revision,
+        }
+        .into())
+    }
+
+    /// Drops the revisions below that of the request. Gc frees their space in the background.
+    pub async fn compact(
+        self: &Arc<Self>,
+        request: CompactionRequest,
+        call: CallContext,
+    ) -> Reply<CompactionResponse> {
+        let command = command::request(Request::Compact(request.revision));
+        let result = self.write(command, call).await?.map_err(refusal_status)?;
+        tracing::info!(revision = request.revision, "history compacted on request");
+        Ok(CompactionResponse {
+            header: Some(self.node.etcd_header(result.revision)),
+        }
+        .into())
+    }
+
+    /// Raises the revision of a store without keys, and marks all earlier revisions as compacted.
+    pub async fn bump_revision(
+        self: &Arc<Self>,
+        request: BumpRevisionRequest,
+        call: CallContext,
+    ) -> Reply<BumpRevisionResponse> {
+        let command = command::request(Request::BumpRevision(request.revision));
+        let result = self.write(command, call).await?.map_err(refusal_status)?;
+        tracing::info!(revision = result.revision, "revision bumped");
+        Ok(BumpRevisionResponse {
+            header: Some(self.node.header(result.revision)),
+        }
+        .into())
+    }
+
+    /// Runs `read` on a blocking thread, with a view that has `revision` (0: the current one). Also returns the files of the view.
+    async fn read_at<T: Send + 'static>(
+        &self,
+        revision: u64,
+        call: &CallContext,
+        read: impl FnOnce(&dyn IndexView, u64) -> Result<T, IndexError> + Send + 'static,
+    ) -> Result<(Arc<SuperVersion>, T), Status> {
+        self.node.check_applied(revision)?;
+        let (super_version, node) = (self.node.store.super_version(), self.node.clone());
+        let read = self.on_reader(call, move || {
+            let failed = |error: IndexError| node.store_error(&error.into());
+            let result = super_version.index().with_view(|view| {
+                read(
+                    view,
+                    check_revision(revision, view.state()).map_err(refusal_status)?,
+                )
+                .map_err(failed)
+            });
+            Ok((super_version, result.map_err(failed)??))
+        });
+        read.await?
+    }
+}
+
+fn version_message(version: &KeyVersion) -> v1::KeyVersion {
+    v1::KeyVersion {
+        revision: version.revision,
+        time_ms: version.time_ms.unwrap_or(0),
+        metadata: version.entry.as_ref().map(metadata),
+        value_bytes: version.entry.as_ref().map_or(0, |entry| entry.value_len() as u64),
+    }
+}
+
+/// Returns the error for a time before `start_ms`, the start of the history; `None` if it is off.
+fn time_too_early(start_ms: Option<u64>) -> Status {
+    let text = match start_ms.map(Duration::from_millis) {
+        Some(start) => format!(
+            "time too early: the history starts at {}; to keep more, see --auto-compaction-retention and --history-bytes-max of kvd",
+            humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + start)
+        ),
+        None => "the history is off; see --history of kvd".to_owned(),
+    };
+    errors::refused(Reason::RevisionCompacted, &text)
+}

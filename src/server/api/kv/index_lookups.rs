@@ -1,0 +1,105 @@
+//! Looks up keys whose part of the index is not in memory.
+//!
+//! Concurrent lookups of all connections share a blocking thread and one `multi_get`, because starting a thread for each key costs
+//! more than reading a block from the page cache. With a slow disk, each thread gets fewer keys, so that more of them are read
+//! in parallel.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
+
+use nezha_store::index::IndexEntry;
+use nezha_store::{Store, StoreError, SuperVersion};
+
+/// Target duration of a batch, in nanoseconds.
+const BATCH_NANOS: u64 = 1_000_000;
+/// Maximum number of keys in one batch.
+const BATCH_KEYS_MAX: u64 = 256;
+
+/// Maximum number of threads that look up keys. Value reads have threads of their own: lookups would wait too long in their queue.
+const THREADS_MAX: usize = 64;
+
+/// The entry of a key, and the SuperVersion from which it comes.
+pub(super) type LookupResult = Result<Option<(Arc<SuperVersion>, IndexEntry)>, StoreError>;
+
+/// A waiting lookup.
+struct Lookup {
+    key: Bytes,
+    result: oneshot::Sender<LookupResult>,
+}
+
+/// Queue of lookups.
+pub(super) struct IndexLookups {
+    queue: mpsc::UnboundedSender<Lookup>,
+}
+
+impl IndexLookups {
+    /// Starts the task that distributes lookups to threads. It ends when the queue is dropped.
+    pub(super) fn spawn(store: Arc<Store>) -> IndexLookups {
+        let (queue, waiting) = mpsc::unbounded_channel();
+        tokio::spawn(distribute(store, waiting));
+        IndexLookups { queue }
+    }
+
+    /// Looks up `key`. The receiver fails only if the node is stopping.
+    pub(super) fn get(&self, key: Bytes) -> oneshot::Receiver<LookupResult> {
+        let (result, receiver) = oneshot::channel();
+        let _ = self.queue.send(Lookup { key, result });
+        receiver
+    }
+}
+
+async fn distribute(store: Arc<Store>, mut waiting: mpsc::UnboundedReceiver<Lookup>) {
+    let threads = Arc::new(Semaphore::new(THREADS_MAX));
+    let nanos_per_key = Arc::new(AtomicU64::new(BATCH_NANOS / BATCH_KEYS_MAX));
+    while let Ok(thread) = threads.clone().acquire_owned().await {
+        let keys = BATCH_NANOS / nanos_per_key.load(Ordering::Relaxed).max(1);
+        let mut batch = Vec::new();
+        if waiting
+            .recv_many(&mut batch, keys.clamp(1, BATCH_KEYS_MAX) as usize)
+            .await
+            == 0
+        {
+            return;
+        }
+        let (store, nanos_per_key) = (store.clone(), nanos_per_key.clone());
+        let executor = store.executor().clone();
+        // The thread sends each result to the caller, so its join handle is not needed.
+        drop(executor.spawn_blocking(move || {
+            let _thread = thread;
+            // Skip lookups whose callers have timed out.
+            batch.retain(|lookup| !lookup.result.is_closed());
+            let (start, keys) = (Instant::now(), batch.len() as u64);
+            if keys == 0 {
+                return;
+            }
+            look_up(&store.super_version(), batch);
+            let nanos = u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX);
+            nanos_per_key.store(nanos / keys, Ordering::Relaxed);
+        }));
+    }
+}
+
+/// Blocking: may read from the disk for each key.
+fn look_up(super_version: &Arc<SuperVersion>, batch: Vec<Lookup>) {
+    let keys: Vec<Bytes> = batch.iter().map(|lookup| lookup.key.clone()).collect();
+    let index = super_version.index();
+    let found = |entry: Option<IndexEntry>| entry.map(|entry| (super_version.clone(), entry));
+    match index.multi_get(&keys) {
+        Ok(entries) => {
+            for (lookup, entry) in batch.into_iter().zip(entries) {
+                let _ = lookup.result.send(Ok(found(entry)));
+            }
+        }
+        // Look up each key separately, so that only those in corrupt blocks fail.
+        Err(_) => {
+            for lookup in batch {
+                let entry = index.get(&lookup.key);
+                let _ = lookup.result.send(entry.map(found).map_err(StoreError::from));
+            }
+        }
+    }
+}

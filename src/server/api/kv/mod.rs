@@ -1,0 +1,171 @@
+//! Gets, scans, puts and deletes of `nezha.v1`, for unary calls and pipelines. Also proposes the commands of the other handlers.
+
+mod history;
+mod index_lookups;
+mod read;
+mod scan;
+pub mod validate;
+mod write;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_api::errors;
+use nezha_api::etcd::AlarmType;
+use nezha_vlog::Command;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::refusal::refusal_status;
+use crate::config::Config;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::node_state::NodeState;
+use crate::server::memory::admission::Budget;
+use crate::space::{WriteController, WriteStallCause};
+use nezha_store::txn::Refusal;
+use nezha_store::{PendingWrite, WriteKind, check_alarms};
+
+use index_lookups::IndexLookups;
+pub use read::{KeyRead, TryRead};
+pub use write::{delete_response, put_response};
+
+/// Maximum number of threads that read value files and scan the index; further reads wait in order.
+const READERS_MAX: usize = 64;
+/// Retry delay for clients during a write stall.
+const SPACE_RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Limits from the configuration, see [`Config`].
+#[derive(Debug, Clone)]
+struct KvLimits {
+    value_bytes_max: u64,
+    scan_lifetime: Duration,
+    /// Approximate size of a message of a scan.
+    scan_chunk_bytes: u64,
+    /// Maximum wait for a scan slot, for disk space, or for the log of the leader.
+    admission_timeout: Duration,
+    scans_max: usize,
+}
+
+/// Reads and writes the keys of this node. The caller has routed the call.
+pub struct KvHandler {
+    pub node: Arc<NodeState>,
+    write_controller: Arc<WriteController>,
+    limits: KvLimits,
+    /// Limits the bytes of large responses in flight.
+    pub responses: Budget,
+    /// Slots of open scans.
+    scans: Arc<Semaphore>,
+    /// Slots of threads that read value files and scan the index.
+    readers: Arc<Semaphore>,
+    index_lookups: IndexLookups,
+}
+
+fn write_kind(command: &Command) -> WriteKind {
+    if command.has_puts() {
+        WriteKind::Put
+    } else {
+        WriteKind::Delete
+    }
+}
+
+impl KvHandler {
+    /// Creates the handler of a node whose writes `write_controller` admits.
+    pub fn new(config: &Config, node: Arc<NodeState>, write_controller: Arc<WriteController>) -> Self {
+        Self {
+            index_lookups: IndexLookups::spawn(node.store.clone()),
+            readers: Arc::new(Semaphore::new(READERS_MAX)),
+            node,
+            write_controller,
+            limits: KvLimits {
+                value_bytes_max: config.value_bytes_max,
+                scan_lifetime: config.scan_lifetime,
+                scan_chunk_bytes: config.scan_chunk_bytes,
+                admission_timeout: config.admission_timeout,
+                scans_max: config.scans_max,
+            },
+            responses: Budget::new(
+                "responses",
+                &config.name,
+                config.read_bytes_max,
+                config.admission_timeout,
+            ),
+            scans: Arc::new(Semaphore::new(config.scans_max)),
+        }
+    }
+
+    /// Maximum value size in bytes.
+    pub fn value_bytes_max(&self) -> u64 {
+        self.limits.value_bytes_max
+    }
+
+    /// Returns the deadline of an admission wait that starts now (`--admission-timeout`).
+    pub fn admission_deadline(&self, call: &CallContext) -> Instant {
+        call.deadline.min(Instant::now() + self.limits.admission_timeout)
+    }
+
+    /// Returns why a put would fail now: a write stall or an alarm. A lack of space comes first, because health checks report
+    /// corruption separately.
+    pub fn write_error(&self) -> Option<Status> {
+        if let Some(cause) = self.write_controller.write_stall_cause() {
+            return Some(self.no_space(cause));
+        }
+        let state = self.node.store.index().state();
+        let alarm = [AlarmType::Nospace, AlarmType::Corrupt]
+            .into_iter()
+            .find(|alarm| state.has_alarm(*alarm))?;
+        Some(refusal_status(Refusal::Alarm(alarm)))
+    }
+
+    /// Whether writes are rejected now for lack of space.
+    pub fn lacks_space(&self) -> bool {
+        self.write_controller.write_stall_cause().is_some()
+    }
+
+    /// Waits until a write is not delayed or stopped for space.
+    ///
+    /// Errors: WRITE_STALLED or NO_SPACE (proposed=false) if this takes longer than the maximum wait for admission; the error of
+    /// an active alarm.
+    async fn space_for(&self, command: &Command, call: &CallContext) -> Result<PendingWrite, Status> {
+        if command.has_puts() {
+            // Apply would refuse the write, but its values would still fill the log.
+            check_alarms(&self.node.store.index().state(), true).map_err(refusal_status)?;
+        }
+        let until = self.admission_deadline(call);
+        let admitted = self
+            .write_controller
+            .admit(command.size(), write_kind(command), until)
+            .await;
+        admitted.map_err(|cause| self.no_space(cause))
+    }
+
+    /// Whether a write can be proposed now without waiting for space.
+    pub fn has_space(&self, command: &Command) -> bool {
+        self.write_controller
+            .admits_now(command.size(), write_kind(command))
+    }
+
+    fn no_space(&self, cause: WriteStallCause) -> Status {
+        let own = &self.node.name;
+        match cause {
+            WriteStallCause::Disk {
+                free,
+                needed,
+                accepts_deletes,
+            } => {
+                let advice = if accepts_deletes {
+                    "free space there (reads and deletes still work)"
+                } else {
+                    "deletes do not fit either: remove other files from this disk, or enlarge it (reads still work)"
+                };
+                errors::no_space(own, free, needed, advice)
+            }
+            WriteStallCause::Follower { name, free, needed } => {
+                let advice =
+                    "no majority has space for this put besides its reserve: free space on the followers";
+                errors::no_space(&name, free, needed, advice)
+            }
+            WriteStallCause::SpaceLimit(text) => errors::write_stalled(own, &text, SPACE_RETRY_AFTER),
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Gets of one key, and the threads that read from the disk.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nezha_api::errors;
+use nezha_api::v1::{GetRequest, GetResponse, KeyMetadata};
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::{KvHandler, validate};
+use crate::server::gate::call_context::CallContext;
+use crate::server::memory::admission::{Admitted, Permit, Reply, UNCOUNTED_BYTES_MAX};
+use nezha_store::SuperVersion;
+use nezha_store::index::IndexEntry;
+
+/// Returns the metadata of a key.
+pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
+    KeyMetadata {
+        create_revision: entry.create_revision,
+        mod_revision: entry.mod_revision,
+        version: entry.version,
+        lease: entry.lease,
+    }
+}
+
+/// Result of [`KvHandler::try_read`].
+pub enum TryRead {
+    /// The read is complete.
+    Done(KeyRead),
+    /// The read must wait for the disk or for the budget of responses. Contains the index entry, if it was in memory.
+    Blocked(Option<IndexEntry>),
+}
+
+/// Response to a Get, with the permit for the bytes of its value.
+#[derive(Debug)]
+pub struct KeyRead {
+    /// The response contains all writes up to this revision, or newer ones.
+    pub revision: u64,
+    /// The response, without a header.
+    pub response: GetResponse,
+    /// Held until the response was sent.
+    pub permit: Option<Permit>,
+}
+
+impl KeyRead {
+    pub(super) fn absent(revision: u64) -> KeyRead {
+        KeyRead {
+            revision,
+            response: GetResponse::default(),
+            permit: None,
+        }
+    }
+
+    fn found(revision: u64, about: KeyMetadata, value: Bytes, permit: Option<Permit>) -> KeyRead {
+        KeyRead {
+            // The key may have been written since.
+            revision: revision.max(about.mod_revision),
+            response: GetResponse {
+                header: None,
+                found: true,
+                value,
+                metadata: Some(about),
+            },
+            permit,
+        }
+    }
+}
+
+impl KvHandler {
+    /// Reads one key.
+    ///
+    /// Errors: DATA_CORRUPT with file and offset if the value is corrupt; OVERLOADED if too many bytes of responses are
+    /// in flight.
+    pub async fn get(&self, request: GetRequest, call: CallContext) -> Reply<GetResponse> {
+        let is_stale = validate::get(&request)?;
+        let revision = self.node.read_point(is_stale, call.deadline).await?;
+        let (confirmed, super_version) = (Instant::now(), self.node.store.super_version());
+        let mut read = if request.revision != 0 {
+            Box::pin(self.get_past(request, &call)).await?
+        } else {
+            match self.try_read(&super_version, &request, revision, UNCOUNTED_BYTES_MAX)? {
+                TryRead::Done(read) => read,
+                TryRead::Blocked(entry) => {
+                    let found = entry.map(|entry| (super_version, entry));
+                    self.read_blocked(found, request, revision, UNCOUNTED_BYTES_MAX, &call)
+                        .await?
+                }
+            }
+        };
+        self.node.log_slow_read(call.arrived, confirmed);
+        read.response.header = Some(self.node.header(read.revision));
+        Ok(Admitted(read.response, read.permit))
+    }
+
+    /// Reads a key without waiting. Values up to `uncounted_bytes_max` are not counted.
+    pub fn try_read(
+        &self,
+        super_version: &SuperVersion,
+        request: &GetRequest,
+        revision: u64,
+        uncounted_bytes_max: u64,
+    ) -> Result<TryRead, Status> {
+        let in_memory = super_version.index().try_get(&request.key);
+        let Some(found) = in_memory.map_err(|e| self.node.store_error(&e.into()))? else {
+            return Ok(TryRead::Blocked(None));
+        };
+        let Some(entry) = found else {
+            return Ok(TryRead::Done(KeyRead::absent(revision)));
+        };
+        let about = metadata(&entry);
+        if request.keys_only {
+            return Ok(TryRead::Done(KeyRead::found(revision, about, Bytes::new(), None)));
+        }
+        let bytes = entry.value_len() as u64;
+        let mut permit = None;
+        if bytes > uncounted_bytes_max {
+            permit = self.responses.try_acquire(bytes);
+            if permit.is_none() {
+                return Ok(TryRead::Blocked(Some(entry)));
+            }
+        }
+        let value = super_version.try_read(&entry, &request.key);
+        Ok(match value.map_err(|error| self.node.store_error(&error))? {
+            Some(value) => TryRead::Done(KeyRead::found(revision, about, value, permit)),
+            None => TryRead::Blocked(Some(entry)),
+        })
+    }
+
+    /// Completes a read for which [`KvHandler::try_read`] returned [`TryRead::Blocked`]. `found` is the index entry, if it was in
+    /// memory, and the SuperVersion from which it comes.
+    pub async fn read_blocked(
+        &self,
+        found: Option<(Arc<SuperVersion>, IndexEntry)>,
+        request: GetRequest,
+        revision: u64,
+        uncounted_bytes_max: u64,
+        call: &CallContext,
+    ) -> Result<KeyRead, Status> {
+        let found = match found {
+            Some(found) => Some(found),
+            None => self.look_up(request.key.clone(), call).await?,
+        };
+        let Some((super_version, entry)) = found else {
+            return Ok(KeyRead::absent(revision));
+        };
+        let about = metadata(&entry);
+        if request.keys_only {
+            return Ok(KeyRead::found(revision, about, Bytes::new(), None));
+        }
+        let bytes = entry.value_len() as u64;
+        let mut permit = None;
+        if bytes > uncounted_bytes_max {
+            permit = Some(self.responses.acquire(bytes, call.deadline).await?);
+        }
+        let in_memory = super_version.try_read(&entry, &request.key);
+        let value = match in_memory.map_err(|error| self.node.store_error(&error))? {
+            Some(value) => value,
+            None => {
+                let read = self.on_reader(call, move || super_version.read(&entry, &request.key));
+                read.await?.map_err(|error| self.node.store_error(&error))?
+            }
+        };
+        Ok(KeyRead::found(revision, about, value, permit))
+    }
+
+    /// Looks up a key whose part of the index is not in memory.
+    async fn look_up(
+        &self,
+        key: Bytes,
+        call: &CallContext,
+    ) -> Result<Option<(Arc<SuperVersion>, IndexEntry)>, Status> {
+        let found = tokio::time::timeout_at(call.deadline, self.index_lookups.get(key)).await;
+        match found {
+            Ok(Ok(found)) => found.map_err(|error| self.node.store_error(&error)),
+            Ok(Err(_)) => Err(errors::stopping(&self.node.name)),
+            Err(_) => Err(errors::timed_out(&self.node.name, "a lookup in the index")),
+        }
+    }
+
+    /// Like [`KvHandler::on_reader`], but ends at the deadline. `read` receives a function that returns true when the caller no longer
+    /// waits.
+    pub async fn on_cancelable_reader<T: Send + 'static>(
+        &self,
+        call: &CallContext,
+        read: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let caller = Arc::new(());
+        let waiting = Arc::downgrade(&caller);
+        let read = self.on_reader(call, move || read(&|| waiting.strong_count() == 0));
+        let read = tokio::time::timeout_at(call.deadline, read).await;
+        read.map_err(|_| errors::timed_out(&self.node.name, "the keys to be read"))?
+    }
+
+    /// Runs `read` on a blocking thread, when a reader slot is free.
+    pub async fn on_reader<T: Send + 'static>(
+        &self,
+        call: &CallContext,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let slot = tokio::time::timeout_at(call.deadline, self.readers.clone().acquire_owned());
+        let Ok(Ok(slot)) = slot.await else {
+            return Err(errors::timed_out(&self.node.name, "a free reader thread"));
+        };
+        let read = self.node.store.executor().spawn_blocking(move || {
+            let _slot = slot;
+            read()
+        });
+        read.await
+            .map_err(|e| errors::internal(&self.node.name, &format!("the reader thread failed: {e}"), false))
+    }
+}

@@ -1,0 +1,375 @@
+//! Scans. Each has a blocking thread that reads one SuperVersion, with flow control by the client.
+//!
+//! A [`ValueReader`] reads values ahead, but none beyond the limits of the request. Scans of keys read no values.
+//!
+//! Memory of one scan: the reader (index entries of about 4 MiB of rows, and records of 256 KiB), the current chunk,
+//! [`QUEUE_CHUNKS`] queued chunks, and one that is being sent. A chunk has about the size in [`super::KvLimits`], and up
+//! to half as much again that was read with it. A larger value has its own chunk, is counted in the budget of
+//! responses, and is never read ahead.
+
+#[cfg(debug_assertions)]
+mod planted_bugs;
+
+use std::ops::ControlFlow;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use nezha_api::errors;
+use nezha_api::v1::{ResponseHeader, Row, ScanRequest, ScanResponse};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::Instant;
+use tokio_stream::{Stream, wrappers::ReceiverStream};
+use tonic::Status;
+
+use super::read::metadata;
+use super::{KvHandler, validate};
+use crate::server::api::refusal::refusal_status;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::forward::StreamReply;
+use crate::server::memory::admission::Permit;
+use nezha_store::history::HistoryReader;
+use nezha_store::index::{IndexEntry, IndexError, ScanRange};
+use nezha_store::txn::check_revision;
+use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
+
+/// Added to the size of each row.
+const ROW_OVERHEAD_BYTES: u64 = 64;
+/// Capacity of the queue of chunks.
+const QUEUE_CHUNKS: usize = 1;
+
+/// Maximum wait for the budget of responses. Then the scan checks whether its client is still connected, and queues
+/// again behind others, which may need less.
+const QUEUE_WAIT: Duration = Duration::from_secs(1);
+/// Retry delay for clients if no slot is free.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// A chunk with the permits for its large values.
+struct ScanChunk {
+    message: ScanResponse,
+    permits: Vec<Permit>,
+}
+
+/// Reason for the end of a scan before the end of its range.
+enum Stop {
+    /// The client has disconnected.
+    Disconnected,
+    /// The client receives this error.
+    Failed(Box<Status>),
+    /// A limit of the request is reached, and more rows exist.
+    More,
+}
+
+impl KvHandler {
+    /// Starts a scan.
+    ///
+    /// Errors: OVERLOADED if too many scans are open.
+    pub async fn scan(
+        self: &Arc<Self>,
+        request: ScanRequest,
+        call: CallContext,
+    ) -> StreamReply<ScanResponse> {
+        let range = validate::range(&request)?;
+        let is_stale = validate::is_stale(request.consistency)?;
+        self.node.read_point(is_stale, call.deadline).await?;
+        self.node.check_applied(request.revision)?;
+        let wait = self.admission_deadline(&call);
+        let slot = tokio::time::timeout_at(wait, self.scans.clone().acquire_owned()).await;
+        let Ok(Ok(slot)) = slot else {
+            let what = format!("{} scans are open", self.limits.scans_max);
+            return Err(errors::overloaded(&self.node.name, &what, RETRY_AFTER));
+        };
+        let expiry = Instant::now() + self.limits.scan_lifetime;
+        let deadline = if call.deadline_stated {
+            expiry.min(call.deadline)
+        } else {
+            expiry
+        };
+        let (queue, chunks) = mpsc::channel(QUEUE_CHUNKS);
+        let end = Arc::new(Mutex::new(None));
+        let super_version = self.node.store.super_version();
+        let scan = RunningScan {
+            kv: self.clone(),
+            reader: (!request.keys_only).then(|| ValueReader::new(super_version.clone())),
+            queue,
+            deadline,
+            revision: request.revision,
+            rows_left: limit(request.limit_rows),
+            bytes_left: limit(request.limit_bytes),
+            header: ResponseHeader::default(),
+            last_key: request.resume_key.clone(),
+            sent_key: request.resume_key.clone(),
+            rows: Vec::new(),
+            row_bytes: 0,
+            permits: Vec::new(),
+        };
+        let failed = end.clone();
+        self.node
+            .store
+            .executor()
+            .spawn_detached(move || scan.run(&super_version, &range, slot, &failed));
+        Ok(Box::pin(rows(ReceiverStream::new(chunks), end)))
+    }
+}
+
+/// Zero means no limit.
+fn limit(stated: u64) -> u64 {
+    if stated == 0 { u64::MAX } else { stated }
+}
+
+/// Returns the stream of chunks for the client, followed by the error, if any.
+///
+/// The permits of a chunk are held until the connection polls for the next one, which it does after sending the last
+/// byte.
+fn rows(
+    mut chunks: ReceiverStream<ScanChunk>,
+    end: Arc<Mutex<Option<Status>>>,
+) -> impl Stream<Item = Result<ScanResponse, Status>> {
+    let mut sending: Vec<Permit> = Vec::new();
+    let mut over = false;
+    futures::stream::poll_fn(move |cx| {
+        if over {
+            return Poll::Ready(None);
+        }
+        sending.clear();
+        match ready!(Pin::new(&mut chunks).poll_next(cx)) {
+            Some(chunk) => {
+                sending = chunk.permits;
+                Poll::Ready(Some(Ok(chunk.message)))
+            }
+            None => {
+                over = true;
+                let status = end.lock().take();
+                Poll::Ready(status.map(Err))
+            }
+        }
+    })
+}
+
+/// State of a scan on its thread.
+struct RunningScan {
+    kv: Arc<KvHandler>,
+    /// Reads the values; `None` for a scan of keys.
+    reader: Option<ValueReader>,
+    queue: mpsc::Sender<ScanChunk>,
+    deadline: Instant,
+    /// As in the request.
+    revision: u64,
+    rows_left: u64,
+    bytes_left: u64,
+    header: ResponseHeader,
+    /// Last collected key and last sent key; initially the resume key of the request.
+    last_key: Bytes,
+    sent_key: Bytes,
+    rows: Vec<Row>,
+    row_bytes: u64,
+    permits: Vec<Permit>,
+}
+
+impl RunningScan {
+    /// Reads the range and sends it. Blocks while the client reads.
+    fn run(
+        mut self,
+        super_version: &SuperVersion,
+        range: &ScanRange,
+        slot: OwnedSemaphorePermit,
+        failed: &Mutex<Option<Status>>,
+    ) {
+        let end = match self.visit_all(super_version, range) {
+            (Err(IndexError::Canceled), _) => Err(self.expired()),
+            (Err(error), _) => Err(self.failed(&error.into())),
+            (Ok(()), Some(Stop::More)) => self.send_rest(true),
+            (Ok(()), None) => self.send_rest(false),
+            (Ok(()), Some(why)) => Err(why),
+        };
+        if let Err(Stop::Failed(status)) = end {
+            *failed.lock() = Some(*status);
+        }
+        drop(slot);
+    }
+
+    /// Reads the range from one SuperVersion, until its end or a reason to stop.
+    fn visit_all(
+        &mut self,
+        super_version: &SuperVersion,
+        range: &ScanRange,
+    ) -> (Result<(), IndexError>, Option<Stop>) {
+        #[cfg(debug_assertions)]
+        if planted_bugs::scan_two_revisions() {
+            return self.visit_by_chunks(range);
+        }
+        let mut stop = None;
+        let visited = super_version.index().with_view(|view| {
+            let revision = match check_revision(self.revision, view.state()) {
+                Ok(revision) => revision,
+                Err(refusal) => {
+                    stop = Some(Stop::Failed(Box::new(refusal_status(refusal))));
+                    return Ok(());
+                }
+            };
+            self.header = self.kv.node.header(revision);
+            let (queue, deadline) = (self.queue.clone(), self.deadline);
+            let is_canceled = || queue.is_closed() || Instant::now() >= deadline;
+            HistoryReader::new(view)
+                .cancelable(&is_canceled)
+                .scan(range, revision, &mut |key, entry| {
+                    stop = self.visit(super_version, key, entry).err();
+                    if stop.is_some() {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
+                })
+        });
+        (visited.flatten(), stop)
+    }
+
+    fn visit(&mut self, super_version: &SuperVersion, key: Bytes, entry: IndexEntry) -> Result<(), Stop> {
+        if self.rows_left == 0 || self.bytes_left == 0 {
+            return Err(Stop::More);
+        }
+        self.check_expired()?;
+        let value_bytes = match self.reader {
+            Some(_) => entry.value_len() as u64,
+            None => 0,
+        };
+        self.rows_left -= 1;
+        self.bytes_left = self.bytes_left.saturating_sub(key.len() as u64 + value_bytes);
+        if value_bytes > self.kv.limits.scan_chunk_bytes {
+            // Send the previous rows first, because the permit belongs to the chunk of this value.
+            self.add_remaining_rows()?;
+            self.send_if_full(key.len() as u64 + value_bytes)?;
+            let permit = self.acquire(value_bytes)?;
+            self.permits.push(permit);
+            let value = super_version
+                .read(&entry, &key)
+                .map_err(|error| self.failed(&error))?;
+            return self.row(key, &entry, value);
+        }
+        match &mut self.reader {
+            Some(reader) => reader.push(key, entry),
+            None => return self.row(key, &entry, Bytes::new()),
+        }
+        self.add_read_rows()
+    }
+
+    /// Adds the rows whose values have been read.
+    fn add_read_rows(&mut self) -> Result<(), Stop> {
+        while let Some(reader) = &mut self.reader {
+            match reader.pop() {
+                Ok(Some(row)) => {
+                    let value = row.value();
+                    let ValueRow { key, entry, .. } = row;
+                    self.row(key, &entry, value)?;
+                }
+                Ok(None) => break,
+                Err(error) => return Err(self.failed(&error)),
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds all remaining rows.
+    fn add_remaining_rows(&mut self) -> Result<(), Stop> {
+        if let Some(reader) = &mut self.reader {
+            reader.submit();
+        }
+        self.add_read_rows()
+    }
+
+    fn row(&mut self, key: Bytes, entry: &IndexEntry, value: Bytes) -> Result<(), Stop> {
+        let bytes = (key.len() + value.len()) as u64;
+        self.send_if_full(bytes)?;
+        self.row_bytes += bytes + ROW_OVERHEAD_BYTES;
+        self.last_key = key.clone();
+        self.rows.push(Row {
+            key,
+            value,
+            metadata: Some(metadata(entry)),
+        });
+        Ok(())
+    }
+
+    /// Sends the current chunk if a row of `bytes` does not fit.
+    fn send_if_full(&mut self, bytes: u64) -> Result<(), Stop> {
+        let grown = self.row_bytes + bytes + ROW_OVERHEAD_BYTES;
+        if !self.rows.is_empty() && grown > self.kv.limits.scan_chunk_bytes {
+            self.send(false, false)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Sends the last chunk. `more`: rows exist beyond a limit.
+    fn send_rest(&mut self, more: bool) -> Result<(), Stop> {
+        self.add_remaining_rows()?;
+        self.send(true, more)
+    }
+
+    fn failed(&self, error: &StoreError) -> Stop {
+        Stop::Failed(Box::new(self.kv.node.store_error(error)))
+    }
+
+    /// Waits for the budget of responses, until the scan expires. A scan that has sent rows cannot be rejected as
+    /// overloaded.
+    fn acquire(&self, bytes: u64) -> Result<Permit, Stop> {
+        loop {
+            let until = self.deadline.min(Instant::now() + QUEUE_WAIT);
+            let kv = self.kv.clone();
+            let taken = self.wait(async move { kv.responses.acquire_by(bytes, until).await });
+            if let Some(permit) = taken {
+                return Ok(permit);
+            }
+            self.check_expired()?;
+        }
+    }
+
+    /// Sends the current chunk. Waits for the client until the scan expires.
+    fn send(&mut self, done: bool, more: bool) -> Result<(), Stop> {
+        let message = ScanResponse {
+            header: Some(self.header.clone()),
+            rows: std::mem::take(&mut self.rows),
+            done,
+            more,
+            resume_key: self.last_key.clone(),
+        };
+        let chunk = ScanChunk {
+            message,
+            permits: std::mem::take(&mut self.permits),
+        };
+        self.row_bytes = 0;
+        let (queue, deadline) = (self.queue.clone(), self.deadline);
+        let sent = self.wait(async move { tokio::time::timeout_at(deadline, queue.send(chunk)).await });
+        match sent {
+            Ok(Ok(())) => {
+                self.sent_key = self.last_key.clone();
+                Ok(())
+            }
+            Ok(Err(_)) => Err(Stop::Disconnected),
+            Err(_) => Err(self.expired()),
+        }
+    }
+
+    fn wait<T: Send + 'static>(&self, until: impl Future<Output = T> + Send + 'static) -> T {
+        self.kv.node.store.executor().block_on(until)
+    }
+
+    fn check_expired(&self) -> Result<(), Stop> {
+        if self.queue.is_closed() {
+            return Err(Stop::Disconnected);
+        }
+        if Instant::now() >= self.deadline {
+            Err(self.expired())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the error for an expired scan. A new scan can resume after the last sent key.
+    fn expired(&self) -> Stop {
+        Stop::Failed(Box::new(errors::scan_expired(&self.kv.node.name, &self.sent_key)))
+    }
+}

@@ -1,0 +1,141 @@
+//! Puts and deletes of one key, and the proposal of all commands of clients.
+
+use std::sync::Arc;
+
+use nezha_api::errors;
+use nezha_api::v1::{DeleteRequest, DeleteResponse, PutRequest, PutResponse, ResponseHeader};
+use nezha_vlog::Command;
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use super::{KvHandler, validate};
+use crate::metrics::{PROPOSALS_FAILED, PROPOSALS_PENDING};
+use crate::raft::WriteError;
+use crate::server::api::refusal::refusal_status;
+use crate::server::gate::call_context::CallContext;
+use crate::server::memory::admission::Reply;
+use nezha_store::ApplyResult;
+use nezha_store::command;
+use nezha_store::command::WriteResult;
+use nezha_store::txn::CommandResult;
+
+/// Creates the response to a put.
+pub fn put_response(header: Option<ResponseHeader>, result: &CommandResult) -> PutResponse {
+    let written = WriteResult::from(result);
+    PutResponse {
+        header,
+        succeeded: written.succeeded,
+        mod_revision: written.mod_revision,
+    }
+}
+
+/// Creates the response to a delete.
+pub fn delete_response(header: Option<ResponseHeader>, result: &CommandResult) -> DeleteResponse {
+    let written = WriteResult::from(result);
+    DeleteResponse {
+        header,
+        succeeded: written.succeeded,
+        deleted: written.deleted,
+        mod_revision: written.mod_revision,
+    }
+}
+
+impl KvHandler {
+    /// Validates a put and returns its command. Drops the request: two copies of a large value would exceed the budget.
+    pub fn put_command(&self, put: PutRequest) -> Result<Command, Status> {
+        validate::key(&put.key)?;
+        validate::value(&put.value, self.limits.value_bytes_max)?;
+        let precondition = validate::precondition(put.precondition.as_ref())?;
+        Ok(command::put(put.key, put.value, put.lease, precondition))
+    }
+
+    /// Validates a delete and returns its command.
+    pub fn delete_command(&self, delete: DeleteRequest) -> Result<Command, Status> {
+        validate::key(&delete.key)?;
+        let precondition = validate::precondition(delete.precondition.as_ref())?;
+        Ok(command::delete(&delete.key, precondition))
+    }
+
+    /// Writes one key.
+    pub async fn put(self: &Arc<Self>, put: PutRequest, call: CallContext) -> Reply<PutResponse> {
+        let command = self.put_command(put)?;
+        let result = self.write(command, call).await?.map_err(refusal_status)?;
+        Ok(put_response(Some(self.node.header(result.revision)), &result).into())
+    }
+
+    /// Deletes one key.
+    pub async fn delete(self: &Arc<Self>, delete: DeleteRequest, call: CallContext) -> Reply<DeleteResponse> {
+        let command = self.delete_command(delete)?;
+        let result = self.write(command, call).await?.map_err(refusal_status)?;
+        Ok(delete_response(Some(self.node.header(result.revision)), &result).into())
+    }
+
+    /// Proposes `command` when there is disk space for it, and calls `done` with the result, or with an error if there
+    /// was no space in time. `done` runs on a task of Raft and must not block.
+    ///
+    /// The bytes of the call remain counted until the outcome is known, even if the caller has stopped waiting. (I12)
+    pub async fn propose(
+        self: Arc<Self>,
+        command: Command,
+        mut call: CallContext,
+        done: impl FnOnce(Result<ApplyResult, Status>) + Send + 'static,
+    ) {
+        let disk_space = match self.space_for(&command, &call).await {
+            Ok(pending) => pending,
+            Err(status) => return done(Err(status)),
+        };
+        let permits = (call.permit.take(), call.copies.take(), disk_space);
+        let (raft, arrived) = (self.node.raft.clone(), call.arrived);
+        PROPOSALS_PENDING.inc();
+        let respond = move |result: Result<ApplyResult, WriteError>| {
+            drop(permits);
+            PROPOSALS_PENDING.dec();
+            match &result {
+                Ok(Ok(result)) => self.node.log_slow_write(arrived, result.log_index),
+                Ok(Err(_refusal)) => {}
+                Err(_) => PROPOSALS_FAILED.inc(),
+            }
+            done(result.map_err(|error| self.proposal_error(error)));
+        };
+        raft.propose(command, respond).await;
+    }
+
+    /// Proposes `command`, and waits for the result until the deadline of the call.
+    pub async fn write(self: &Arc<Self>, command: Command, call: CallContext) -> Result<ApplyResult, Status> {
+        self.write_then(command, call, |_| {}).await
+    }
+
+    /// Like [`KvHandler::write`]. If the command takes effect, calls `applied`, even if the caller has stopped waiting.
+    pub async fn write_then(
+        self: &Arc<Self>,
+        command: Command,
+        call: CallContext,
+        applied: impl FnOnce(&CommandResult) + Send + 'static,
+    ) -> Result<ApplyResult, Status> {
+        let (tx, rx) = oneshot::channel();
+        let deadline = call.deadline;
+        let done = move |result| {
+            if let Ok(Ok(result)) = &result {
+                applied(result);
+            }
+            let _ = tx.send(result);
+        };
+        self.clone().propose(command, call, done).await;
+        match tokio::time::timeout_at(deadline, rx).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => Err(errors::outcome_unknown(&self.node.name, "Raft stopped")),
+            Err(_) => Err(errors::outcome_unknown(
+                &self.node.name,
+                "the deadline expired after the write was proposed",
+            )),
+        }
+    }
+
+    /// Converts an error of Raft to the error for the client.
+    fn proposal_error(&self, error: WriteError) -> Status {
+        match error {
+            WriteError::NotLeader { leader } => self.node.redirect(leader),
+            WriteError::Unknown { reason } => errors::outcome_unknown(&self.node.name, &reason),
+        }
+    }
+}

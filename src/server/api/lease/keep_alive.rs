@@ -1,0 +1,73 @@
+//! Routes the keep-alives of a stream in batches. A batch needs one confirmation of the leader, and at most one forwarded call. Each
+//! batch is routed separately, so that the stream survives a change of the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use nezha_api::etcd::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use nezha_api::peer::{RenewRequest, RenewResponse};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use crate::server::api::{Services, etcd};
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::forward::{Access, StreamReply};
+use crate::tasks::lease_expiry::RENEWALS_MAX;
+
+type Batch = Vec<LeaseKeepAliveResponse>;
+
+/// Starts a keep-alive stream. Its responses are in the order of the requests.
+///
+/// Errors: NO_LEADER if the call requires a leader.
+pub async fn serve(
+    services: Arc<Services>,
+    requests: Streaming<LeaseKeepAliveRequest>,
+    call: CallContext,
+) -> StreamReply<LeaseKeepAliveResponse> {
+    services.kv.node.check_leader(&call)?;
+    let (responses, receiver) = mpsc::channel(1);
+    // In a task: the connection does not poll the stream of a client that stops reading, and a lease cannot expire during its renewal.
+    tokio::spawn(async move {
+        let result = tokio::select! {
+            biased;
+            () = responses.closed() => return,
+            status = services.kv.node.interrupted(&call) => Err(status),
+            result = renew_all(&services, requests, &call, &responses) => result,
+        };
+        if let Err(status) = result {
+            let _ = responses.send(Err(etcd::convert(status))).await;
+        }
+    });
+    let batches = ReceiverStream::new(receiver).map_ok(|batch| stream::iter(batch).map(Ok));
+    Ok(batches.try_flatten().boxed())
+}
+
+/// Renews leases until the end of `requests`. A batch has the requests that have arrived during the previous one.
+async fn renew_all(
+    services: &Services,
+    requests: Streaming<LeaseKeepAliveRequest>,
+    stream: &CallContext,
+    responses: &mpsc::Sender<Result<Batch, Status>>,
+) -> Result<(), Status> {
+    let mut batches = requests
+        .map_ok(|request| request.id)
+        .try_ready_chunks(RENEWALS_MAX);
+    while let Some(ids) = batches.try_next().await.map_err(|error| error.1)? {
+        let call = stream.operation("/nezha.peer.v1.LeaseService/Renew", Duration::ZERO, None);
+        let handler = |request, call| services.leases.renew(request, call);
+        let request = RenewRequest { ids: ids.clone() };
+        // Boxed, so that an idle stream stays small.
+        let renewed = Box::pin(
+            services
+                .forwarder
+                .serve(Access::LeaderRead, request, call, handler),
+        );
+        let RenewResponse { header, ttls } = renewed.await?.0;
+        let response = |(id, ttl)| LeaseKeepAliveResponse { header, id, ttl };
+        let batch = ids.into_iter().zip(ttls).map(response).collect();
+        let _ = responses.send(Ok(batch)).await;
+    }
+    Ok(())
+}

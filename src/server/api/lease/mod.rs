@@ -1,0 +1,188 @@
+//! Serves the lease calls of both APIs on the leader.
+
+pub mod keep_alive;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_api::errors;
+use nezha_api::etcd::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+};
+use nezha_api::log::request::Request as LogRequest;
+use nezha_api::log::{LeaseGrant, LeaseRevoke};
+use nezha_api::peer::{RenewRequest, RenewResponse};
+use tonic::Status;
+
+use super::kv::KvHandler;
+use super::refusal::refusal_status;
+use crate::raft::ReadError;
+use crate::server::gate::call_context::CallContext;
+use crate::server::memory::admission::{Admitted, Reply};
+use crate::tasks::lease_expiry::{Lessor, RENEWALS_MAX, TTL_MAX, TTL_MIN};
+use nezha_store::command;
+use nezha_store::index::{IndexError, IndexView};
+use nezha_store::txn::{CommandResult, Refusal};
+
+/// Memory that each item of a list of leases or keys takes, without the bytes of a key.
+const ITEM_BYTES: u64 = 64;
+
+/// Grants, renews and revokes leases.
+pub struct LeaseHandler {
+    kv: Arc<KvHandler>,
+    lessor: Arc<Lessor>,
+}
+
+impl LeaseHandler {
+    /// Serves the leases of `kv`. `lessor` has their timers.
+    pub fn new(kv: Arc<KvHandler>, lessor: Arc<Lessor>) -> Self {
+        Self { kv, lessor }
+    }
+
+    /// Reads the leases at a state that contains all acknowledged changes.
+    async fn view<T: Send + 'static>(
+        &self,
+        call: &CallContext,
+        read: impl Fn(&dyn IndexView) -> Result<T, IndexError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let node = &self.kv.node;
+        node.read_point(false, call.deadline).await?;
+        let loaded = tokio::time::timeout_at(call.deadline, self.lessor.wait_loaded()).await;
+        if loaded != Ok(true) {
+            return Err(node.not_leader());
+        }
+        let super_version = node.store.super_version();
+        self.kv
+            .on_reader(call, move || {
+                let mut result = None;
+                super_version
+                    .index()
+                    .view(&mut |view| result = Some(read(view)))?;
+                result.expect("a view calls its reader")
+            })
+            .await?
+            .map_err(|error: IndexError| node.store_error(&error.into()))
+    }
+
+    /// Grants a lease. Chooses an id if the request has none.
+    pub async fn grant(&self, request: LeaseGrantRequest, call: CallContext) -> Reply<LeaseGrantResponse> {
+        if request.ttl > TTL_MAX {
+            let text = format!("is {} s, limit {TTL_MAX} s", request.ttl);
+            return Err(errors::invalid_request("TTL", &text));
+        }
+        let is_chosen = request.id != 0;
+        let ttl = request.ttl.max(TTL_MIN);
+        loop {
+            let id = if is_chosen {
+                request.id
+            } else {
+                rand::random_range(1..=i64::MAX)
+            };
+            let grant = command::request(LogRequest::LeaseGrant(LeaseGrant { id, ttl }));
+            let lessor = self.lessor.clone();
+            let done = move |result: &CommandResult| lessor.granted(id, ttl, result.log_index);
+            let revision = match self.kv.write_then(grant, call.clone(), done).await? {
+                Ok(result) => result.revision,
+                Err(Refusal::LeaseExists) if !is_chosen => continue,
+                Err(refusal) => return Err(refusal_status(refusal)),
+            };
+            return Ok(Admitted::from(LeaseGrantResponse {
+                header: Some(self.kv.node.etcd_header(revision)),
+                id,
+                ttl,
+                error: String::new(),
+            }));
+        }
+    }
+
+    /// Ends a lease and deletes its keys.
+    pub async fn revoke(&self, request: LeaseRevokeRequest, call: CallContext) -> Reply<LeaseRevokeResponse> {
+        let id = request.id;
+        let revoke = command::request(LogRequest::LeaseRevoke(LeaseRevoke { id, grant_index: 0 }));
+        let lessor = self.lessor.clone();
+        let done = move |result: &CommandResult| lessor.revoked(id, result.log_index);
+        let result = self
+            .kv
+            .write_then(revoke, call, done)
+            .await?
+            .map_err(refusal_status)?;
+        Ok(Admitted::from(LeaseRevokeResponse {
+            header: Some(self.kv.node.etcd_header(result.revision)),
+        }))
+    }
+
+    /// Gives a lease its whole TTL again.
+    pub async fn keep_alive(
+        &self,
+        request: LeaseKeepAliveRequest,
+        call: CallContext,
+    ) -> Reply<LeaseKeepAliveResponse> {
+        let ids = vec![request.id];
+        let RenewResponse { header, ttls } = self.renew(RenewRequest { ids }, call).await?.0;
+        Ok(Admitted::from(LeaseKeepAliveResponse {
+            header,
+            id: request.id,
+            ttl: ttls[0],
+        }))
+    }
+
+    /// Gives several leases their whole TTL again.
+    pub async fn renew(&self, request: RenewRequest, call: CallContext) -> Reply<RenewResponse> {
+        if request.ids.len() > RENEWALS_MAX {
+            let text = format!("has {} leases, limit {RENEWALS_MAX}", request.ids.len());
+            return Err(errors::invalid_request("ids", &text));
+        }
+        let node = &self.kv.node;
+        // Before the renewal: if a lease ends later, its deletes have a higher revision.
+        let header = Some(node.local_etcd_header());
+        match tokio::time::timeout_at(call.deadline, self.lessor.renew(&request.ids)).await {
+            Ok(Ok(ttls)) => Ok(RenewResponse { header, ttls }.into()),
+            Ok(Err(ReadError::Stopped { .. })) => Err(errors::stopping(&node.name)),
+            Ok(Err(ReadError::NotLeader { .. } | ReadError::Unavailable { .. })) => Err(node.not_leader()),
+            Err(_) => Err(errors::timed_out(&node.name, "a majority to confirm the leader")),
+        }
+    }
+
+    /// Returns the remaining time of a lease, and its keys if they are requested.
+    pub async fn time_to_live(
+        &self,
+        request: LeaseTimeToLiveRequest,
+        call: CallContext,
+    ) -> Reply<LeaseTimeToLiveResponse> {
+        let id = request.id;
+        let mut lease = self.view(&call, move |view| view.lease(id)).await?;
+        let (mut keys, mut permit) = (Vec::new(), None);
+        if let Some(found) = lease.filter(|lease| request.keys && lease.keys > 0) {
+            let bytes = found.key_bytes + found.keys * ITEM_BYTES;
+            permit = Some(self.kv.responses.acquire(bytes, call.deadline).await?);
+            let read = move |view: &dyn IndexView| Ok((view.lease(id)?, view.lease_keys(id)?));
+            (lease, keys) = self.view(&call, read).await?;
+        }
+        let remaining = self.lessor.remaining(id).unwrap_or(Duration::ZERO);
+        let response = LeaseTimeToLiveResponse {
+            header: Some(self.kv.node.local_etcd_header()),
+            id,
+            ttl: lease.map_or(-1, |_| remaining.as_secs().cast_signed()),
+            granted_ttl: lease.map_or(0, |lease| lease.ttl),
+            keys,
+        };
+        Ok(Admitted(response, permit))
+    }
+
+    /// Returns the ids of all leases.
+    pub async fn list(&self, _: LeaseLeasesRequest, call: CallContext) -> Reply<LeaseLeasesResponse> {
+        let bytes = self.lessor.lease_count() as u64 * ITEM_BYTES;
+        let permit = self.kv.responses.acquire(bytes, call.deadline).await?;
+        let mut leases = self.view(&call, |view| view.leases()).await?;
+        // By expiry, as in etcd.
+        leases.sort_by_cached_key(|(id, _)| self.lessor.remaining(*id));
+        let leases = leases.into_iter().map(|(id, _)| LeaseStatus { id });
+        let response = LeaseLeasesResponse {
+            header: Some(self.kv.node.local_etcd_header()),
+            leases: leases.collect(),
+        };
+        Ok(Admitted(response, Some(permit)))
+    }
+}

@@ -1,0 +1,451 @@
+//! Serves etcd's locks and elections, with transactions and watches. Any member serves them.
+//!
+//! Each caller creates the key `NAME/LEASE`, attached to its lease. The key with the lowest `create_revision` owns the lock, or is the
+//! leader of the election. etcd's client libraries use the same keys, so that they can share a lock with callers of these services.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use nezha_api::client::prefix_range;
+use nezha_api::errors::{self, ApiError, Reason};
+use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
+use nezha_api::etcd::event::EventType;
+use nezha_api::etcd::range_request::{SortOrder, SortTarget};
+use nezha_api::etcd::request_op::Request as Operation;
+use nezha_api::etcd::response_op::Response;
+use nezha_api::etcd::{
+    CampaignRequest, CampaignResponse, Compare, DeleteRangeRequest, Event, KeyValue, LeaderKey,
+    LeaderRequest, LeaderResponse, LeaseGrantRequest, LockRequest, LockResponse, ProclaimRequest,
+    ProclaimResponse, PutRequest, RangeRequest, ResignRequest, ResignResponse, ResponseHeader, TxnRequest,
+    TxnResponse, UnlockRequest, UnlockResponse,
+};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::Services;
+use super::etcd;
+use super::txn::{access, unconditional_txn};
+use super::watch::read_error;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::forward::{Access, StreamReply};
+use crate::server::memory::admission::Reply;
+use crate::watch::{KeyRange, Update, Watch, Watcher};
+
+/// TTL of the lease that a caller without one receives, in seconds, as in etcd.
+const DEFAULT_TTL: i64 = 60;
+/// Pause before a waiting call repeats a transaction that has failed.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Time for which a member tries to delete the key of a call that was canceled or has failed.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum size of a value that `Observe` sends, in bytes, because each observer has its own copy. etcd accepts no larger request.
+const OBSERVED_BYTES_MAX: usize = 3 << 19;
+
+/// One call of a lock or an election.
+#[derive(Clone)]
+pub struct LockCall {
+    services: Arc<Services>,
+    call: CallContext,
+}
+
+/// Returns the read of the oldest key of a lock.
+fn owner_request(name: &[u8]) -> RangeRequest {
+    let (key, range_end) = prefix_range(&[name, b"/"].concat());
+    RangeRequest {
+        key,
+        range_end,
+        limit: 1,
+        sort_target: SortTarget::Create.into(),
+        sort_order: SortOrder::Ascend.into(),
+        ..RangeRequest::default()
+    }
+}
+
+fn delete(key: Bytes) -> Operation {
+    Operation::RequestDeleteRange(DeleteRangeRequest {
+        key,
+        ..DeleteRangeRequest::default()
+    })
+}
+
+/// Returns a transaction that runs `operation` if a revision of `key` is as expected.
+fn if_equal(key: Bytes, target: CompareTarget, expected: TargetUnion, operation: Operation) -> TxnRequest {
+    let compare = Compare {
+        key,
+        target: target.into(),
+        target_union: Some(expected),
+        ..Compare::default()
+    };
+    TxnRequest {
+        compare: vec![compare],
+        ..unconditional_txn([operation])
+    }
+}
+
+fn if_leader(leader: &LeaderKey, operation: Operation) -> TxnRequest {
+    let created = TargetUnion::CreateRevision(leader.rev);
+    if_equal(leader.key.clone(), CompareTarget::Create, created, operation)
+}
+
+/// Returns the transaction that deletes the key of a call that was canceled or has failed. The call has written the key at revision `written`.
+///
+/// The client may have made another call with the same lease, which must not lose the lock. If that call was later, the key has another
+/// revision. If it was earlier, the key is older than `written`, and is deleted only while it has a predecessor.
+fn leave_queue(own: &LeaderKey, written: i64) -> TxnRequest {
+    let mut leave = delete(own.key.clone());
+    if own.rev < written {
+        let RangeRequest { key, range_end, .. } = owner_request(&own.name);
+        let is_oldest = Compare {
+            key,
+            range_end,
+            target: CompareTarget::Create.into(),
+            result: CompareResult::Greater.into(),
+            target_union: Some(TargetUnion::CreateRevision(own.rev - 1)),
+        };
+        leave = Operation::RequestTxn(TxnRequest {
+            compare: vec![is_oldest],
+            success: Vec::new(),
+            failure: unconditional_txn([leave]).success,
+        });
+    }
+    if_equal(
+        own.key.clone(),
+        CompareTarget::Mod,
+        TargetUnion::ModRevision(written),
+        leave,
+    )
+}
+
+/// Returns the first key in the response to an operation: that of a range, or the previous one of a put.
+fn first_key(txn: &TxnResponse, operation: usize) -> Option<&KeyValue> {
+    match txn.responses.get(operation)?.response.as_ref()? {
+        Response::ResponseRange(range) => range.kvs.first(),
+        Response::ResponsePut(put) => put.prev_kv.as_ref(),
+        Response::ResponseDeleteRange(_) | Response::ResponseTxn(_) => None,
+    }
+}
+
+fn revision(header: Option<ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}
+
+// The next two errors have etcd's code and texts.
+fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
+    leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))
+}
+
+fn election_error(text: &str) -> Status {
+    Status::unknown(format!("election: {text}"))
+}
+
+impl LockCall {
+    /// Prepares to serve `call`.
+    pub fn new(services: Arc<Services>, call: CallContext) -> Self {
+        Self { services, call }
+    }
+
+    /// Waits until the lease of the request owns the lock.
+    pub async fn lock(self, request: LockRequest) -> Reply<LockResponse> {
+        let candidate = CampaignRequest {
+            name: request.name,
+            lease: request.lease,
+            value: Bytes::new(),
+        };
+        let CampaignResponse { header, leader } = self.campaign(candidate).await?.0;
+        let key = leader.unwrap_or_default().key;
+        Ok(LockResponse { header, key }.into())
+    }
+
+    /// Releases a lock.
+    pub async fn unlock(self, request: UnlockRequest) -> Reply<UnlockResponse> {
+        let header = self.txn(unconditional_txn([delete(request.key)])).await?.header;
+        Ok(UnlockResponse { header }.into())
+    }
+
+    /// Waits until the lease of the request is the leader. If the caller disconnects earlier, deletes its key.
+    pub async fn campaign(mut self, request: CampaignRequest) -> Reply<CampaignResponse> {
+        let (mut watcher, slot) = self.services.watches.open(&self.call).await?;
+        let (mut respond, response) = oneshot::channel();
+        let stopping = errors::stopping(&self.services.kv.node.name);
+        // The task outlives the call, so that it can delete the key.
+        tokio::spawn(async move {
+            let _slot = slot;
+            let (leader, written) = match self.enqueue(request).await {
+                Ok(enqueued) => enqueued,
+                Err(status) => {
+                    let _ = respond.send(Err(status));
+                    return;
+                }
+            };
+            // A waiting call must not keep memory from other requests.
+            self.call.permit = None;
+            let waited = tokio::select! {
+                biased;
+                () = respond.closed() => Err(Status::cancelled("the client has disconnected")),
+                status = self.services.watches.interrupted(&self.call) => Err(status),
+                owned = self.wait_for_ownership(&leader, &mut watcher) => owned,
+            };
+            let (leave, is_owner, leader) = (leave_queue(&leader, written), waited.is_ok(), Some(leader));
+            let is_sent = respond.send(waited.map(|header| CampaignResponse { header, leader }));
+            if !is_owner || is_sent.is_err() {
+                // After the timeout, the key stays until its lease ends.
+                let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.retry_txn(leave)).await;
+            }
+        });
+        Ok(response.await.map_err(|_| stopping)??.into())
+    }
+
+    /// Writes the key of a caller. An existing key keeps its position. Also returns the revision of the write.
+    async fn enqueue(&self, request: CampaignRequest) -> Result<(LeaderKey, i64), Status> {
+        let lease = match request.lease {
+            0 => self.grant_lease().await?,
+            lease => lease,
+        };
+        let sign = if lease < 0 { "-" } else { "" };
+        let suffix = format!("/{sign}{:x}", lease.unsigned_abs());
+        let key = Bytes::from([&request.name[..], suffix.as_bytes()].concat());
+        let put = Operation::RequestPut(PutRequest {
+            key: key.clone(),
+            value: request.value,
+            lease,
+            prev_kv: true,
+            ..PutRequest::default()
+        });
+        let response = self.txn(unconditional_txn([put])).await?;
+        let written = revision(response.header);
+        let leader = LeaderKey {
+            name: key.slice(..request.name.len()),
+            key,
+            rev: first_key(&response, 0).map_or(written, |previous| previous.create_revision),
+            lease,
+        };
+        Ok((leader, written))
+    }
+
+    async fn grant_lease(&self) -> Result<i64, Status> {
+        let (request, call) = (
+            LeaseGrantRequest {
+                ttl: DEFAULT_TTL,
+                id: 0,
+            },
+            self.call
+                .operation("/etcdserverpb.Lease/LeaseGrant", Duration::ZERO, None),
+        );
+        let Services {
+            forwarder, leases, ..
+        } = &*self.services;
+        let granted = forwarder.serve(Access::LeaderWrite, request, call, |request, call| {
+            leases.grant(request, call)
+        });
+        Ok(granted.await?.0.id)
+    }
+
+    /// Waits until `own` is the oldest key of its lock. Each caller watches only its predecessor, so a release wakes one of them.
+    async fn wait_for_ownership(
+        &self,
+        own: &LeaderKey,
+        watcher: &mut Watcher,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        let own_key = RangeRequest {
+            key: own.key.clone(),
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        let predecessor = RangeRequest {
+            max_create_revision: own.rev - 1,
+            sort_order: SortOrder::Descend.into(),
+            keys_only: true,
+            ..owner_request(&own.name)
+        };
+        loop {
+            let read = self.read([own_key.clone(), predecessor.clone()]).await?;
+            if first_key(&read, 0).is_none_or(|key| key.create_revision != own.rev) {
+                let text = "the lease has ended, or its key was deleted, while it waited";
+                return Err(errors::refused(Reason::LeaseNotFound, text));
+            }
+            let Some(predecessor) = first_key(&read, 1) else {
+                return Ok(read.header);
+            };
+            for (id, key) in [(0, &own.key), (1, &predecessor.key)] {
+                let mut deletes =
+                    Watch::new(KeyRange::new(key, b""), revision(read.header).cast_unsigned() + 1);
+                deletes.no_puts = true;
+                watcher.remove(id);
+                watcher.add(id, deletes);
+            }
+            self.next_events(watcher).await?;
+        }
+    }
+
+    /// Changes the value of the leader.
+    pub async fn proclaim(self, request: ProclaimRequest) -> Reply<ProclaimResponse> {
+        let leader = required(request.leader)?;
+        let put = Operation::RequestPut(PutRequest {
+            key: leader.key.clone(),
+            value: request.value,
+            lease: leader.lease,
+            ignore_lease: leader.lease == 0,
+            ..PutRequest::default()
+        });
+        let TxnResponse {
+            header, succeeded, ..
+        } = self.txn(if_leader(&leader, put)).await?;
+        if !succeeded {
+            return Err(election_error("not leader"));
+        }
+        Ok(ProclaimResponse { header }.into())
+    }
+
+    /// Ends a leadership, unless it has already ended.
+    pub async fn resign(self, request: ResignRequest) -> Reply<ResignResponse> {
+        let leader = required(request.leader)?;
+        let header = self
+            .txn(if_leader(&leader, delete(leader.key.clone())))
+            .await?
+            .header;
+        Ok(ResignResponse { header }.into())
+    }
+
+    /// Returns the current leader.
+    pub async fn leader(self, request: LeaderRequest) -> Reply<LeaderResponse> {
+        let read = self
+            .txn(unconditional_txn([Operation::RequestRange(owner_request(
+                &request.name,
+            ))]))
+            .await?;
+        let kv = first_key(&read, 0).ok_or_else(|| election_error("no leader"))?;
+        Ok(self.leader_response(kv.clone(), revision(read.header)).into())
+    }
+
+    /// Returns the current leader, each of its later values, and its successors.
+    pub async fn observe(self, request: LeaderRequest) -> StreamReply<LeaderResponse> {
+        let (watcher, slot) = self.services.watches.open(&self.call).await?;
+        let (responses, receiver) = mpsc::channel(1);
+        tokio::spawn(async move {
+            let status = tokio::select! {
+                biased;
+                () = responses.closed() => return,
+                status = self.services.watches.interrupted(&self.call) => status,
+                Err(status) = self.send_leaders(&request.name, watcher, &responses) => status,
+            };
+            let _ = responses.send(Err(etcd::convert(status))).await;
+            drop(slot);
+        });
+        Ok(ReceiverStream::new(receiver).boxed())
+    }
+
+    async fn send_leaders(
+        &self,
+        name: &[u8],
+        mut watcher: Watcher,
+        responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
+    ) -> Result<(), Status> {
+        let send = async |kv: KeyValue, revision| {
+            if kv.value.len() > OBSERVED_BYTES_MAX {
+                let text = format!(
+                    "the value of the leader has {} bytes, limit 1.5 MiB; use a watch",
+                    kv.value.len()
+                );
+                return Err(errors::refused(Reason::LimitExceeded, &text));
+            }
+            let _ = responses.send(Ok(self.leader_response(kv, revision))).await;
+            Ok(())
+        };
+        let owner = owner_request(name);
+        loop {
+            let read = self.read([owner.clone()]).await?;
+            let mut leader = None;
+            if let Some(kv) = first_key(&read, 0) {
+                leader = Some(kv.key.clone());
+                send(kv.clone(), revision(read.header)).await?;
+            }
+            let candidates = KeyRange::new(&owner.key, &owner.range_end);
+            watcher.remove(0);
+            watcher.add(
+                0,
+                Watch::new(candidates, revision(read.header).cast_unsigned() + 1),
+            );
+            'leadership: while let Some(events) = self.next_events(&mut watcher).await? {
+                for event in events {
+                    let (is_put, kv) = (event.r#type() == EventType::Put, event.kv.unwrap_or_default());
+                    // Without a leader, the first candidate becomes the leader.
+                    if *leader.get_or_insert_with(|| kv.key.clone()) != kv.key {
+                        continue;
+                    }
+                    if !is_put {
+                        break 'leadership;
+                    }
+                    let revision = kv.mod_revision;
+                    send(kv, revision).await?;
+                }
+            }
+        }
+    }
+
+    fn leader_response(&self, kv: KeyValue, revision: i64) -> LeaderResponse {
+        LeaderResponse {
+            header: Some(self.services.kv.node.etcd_header(revision.cast_unsigned())),
+            kv: Some(kv),
+        }
+    }
+
+    /// Waits for the next events of any watch; `None` if they are compacted.
+    async fn next_events(&self, watcher: &mut Watcher) -> Result<Option<Vec<Event>>, Status> {
+        let failed = |error| read_error(&self.services.kv.node, error);
+        loop {
+            match watcher.next().await.map_err(failed)? {
+                Some((_, Update::Compacted(_))) => return Ok(None),
+                Some((_, Update::Events(mut reader))) => {
+                    let mut events = Vec::new();
+                    while !reader.is_done() {
+                        events.extend(
+                            reader
+                                .next_piece()
+                                .await
+                                .map_err(failed)?
+                                .iter()
+                                .map(|event| event.decode()),
+                        );
+                    }
+                    return Ok(Some(events));
+                }
+                None => {
+                    watcher.changed().await;
+                    watcher.start_round();
+                }
+            }
+        }
+    }
+
+    /// Reads ranges at one revision. Waits for the end of an outage, so that the caller keeps its position.
+    async fn read(&self, ranges: impl IntoIterator<Item = RangeRequest>) -> Result<TxnResponse, Status> {
+        self.retry_txn(unconditional_txn(ranges.into_iter().map(Operation::RequestRange)))
+            .await
+    }
+
+    /// Repeats an idempotent transaction during an outage.
+    async fn retry_txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        let is_outage = |reason: Reason| reason.is_transient() || reason == Reason::OutcomeUnknown;
+        loop {
+            match self.txn(request.clone()).await {
+                Err(status) if ApiError::from_status(&status).reason.is_some_and(is_outage) => {}
+                result => return result,
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        let permit = self.call.permit.clone();
+        let call = self
+            .call
+            .operation("/etcdserverpb.KV/Txn", Duration::ZERO, permit);
+        let Services { forwarder, txn, .. } = &*self.services;
+        let handler = |request, call| txn.txn(request, call);
+        // Boxed, so that the future of a waiting call stays small.
+        let reply = Box::pin(forwarder.serve(access(&request), request, call, handler));
+        Ok(reply.await?.0)
+    }
+}

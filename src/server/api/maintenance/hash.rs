@@ -1,0 +1,129 @@
+//! Hashes key ranges to compare replicas. Each hash reads one SuperVersion on a blocking thread. Memory: the largest
+//! value.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_api::errors;
+use nezha_api::v1::{Agreement, HashRequest, HashResponse, ScanRequest};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::server::api::kv::validate;
+use crate::server::api::refusal::refusal_status;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::node_state::NodeState;
+use nezha_store::{HashError, HashOptions};
+
+/// Maximum number of concurrent hashes. Each uses a SuperVersion, a thread and a value.
+const HASHES_MAX: usize = 2;
+/// Retry delay for clients above this limit.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// Hashes key ranges of this node. Clones share the slots.
+#[derive(Clone)]
+pub struct Hasher {
+    node: Arc<NodeState>,
+    slots: Arc<Semaphore>,
+    /// Maximum wait for a slot.
+    admission_timeout: Duration,
+}
+
+impl Hasher {
+    /// Creates the hasher of `node`.
+    pub fn new(node: Arc<NodeState>, admission_timeout: Duration) -> Self {
+        Self {
+            node,
+            slots: Arc::new(Semaphore::new(HASHES_MAX)),
+            admission_timeout,
+        }
+    }
+
+    /// Hashes a key range of this node.
+    ///
+    /// Stops at the deadline or when the client disconnects, because the SuperVersion keeps obsolete files.
+    /// Errors: OVERLOADED if too many hashes are running; INVALID_STATE if the requested log index has passed;
+    /// TIMED_OUT if it is not reached, or the range not read, in time; DATA_CORRUPT.
+    pub async fn hash(&self, request: HashRequest, call: &CallContext) -> Result<HashResponse, Status> {
+        let node = &self.node;
+        let asked = request.applied_index;
+        let hash_options = hash_options(request, call)?;
+        if asked == 0 {
+            node.wait_known_revision(call.deadline).await;
+        }
+        let wait = call.deadline.min(Instant::now() + self.admission_timeout);
+        let slot = tokio::time::timeout_at(wait, self.slots.clone().acquire_owned()).await;
+        let Ok(Ok(slot)) = slot else {
+            let what = format!("{HASHES_MAX} hashes are running");
+            return Err(errors::overloaded(&node.name, &what, RETRY_AFTER));
+        };
+        let (sender, hashed) = oneshot::channel();
+        let (store, deadline) = (node.store.clone(), call.deadline);
+        node.store.executor().spawn_detached(move || {
+            let _slot = slot;
+            let result = store.hash(&hash_options, &mut || {
+                !sender.is_closed() && Instant::now() < deadline
+            });
+            // The client may have disconnected.
+            let _ = sender.send(result);
+        });
+        let result = hashed
+            .await
+            .map_err(|_| errors::internal(&node.name, "the thread of the hash failed", false))?;
+        let hashed = result.map_err(|error| match error {
+            HashError::AlreadyApplied { applied } => {
+                let what =
+                    format!("log index {asked} has passed, {applied} is applied; request a future index");
+                errors::invalid_state(&node.name, &what, None)
+            }
+            HashError::NotApplied { applied } => {
+                errors::timed_out(&node.name, &format!("log index {asked}; {applied} is applied"))
+            }
+            HashError::Refused(refusal) => refusal_status(refusal),
+            HashError::Canceled => errors::timed_out(&node.name, "the rest of the range"),
+            HashError::Store(error) => node.store_error(&error),
+        })?;
+        let agreement = match node.store.marks().difference() {
+            Some(found) if found.is_minority => Agreement::Minority,
+            Some(_) => Agreement::Disputed,
+            None => Agreement::Unspecified,
+        };
+        Ok(HashResponse {
+            agreement: agreement.into(),
+            header: Some(node.header(hashed.revision)),
+            name: node.name.clone(),
+            applied_index: hashed.applied_index,
+            hash: hashed.digest.to_vec().into(),
+            keys: hashed.keys,
+            bytes: hashed.bytes,
+            last_key: hashed.last_key,
+            history_next: hashed.history_next,
+            compacted_revision: hashed.compacted,
+        })
+    }
+}
+
+fn hash_options(request: HashRequest, call: &CallContext) -> Result<HashOptions, Status> {
+    let deadline = call.deadline.into_std();
+    let wait_until = match request.wait_ms {
+        0 => deadline,
+        wait_ms => std::time::Instant::now()
+            .checked_add(Duration::from_millis(wait_ms))
+            .map_or(deadline, |until| until.min(deadline)),
+    };
+    Ok(HashOptions {
+        applied_index: request.applied_index,
+        wait_until,
+        keys_only: request.keys_only,
+        keys_max: request.limit_keys,
+        revision: request.revision,
+        history_start: request.history_start,
+        range: validate::range(&ScanRequest {
+            prefix: request.prefix,
+            start: request.start,
+            end: request.end,
+            ..ScanRequest::default()
+        })?,
+    })
+}

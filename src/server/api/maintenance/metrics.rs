@@ -1,0 +1,313 @@
+//! The state of this node as Prometheus metrics, read at each request.
+
+use prometheus::core::Collector;
+use prometheus::proto::MetricFamily;
+use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec, Opts, TextEncoder};
+
+use super::MaintenanceHandler;
+use crate::raft::ServerState;
+use crate::tasks::gc;
+use nezha_store::StoreError;
+
+/// Names of the levels of gc, in the order of [`gc::Status::levels`].
+const LEVELS: [&str; 4] = ["log", "sorted", "bottom", "history"];
+
+/// Metrics that exist only while one request is served.
+#[derive(Default)]
+struct NodeMetrics(Vec<MetricFamily>);
+
+impl NodeMetrics {
+    fn gauge(&mut self, name: &str, help: &str, value: impl Into<Number>) {
+        self.gauges(name, help, "", &[("", value.into().0)]);
+    }
+
+    /// Adds a gauge with the label `label`, or without one if it is empty. Without values, the metric is absent.
+    fn gauges(&mut self, name: &str, help: &str, label: &str, values: &[(&str, f64)]) {
+        if values.is_empty() {
+            return;
+        }
+        let opts = Opts::new(name, help);
+        if label.is_empty() {
+            let gauge = Gauge::with_opts(opts).expect("the name is valid");
+            gauge.set(values.iter().map(|(_, value)| value).sum());
+            return self.0.extend(gauge.collect());
+        }
+        let gauges = GaugeVec::new(opts, &[label]).expect("the names are valid");
+        for (of, value) in values {
+            gauges.with_label_values(&[of]).add(*value);
+        }
+        self.0.extend(gauges.collect());
+    }
+
+    fn counter(&mut self, name: &str, help: &str, value: u64) {
+        let counter = IntCounter::new(name, help).expect("the name is valid");
+        counter.inc_by(value);
+        self.0.extend(counter.collect());
+    }
+
+    fn counters(&mut self, name: &str, help: &str, label: &str, values: &[(&str, u64)]) {
+        let counters = IntCounterVec::new(Opts::new(name, help), &[label]).expect("the names are valid");
+        for (of, value) in values {
+            counters.with_label_values(&[of]).inc_by(*value);
+        }
+        self.0.extend(counters.collect());
+    }
+}
+
+/// A value of a gauge.
+struct Number(f64);
+
+impl From<u64> for Number {
+    fn from(value: u64) -> Self {
+        Number(value as f64)
+    }
+}
+
+impl From<bool> for Number {
+    fn from(value: bool) -> Self {
+        Number(f64::from(u8::from(value)))
+    }
+}
+
+impl MaintenanceHandler {
+    /// Returns all metrics in Prometheus's text format. Errors: files or disk space cannot be read.
+    pub async fn metrics(&self) -> Result<String, String> {
+        let this = self.clone();
+        let gathered = self.node.store.executor().spawn_blocking(move || this.gather());
+        let metrics = gathered.await.map_err(|error| error.to_string())?;
+        let mut families = prometheus::gather();
+        families.extend(metrics.map_err(|error| error.to_string())?.0);
+        let encoded = TextEncoder::new().encode_to_string(&families);
+        encoded.map_err(|error| error.to_string())
+    }
+
+    fn gather(&self) -> Result<NodeMetrics, StoreError> {
+        let mut metrics = NodeMetrics::default();
+        self.raft_metrics(&mut metrics);
+        self.store_metrics(&mut metrics)?;
+        gc_metrics(&mut metrics, &self.gc.status()?);
+        Ok(metrics)
+    }
+
+    fn raft_metrics(&self, to: &mut NodeMetrics) {
+        let raft = self.node.raft.metrics();
+        to.gauge(
+            "etcd_server_has_leader",
+            "Whether this member has a leader that a majority has recently confirmed.",
+            raft.leader.is_some(),
+        );
+        to.gauge(
+            "etcd_server_is_leader",
+            "Whether this member is the leader, and has a majority.",
+            raft.is_leader(),
+        );
+        to.gauge(
+            "etcd_server_is_learner",
+            "Whether this member is a learner.",
+            raft.role == ServerState::Learner,
+        );
+        to.counter(
+            "etcd_server_proposals_committed_total",
+            "Last committed log index that this member knows.",
+            raft.committed,
+        );
+        to.counter(
+            "etcd_server_proposals_applied_total",
+            "Last log index that this member has applied.",
+            raft.applied,
+        );
+        to.gauge("nezha_raft_term", "Raft term of this member.", raft.term);
+        to.gauge(
+            "nezha_raft_last_log_index",
+            "Last log index on this member.",
+            raft.last_log_index,
+        );
+        to.gauge(
+            "nezha_raft_flushed_index",
+            "Log index up to which the index is flushed. A restart replays later entries.",
+            raft.flushed,
+        );
+        to.gauge(
+            "nezha_raft_purged_index",
+            "Log index up to which the log is purged.",
+            raft.purged,
+        );
+        let lags: Vec<(&str, f64)> = (raft.members.iter())
+            .filter_map(|member| {
+                let lag = raft.last_log_index.saturating_sub(member.matched?);
+                Some((member.node.name.as_str(), lag as f64))
+            })
+            .collect();
+        to.gauges(
+            "nezha_raft_member_lag_entries",
+            "Log entries that a member lacks. Only on the leader.",
+            "member",
+            &lags,
+        );
+        let pending = self.node.raft.pending_commit();
+        to.gauge(
+            "nezha_raft_pending_commit_seconds",
+            "Age of the oldest log entry that is not committed. 0 on followers.",
+            pending.map_or(0, |pending| pending.age.as_secs()),
+        );
+        to.gauge(
+            "nezha_ready",
+            "Whether this member has replayed its log.",
+            self.node.is_ready(),
+        );
+    }
+
+    fn store_metrics(&self, to: &mut NodeMetrics) -> Result<(), StoreError> {
+        let store = &self.node.store;
+        let index = store.index();
+        let (state, cache) = (index.state(), index.cache_stats());
+        let (disk_bytes, disk) = (store.disk_bytes()?, store.disk_space()?);
+        to.gauge(
+            "nezha_alarms",
+            "Number of alarms that clients have activated.",
+            state.alarms.len() as u64,
+        );
+        to.gauge("nezha_keys", "Number of keys.", state.keys);
+        to.gauge(
+            "etcd_mvcc_db_total_size_in_bytes",
+            "Disk space that the data directory uses.",
+            disk_bytes,
+        );
+        to.gauge(
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "Bytes of keys and values.",
+            state.live_bytes,
+        );
+        to.gauge(
+            "etcd_server_quota_backend_bytes",
+            "Disk space that the data directory uses, and free space.",
+            disk_bytes + disk.free,
+        );
+        to.gauge(
+            "nezha_index_cache_bytes",
+            "Size of the index cache.",
+            cache.used_bytes,
+        );
+        to.gauge(
+            "nezha_index_cache_capacity_bytes",
+            "Maximum size of the index cache.",
+            cache.capacity_bytes,
+        );
+        to.counter(
+            "nezha_index_reads_total",
+            "Number of lookups of index blocks.",
+            cache.reads,
+        );
+        to.counter(
+            "nezha_index_misses_total",
+            "Number of lookups of index blocks that were not in the cache.",
+            cache.misses,
+        );
+        to.gauge(
+            "nezha_corrupt_files",
+            "Number of files with corrupt records.",
+            store.marks().corrupt_files().len() as u64,
+        );
+        to.gauge(
+            "nezha_replica_inconsistent",
+            "Whether the keys of this member differ from those of another member that may be correct.",
+            store.marks().difference().is_some(),
+        );
+        to.gauge(
+            "nezha_replica_in_minority",
+            "Whether the keys of this member differ from those of the majority.",
+            store.is_minority(),
+        );
+        Ok(())
+    }
+}
+
+fn gc_metrics(to: &mut NodeMetrics, status: &gc::Status) {
+    let history = &status.history;
+    to.gauge(
+        "etcd_debugging_mvcc_compact_revision",
+        "Oldest revision that can be read.",
+        history.oldest_revision,
+    );
+    to.gauge("nezha_history_bytes", "Size of the history.", history.bytes);
+    to.gauge(
+        "nezha_history_limit_bytes",
+        "Limit on the size of the history; 0 while it is off.",
+        history.bytes_max,
+    );
+    let by_level = |of: fn(&gc::LevelStats) -> u64| -> Vec<(&str, f64)> {
+        let levels = LEVELS.into_iter().zip(&status.levels);
+        levels.map(|(name, level)| (name, of(level) as f64)).collect()
+    };
+    to.gauges(
+        "nezha_gc_files",
+        "Number of sealed segments by level.",
+        "level",
+        &by_level(|level| level.files),
+    );
+    to.gauges(
+        "nezha_gc_file_bytes",
+        "Size of the sealed segments by level.",
+        "level",
+        &by_level(|level| level.bytes),
+    );
+    to.gauges(
+        "nezha_gc_garbage_bytes",
+        "Bytes that gc would free by level.",
+        "level",
+        &by_level(|level| level.garbage_bytes),
+    );
+    to.gauge(
+        "nezha_gc_running",
+        "Whether a gc job runs.",
+        status.running.is_some(),
+    );
+    to.counter(
+        "nezha_gc_jobs_total",
+        "Number of completed gc jobs.",
+        status.jobs_finished,
+    );
+    to.counter(
+        "nezha_gc_copied_bytes_total",
+        "Bytes that gc has copied.",
+        status.bytes_copied,
+    );
+    to.counter(
+        "nezha_gc_deleted_files_total",
+        "Number of deleted segments.",
+        status.files_deleted,
+    );
+    let pins: Vec<(&str, f64)> = ["read", "snapshot", "log", "corruption"]
+        .map(|reason| {
+            let pinned = status.pins.iter().filter(|pin| pin.reason == reason);
+            (reason, pinned.map(|pin| pin.bytes).sum::<u64>() as f64)
+        })
+        .into();
+    to.gauges(
+        "nezha_pinned_bytes",
+        "Size of the segments that gc cannot delete or rewrite, by reason.",
+        "reason",
+        &pins,
+    );
+    to.counters(
+        "nezha_write_stalls_total",
+        "Number of writes that were delayed or rejected for lack of space.",
+        "action",
+        &[
+            ("delayed", status.write_stalls.delayed),
+            ("rejected", status.write_stalls.rejected),
+        ],
+    );
+    let disk = &status.space.disk;
+    to.gauge("nezha_disk_free_bytes", "Free disk space.", disk.free_bytes);
+    to.gauge(
+        "nezha_disk_reserve_bytes",
+        "Free disk space reserved for gc.",
+        disk.reserve_bytes,
+    );
+    to.gauge(
+        "nezha_disk_low",
+        "Whether writes are rejected because the disk is almost full.",
+        disk.low,
+    );
+}

@@ -1,0 +1,475 @@
+//! `MaintenanceService`: status and health of this node, metrics, gc, hashes, purge and log level. Calls are not forwarded.
+
+mod hash;
+mod metrics;
+mod replica_check;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant as StdInstant};
+
+use nezha_api::client::Dialer;
+use nezha_api::errors;
+use nezha_api::etcd::{AlarmMember, AlarmType};
+use nezha_api::v1::maintenance_service_server::MaintenanceService;
+use nezha_api::v1::{
+    CorruptFile, GcDebt, GcJob, GcLevel, GcPauseRequest, GcPauseResponse, GcPin, GcResumeRequest,
+    GcResumeResponse, GcRunRequest, GcRunResponse, GcSpace, GcStatusRequest, GcStatusResponse, HashRequest,
+    HashResponse, LogLevelRequest, LogLevelResponse, PurgeRequest, PurgeResponse, Role, StatusRequest,
+    StatusResponse,
+};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use crate::logging;
+use crate::raft::{AdminError, RaftStatus, ServerState};
+use crate::server::api::kv::KvHandler;
+use crate::server::api::refusal::CORRUPT_ALARM;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::forward::{Access, Forwarder};
+use crate::server::gate::node_state::NodeState;
+use crate::space::{Space, WriteStalls};
+use crate::tasks::gc;
+use crate::tasks::gc::GcWorker;
+use nezha_store::KEY_BYTES_MAX;
+
+pub use hash::Hasher;
+use replica_check::ReplicaCheck;
+
+/// Timeout of the check whether the cluster serves reads and writes.
+const SERVICE_WAIT: Duration = Duration::from_secs(2);
+/// Maximum time for a majority to confirm the leader.
+const CONFIRM_WAIT: Duration = Duration::from_secs(1);
+/// Age from which an uncommitted log entry is reported.
+const SLOW_COMMIT: Duration = Duration::from_secs(5);
+
+/// Implements `MaintenanceService`.
+#[derive(Clone)]
+pub struct MaintenanceHandler {
+    node: Arc<NodeState>,
+    kv: Arc<KvHandler>,
+    gc: Arc<GcWorker>,
+    forwarder: Arc<Forwarder>,
+    pub hasher: Hasher,
+    /// Version of the program.
+    version: Arc<str>,
+    started: StdInstant,
+}
+
+impl MaintenanceHandler {
+    /// Creates the service for the node of `kv`. The uptime starts now.
+    pub fn new(
+        version: &str,
+        kv: Arc<KvHandler>,
+        gc: Arc<GcWorker>,
+        hasher: Hasher,
+        forwarder: Arc<Forwarder>,
+    ) -> Self {
+        Self {
+            node: kv.node.clone(),
+            kv,
+            gc,
+            hasher,
+            forwarder,
+            version: version.into(),
+            started: StdInstant::now(),
+        }
+    }
+
+    /// Compares this member with the others until the node stops. `dialer` connects to peer ports.
+    pub async fn check_replicas(self, dialer: Dialer) {
+        ReplicaCheck::new(self.node, self.hasher, dialer).run().await;
+    }
+
+    /// Checks whether this member serves requests. Takes at most two seconds.
+    pub async fn checks(&self) -> Vec<HealthCheck> {
+        let service = self.check_service(CallContext::of(&Request::new(()))).await;
+        let mut checks = self.local_checks();
+        checks.retain(|check| check.affects != Affects::Writes);
+        checks.extend([
+            HealthCheck::new("linearizable_read", Affects::Reads, service.read_error),
+            HealthCheck::new("write", Affects::Writes, service.write_error),
+            HealthCheck::new("commit", Affects::Latency, service.slow_commit),
+        ]);
+        checks
+    }
+
+    /// Checks this member without the others. Does not wait.
+    pub fn local_checks(&self) -> Vec<HealthCheck> {
+        let replay = if self.node.is_ready() {
+            ""
+        } else {
+            "still replaying the Raft log"
+        };
+        let corruption = self.corruption().unwrap_or_default();
+        let write_error = self.kv.write_error();
+        let write_error = write_error.map_or_else(String::new, |status| status.message().to_owned());
+        vec![
+            HealthCheck::new("serializable_read", Affects::Reads, replay.to_owned()),
+            HealthCheck::new("data_corruption", Affects::Reads, corruption.to_owned()),
+            HealthCheck::new("write", Affects::Writes, write_error),
+        ]
+    }
+
+    /// Describes the corruption that this member has found. Monitoring needs no client certificate, so the text contains neither keys
+    /// nor files.
+    pub fn corruption(&self) -> Option<&'static str> {
+        let marks = self.node.store.marks();
+        if marks.is_minority() {
+            Some("keys differ from those of the majority, see `kvctl status`")
+        } else if marks.difference().is_some() {
+            Some(
+                "the members have different keys, and no majority shows which are correct, see `kvctl status`",
+            )
+        } else if marks.is_corrupt() {
+            Some("a file has corrupt records, see `kvctl status`")
+        } else {
+            let state = self.node.store.index().state();
+            state.has_alarm(AlarmType::Corrupt).then_some(CORRUPT_ALARM)
+        }
+    }
+
+    /// Adds an alarm for each problem that this member has now. These alarms are not replicated.
+    pub fn add_local_alarms(&self, alarms: &mut Vec<AlarmMember>) {
+        let marks = self.node.store.marks();
+        let is_corrupt = marks.is_corrupt() || marks.difference().is_some();
+        for (alarm, is_active) in [
+            (AlarmType::Nospace, self.kv.lacks_space()),
+            (AlarmType::Corrupt, is_corrupt),
+        ] {
+            let alarm = AlarmMember {
+                member_id: self.node.node_id,
+                alarm: alarm.into(),
+            };
+            if is_active && !alarms.contains(&alarm) {
+                alarms.push(alarm);
+            }
+        }
+    }
+
+    /// Whether this member is a learner.
+    pub fn is_learner(&self) -> bool {
+        self.node.raft.metrics().role == ServerState::Learner
+    }
+
+    /// Checks whether a linearizable read and a write through this member would succeed now. Takes at most two seconds. Sets only
+    /// `read_error`, `write_error` and `slow_commit`.
+    async fn check_service(&self, call: CallContext) -> StatusResponse {
+        let deadline = call.deadline.min(Instant::now() + SERVICE_WAIT);
+        let problem = |status: Status| status.message().to_owned();
+        let on_leader = |_, _| async move {
+            let confirmed = self.node.read_point(false, Instant::now() + CONFIRM_WAIT).await;
+            let status = StatusResponse {
+                read_error: confirmed.err().map_or_else(String::new, |_| {
+                    "no majority confirms that this member is the leader".to_owned()
+                }),
+                write_error: self.kv.write_error().map_or_else(String::new, problem),
+                slow_commit: self.slow_commit(),
+                ..StatusResponse::default()
+            };
+            Ok(status.into())
+        };
+        let request = StatusRequest { check_service: true };
+        let call = call.with_path("/nezha.v1.MaintenanceService/Status");
+        let checked = self.forwarder.serve(Access::LeaderRead, request, call, on_leader);
+        let read_error = match tokio::time::timeout_at(deadline, checked).await {
+            Ok(Ok(response)) => return response.0,
+            Ok(Err(status)) => problem(status),
+            Err(_) => "no response from the leader".to_owned(),
+        };
+        StatusResponse {
+            read_error,
+            ..StatusResponse::default()
+        }
+    }
+
+    /// Returns the oldest entry that waits too long for its commit, as text; empty if there is none.
+    fn slow_commit(&self) -> String {
+        let pending = self.node.raft.pending_commit();
+        let slow = pending.filter(|pending| pending.age > SLOW_COMMIT);
+        slow.map_or_else(String::new, |pending| pending.to_string())
+    }
+}
+
+/// A check of this member.
+pub struct HealthCheck {
+    /// Name in `/readyz?verbose`.
+    pub name: &'static str,
+    /// What the problem affects.
+    pub affects: Affects,
+    /// Empty if there is none.
+    pub problem: String,
+}
+
+impl HealthCheck {
+    /// Creates a check; `problem` is empty if there is none.
+    pub fn new(name: &'static str, affects: Affects, problem: String) -> Self {
+        Self {
+            name,
+            affects,
+            problem,
+        }
+    }
+}
+
+/// What a problem affects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Affects {
+    /// Linearizable reads, and so all requests through this member.
+    Reads,
+    /// Only writes, of all members.
+    Writes,
+    /// Only the duration of writes. A restart of a member would not help.
+    Latency,
+}
+
+fn role(raft: &RaftStatus) -> Role {
+    match raft.role {
+        ServerState::Leader if raft.is_leader() => Role::Leader,
+        // etcd's leader steps down when it loses its majority.
+        ServerState::Leader | ServerState::Follower => Role::Follower,
+        ServerState::Candidate => Role::Candidate,
+        ServerState::Learner => Role::Learner,
+        ServerState::Shutdown => Role::Unspecified,
+    }
+}
+
+fn gc_space(space: Space, write_stalls: WriteStalls) -> GcSpace {
+    GcSpace {
+        state: space.state().to_string(),
+        limit_bytes: space.pressure.map_or(0, |pressure| pressure.bound_bytes),
+        pinned_garbage_bytes: space.pressure.map_or(0, |pressure| pressure.held_garbage_bytes),
+        disk_free_bytes: space.disk.free_bytes,
+        disk_reserve_bytes: space.disk.reserve_bytes,
+        disk_low: space.disk.low,
+        writes_delayed: write_stalls.delayed,
+        writes_rejected: write_stalls.rejected,
+    }
+}
+
+fn corrupt_file(found: nezha_store::CorruptFile) -> CorruptFile {
+    CorruptFile {
+        file: found.file.display().to_string(),
+        offset: found.offset,
+        reason: found.reason,
+        first_seen_ms: found.first_seen_ms,
+        count: found.count,
+    }
+}
+
+fn gc_response(node: &NodeState, status: gc::Status) -> GcStatusResponse {
+    let level = |(level, files): (u32, gc::LevelStats)| GcLevel {
+        level,
+        files: files.files,
+        bytes: files.bytes,
+        live_bytes: files.live_bytes,
+        garbage_bytes: files.garbage_bytes,
+    };
+    let job = |job: gc::RunningJob| GcJob {
+        reason: job.reason,
+        inputs: job.inputs,
+        output_level: job.output_level.into(),
+        copy_bytes: job.copy_bytes,
+        copied_bytes: job.copied_bytes,
+        elapsed_ms: job.elapsed_ms,
+        bytes_per_second: job.bytes_per_second,
+    };
+    let pin = |pin: gc::PinnedFile| GcPin {
+        file: pin.file,
+        bytes: pin.bytes,
+        reason: pin.reason.to_owned(),
+    };
+    GcStatusResponse {
+        history: Some(status.history),
+        header: Some(node.local_header()),
+        name: node.name.clone(),
+        automatic: status.automatic,
+        paused: status.paused,
+        requested: status.requested,
+        levels: (0..).zip(status.levels).map(level).collect(),
+        file_bytes: status.file_bytes,
+        live_bytes: status.live_bytes,
+        job: status.running.map(job),
+        pins: status.pins.into_iter().map(pin).collect(),
+        jobs_finished: status.jobs_finished,
+        bytes_copied: status.bytes_copied,
+        files_deleted: status.files_deleted,
+        last_error: status.last_error.unwrap_or_default(),
+        bytes_per_second: status.bytes_per_second,
+        space: Some(gc_space(status.space, status.write_stalls)),
+        debt: Some(GcDebt {
+            l0_bytes: status.debt.l0_bytes,
+            l0_bytes_max: status.debt.l0_bytes_max,
+            overlap: status.debt.overlap,
+            overlap_max: status.debt.overlap_max,
+        }),
+    }
+}
+
+#[tonic::async_trait]
+impl MaintenanceService for MaintenanceHandler {
+    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+        let node = &self.node;
+        let call = CallContext::of(&request);
+        node.wait_known_revision(call.deadline).await;
+        let service = if request.get_ref().check_service {
+            self.check_service(call).await
+        } else {
+            StatusResponse {
+                slow_commit: self.slow_commit(),
+                ..StatusResponse::default()
+            }
+        };
+        let metrics = node.raft.metrics();
+        let index = node.store.index();
+        let (state, cache) = (index.state(), index.cache_stats());
+        let store = node.store.clone();
+        let sizes = node
+            .store
+            .executor()
+            .spawn_blocking(move || (store.disk_bytes(), store.disk_space()));
+        let unmeasured = |e: &dyn std::fmt::Display| {
+            errors::internal(
+                &node.name,
+                &format!("measuring the disk usage failed: {e}"),
+                false,
+            )
+        };
+        let (used, free) = sizes.await.map_err(|e| unmeasured(&e))?;
+        let disk_bytes = used.map_err(|e| unmeasured(&e))?;
+        let disk_free_bytes = free.map_err(|e| unmeasured(&e))?.free;
+        let unreachable = node.raft.unreachable_members().into_iter();
+        let unreachable = unreachable.map(|(member, failure)| {
+            let (name, addr, seconds) = (member.name, member.peer_addr, failure.since.elapsed().as_secs());
+            format!(
+                "{name} ({addr}) has been unreachable for {seconds} s: {}",
+                failure.cause
+            )
+        });
+        Ok(Response::new(StatusResponse {
+            header: Some(node.local_header()),
+            name: node.name.clone(),
+            version: self.version.to_string(),
+            role: role(&metrics) as i32,
+            ready: node.is_ready(),
+            last_log_index: metrics.last_log_index,
+            committed_index: metrics.committed,
+            applied_index: metrics.applied,
+            flushed_index: metrics.flushed,
+            purged_index: metrics.purged,
+            snapshot_index: metrics.snapshot,
+            feature_level: state.feature_level,
+            feature_level_max: nezha_store::command::feature_level::supported(),
+            keys: state.keys,
+            live_bytes: state.live_bytes,
+            disk_bytes,
+            disk_free_bytes,
+            corrupt_files: node
+                .store
+                .marks()
+                .corrupt_files()
+                .into_iter()
+                .map(corrupt_file)
+                .collect(),
+            value_bytes_max: self.kv.value_bytes_max(),
+            key_bytes_max: KEY_BYTES_MAX,
+            uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            clock_ms: node.store.executor().clock_ms(),
+            read_error: service.read_error,
+            write_error: service.write_error,
+            slow_commit: service.slow_commit,
+            inconsistency: node
+                .store
+                .marks()
+                .difference()
+                .map_or_else(String::new, |found| found.description),
+            index_cache_bytes: cache.capacity_bytes,
+            index_cache_used_bytes: cache.used_bytes,
+            index_reads: cache.reads,
+            index_misses: cache.misses,
+            disk_full: node.store.log().disk_full().unwrap_or_default(),
+            unreachable_members: unreachable.collect(),
+            warnings: node.certificates.warnings().await,
+        }))
+    }
+
+    async fn log_level(
+        &self,
+        request: Request<LogLevelRequest>,
+    ) -> Result<Response<LogLevelResponse>, Status> {
+        let level = request.into_inner().level;
+        if !level.is_empty() {
+            logging::set_level(&level).map_err(|error| errors::invalid_request("level", &error))?;
+            tracing::info!(level, "log level changed");
+        }
+        Ok(Response::new(LogLevelResponse {
+            header: Some(self.node.local_header()),
+            level: logging::level(),
+        }))
+    }
+
+    async fn gc_status(&self, _: Request<GcStatusRequest>) -> Result<Response<GcStatusResponse>, Status> {
+        let node = &self.node;
+        let gc = self.gc.clone();
+        let asked = node.store.executor().spawn_blocking(move || gc.status()).await;
+        let asked = asked.map_err(|e| errors::internal(&node.name, &e.to_string(), false))?;
+        let status = asked.map_err(|error| node.store_error(&error))?;
+        Ok(Response::new(gc_response(node, status)))
+    }
+
+    async fn gc_run(&self, _: Request<GcRunRequest>) -> Result<Response<GcRunResponse>, Status> {
+        self.node.check_local_read()?;
+        self.gc.run_now();
+        tracing::info!("gc requested");
+        let header = Some(self.node.local_header());
+        Ok(Response::new(GcRunResponse { header }))
+    }
+
+    async fn gc_pause(&self, _: Request<GcPauseRequest>) -> Result<Response<GcPauseResponse>, Status> {
+        self.gc.pause();
+        tracing::info!("gc paused on request");
+        let header = Some(self.node.local_header());
+        Ok(Response::new(GcPauseResponse { header }))
+    }
+
+    async fn gc_resume(&self, _: Request<GcResumeRequest>) -> Result<Response<GcResumeResponse>, Status> {
+        self.gc.resume();
+        tracing::info!("gc resumed on request");
+        let header = Some(self.node.local_header());
+        Ok(Response::new(GcResumeResponse { header }))
+    }
+
+    async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
+        let call = CallContext::of(&request);
+        self.node.check_local_read()?;
+        Ok(Response::new(
+            self.hasher.hash(request.into_inner(), &call).await?,
+        ))
+    }
+
+    async fn purge(&self, request: Request<PurgeRequest>) -> Result<Response<PurgeResponse>, Status> {
+        let node = &self.node;
+        let call = CallContext::of(&request);
+        node.check_local_read()?;
+        let raft = node.raft.clone();
+        let upto = request.into_inner().log_index;
+        let purge = tokio::spawn(async move { raft.purge(upto).await });
+        let Ok(joined) = tokio::time::timeout_at(call.deadline, purge).await else {
+            return Err(errors::outcome_unknown(
+                &node.name,
+                "the deadline expired during the purge",
+            ));
+        };
+        let purged = joined
+            .map_err(|e| errors::internal(&node.name, &format!("the task of the purge failed: {e}"), true))?;
+        let purged_index = purged.map_err(|error| match error {
+            AdminError::Refused { reason, lag } => errors::invalid_state(&node.name, &reason, lag),
+            AdminError::NotLeader { .. } => node.not_leader(),
+            AdminError::Unknown { reason } => errors::outcome_unknown(&node.name, &reason),
+        })?;
+        tracing::info!(purged_index, "log purged on request");
+        Ok(Response::new(PurgeResponse {
+            header: Some(node.local_header()),
+            purged_index,
+        }))
+    }
+}

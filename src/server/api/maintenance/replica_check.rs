@@ -1,0 +1,370 @@
+//! Compares keys and history of this member with those of the voters, slowly and in the background, so that inconsistent
+//! replicas are found while others still have the right data.
+//!
+//! The majority of the hashes decides, and leadership does not matter. Each member marks only itself. It repeats a range while the
+//! range differs, and clears its mark only after a whole pass in which it has agreed with the majority.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use nezha_api::client::Dialer;
+use nezha_api::errors::{ApiError, Reason};
+use nezha_api::replicas::majority_hash;
+use nezha_api::v1::{Agreement, HashRequest, HashResponse};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use crate::server::api::maintenance::Hasher;
+use crate::server::api::member_client;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::node_state::NodeState;
+use nezha_store::Difference;
+
+/// Mean delay between two ranges. It varies, so that the members do not compete for the slots of their hashers.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// Delay between two ranges while a marked member agrees with the majority.
+const CLEARING_INTERVAL: Duration = Duration::from_millis(100);
+/// Keys, and changes of the history, per range. Values are not read, because checksums protect them.
+const RANGE_KEYS: u64 = 20_000;
+/// Maximum time for the members to reach the log index at which they are compared.
+const WAIT_MS: u64 = 1_000;
+/// Initial distance to this log index while the members receive writes.
+const AHEAD_MIN: u64 = 16;
+/// Timeouts of connecting to a member, and of its hash.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const HASH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Attempts for one range while missing hashes prevent a majority, and the delay between them. A member may only be restarting.
+const ATTEMPTS: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Compares this member with the others, and marks it if it differs.
+pub struct ReplicaCheck {
+    node: Arc<NodeState>,
+    hasher: Hasher,
+    dialer: Dialer,
+    pass: Pass,
+    /// Distance from the committed log index to the one at which the members are compared.
+    ahead: u64,
+}
+
+/// Progress through all keys and the whole history. The shorter of the two starts again until the other is complete.
+#[derive(Default)]
+struct Pass {
+    start: Bytes,
+    history_start: u64,
+    /// The revision at the start of the pass. The history may grow faster than it is compared.
+    history_end: Option<u64>,
+    has_all_keys: bool,
+    has_all_history: bool,
+    /// Whether the current range has differed. The pass must then start again.
+    has_differed: bool,
+}
+
+impl Pass {
+    /// Moves on after a range that agrees with the majority. Returns true at the end of a pass without a difference.
+    fn advance(&mut self, ours: &HashResponse) -> bool {
+        let has_more_keys = ours.keys == RANGE_KEYS;
+        self.start = if has_more_keys {
+            Bytes::from([&ours.last_key[..], &[0]].concat())
+        } else {
+            Bytes::new()
+        };
+        self.history_start = ours.history_next;
+        let revision = ours.header.as_ref().map_or(0, |header| header.revision);
+        let history_end = *self.history_end.get_or_insert(revision);
+        self.has_all_keys |= !has_more_keys;
+        self.has_all_history |= !(1..=history_end).contains(&ours.history_next);
+        let is_clean = self.has_all_keys && self.has_all_history && !self.has_differed;
+        if is_clean || self.has_differed {
+            *self = Pass::default();
+        }
+        is_clean
+    }
+}
+
+/// The hashes of one range at one log index.
+struct Comparison {
+    ours: HashResponse,
+    /// For this member and each other voter: whether it is a voter, and its hash.
+    members: Vec<(bool, Option<HashResponse>)>,
+}
+
+impl Comparison {
+    fn majority(&self) -> Option<&Bytes> {
+        majority_hash(self.members.iter().map(|(voter, hash)| (*voter, hash.as_ref())))
+    }
+
+    fn has_all_voters(&self) -> bool {
+        self.members.iter().all(|(voter, hash)| !voter || hash.is_some())
+    }
+
+    /// Returns the hashes that differ from ours; only those of the majority if there is one.
+    fn opponents(&self) -> impl Iterator<Item = &HashResponse> {
+        let majority = self.majority();
+        let hashes = self.members.iter().filter_map(|(_, hash)| hash.as_ref());
+        hashes.filter(move |other| {
+            other.hash != self.ours.hash && majority.is_none_or(|hash| other.hash == hash)
+        })
+    }
+
+    /// Returns how this member compares in this range; `None` if the hashes add nothing to what is known.
+    fn verdict(&self) -> Option<Agreement> {
+        let majority = self.majority();
+        // If each member differs in another range, each is outvoted, but none is correct.
+        let has_unmarked_opponent = self
+            .opponents()
+            .any(|other| other.agreement() == Agreement::Unspecified);
+        if majority == Some(&self.ours.hash) {
+            Some(Agreement::Unspecified)
+        } else if majority.is_some() && has_unmarked_opponent {
+            Some(Agreement::Minority)
+        } else if self.ours.agreement() == Agreement::Minority {
+            // The earlier verdict stands while a correct member may exist.
+            (self.has_all_voters() && !has_unmarked_opponent).then_some(Agreement::Disputed)
+        } else {
+            // A member that is known to be wrong casts no doubt on this one, unless it is part of a majority.
+            let mut opponents = self.opponents();
+            let is_disputed =
+                majority.is_some() || opponents.any(|other| other.agreement() != Agreement::Minority);
+            is_disputed.then_some(Agreement::Disputed)
+        }
+    }
+
+    fn difference(&self, is_minority: bool) -> Difference {
+        // The size of a mark is limited.
+        let names: Vec<&str> = self
+            .opponents()
+            .take(7)
+            .map(|other| other.name.as_str())
+            .collect();
+        let consequence = if is_minority {
+            "they are the majority, so this member serves no reads. Next: replace this member, see docs/recovery.md"
+        } else {
+            "no majority shows which are correct. Next: keep all data directories, start all members, and run \
+             `kvctl check replicas`"
+        };
+        let (names, index) = (names.join(", "), self.ours.applied_index);
+        Difference {
+            is_minority,
+            description: format!(
+                "current or past keys differ from those of {names} at log index {index}; {consequence}"
+            ),
+        }
+    }
+}
+
+impl ReplicaCheck {
+    /// Creates the check for `node`. `dialer` connects to peer ports.
+    pub(super) fn new(node: Arc<NodeState>, hasher: Hasher, dialer: Dialer) -> Self {
+        Self {
+            node,
+            hasher,
+            dialer,
+            pass: Pass::default(),
+            ahead: 0,
+        }
+    }
+
+    /// Compares one range after another until the node stops.
+    pub async fn run(mut self) {
+        let mut has_agreed = true;
+        loop {
+            if has_agreed && self.node.store.marks().difference().is_some() {
+                sleep(CLEARING_INTERVAL).await;
+            } else {
+                sleep(INTERVAL.mul_f64(rand::random_range(0.8..1.2))).await;
+            }
+            if self.node.is_ready() {
+                has_agreed = self.check_range().await;
+            }
+        }
+    }
+
+    /// Compares the next range, and updates the mark. Returns whether the range agrees with the majority.
+    async fn check_range(&mut self) -> bool {
+        let store = self.node.store.clone();
+        let number = store.super_version().number();
+        let Some(comparison) = self.compare().await else {
+            return false;
+        };
+        let Some(verdict) = comparison.verdict() else {
+            return false;
+        };
+        let agrees = verdict == Agreement::Unspecified;
+        self.pass.has_differed |= !agrees;
+        let is_certain = !agrees || self.pass.advance(&comparison.ours);
+        if is_certain && verdict != comparison.ours.agreement() {
+            let difference = (!agrees).then(|| comparison.difference(verdict == Agreement::Minority));
+            match &difference {
+                Some(difference) => tracing::error!("{}", difference.description),
+                None => tracing::info!("keys agree with those of the majority again"),
+            }
+            let executor = store.executor().clone();
+            let marking = executor.spawn_blocking(move || store.set_difference(number, difference));
+            // Fails only while the process ends.
+            let _ = marking.await;
+        }
+        agrees
+    }
+
+    /// Returns the hashes of the current range; `None` if the members have reached no common log index.
+    async fn compare(&mut self) -> Option<Comparison> {
+        for _ in 1..ATTEMPTS {
+            let is_final = |found: &Comparison| found.majority().is_some() || found.has_all_voters();
+            if let Some(comparison) = self.try_compare().await.filter(is_final) {
+                return Some(comparison);
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        self.try_compare().await
+    }
+
+    async fn try_compare(&mut self) -> Option<Comparison> {
+        let (node, dialer) = (&self.node, &self.dialer);
+        let members = node.raft.metrics().members;
+        let others = members
+            .iter()
+            .filter(|member| member.voter && member.id != node.node_id);
+        let is_voter = members
+            .iter()
+            .any(|member| member.voter && member.id == node.node_id);
+        let connecting = others.map(async |member| {
+            let connected = timeout(
+                CONNECT_TIMEOUT,
+                member_client::connect(dialer, &node.raft, member),
+            )
+            .await;
+            connected.ok().and_then(Result::ok)
+        });
+        let clients = join_all(connecting).await;
+        let request = HashRequest {
+            start: self.pass.start.clone(),
+            applied_index: node.raft.metrics().committed + self.ahead,
+            wait_ms: WAIT_MS,
+            keys_only: true,
+            limit_keys: RANGE_KEYS,
+            history_start: self.pass.history_start.max(1),
+            ..HashRequest::default()
+        };
+        let theirs = clients.into_iter().map(|client| {
+            let request = request.clone();
+            async move { timeout(HASH_TIMEOUT, client?.hash(request)).await.ok() }
+        });
+        let call = CallContext::internal("/nezha.v1.MaintenanceService/Hash", HASH_TIMEOUT);
+        let (ours, theirs) = tokio::join!(self.hasher.hash(request.clone(), &call), join_all(theirs));
+        let has_passed = |status: &Status| ApiError::from_status(status).reason == Some(Reason::InvalidState);
+        let is_too_early = theirs
+            .iter()
+            .any(|hash| matches!(hash, Some(Err(status)) if has_passed(status)));
+        let ours = match ours {
+            Ok(ours) => ours,
+            Err(status) => {
+                self.ahead = if has_passed(&status) {
+                    AHEAD_MIN.max(self.ahead * 4)
+                } else {
+                    self.ahead / 4
+                };
+                return None;
+            }
+        };
+        let response = |hash: Option<Result<tonic::Response<HashResponse>, Status>>| {
+            (true, hash.and_then(Result::ok).map(tonic::Response::into_inner))
+        };
+        let members = theirs
+            .into_iter()
+            .map(response)
+            .chain([(is_voter, Some(ours.clone()))])
+            .collect();
+        let comparison = Comparison { ours, members };
+        if is_too_early && comparison.majority().is_none() {
+            self.ahead = AHEAD_MIN.max(self.ahead * 4);
+            return None;
+        }
+        Some(comparison)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nezha_api::v1::ResponseHeader;
+
+    use super::*;
+
+    /// Returns the verdict of the first member. Each word is a hash, with `!` for the minority and `?` for a dispute; `-` is a voter
+    /// without a hash, and `l` marks a learner.
+    fn verdict(members: &str) -> Option<Agreement> {
+        let member = |word: &str| {
+            let agreement = match &word[1..] {
+                "!" => Agreement::Minority,
+                "?" => Agreement::Disputed,
+                _ => Agreement::Unspecified,
+            };
+            let hash = HashResponse {
+                hash: Bytes::copy_from_slice(&word.as_bytes()[..1]),
+                agreement: agreement.into(),
+                ..HashResponse::default()
+            };
+            (!word.ends_with('l'), Some(hash).filter(|_| word != "-"))
+        };
+        let members: Vec<_> = members.split(' ').map(member).collect();
+        let ours = members[0].1.clone().unwrap();
+        Comparison { ours, members }.verdict()
+    }
+
+    #[test]
+    fn only_a_majority_of_all_voters_decides() {
+        let cases: [(Option<Agreement>, &[&str]); 4] = [
+            (
+                Some(Agreement::Unspecified),
+                &["a", "a a b", "a! a -", "a a b bl bl", "al a a b"],
+            ),
+            (
+                Some(Agreement::Minority),
+                &["a b b", "a? b? b", "al b b a", "a a b b b"],
+            ),
+            (
+                Some(Agreement::Disputed),
+                &[
+                    "a b",
+                    "a b c",
+                    "a b -",
+                    "a b b - -",
+                    "a b! b!",
+                    "a! b! b?",
+                    "a! b? c?",
+                ],
+            ),
+            (None, &["a - -", "a b! -", "a! b -", "a! b! -", "a a - - -"]),
+        ];
+        for (expected, cases) in cases {
+            for members in cases {
+                assert_eq!(verdict(members), expected, "{members}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_pass_is_clean_only_with_all_keys_and_the_whole_history() {
+        let range = |keys, history_next| HashResponse {
+            header: Some(ResponseHeader {
+                revision: 100,
+                ..ResponseHeader::default()
+            }),
+            keys,
+            history_next,
+            ..HashResponse::default()
+        };
+        let mut pass = Pass::default();
+        assert!(!pass.advance(&range(1, 50)), "more history");
+        assert!(pass.advance(&range(RANGE_KEYS, 101)));
+        assert!(!pass.advance(&range(RANGE_KEYS, 0)), "more keys");
+        pass.has_differed = true;
+        assert!(
+            !pass.advance(&range(1, 0)),
+            "the difference may be in another range now"
+        );
+        assert!(pass.advance(&range(1, 0)));
+    }
+}

@@ -1,0 +1,122 @@
+//! The handlers of both APIs.
+
+pub mod cluster;
+pub mod etcd;
+pub mod health;
+pub mod kv;
+pub mod lease;
+pub mod lock;
+pub mod maintenance;
+pub mod member_client;
+pub mod pipeline;
+pub mod refusal;
+pub mod txn;
+pub mod watch;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_api::client::Dialer;
+
+use crate::config::{Config, PortTls};
+use crate::membership::cluster_size::ClusterSize;
+use crate::server::gate::forward::Forwarder;
+use crate::server::gate::node_state::NodeState;
+use crate::server::memory::admission::Budget;
+use crate::tasks::gc::GcWorker;
+use crate::tasks::lease_expiry::Lessor;
+use cluster::{AutoMembership, ClusterHandler};
+use etcd::{EtcdCluster, EtcdMaintenance};
+use kv::KvHandler;
+use lease::LeaseHandler;
+use maintenance::{Hasher, MaintenanceHandler};
+use txn::TxnHandler;
+use watch::WatchHandler;
+
+/// Limit of [`Services::json_messages`].
+const JSON_MESSAGES_BYTES_MAX: u64 = 256 << 20;
+
+/// The services of the client port.
+pub struct Services {
+    pub forwarder: Arc<Forwarder>,
+    pub kv: Arc<KvHandler>,
+    pub txn: Arc<TxnHandler>,
+    pub leases: LeaseHandler,
+    pub watches: Arc<WatchHandler>,
+    pub cluster: Arc<ClusterHandler>,
+    /// Automatic changes of the members.
+    pub auto_membership: Arc<AutoMembership>,
+    /// Status and maintenance of this member.
+    pub maintenance: MaintenanceHandler,
+    pub etcd_cluster: EtcdCluster,
+    pub etcd_maintenance: EtcdMaintenance,
+    /// Bytes of requests in flight.
+    pub requests: Budget,
+    /// Bytes of large messages that the streams of the JSON gateway convert.
+    pub json_messages: Budget,
+    /// Each call that another member has forwarded holds a receiver until its response was sent.
+    pub forwarded_calls: tokio::sync::watch::Sender<()>,
+}
+
+impl Services {
+    /// Waits until the admitted requests and the forwarded calls are complete. Returns `false` if this takes longer than `limit`.
+    pub async fn wait_idle(&self, limit: Duration) -> bool {
+        let forwarded = tokio::time::timeout(limit, self.forwarded_calls.closed());
+        let (is_idle, forwarded) = tokio::join!(self.requests.wait_idle(limit), forwarded);
+        is_idle && forwarded.is_ok()
+    }
+
+    /// Creates the services of `node`. `version` is the version of the program. `dialer` connects to other members.
+    pub fn new(
+        config: &Config,
+        version: &str,
+        node: &Arc<NodeState>,
+        gc: Arc<GcWorker>,
+        lessor: Arc<Lessor>,
+        size: Option<Arc<ClusterSize>>,
+        dialer: Dialer,
+    ) -> Self {
+        let kv = Arc::new(KvHandler::new(
+            config,
+            node.clone(),
+            gc.write_controller().clone(),
+        ));
+        let hasher = Hasher::new(node.clone(), config.admission_timeout);
+        let txn = Arc::new(TxnHandler::new(config, kv.clone()));
+        let forwarder = Arc::new(Forwarder::new(
+            node.clone(),
+            dialer.clone(),
+            txn.forwarded_responses(),
+        ));
+        let maintenance = MaintenanceHandler::new(version, kv.clone(), gc, hasher, forwarder.clone());
+        let [client_tls, peer_tls] =
+            [&config.client_tls, &config.peer_tls].map(|tls| *tls != PortTls::Disabled);
+        let cluster = Arc::new(ClusterHandler::new(node.clone()));
+        let auto_membership = AutoMembership::new(config, size, cluster.clone(), maintenance.clone(), dialer);
+        Self {
+            watches: Arc::new(WatchHandler::new(config, node.clone())),
+            cluster,
+            auto_membership: Arc::new(auto_membership),
+            etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls),
+            etcd_maintenance: EtcdMaintenance::new(kv.clone(), maintenance.clone()),
+            maintenance,
+            leases: LeaseHandler::new(kv.clone(), lessor),
+            kv,
+            txn,
+            forwarder,
+            forwarded_calls: tokio::sync::watch::Sender::new(()),
+            json_messages: Budget::new(
+                "JSON messages",
+                &config.name,
+                JSON_MESSAGES_BYTES_MAX,
+                config.admission_timeout,
+            ),
+            requests: Budget::new(
+                "requests",
+                &config.name,
+                config.proposal_bytes_max,
+                config.admission_timeout,
+            ),
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Gets of a pipeline. Concurrent gets share a read index.
+
+use std::sync::Arc;
+
+use nezha_api::v1::{GetRequest, pipeline_response};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::responses::{OperationSlot, QueuedResponse, ResponseSender};
+use crate::server::api::kv::{KeyRead, KvHandler, TryRead};
+use crate::server::gate::call_context::CallContext;
+use crate::server::memory::admission::Admitted;
+
+/// Maximum number of gets that share a read index.
+const ROUND_MAX: usize = 256;
+/// Values of all sizes are counted, because a stream has many operations in flight.
+const UNCOUNTED_BYTES_MAX: u64 = 0;
+
+/// A validated get.
+pub struct Get {
+    pub request: GetRequest,
+    pub call: CallContext,
+    pub slot: OperationSlot,
+}
+
+/// Queues the gets of one pipeline. Stale gets have their own queue, so that they never wait for a read index.
+pub struct Gets {
+    linearizable: mpsc::UnboundedSender<Get>,
+    stale: mpsc::UnboundedSender<Get>,
+}
+
+impl Gets {
+    /// Starts the tasks that serve the queues. They end when the result is dropped.
+    pub fn spawn(kv: &Arc<KvHandler>, responses: &ResponseSender) -> Self {
+        let [linearizable, stale] = [false, true].map(|is_stale| {
+            let (sender, queue) = mpsc::unbounded_channel();
+            tokio::spawn(serve(kv.clone(), responses.clone(), queue, is_stale));
+            sender
+        });
+        Self { linearizable, stale }
+    }
+
+    /// Queues a get. Does not block; the slots of operations limit the length of the queues.
+    pub fn send(&self, get: Get, is_stale: bool) {
+        let queue = if is_stale { &self.stale } else { &self.linearizable };
+        // The receiver is dropped only after this sender.
+        let _ = queue.send(get);
+    }
+}
+
+/// Serves the gets in `queue` in batches, until its sender is dropped.
+async fn serve(
+    kv: Arc<KvHandler>,
+    responses: ResponseSender,
+    mut queue: mpsc::UnboundedReceiver<Get>,
+    is_stale: bool,
+) {
+    let mut gets = Vec::new();
+    while queue.recv_many(&mut gets, ROUND_MAX).await > 0 {
+        let (kv, responses, gets) = (kv.clone(), responses.clone(), std::mem::take(&mut gets));
+        let deadlines = gets.iter().map(|get| get.call.deadline);
+        let until = deadlines.max().expect("a batch is not empty");
+        if is_stale {
+            // The waits of several batches for a revision must not add up.
+            tokio::spawn(async move { read(&kv, &responses, gets, kv.node.read_point(true, until).await) });
+        } else {
+            let revision = kv.node.read_point(false, until).await;
+            // In a separate task, so that the next batch can already request its read index.
+            tokio::spawn(async move { read(&kv, &responses, gets, revision) });
+        }
+    }
+}
+
+/// Reads values that are in memory directly, and others in separate tasks.
+fn read(kv: &Arc<KvHandler>, responses: &ResponseSender, gets: Vec<Get>, revision: Result<u64, Status>) {
+    let revision = match revision {
+        Ok(revision) => revision,
+        Err(status) => {
+            let fail = |get: Get| responses.send(get_response(get.slot, Err(status.clone())));
+            return gets.into_iter().for_each(fail);
+        }
+    };
+    let confirmed = Instant::now();
+    let super_version = kv.node.store.super_version();
+    for get in gets {
+        match kv.try_read(&super_version, &get.request, revision, UNCOUNTED_BYTES_MAX) {
+            Ok(TryRead::Done(admitted)) => {
+                kv.node.log_slow_read(get.call.arrived, confirmed);
+                responses.send(get_response(get.slot, Ok(admitted)));
+            }
+            Err(status) => responses.send(get_response(get.slot, Err(status))),
+            Ok(TryRead::Blocked(entry)) => {
+                let found = entry.map(|entry| (super_version.clone(), entry));
+                let (kv, responses) = (kv.clone(), responses.clone());
+                tokio::spawn(async move {
+                    let read = kv.read_blocked(found, get.request, revision, UNCOUNTED_BYTES_MAX, &get.call);
+                    let read = read.await;
+                    kv.node.log_slow_read(get.call.arrived, confirmed);
+                    responses.send(get_response(get.slot, read));
+                });
+            }
+        }
+    }
+}
+
+fn get_response(slot: OperationSlot, read: Result<KeyRead, Status>) -> QueuedResponse {
+    let reply = read.map(|read| {
+        let response = pipeline_response::Result::Get(read.response);
+        Admitted((read.revision, response), read.permit)
+    });
+    QueuedResponse::new(slot, reply)
+}

@@ -1,0 +1,275 @@
+//! `PipelineService`: many concurrent point operations on one stream, with responses in the order of completion.
+//!
+//! Each message is admitted by its size, like a unary call (see `admission`). Writes are proposed in their order, and a
+//! callback queues the response: they need no task, timer or channel. Gets wait in `gets` for the next read index. Only
+//! operations that wait for another member, disk space or the disk have their own task.
+//!
+//! Memory of one stream: [`OPERATIONS_MAX`] operations, whose requests and values the budgets count, and one response
+//! that is being sent. If a client reads no responses for [`UNREAD_WAIT`], they are dropped and their bytes released.
+//! (I12)
+
+mod gets;
+mod responses;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_api::errors;
+use nezha_api::v1::pipeline_request::Operation;
+use nezha_api::v1::pipeline_response::Result as Outcome;
+use nezha_api::v1::pipeline_service_server::PipelineService;
+use nezha_api::v1::{PipelineRequest, ResponseHeader};
+use nezha_transport::PROGRESS_TIMEOUT;
+use nezha_vlog::Command;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::MissedTickBehavior;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::Services;
+use super::kv::{delete_response, put_response, validate};
+use super::refusal::refusal_status;
+use crate::metrics::calls::CallMetrics;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::forward::{Access, Route};
+use crate::server::memory::admission::{Admitted, PermitSlot, Reply};
+use gets::{Get, Gets};
+use nezha_store::txn::CommandResult;
+pub use responses::VALUE_BYTES_MAX;
+use responses::{OperationSlot, QueuedResponse, ResponseSender, ResponseStream};
+
+/// Maximum number of operations in flight on one stream, including unread responses.
+const OPERATIONS_MAX: usize = 1024;
+/// Maximum number of open pipelines.
+const PIPELINES_MAX: usize = 1024;
+/// Retry delay for clients above this limit.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// If a client reads no responses for this time, up to twice as long, the stream is aborted.
+const UNREAD_WAIT: Duration = PROGRESS_TIMEOUT;
+
+/// Returns the path of the unary method that an operation stands for, and its access.
+type MethodOf = fn(&Operation) -> (&'static str, Access);
+
+/// Implements `PipelineService`.
+#[derive(Clone)]
+pub struct PipelineHandler {
+    services: Arc<Services>,
+    method_of: MethodOf,
+    /// Slots of open pipelines.
+    slots: Arc<Semaphore>,
+}
+
+impl PipelineHandler {
+    /// Serves operations with the handlers in `services`.
+    pub fn new(services: Arc<Services>, method_of: MethodOf) -> Self {
+        Self {
+            services,
+            method_of,
+            slots: Arc::new(Semaphore::new(PIPELINES_MAX)),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl PipelineService for PipelineHandler {
+    type PipelineStream = ResponseStream;
+
+    async fn pipeline(
+        &self,
+        request: Request<Streaming<PipelineRequest>>,
+    ) -> Result<Response<ResponseStream>, Status> {
+        let kv = &self.services.kv;
+        kv.node.check_not_stopping()?;
+        let Ok(open) = self.slots.clone().try_acquire_owned() else {
+            let what = format!("{PIPELINES_MAX} pipelines are open");
+            return Err(errors::overloaded(&kv.node.name, &what, RETRY_AFTER));
+        };
+        let call = CallContext::of_stream(&request);
+        let permits = request.extensions().get::<PermitSlot>().cloned();
+        let (responses, stream) = responses::channel(kv.clone());
+        let gets = Gets::spawn(kv, &responses);
+        let reader = Reader {
+            services: self.services.clone(),
+            method_of: self.method_of,
+            call,
+            permits: permits.unwrap_or_default(),
+            slots: Arc::new(Semaphore::new(OPERATIONS_MAX)),
+            responses,
+            gets,
+            _open: open,
+        };
+        let mut response = Response::new(stream);
+        response.extensions_mut().insert(reader.responses.sent_chunks());
+        tokio::spawn(reader.run(request.into_inner()));
+        Ok(response)
+    }
+}
+
+/// Receives and starts the operations of one stream.
+struct Reader {
+    services: Arc<Services>,
+    method_of: MethodOf,
+    /// Metadata of the stream.
+    call: CallContext,
+    permits: PermitSlot,
+    slots: Arc<Semaphore>,
+    responses: ResponseSender,
+    gets: Gets,
+    _open: OwnedSemaphorePermit,
+}
+
+impl Reader {
+    /// Runs until the client ends the stream, violates the protocol, sends too slowly, or does not read its responses.
+    async fn run(self, requests: Streaming<PipelineRequest>) {
+        let Err(status) = self.receive(requests).await else {
+            return;
+        };
+        // Releases the memory of the message that has not arrived completely.
+        while self.permits.take().is_some() {}
+        // The client repeats the operations without a response, so all that have arrived need theirs first.
+        let mut completed = pin!(self.slots.acquire_many(OPERATIONS_MAX as u32));
+        while tokio::time::timeout(UNREAD_WAIT, &mut completed).await.is_err() {
+            if !self.responses.is_client_reading() {
+                let what = "the operations before an error on their stream";
+                let status = errors::outcome_unknown(&self.services.kv.node.name, what);
+                return self.responses.abort(status);
+            }
+        }
+        self.responses.end(status);
+    }
+
+    /// Receives operations. Errors: the stream has failed, and its other operations may still run.
+    async fn receive(&self, mut requests: Streaming<PipelineRequest>) -> Result<(), Status> {
+        let mut watch = tokio::time::interval(UNREAD_WAIT);
+        watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let next = async {
+                let slot = self.slots.clone().acquire_owned().await;
+                // Never happens: the semaphore is not closed.
+                let slot = slot.map_err(|e| Status::internal(e.to_string()))?;
+                Ok(requests.message().await?.map(|request| (request, slot)))
+            };
+            tokio::select! {
+                biased;
+                next = next => match next {
+                    Ok(Some((request, slot))) => self.take(request, slot).await,
+                    Ok(None) => return Ok(()),
+                    Err(status) => return Err(status),
+                },
+                _ = watch.tick() => if !self.responses.is_client_reading() {
+                    tracing::debug!("client does not read the responses of its pipeline, aborting the stream");
+                    let what = "the client to read its responses";
+                    self.responses.abort(errors::timed_out(&self.services.kv.node.name, what));
+                    return Ok(());
+                },
+            }
+        }
+    }
+
+    /// Starts an operation.
+    async fn take(&self, request: PipelineRequest, permit: OwnedSemaphorePermit) {
+        let (path, access) = request
+            .operation
+            .as_ref()
+            .map_or(("", Access::Local), self.method_of);
+        let timeout = Duration::from_millis(request.timeout_ms.into());
+        let call = self.call.operation(path, timeout, self.permits.take());
+        let slot = OperationSlot {
+            id: request.id,
+            call: CallMetrics::start(path, call.arrived),
+            permit,
+        };
+        let kv = &self.services.kv;
+        let is_local = matches!(self.services.forwarder.route(access, &call), Ok(Route::Local));
+        match request.operation {
+            Some(Operation::Put(put)) if is_local => {
+                let outcome = |result: &_| Outcome::Put(put_response(None, result));
+                self.propose(kv.put_command(put), outcome, call, slot).await;
+            }
+            Some(Operation::Delete(delete)) if is_local => {
+                let outcome = |result: &_| Outcome::Delete(delete_response(None, result));
+                self.propose(kv.delete_command(delete), outcome, call, slot).await;
+            }
+            Some(Operation::Get(request)) if is_local && request.revision == 0 => {
+                match validate::get(&request) {
+                    Ok(is_stale) => self.gets.send(Get { request, call, slot }, is_stale),
+                    Err(status) => self.responses.send(QueuedResponse::new(slot, Err(status))),
+                }
+            }
+            operation => {
+                let (services, responses) = (self.services.clone(), self.responses.clone());
+                tokio::spawn(async move {
+                    let reply = serve_unary(&services, access, operation, call).await;
+                    responses.send(QueuedResponse::new(slot, reply));
+                });
+            }
+        }
+    }
+
+    /// Proposes a put or a delete. Starts a task only if the write must wait for space.
+    async fn propose(
+        &self,
+        command: Result<Command, Status>,
+        outcome: fn(&CommandResult) -> Outcome,
+        call: CallContext,
+        slot: OperationSlot,
+    ) {
+        let (kv, responses) = (self.services.kv.clone(), self.responses.clone());
+        let command = match command {
+            Ok(command) => command,
+            Err(status) => return responses.send(QueuedResponse::new(slot, Err(status))),
+        };
+        let has_space = kv.has_space(&command);
+        let proposing = kv.propose(command, call, move |result| {
+            let result = result.and_then(|result| result.map_err(refusal_status));
+            let reply = result.map(|result| (result.revision, outcome(&result)).into());
+            responses.send(QueuedResponse::new(slot, reply));
+        });
+        if has_space {
+            proposing.await;
+        } else {
+            tokio::spawn(proposing);
+        }
+    }
+}
+
+/// Serves an operation like a unary call, on this member or on the leader. Replaces the header of the response by its revision.
+async fn serve_unary(
+    services: &Services,
+    access: Access,
+    operation: Option<Operation>,
+    call: CallContext,
+) -> Reply<(u64, Outcome)> {
+    let (kv, forwarder) = (&services.kv, &services.forwarder);
+    let revision = |header: Option<ResponseHeader>| header.map_or(0, |header| header.revision);
+    Ok(match operation {
+        Some(Operation::Put(put)) => {
+            let handler = |put, call| kv.put(put, call);
+            let Admitted(mut put, permit) = forwarder.serve(access, put, call, handler).await?;
+            Admitted((revision(put.header.take()), Outcome::Put(put)), permit)
+        }
+        Some(Operation::Delete(delete)) => {
+            let handler = |delete, call| kv.delete(delete, call);
+            let Admitted(mut delete, permit) = forwarder.serve(access, delete, call, handler).await?;
+            Admitted((revision(delete.header.take()), Outcome::Delete(delete)), permit)
+        }
+        Some(Operation::Get(get)) => {
+            let handler = |get, call| kv.get(get, call);
+            let Admitted(mut get, permit) = forwarder.serve(access, get, call, handler).await?;
+            Admitted((revision(get.header.take()), Outcome::Get(get)), permit)
+        }
+        Some(Operation::Txn(txn)) => {
+            let _lists = services.txn.admit_lists(&txn)?;
+            let handler = |txn, call| services.txn.txn(txn, call);
+            let Admitted(mut txn, permit) = forwarder.serve(access, txn, call, handler).await?;
+            let revision = txn.header.take().map_or(0, |header| header.revision);
+            Admitted((revision.cast_unsigned(), Outcome::Txn(txn)), permit)
+        }
+        None => {
+            return Err(errors::invalid_request(
+                "operation",
+                "is not set, or unknown to this version",
+            ));
+        }
+    })
+}

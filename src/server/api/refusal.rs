@@ -1,0 +1,78 @@
+//! Errors for commands that apply has refused.
+
+use nezha_api::errors::{self, Reason};
+use nezha_api::etcd::AlarmType;
+use tonic::Status;
+
+use nezha_store::txn::Refusal;
+
+/// Error message of writes while the alarm CORRUPT is active.
+pub const CORRUPT_ALARM: &str = "the alarm CORRUPT is active, so all writes are rejected; compare the members with `kvctl check \
+                                 replicas`, then run `etcdctl alarm disarm`";
+
+/// Returns the error for a command that has changed nothing.
+pub fn refusal_status(refusal: Refusal) -> Status {
+    let (reason, text) = match refusal {
+        Refusal::Conflict => (
+            Reason::Overloaded,
+            "the compared values changed too often; nothing was changed, retry",
+        ),
+        Refusal::LeaseNotFound => (
+            Reason::LeaseNotFound,
+            "lease not found: it has expired, or was revoked",
+        ),
+        Refusal::LeaseExists => (
+            Reason::LeaseExists,
+            "a lease already has this id; choose another one",
+        ),
+        Refusal::LeaseFull => (
+            Reason::LimitExceeded,
+            "the lease has too many keys: limit 1,000,000 keys or 128 MiB; use another lease",
+        ),
+        Refusal::KeyNotFound => (
+            Reason::KeyNotFound,
+            "key not found: `ignore_value` and `ignore_lease` need an existing key",
+        ),
+        Refusal::TooManyKeys => (
+            Reason::LimitExceeded,
+            "too many keys in one request: limit 1,000,000 keys, or 128 MiB of keys; use smaller ranges, and fewer range reads in a \
+             transaction that writes",
+        ),
+        Refusal::ResponseTooLarge => (
+            Reason::LimitExceeded,
+            "response too large: limit 64 MiB of previous values; use smaller ranges, or do not request `prev_kv`",
+        ),
+        Refusal::Compacted(oldest) => {
+            let text = format!(
+                "revision too old: the history starts at revision {}; to keep more, see --history and --auto-compaction-retention of kvd",
+                oldest.max(1)
+            );
+            return errors::refused(Reason::RevisionCompacted, &text);
+        }
+        Refusal::FutureRevision(current) => {
+            let text = format!("this revision does not exist yet: the current one is {current}");
+            return errors::refused(Reason::RevisionInFuture, &text);
+        }
+        Refusal::RevisionTooHigh => (Reason::LimitExceeded, "revision too high: limit 2^52"),
+        Refusal::NotEmpty => (
+            Reason::InvalidState,
+            "cannot bump the revision: the store has keys; use a new cluster, or delete all keys",
+        ),
+        Refusal::Alarm(AlarmType::Corrupt) => (Reason::CorruptCluster, CORRUPT_ALARM),
+        Refusal::Alarm(_) => (
+            Reason::NoSpace,
+            "the alarm NOSPACE is active, so only deletes are accepted; free disk space, then run `etcdctl alarm disarm`",
+        ),
+        Refusal::FeatureLevel(needed) => {
+            let text = format!(
+                "this call needs feature level {needed}; upgrade and start all members, learners included, then retry"
+            );
+            return errors::refused(Reason::InvalidState, &text);
+        }
+        Refusal::TooManyAlarms => (
+            Reason::LimitExceeded,
+            "too many active alarms: limit 100; run `etcdctl alarm disarm`",
+        ),
+    };
+    errors::refused(reason, text)
+}

@@ -1,0 +1,447 @@
+//! Serves transactions, and etcd's Range, Put and DeleteRange, which are transactions with one operation. Both APIs use it.
+//!
+//! This module validates requests, limits their memory and creates responses. `store/txn/` evaluates them.
+
+mod range_budget;
+mod response;
+mod streamed;
+pub(crate) mod validate;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use nezha_api::errors::{self, ApiError, Reason};
+use nezha_api::etcd::request_op::Request as TxnOperation;
+use nezha_api::etcd::response_op::Response as OperationResponse;
+use nezha_api::etcd::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
+    TxnRequest, TxnResponse,
+};
+use nezha_vlog::format::BODY_LEN_MAX;
+use tonic::Status;
+
+use super::kv::KvHandler;
+use super::refusal::refusal_status;
+use crate::config::Config;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::forward::Access;
+use crate::server::gate::node_state::NodeState;
+use crate::server::memory::admission::{Admitted, Budget, Permit, Reply, UNCOUNTED_BYTES_MAX};
+use nezha_store::txn;
+use nezha_store::txn::{
+    CommandResult, CountCache, PrepareError, PreparedTxn, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal,
+};
+use nezha_store::{ApplyResult, command};
+
+use range_budget::{RangeBudget, returned_ranges};
+pub use streamed::{ResponseType, streamed_log_index};
+
+/// Maximum number of attempts of a transaction whose compared values change while it is proposed.
+const ATTEMPTS_MAX: usize = 64;
+/// Maximum memory of the comparisons and operations of all transactions in flight, in bytes.
+const DECODED_BYTES_MAX: u64 = 128 << 20;
+
+/// Serves the transactions of this member. The caller has routed them by their [`access`].
+pub struct TxnHandler {
+    node: Arc<NodeState>,
+    kv: Arc<KvHandler>,
+    range_budget: RangeBudget,
+    decoded_lists: Budget,
+    /// Counts the values of streamed responses.
+    streamed: Budget,
+    counts: Arc<CountCache>,
+    /// See [`Config`].
+    max_txn_ops: usize,
+    read_bytes_max: u64,
+    scan_lifetime: Duration,
+}
+
+/// Returns which member may serve a transaction. As in etcd, a nested transaction counts as a write.
+pub fn access(txn: &TxnRequest) -> Access {
+    // A transaction without operations is linearizable.
+    let mut is_stale = !(txn.success.is_empty() && txn.failure.is_empty());
+    for operation in txn.success.iter().chain(&txn.failure) {
+        match &operation.request {
+            Some(TxnOperation::RequestRange(range)) => is_stale &= range.serializable,
+            _ => return Access::LeaderWrite,
+        }
+    }
+    Access::read(is_stale)
+}
+
+/// Returns a transaction without comparisons.
+pub fn unconditional_txn(operations: impl IntoIterator<Item = TxnOperation>) -> TxnRequest {
+    let operations = operations.into_iter().map(Some);
+    TxnRequest {
+        success: operations.map(|request| RequestOp { request }).collect(),
+        ..TxnRequest::default()
+    }
+}
+
+/// Returns the transaction that is equivalent to a call of Range.
+pub fn range_txn(mut request: RangeRequest) -> TxnRequest {
+    // As in etcd, except within a transaction.
+    request.revision = request.revision.max(0);
+    unconditional_txn([TxnOperation::RequestRange(request)])
+}
+
+/// Returns the memory of the lists of a transaction, without keys and values, in bytes.
+fn list_bytes(txn: &TxnRequest) -> usize {
+    let operations = txn.success.iter().chain(&txn.failure);
+    let nested = operations.map(|operation| match &operation.request {
+        Some(TxnOperation::RequestTxn(nested)) => list_bytes(nested),
+        _ => 0,
+    });
+    let lists = size_of_val(&*txn.compare) + size_of_val(&*txn.success) + size_of_val(&*txn.failure);
+    lists + nested.sum::<usize>()
+}
+
+/// Why a transaction has failed.
+enum Failure {
+    Refused(Refusal),
+    Prepare(PrepareError),
+    Range(RangeError),
+}
+
+fn is_too_large(read: &Result<CommandResult, Failure>) -> bool {
+    matches!(read, Err(Failure::Range(RangeError::TooLarge(_))))
+}
+
+impl TxnHandler {
+    /// Serves the keys of `kv`.
+    pub fn new(config: &Config, kv: Arc<KvHandler>) -> Self {
+        Self {
+            node: kv.node.clone(),
+            kv,
+            range_budget: RangeBudget::new(&config.name, config.admission_timeout),
+            decoded_lists: Budget::new(
+                "decoded transactions",
+                &config.name,
+                DECODED_BYTES_MAX,
+                Duration::ZERO,
+            ),
+            streamed: Budget::new(
+                "streamed responses",
+                &config.name,
+                streamed::STREAMED_BYTES_MAX,
+                config.admission_timeout,
+            ),
+            counts: Arc::default(),
+            max_txn_ops: config.max_txn_ops,
+            read_bytes_max: config.read_bytes_max,
+            scan_lifetime: config.scan_lifetime,
+        }
+    }
+
+    /// Returns the budget for responses that arrive from the leader. Only a list of many keys can exceed the budget of values.
+    pub fn forwarded_responses(&self) -> Budget {
+        let lists = self.range_budget.large.clone();
+        self.kv.responses.clone().with_overflow(lists)
+    }
+
+    /// Counts the lists of a transaction before it is routed: they may be 70 times as large as in the admitted message.
+    ///
+    /// Errors: OVERLOADED, without a wait, because the lists are already in memory.
+    pub fn admit_lists(&self, txn: &TxnRequest) -> Result<Permit, Status> {
+        // The router and the forwarder may each keep a copy.
+        let bytes = 3 * list_bytes(txn) as u64;
+        let permit = self.decoded_lists.try_acquire(bytes);
+        permit.ok_or_else(|| self.decoded_lists.overloaded(bytes))
+    }
+
+    /// Runs a transaction.
+    pub async fn txn(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
+        validate::txn(&request, self.max_txn_ops)?;
+        self.run(request, call).await
+    }
+
+    /// Reads a range.
+    pub async fn range(self: &Arc<Self>, request: RangeRequest, call: CallContext) -> Reply<RangeResponse> {
+        validate::range(&request)?;
+        if let Some(read) = self.try_read_key(&request, &call).await? {
+            return Ok(read);
+        }
+        let Admitted(mut txn, permit) = self.run(range_txn(request), call).await?;
+        let Some(OperationResponse::ResponseRange(only)) = txn.responses.remove(0).response else {
+            unreachable!("a response has the type of its operation")
+        };
+        let header = txn.header;
+        Ok(Admitted(RangeResponse { header, ..only }, permit))
+    }
+
+    /// Writes a key.
+    pub async fn put(self: &Arc<Self>, request: PutRequest, call: CallContext) -> Reply<PutResponse> {
+        validate::put(&request)?;
+        let lease = request.lease;
+        let txn = unconditional_txn([TxnOperation::RequestPut(request)]);
+        let written = self.run(txn, call).await;
+        let Admitted(mut txn, permit) = written.map_err(|status| self.put_error(status, lease))?;
+        let Some(OperationResponse::ResponsePut(only)) = txn.responses.remove(0).response else {
+            unreachable!("a response has the type of its operation")
+        };
+        let header = txn.header;
+        Ok(Admitted(PutResponse { header, ..only }, permit))
+    }
+
+    /// Deletes a range.
+    pub async fn delete_range(
+        self: &Arc<Self>,
+        request: DeleteRangeRequest,
+        call: CallContext,
+    ) -> Reply<DeleteRangeResponse> {
+        validate::key(&request.key)?;
+        let txn = unconditional_txn([TxnOperation::RequestDeleteRange(request)]);
+        let Admitted(mut txn, permit) = self.run(txn, call).await?;
+        let Some(OperationResponse::ResponseDeleteRange(only)) = txn.responses.remove(0).response else {
+            unreachable!("a response has the type of its operation")
+        };
+        let header = txn.header;
+        Ok(Admitted(DeleteRangeResponse { header, ..only }, permit))
+    }
+
+    /// Converts the error of a put. As in etcd, an unknown lease precedes an unknown key, except in a transaction.
+    fn put_error(&self, status: Status, lease: i64) -> Status {
+        let is_key_missing = ApiError::from_status(&status).reason == Some(Reason::KeyNotFound);
+        if is_key_missing && lease != 0 && matches!(self.node.store.index().lease(lease), Ok(None)) {
+            return refusal_status(Refusal::LeaseNotFound);
+        }
+        status
+    }
+
+    /// Reads a single key, if this member has its index entry and its value in memory.
+    async fn try_read_key(
+        &self,
+        request: &RangeRequest,
+        call: &CallContext,
+    ) -> Result<Option<Admitted<RangeResponse>>, Status> {
+        if !request.range_end.is_empty() || request.revision > 0 || txn::has_filters(request) {
+            return Ok(None);
+        }
+        self.node.read_point(request.serializable, call.deadline).await?;
+        let super_version = self.node.store.super_version();
+        let found = super_version.index().try_get_at_revision(&request.key);
+        let Some((revision, entry)) = found.map_err(|error| self.node.store_error(&error.into()))? else {
+            return Ok(None);
+        };
+        let mut response = RangeResponse {
+            header: Some(self.node.etcd_header(revision)),
+            count: i64::from(entry.is_some()),
+            ..RangeResponse::default()
+        };
+        let mut permit = None;
+        if let Some(entry) = entry.filter(|_| !request.count_only) {
+            let mut value = Bytes::new();
+            if !request.keys_only {
+                if entry.value_len() as u64 > UNCOUNTED_BYTES_MAX {
+                    permit = self.kv.responses.try_acquire(entry.value_len() as u64);
+                    if permit.is_none() {
+                        return Ok(None);
+                    }
+                }
+                let read = super_version.try_read(&entry, &request.key);
+                match read.map_err(|error| self.node.store_error(&error))? {
+                    Some(read) => value = read,
+                    None => return Ok(None),
+                }
+            }
+            response.kvs.push(entry.key_value(request.key.clone(), value));
+        }
+        Ok(Some(Admitted(response, permit)))
+    }
+
+    /// Runs a transaction whose structure is valid.
+    async fn run(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
+        validate::sizes(&request, self.kv.value_bytes_max())?;
+        let access = access(&request);
+        if access != Access::LeaderWrite {
+            self.node
+                .read_point(access == Access::Local, call.deadline)
+                .await?;
+            for operation in request.success.iter().chain(&request.failure) {
+                if let Some(TxnOperation::RequestRange(range)) = &operation.request {
+                    self.node.check_applied(range.revision.cast_unsigned())?;
+                }
+            }
+            let (result, permit) = self.read_txn(request, &call, false).await?;
+            return self.txn_response(result, permit, &call).await;
+        }
+        let permit = self.admit_ranges(&request, &call).await?;
+        let result = self.write_txn(request, &call).await?;
+        let response = self.txn_response(result, permit, &call).await;
+        response.map_err(|status| errors::response_failed(&self.node.name, &status))
+    }
+
+    /// Reserves memory for the ranges that a transaction returns after it has written. A write cannot be repeated with a larger
+    /// reservation, so this reads the ranges in advance, unless their limits bound their size.
+    async fn admit_ranges(&self, request: &TxnRequest, call: &CallContext) -> Result<Option<Permit>, Status> {
+        let mut ranges = returned_ranges(request);
+        if ranges.is_empty() {
+            return Ok(None);
+        }
+        // An invalid revision in the branch that does not run must not hide the size of the other ranges.
+        let state = self.node.store.index().state();
+        for range in ranges
+            .iter_mut()
+            .filter(|range| txn::check_revision(range.revision, &state).is_err())
+        {
+            range.revision = 0;
+        }
+        let bound = ranges
+            .iter()
+            .map(txn::range_bytes_max)
+            .sum::<u64>()
+            .min(RANGES_BYTES_MAX);
+        let reads = unconditional_txn(ranges.into_iter().map(TxnOperation::RequestRange));
+        for (share, bytes) in self.range_budget.reservations(Access::LeaderWrite) {
+            let permit = share.acquire(bytes, call.deadline).await?;
+            if bound <= bytes
+                || !is_too_large(
+                    &self
+                        .read_within(reads.clone(), RangeMemory::new(bytes), call)
+                        .await?,
+                )
+            {
+                return Ok(Some(permit));
+            }
+        }
+        unreachable!("the last reservation has the maximum size")
+    }
+
+    /// Runs a transaction that only reads. Also returns the reservation for its ranges. `is_streamed`: the response will be streamed.
+    ///
+    /// Errors: also [`streamed::too_large_to_forward`] above 2 MiB if `call.may_stream` is set.
+    async fn read_txn(
+        &self,
+        request: TxnRequest,
+        call: &CallContext,
+        is_streamed: bool,
+    ) -> Result<(CommandResult, Option<Permit>), Status> {
+        let has_ranges = !returned_ranges(&request).is_empty();
+        let reservations = self.range_budget.reservations(Access::LeaderRead);
+        // Small ranges must not wait for the slow clients of streamed responses.
+        for (step, (share, bytes)) in reservations.into_iter().enumerate().skip(is_streamed.into()) {
+            let permit = if is_streamed {
+                // etcd's Go client does not repeat a call after OVERLOADED.
+                Some(share.acquire_until(bytes, call.deadline).await?)
+            } else if has_ranges || step > 0 {
+                Some(share.acquire(bytes, call.deadline).await?)
+            } else {
+                // Reads of a few single keys do not wait behind ranges.
+                None
+            };
+            let mut memory = RangeMemory::new(bytes);
+            memory.counts_values = call.may_stream;
+            let read = self.read_within(request.clone(), memory, call).await?;
+            if !is_too_large(&read) {
+                return Ok((read.map_err(|failure| self.failure_status(failure))?, permit));
+            }
+            if call.may_stream {
+                return Err(streamed::too_large_to_forward(self.node.store.applied_index()));
+            }
+        }
+        Err(self.failure_status(Failure::Range(RangeError::TooLarge(RANGES_BYTES_MAX))))
+    }
+
+    /// Runs a transaction that only reads, within `memory`.
+    async fn read_within(
+        &self,
+        request: TxnRequest,
+        memory: RangeMemory,
+        call: &CallContext,
+    ) -> Result<Result<CommandResult, Failure>, Status> {
+        let super_version = self.node.store.super_version();
+        let counts = self.counts.clone();
+        let read = self.kv.on_cancelable_reader(call, move |is_canceled| {
+            for _ in 0..ATTEMPTS_MAX {
+                let prepared = txn::prepare(request.clone(), &super_version, is_canceled);
+                let prepared = prepared.map_err(Failure::Prepare)?;
+                match txn::read(
+                    &prepared.txn,
+                    &super_version,
+                    &counts,
+                    memory.clone(),
+                    is_canceled,
+                )
+                .map_err(Failure::Range)?
+                {
+                    Err(Refusal::Conflict) => {}
+                    result => return result.map_err(Failure::Refused),
+                }
+            }
+            Err(Failure::Refused(Refusal::Conflict))
+        });
+        read.await
+    }
+
+    async fn write_txn(
+        self: &Arc<Self>,
+        request: TxnRequest,
+        call: &CallContext,
+    ) -> Result<CommandResult, Status> {
+        if !txn::reads_values(&request) {
+            let prepared = txn::prepare(request, &self.node.store.super_version(), &|| false);
+            let prepared = prepared.map_err(|error| self.failure_status(Failure::Prepare(error)))?;
+            return self.propose_txn(prepared, call).await?.map_err(refusal_status);
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            let call = self.admit_copies(&request, call).await?;
+            let (request, super_version) = (request.clone(), self.node.store.super_version());
+            let prepared = self
+                .kv
+                .on_cancelable_reader(&call, move |is_canceled| {
+                    txn::prepare(request, &super_version, is_canceled)
+                })
+                .await?;
+            let prepared = prepared.map_err(|error| self.failure_status(Failure::Prepare(error)))?;
+            match self.propose_txn(prepared, &call).await? {
+                Err(Refusal::Conflict) => {}
+                result => return result.map_err(refusal_status),
+            }
+        }
+        Err(refusal_status(Refusal::Conflict))
+    }
+
+    /// Reserves memory for the values that `ignore_value` copies into the log entry. The returned context has the permit.
+    async fn admit_copies(&self, request: &TxnRequest, call: &CallContext) -> Result<CallContext, Status> {
+        let (mut call, keys) = (call.clone(), txn::copied_keys(request));
+        if keys.is_empty() {
+            return Ok(call);
+        }
+        let super_version = self.node.store.super_version();
+        let read = move || super_version.index().multi_get_meta(&keys);
+        let metas = self.kv.on_reader(&call, read).await?;
+        let metas = metas.map_err(|error| self.node.store_error(&error.into()))?;
+        let bytes = metas.iter().flatten().map(|meta| meta.value_len as u64).sum();
+        if bytes > BODY_LEN_MAX {
+            return Err(self.failure_status(Failure::Prepare(PrepareError::TooLarge)));
+        }
+        call.copies = Some(self.kv.responses.acquire(bytes, call.deadline).await?);
+        Ok(call)
+    }
+
+    async fn propose_txn(
+        self: &Arc<Self>,
+        prepared: PreparedTxn,
+        call: &CallContext,
+    ) -> Result<ApplyResult, Status> {
+        let command = command::txn(prepared.txn, &prepared.values);
+        // Two copies of large values would exceed the budget.
+        drop(prepared.values);
+        if command.size() > BODY_LEN_MAX {
+            return Err(self.failure_status(Failure::Prepare(PrepareError::TooLarge)));
+        }
+        self.kv.write(command, call.clone()).await
+    }
+
+    fn failure_status(&self, failure: Failure) -> Status {
+        match failure {
+            Failure::Refused(refusal) => refusal_status(refusal),
+            Failure::Prepare(PrepareError::Store(error)) | Failure::Range(RangeError::Store(error)) => {
+                self.node.store_error(&error)
+            }
+            Failure::Prepare(error) => errors::refused(Reason::LimitExceeded, &error.to_string()),
+            Failure::Range(error) => errors::refused(Reason::LimitExceeded, &error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Creates the responses to transactions, with the values that they have read.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nezha_api::errors::{self, Reason};
+use nezha_api::etcd::response_op::Response as OperationResponse;
+use nezha_api::etcd::{
+    DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, ResponseHeader, ResponseOp, TxnResponse,
+};
+use tonic::Status;
+
+use super::{Failure, TxnHandler};
+use crate::server::gate::call_context::CallContext;
+use crate::server::memory::admission::{Admitted, Permit, Reply};
+use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, TxnResult, pair_bytes};
+use nezha_store::{SuperVersion, ValueReader};
+
+/// Memory that a response needs, in bytes.
+#[derive(Default)]
+struct ResponseSize {
+    /// Keys with their index entries.
+    pairs: u64,
+    values: u64,
+}
+
+impl ResponseSize {
+    fn add(&mut self, pairs: &[Pair], keys_only: bool) {
+        self.pairs += pairs.iter().map(pair_bytes).sum::<u64>();
+        if !keys_only {
+            self.values += pairs
+                .iter()
+                .map(|(_, entry)| entry.value_len() as u64)
+                .sum::<u64>();
+        }
+    }
+}
+
+impl TxnHandler {
+    /// Creates the response to a transaction. Reads its values on a blocking thread, when the budget of responses has enough free
+    /// bytes. `key_permit` is the reservation for its keys, if it has ranges.
+    pub(super) async fn txn_response(
+        self: &Arc<Self>,
+        mut result: CommandResult,
+        mut key_permit: Option<Permit>,
+        call: &CallContext,
+    ) -> Reply<TxnResponse> {
+        let header = Some(self.node.etcd_header(result.revision));
+        let (response, permit) = if result.txn.has_pairs() {
+            let size = self.complete(&mut result.txn).await?;
+            let (mut bytes, limit) = (size.values, self.read_bytes_max);
+            if bytes > limit {
+                let text = format!(
+                    "response too large: {bytes} bytes of values, limit {limit} (--read-bytes-max); use `limit`, or a separate Range call"
+                );
+                return Err(errors::refused(Reason::LimitExceeded, &text));
+            }
+            if let Some(key_permit) = &mut key_permit {
+                key_permit.shrink_to(size.pairs);
+            }
+            // The budget of responses counts the keys that have no reservation.
+            bytes += size
+                .pairs
+                .saturating_sub(key_permit.as_ref().map_or(0, Permit::bytes) as u64);
+            let permit = self
+                .kv
+                .responses
+                .acquire(bytes, call.deadline)
+                .await?
+                .with(key_permit);
+            let this = self.clone();
+            // The thread holds the permit, because it continues if the client disconnects.
+            let convert = move || (this.convert(result.txn, result.super_version.as_ref()), permit);
+            let (response, permit) = self.kv.on_reader(call, convert).await?;
+            (response?, Some(permit))
+        } else {
+            (self.convert(result.txn, None)?, None)
+        };
+        Ok(Admitted(TxnResponse { header, ..response }, permit))
+    }
+
+    /// Waits for the ranges that another thread reads. Returns the size of the response.
+    async fn complete(&self, txn: &mut TxnResult) -> Result<ResponseSize, Status> {
+        let (mut size, mut txns) = (ResponseSize::default(), vec![txn]);
+        while let Some(txn) = txns.pop() {
+            for operation in &mut txn.operations {
+                match operation {
+                    OperationResult::Put { previous, .. } => size.add(previous.as_slice(), false),
+                    OperationResult::DeleteRange { previous, .. } => size.add(previous, false),
+                    OperationResult::Range { keys_only, read, .. } => {
+                        let selected = match std::mem::take(read) {
+                            RangeRead::Done(selected) => selected,
+                            RangeRead::Pending(pending) => {
+                                let selected = pending.await.map_err(|_| {
+                                    errors::internal(&self.node.name, "reading a range failed", true)
+                                })?;
+                                selected.map_err(|error| self.failure_status(Failure::Range(error)))?
+                            }
+                        };
+                        size.add(&selected.pairs, *keys_only);
+                        *read = RangeRead::Done(selected);
+                    }
+                    OperationResult::Txn(nested) => txns.push(nested),
+                }
+            }
+        }
+        Ok(size)
+    }
+
+    /// Converts the result of a transaction. Blocking if it has pairs: reads their values.
+    fn convert(
+        &self,
+        txn: TxnResult,
+        super_version: Option<&Arc<SuperVersion>>,
+    ) -> Result<TxnResponse, Status> {
+        let pairs = |pairs: Vec<Pair>, keys_only: bool| self.key_values(pairs, keys_only, super_version);
+        let mut responses = Vec::with_capacity(txn.operations.len());
+        for operation in txn.operations {
+            let response = match operation {
+                OperationResult::Put { revision, previous } => OperationResponse::ResponsePut(PutResponse {
+                    header: Some(inner_header(revision)),
+                    prev_kv: pairs(previous.into_iter().collect(), false)?.pop(),
+                }),
+                OperationResult::DeleteRange {
+                    revision,
+                    deleted,
+                    previous,
+                } => OperationResponse::ResponseDeleteRange(DeleteRangeResponse {
+                    header: Some(inner_header(revision)),
+                    deleted: deleted.cast_signed(),
+                    prev_kvs: pairs(previous, false)?,
+                }),
+                OperationResult::Range {
+                    revision,
+                    keys_only,
+                    read,
+                } => {
+                    let RangeRead::Done(selected) = read else { continue };
+                    OperationResponse::ResponseRange(RangeResponse {
+                        header: Some(inner_header(revision)),
+                        kvs: pairs(selected.pairs, keys_only)?,
+                        more: selected.more,
+                        count: selected.count.cast_signed(),
+                    })
+                }
+                OperationResult::Txn(nested) => OperationResponse::ResponseTxn(TxnResponse {
+                    header: Some(ResponseHeader::default()),
+                    ..self.convert(nested, super_version)?
+                }),
+            };
+            responses.push(ResponseOp {
+                response: Some(response),
+            });
+        }
+        Ok(TxnResponse {
+            header: None,
+            succeeded: txn.succeeded,
+            responses,
+        })
+    }
+
+    /// Reads the values of `pairs`. Blocking.
+    fn key_values(
+        &self,
+        pairs: Vec<Pair>,
+        keys_only: bool,
+        super_version: Option<&Arc<SuperVersion>>,
+    ) -> Result<Vec<KeyValue>, Status> {
+        let mut read = Vec::with_capacity(pairs.len());
+        let Some(super_version) = super_version.filter(|_| !keys_only) else {
+            read.extend(
+                pairs
+                    .into_iter()
+                    .map(|(key, entry)| entry.key_value(key, Bytes::new())),
+            );
+            return Ok(read);
+        };
+        let (mut reader, mut pairs) = (ValueReader::new(super_version.clone()), pairs.into_iter());
+        while let Some(row) = reader
+            .next_of(&mut pairs)
+            .map_err(|error| self.node.store_error(&error))?
+        {
+            read.push(row.into_key_value());
+        }
+        Ok(read)
+    }
+}
+
+/// As in etcd, the headers inside of a transaction have only a revision.
+pub(super) fn inner_header(revision: u64) -> ResponseHeader {
+    ResponseHeader {
+        revision: revision.cast_signed(),
+        ..ResponseHeader::default()
+    }
+}

@@ -1,0 +1,346 @@
+//! Sends the response to a large read while it reads the values. The length of the message follows from the index entries. (I12)
+//!
+//! The member that the client has called reads the values, also if it is a follower. A started response therefore fails only
+//! if this member fails, and clients repeat a read after a broken connection.
+//!
+//! 1. The read is routed like all others. The leader confirms its leadership, and reads the keys. If keys and values exceed 2 MiB, the
+//!    smallest reservation of `range_budget`, it stops, and returns [`too_large_to_forward`] with its applied log index.
+//! 2. [`TxnHandler::stream`] waits until this member has applied this index, and reads again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use nezha_api::codec::field_len;
+use nezha_api::errors::{self, Reason};
+use nezha_api::etcd::{RangeResponse, ResponseHeader, TxnRequest, TxnResponse};
+use nezha_transport::PROGRESS_TIMEOUT;
+use prost::Message;
+use prost::encoding::{self, WireType};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::TxnHandler;
+use super::response::inner_header;
+use crate::server::api::etcd;
+use crate::server::gate::call_context::CallContext;
+use crate::server::memory::admission::Permit;
+use crate::server::memory::chunked_body::SentChunks;
+use crate::server::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
+use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, RangeResult, pair_bytes};
+use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
+
+/// Maximum memory for the values of all streamed responses, in bytes.
+pub(super) const STREAMED_BYTES_MAX: u64 = 256 << 20;
+/// Size of the encoded keys and values that a thread reads at a time, in bytes. The last value may exceed it.
+const PIECE_BYTES: usize = 256 << 10;
+/// Memory of a response besides its keys and two copies of its largest value: a piece, and the batches of its [`ValueReader`].
+const RESPONSE_OVERHEAD_BYTES: u64 = 1 << 20;
+/// Metadata of the error [`too_large_to_forward`].
+const LOG_INDEX: &str = "nezha-log-index";
+
+// Numbers of fields: `kvs` of `RangeResponse`, `responses` of `TxnResponse`, and `response_range` of `ResponseOp`.
+const KVS_FIELD: u32 = 2;
+const RESPONSES_FIELD: u32 = 3;
+const RESPONSE_RANGE_FIELD: u32 = 1;
+
+/// The type of a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResponseType {
+    /// `RangeResponse`; the transaction has exactly one range.
+    Range,
+    /// `TxnResponse`.
+    Txn,
+}
+
+/// Returns the internal error that makes the called member stream the response after it has applied `log_index`.
+pub(super) fn too_large_to_forward(log_index: u64) -> Status {
+    let mut status = errors::refused(Reason::LimitExceeded, "response too large to forward");
+    status.metadata_mut().insert(LOG_INDEX, log_index.into());
+    status
+}
+
+/// Returns the log index of a [`too_large_to_forward`]; `None` for other errors.
+pub fn streamed_log_index(status: &Status) -> Option<u64> {
+    status.metadata().get(LOG_INDEX)?.to_str().ok()?.parse().ok()
+}
+
+impl TxnHandler {
+    /// Waits until this member has applied `log_index`, then runs a valid read-only transaction. Returns the body of the response.
+    ///
+    /// Errors: TIMED_OUT if this member lags; OVERLOADED; LIMIT_EXCEEDED above 2 GiB; those of the transaction. If a value is corrupt or
+    /// the client is too slow, the body ends with an error.
+    pub async fn stream(
+        self: Arc<Self>,
+        request: TxnRequest,
+        response_type: ResponseType,
+        log_index: u64,
+        mut call: CallContext,
+    ) -> Result<Body, Status> {
+        let (node, until) = (&self.node, self.kv.admission_deadline(&call));
+        node.check_not_minority()?;
+        match timeout_at(until, node.raft.wait_applied(log_index)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => return Err(errors::stopping(&node.name)),
+            Err(_) => {
+                return Err(errors::timed_out(
+                    &node.name,
+                    "this member to apply the leader's log",
+                ));
+            }
+        }
+        // The response keeps gc from deleting files, like a scan.
+        let expiry = Instant::now() + self.scan_lifetime;
+        call.deadline = call.deadline.min(expiry);
+        let (result, key_permit) = self.read_txn(request, &call, true).await?;
+        // The request is no longer in memory. Writes and a graceful stop wait for its permit.
+        call.permit = None;
+        let header = node.etcd_header(result.revision);
+        // Runs on a blocking thread, because a million keys would delay Raft.
+        let layout = move || (Layout::new(result, header, response_type), key_permit);
+        let (layout, mut key_permit) = self.kv.on_reader(&call, layout).await?;
+        if layout.len > RESPONSE_BYTES_MAX {
+            let text = format!(
+                "response too large: {} bytes, limit {RESPONSE_BYTES_MAX}; use `limit` or `keys_only`",
+                layout.len
+            );
+            return Err(errors::refused(Reason::LimitExceeded, &text));
+        }
+        if let Some(key_permit) = &mut key_permit {
+            key_permit.shrink_to(layout.pair_bytes);
+        }
+        let bytes = RESPONSE_OVERHEAD_BYTES + 2 * layout.largest_value_bytes as u64;
+        let permit = self.streamed.acquire_until(bytes, call.deadline).await?;
+        // The Rust client waits beyond its stated deadline while bytes arrive. Other clients cancel the call at their deadline.
+        call.deadline = expiry;
+        let (writer, body) = ResponseWriter::new();
+        tokio::spawn(self.send(layout, writer, permit.with(key_permit), call));
+        Ok(body)
+    }
+
+    /// Sends a response. Releases its memory and its files when it was sent, or when it times out.
+    async fn send(
+        self: Arc<Self>,
+        layout: Layout,
+        mut writer: ResponseWriter,
+        permit: Permit,
+        call: CallContext,
+    ) {
+        let (bytes, sent) = (layout.len, writer.sent.clone());
+        let timed_out = |cause| {
+            tracing::warn!(bytes, cause, "streamed response timed out");
+            errors::timed_out(&self.node.name, "a large response to be sent")
+        };
+        let status = tokio::select! {
+            biased;
+            result = self.write(layout, &mut writer, permit, &call) => result.err().unwrap_or_else(|| Status::ok("")),
+            () = sleep_until(call.deadline) => timed_out("--scan-lifetime"),
+            () = wait_stalled(&sent, PROGRESS_TIMEOUT) => timed_out("no progress"),
+        };
+        let status = if call.is_etcd {
+            etcd::convert(status)
+        } else {
+            status
+        };
+        writer.finish(status).await;
+    }
+
+    async fn write(
+        &self,
+        layout: Layout,
+        writer: &mut ResponseWriter,
+        permit: Permit,
+        call: &CallContext,
+    ) -> Result<(), Status> {
+        writer.start(layout.len).await?;
+        writer.write(&layout.head).await?;
+        for range in layout.ranges {
+            writer.write(&range.before).await?;
+            let mut pairs = range.pairs;
+            while !pairs.is_done {
+                // The thread holds the permit, because it continues if the client disconnects.
+                let permit = permit.clone();
+                let read = move || (pairs.next_piece(), pairs, permit);
+                let piece;
+                (piece, pairs, _) = self.kv.on_reader(call, read).await?;
+                writer
+                    .write(&piece.map_err(|error| self.node.store_error(&error))?)
+                    .await?;
+            }
+            writer.write(&range.after).await?;
+        }
+        assert!(
+            !writer.has_partial_message(),
+            "the message length must equal its prefix"
+        );
+        Ok(())
+    }
+}
+
+/// Returns after one to two `timeout`s without a sent chunk.
+async fn wait_stalled(sent: &SentChunks, timeout: Duration) {
+    loop {
+        let before = sent.get();
+        sleep(timeout).await;
+        if sent.get() == before {
+            return;
+        }
+    }
+}
+
+/// The parts of a response, without its values.
+struct Layout {
+    /// The encoded fields before the first range.
+    head: Vec<u8>,
+    ranges: Vec<RangeLayout>,
+    /// Size of the encoded message, in bytes.
+    len: usize,
+    /// Memory of the keys, in bytes.
+    pair_bytes: u64,
+    largest_value_bytes: usize,
+}
+
+/// The field `kvs` of a range, and the encoded fields around it.
+struct RangeLayout {
+    before: Vec<u8>,
+    pairs: PairEncoder,
+    after: Vec<u8>,
+}
+
+impl Layout {
+    fn new(result: CommandResult, header: ResponseHeader, response_type: ResponseType) -> Self {
+        let head = match response_type {
+            ResponseType::Range => TxnResponse::default(),
+            ResponseType::Txn => TxnResponse {
+                header: Some(header),
+                succeeded: result.txn.succeeded,
+                responses: Vec::new(),
+            },
+        };
+        let mut layout = Self {
+            head: head.encode_to_vec(),
+            ranges: Vec::new(),
+            len: head.encoded_len(),
+            pair_bytes: 0,
+            largest_value_bytes: 0,
+        };
+        for operation in result.txn.operations {
+            let OperationResult::Range {
+                revision,
+                keys_only,
+                read: RangeRead::Done(selected),
+            } = operation
+            else {
+                unreachable!("a read-only transaction has only ranges, and has read them")
+            };
+            let header = match response_type {
+                ResponseType::Range => header,
+                ResponseType::Txn => inner_header(revision),
+            };
+            let super_version = result.super_version.clone().filter(|_| !keys_only);
+            layout.add(selected, header, super_version, response_type);
+        }
+        layout
+    }
+
+    /// Adds a range. `super_version` is `None` if the response has only its keys.
+    fn add(
+        &mut self,
+        selected: RangeResult,
+        header: ResponseHeader,
+        super_version: Option<Arc<SuperVersion>>,
+        response_type: ResponseType,
+    ) {
+        let mut kvs_len = 0;
+        for pair @ (key, entry) in &selected.pairs {
+            let value_len = super_version.as_ref().map_or(0, |_| entry.value_len());
+            kvs_len += field_len(entry.key_value_len(key, value_len));
+            self.pair_bytes += pair_bytes(pair);
+            self.largest_value_bytes = self.largest_value_bytes.max(value_len);
+        }
+        let first_fields = RangeResponse {
+            header: Some(header),
+            ..RangeResponse::default()
+        };
+        let last_fields = RangeResponse {
+            more: selected.more,
+            count: selected.count.cast_signed(),
+            ..RangeResponse::default()
+        };
+        let (mut before, after) = (Vec::new(), last_fields.encode_to_vec());
+        if response_type == ResponseType::Txn {
+            let range_len = first_fields.encoded_len() + kvs_len + after.len();
+            for (field, len) in [
+                (RESPONSES_FIELD, field_len(range_len)),
+                (RESPONSE_RANGE_FIELD, range_len),
+            ] {
+                encoding::encode_key(field, WireType::LengthDelimited, &mut before);
+                encoding::encode_varint(len as u64, &mut before);
+            }
+        }
+        first_fields.encode_raw(&mut before);
+        self.len += before.len() + kvs_len + after.len();
+        let pairs = PairEncoder {
+            is_done: selected.pairs.is_empty(),
+            unread: selected.pairs.into_iter(),
+            reader: super_version.map(ValueReader::new),
+        };
+        self.ranges.push(RangeLayout { before, pairs, after });
+    }
+}
+
+/// Reads the values of a range, and encodes the items of its field `kvs`.
+struct PairEncoder {
+    unread: std::vec::IntoIter<Pair>,
+    /// `None` if the response has only keys.
+    reader: Option<ValueReader>,
+    is_done: bool,
+}
+
+impl PairEncoder {
+    /// Encodes about [`PIECE_BYTES`]. Blocking.
+    fn next_piece(&mut self) -> Result<Vec<u8>, StoreError> {
+        let mut piece = Vec::with_capacity(PIECE_BYTES);
+        while piece.len() < PIECE_BYTES {
+            let item = match &mut self.reader {
+                Some(reader) => reader.next_of(&mut self.unread)?.map(ValueRow::into_key_value),
+                None => self
+                    .unread
+                    .next()
+                    .map(|(key, entry)| entry.key_value(key, Bytes::new())),
+            };
+            let Some(item) = item else {
+                self.is_done = true;
+                break;
+            };
+            piece.reserve_exact(field_len(item.encoded_len()));
+            encoding::message::encode(KVS_FIELD, &item, &mut piece);
+        }
+        Ok(piece)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_stalls_only_after_its_last_chunk() {
+        let (sent, timeout) = (SentChunks::default(), Duration::from_secs(60));
+        let mut last_chunk = Instant::now();
+        let client = async {
+            for _ in 0..10 {
+                sleep(timeout * 9 / 10).await;
+                sent.add();
+                last_chunk = Instant::now();
+            }
+        };
+        let stalled = async {
+            wait_stalled(&sent, timeout).await;
+            Instant::now()
+        };
+        let ((), stalled) = tokio::join!(client, stalled);
+        assert!((timeout..=2 * timeout).contains(&(stalled - last_chunk)));
+    }
+}

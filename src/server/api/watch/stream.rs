@@ -1,0 +1,383 @@
+//! One watch stream: handles its requests, and sends events and progress notifications.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::select_all;
+use nezha_api::errors;
+use nezha_api::etcd::watch_create_request::FilterType;
+use nezha_api::etcd::watch_request::RequestUnion;
+use nezha_api::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
+use prost::Message;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+use tonic::{Status, Streaming};
+
+use super::slow_responses::SlowResponses;
+use crate::config::Config;
+use crate::server::gate::node_state::{NodeState, REVISION_WAIT};
+use crate::server::memory::admission::{Budget, Permit};
+use crate::server::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
+use crate::watch::{EncodedEvent, EventReader, KeyRange, ReadError, Update, Watch, WatchId, Watcher};
+
+/// Id in responses that belong to no single watch.
+const NO_WATCH: WatchId = -1;
+/// Maximum size of the events in one response, in bytes.
+const EVENTS_BYTES_MAX: usize = RESPONSE_BYTES_MAX + 1 - (1 << 10);
+/// Size from which the events of a revision are sent in fragments, if the watch allows that.
+const FRAGMENTED_BYTES_MIN: usize = 1 << 20;
+/// Maximum memory of all watches, without events, in bytes.
+const WATCHES_BYTES_MAX: u64 = 512 << 20;
+/// Memory of a watch without its keys, in bytes.
+const WATCH_BYTES: usize = 1 << 10;
+/// Interval at which a due progress notification checks whether this member has reached its revision.
+const PROGRESS_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Settings and limits that all streams of a member share.
+pub(super) struct StreamContext {
+    node: Arc<NodeState>,
+    watches: Budget,
+    slow_responses: SlowResponses,
+    progress_interval: Duration,
+}
+
+impl StreamContext {
+    pub(super) fn new(config: &Config, node: Arc<NodeState>) -> Self {
+        Self {
+            node,
+            watches: Budget::new("watches", &config.name, WATCHES_BYTES_MAX, Duration::ZERO),
+            slow_responses: SlowResponses::default(),
+            progress_interval: config.watch_progress_interval,
+        }
+    }
+}
+
+/// Converts an error of a watcher to the error for the client.
+pub fn read_error(node: &NodeState, error: ReadError) -> Status {
+    match error {
+        ReadError::Store(error) => node.store_error(&error),
+        ReadError::Moved => too_slow(node),
+        ReadError::Thread(_) => errors::stopping(&node.name),
+    }
+}
+
+/// Returns the error for a response that cannot be completed. Clients watch again after it.
+fn too_slow(node: &NodeState) -> Status {
+    errors::timed_out(&node.name, "the client to read a large response")
+}
+
+/// Options of a watch that concern only its responses.
+struct WatchOptions {
+    fragment: bool,
+    progress_notify: bool,
+    /// Whether the watch has had events since the last progress notification was due.
+    has_events: bool,
+    _memory: Permit,
+}
+
+/// A progress notification that is due.
+#[derive(Clone, Copy)]
+struct DueProgress {
+    /// It must not be below this revision, which this member may have returned to the same client.
+    revision_min: u64,
+    /// It is dropped at this time if this member has not reached this revision, or the start of each watch. etcd drops it at once.
+    until: Instant,
+}
+
+pub(super) struct WatchStream<'a> {
+    context: &'a StreamContext,
+    watcher: Watcher,
+    writer: &'a mut ResponseWriter,
+    watches: BTreeMap<WatchId, WatchOptions>,
+    next_id: WatchId,
+    /// The responses to the oldest and to the newest progress request that wait. One response may serve both.
+    requested: Vec<DueProgress>,
+    /// The notifications of the watches with `progress_notify`.
+    periodic: Option<DueProgress>,
+    /// Highest revision in the responses to requests that create or cancel a watch.
+    announced_revision: u64,
+}
+
+impl<'a> WatchStream<'a> {
+    pub(super) fn new(context: &'a StreamContext, watcher: Watcher, writer: &'a mut ResponseWriter) -> Self {
+        Self {
+            context,
+            watcher,
+            writer,
+            watches: BTreeMap::new(),
+            next_id: 0,
+            requested: Vec::new(),
+            periodic: None,
+            announced_revision: 0,
+        }
+    }
+
+    /// Runs until the client disconnects. As in etcd, the watches continue after the end of `requests`.
+    pub(super) async fn run(mut self, requests: Streaming<WatchRequest>) -> Result<Infallible, Status> {
+        // Polls the requests only after they have woken this task, and not for each event.
+        let mut requests = select_all([requests]);
+        let period = self.context.progress_interval;
+        let mut notifications = interval_at(Instant::now() + period, period);
+        notifications.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut wants_notifications = false;
+        loop {
+            let is_progress_due = !self.requested.is_empty() || self.periodic.is_some();
+            tokio::select! {
+                Some(request) = requests.next() => wants_notifications |= self.handle(request?).await?,
+                () = self.watcher.changed() => {}
+                _ = notifications.tick(), if wants_notifications => self.periodic = self.periodic.or(Some(self.due_progress())),
+                () = async { sleep(PROGRESS_RETRY_INTERVAL).await }, if is_progress_due => {}
+                status = self.writer.closed() => return Err(status),
+            }
+            self.send_events().await?;
+            self.notify_progress().await?;
+            self.respond_progress().await?;
+            self.writer.flush().await?;
+        }
+    }
+
+    /// Returns whether the request asks for progress notifications.
+    async fn handle(&mut self, request: WatchRequest) -> Result<bool, Status> {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => {
+                let revision = self.announce_revision();
+                let added = self.add(&create, revision);
+                let response = WatchResponse {
+                    created: true,
+                    canceled: added.is_err(),
+                    cancel_reason: added.err().unwrap_or_default().to_owned(),
+                    ..self.response(added.unwrap_or(NO_WATCH), revision)
+                };
+                self.start(&response, 0).await?;
+                return Ok(create.progress_notify);
+            }
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                self.cancel(cancel.watch_id, 0, String::new()).await?
+            }
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.requested.truncate(1);
+                self.requested.push(self.due_progress());
+            }
+            None => {}
+        }
+        Ok(false)
+    }
+
+    /// Adds a watch, which by default starts after `revision`. Errors: the reason for the client, with etcd's text if it has one.
+    fn add(&mut self, request: &WatchCreateRequest, revision: u64) -> Result<WatchId, &'static str> {
+        let start_revision = match u64::try_from(request.start_revision) {
+            Ok(0) => revision + 1,
+            Ok(start) => start,
+            Err(_) => return Err("etcdserver: mvcc: required revision has been compacted"),
+        };
+        let key: &[u8] = if request.key.is_empty() {
+            &[0]
+        } else {
+            &request.key
+        };
+        let range = KeyRange::new(key, &request.range_end);
+        if range.is_empty() {
+            return Err("mvcc: watcher range is empty");
+        }
+        if request.watch_id == NO_WATCH {
+            return Err("watch ID -1 is reserved; choose another one");
+        }
+        if request.watch_id != 0 && self.watches.contains_key(&request.watch_id) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream");
+        }
+        let bytes = WATCH_BYTES + 2 * key.len() + request.range_end.len();
+        let memory = self.context.watches.try_acquire(bytes as u64);
+        let memory =
+            memory.ok_or("too many watches on this member: limit 512 MiB; watch prefixes instead of keys")?;
+        let mut id = request.watch_id;
+        if id == 0 {
+            while self.watches.contains_key(&self.next_id) {
+                self.next_id += 1;
+            }
+            id = self.next_id;
+            self.next_id += 1;
+        }
+        let has_filter = |filter: FilterType| request.filters.contains(&filter.into());
+        let watch = Watch {
+            range,
+            start_revision,
+            no_puts: has_filter(FilterType::Noput),
+            no_deletes: has_filter(FilterType::Nodelete),
+            prev_kv: request.prev_kv,
+        };
+        self.watcher.add(id, watch);
+        let options = WatchOptions {
+            fragment: request.fragment,
+            progress_notify: request.progress_notify,
+            has_events: false,
+            _memory: memory,
+        };
+        self.watches.insert(id, options);
+        Ok(id)
+    }
+
+    /// Ends a watch. As in etcd, an unknown id gets no response.
+    async fn cancel(
+        &mut self,
+        id: WatchId,
+        compact_revision: u64,
+        cancel_reason: String,
+    ) -> Result<(), Status> {
+        if self.watches.remove(&id).is_none() {
+            return Ok(());
+        }
+        self.watcher.remove(id);
+        let revision = self.announce_revision();
+        let response = WatchResponse {
+            canceled: true,
+            compact_revision: compact_revision.cast_signed(),
+            cancel_reason,
+            ..self.response(id, revision)
+        };
+        self.start(&response, 0).await
+    }
+
+    /// Runs one round of the watcher.
+    async fn send_events(&mut self) -> Result<(), Status> {
+        let context = self.context;
+        self.watcher.start_round();
+        while let Some((id, update)) = self
+            .watcher
+            .next()
+            .await
+            .map_err(|e| read_error(&context.node, e))?
+        {
+            match update {
+                Update::Compacted(oldest) => self.cancel(id, oldest, String::new()).await?,
+                Update::Events(events) => {
+                    let (bytes, sent) = (events.memory_bytes, self.writer.sent.clone());
+                    let cached_revision = events.is_cached.then_some(events.revision);
+                    tokio::select! {
+                        biased;
+                        result = self.send(id, events) => result?,
+                        () = context.slow_responses.evicted(bytes, cached_revision, &sent) => {
+                            tracing::warn!(bytes, "closed a watch stream: its client is too slow for a large response");
+                            return Err(too_slow(&context.node));
+                        }
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends `events` in one response, or in consecutive fragments.
+    async fn send(&mut self, id: WatchId, mut events: EventReader) -> Result<(), Status> {
+        let options = self
+            .watches
+            .get_mut(&id)
+            .expect("the watcher has the same watches");
+        options.has_events = true;
+        let is_fragmented = options.fragment && events.encoded_len >= FRAGMENTED_BYTES_MIN;
+        let mut response = self.response(id, events.revision);
+        if !is_fragmented {
+            if events.encoded_len > EVENTS_BYTES_MAX {
+                let reason = format!(
+                    "the events of revision {} have {} bytes, limit {}; watch with `fragment`",
+                    events.revision, events.encoded_len, EVENTS_BYTES_MAX
+                );
+                return self.cancel(id, 0, reason).await;
+            }
+            self.start(&response, events.encoded_len).await?;
+        }
+        while !events.is_done() {
+            let piece = events
+                .next_piece()
+                .await
+                .map_err(|e| read_error(&self.context.node, e))?;
+            if is_fragmented {
+                response.fragment = !events.is_done();
+                let len = piece.iter().map(EncodedEvent::field_len).sum();
+                self.start(&response, len).await?;
+            }
+            for event in &piece {
+                self.writer.write_with(|chunk| event.put_prefix(chunk));
+                for part in &event.parts {
+                    self.writer.write(part).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the revision for a response that creates or cancels a watch.
+    fn announce_revision(&mut self) -> u64 {
+        self.announced_revision = self.context.node.known_revision();
+        self.announced_revision
+    }
+
+    fn due_progress(&self) -> DueProgress {
+        DueProgress {
+            revision_min: self.context.node.known_revision(),
+            until: Instant::now() + REVISION_WAIT,
+        }
+    }
+
+    /// Whether a progress notification would not be below a revision that the client has seen.
+    fn has_reached(&self, due: DueProgress) -> bool {
+        self.watcher.published() >= due.revision_min.max(self.announced_revision)
+    }
+
+    /// Sends a due progress notification to each watch that has requested them, unless it has had events.
+    async fn notify_progress(&mut self) -> Result<(), Status> {
+        let Some(due) = self.periodic.take() else {
+            return Ok(());
+        };
+        if !self.has_reached(due) {
+            self.periodic = (Instant::now() < due.until).then_some(due);
+            return Ok(());
+        }
+        let mut idle = Vec::new();
+        for (id, options) in &mut self.watches {
+            if !std::mem::take(&mut options.has_events) && options.progress_notify {
+                idle.extend(self.watcher.progress(*id).map(|revision| (*id, revision)));
+            }
+        }
+        for (id, revision) in idle {
+            self.start(&self.response(id, revision), 0).await?;
+        }
+        Ok(())
+    }
+
+    /// Responds to a progress request if all watches have caught up. As in etcd, a stream without watches gets no response.
+    async fn respond_progress(&mut self) -> Result<(), Status> {
+        let reached = self
+            .requested
+            .iter()
+            .filter(|due| self.has_reached(**due))
+            .count();
+        let mut progress = self.watches.keys().map(|id| self.watcher.progress(*id));
+        if reached > 0
+            && let Some(Some(revision)) = progress.try_fold(None, |_, revision| revision.map(Some))
+        {
+            self.requested.drain(..reached);
+            return self.start(&self.response(NO_WATCH, revision), 0).await;
+        }
+        let is_behind = self.watcher.is_behind();
+        self.requested
+            .retain(|due| is_behind || Instant::now() < due.until);
+        Ok(())
+    }
+
+    /// Starts a message with `response`. Events of `events_len` bytes must follow.
+    async fn start(&mut self, response: &WatchResponse, events_len: usize) -> Result<(), Status> {
+        self.writer.start(response.encoded_len() + events_len).await?;
+        self.writer.write_with(|chunk| response.encode_raw(chunk));
+        Ok(())
+    }
+
+    fn response(&self, watch_id: WatchId, revision: u64) -> WatchResponse {
+        WatchResponse {
+            header: Some(self.context.node.etcd_header(revision)),
+            watch_id,
+            ..WatchResponse::default()
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! Metadata of a call: deadline, forwarding, admission.
+
+use std::time::Duration;
+
+use nezha_api::transfer_time;
+use prost::Message;
+use tokio::time::Instant;
+use tonic::Request;
+use tonic::codegen::http::HeaderMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
+
+use super::watch_connection::WatchConnection;
+use crate::server::memory::admission::{Permit, PermitSlot};
+
+/// Header of a forwarded call, which must not be forwarded again.
+pub const FORWARDED: &str = "nezha-forwarded";
+/// Header of the response to a forwarded call: the revision of the leader after the call.
+pub const LEADER_REVISION: &str = "nezha-revision";
+/// Header of a forwarded call with [`CallContext::may_stream`].
+const MAY_STREAM: &str = "nezha-may-stream";
+/// Header of a client that wants the error NOT_LEADER instead of forwarding.
+pub const NO_FORWARD: &str = "nezha-no-forward";
+/// Header of an etcd client that wants an immediate error while there is no leader.
+const HAS_LEADER: &str = "hasleader";
+/// Header of requests that are compressed.
+pub const ENCODING: &str = "grpc-encoding";
+/// Header with the timeout of the caller.
+pub const TIMEOUT: &str = "grpc-timeout";
+/// Timeout of a call without this header. It starts when the message has arrived, because a slow sender may need longer. Large messages
+/// have more time, see [`transfer_time`].
+const DEADLINE_DEFAULT: Duration = Duration::from_secs(60);
+/// Maximum timeout.
+const DEADLINE_MAX: Duration = Duration::from_secs(3600);
+/// Deadline of an upload without the header: none.
+const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+/// Arrival time of the request headers, in the extensions of the request. Deadlines of callers count from then, because
+/// the message may wait for admission before the handler runs.
+#[derive(Debug, Clone, Copy)]
+pub struct Arrival(pub Instant);
+
+/// Metadata of one call.
+#[derive(Debug, Clone)]
+pub struct CallContext {
+    /// Path of the method that the leader receives if the call is forwarded.
+    pub path: &'static str,
+    /// Whether the client uses the etcd API.
+    pub is_etcd: bool,
+    /// Whether the client has set `hasleader`.
+    pub requires_leader: bool,
+    /// Whether another member has forwarded the call.
+    pub forwarded: bool,
+    /// Whether the handler returns `too_large_to_forward` instead of a response above 2 MiB: see `txn/streamed.rs`.
+    pub may_stream: bool,
+    /// Arrival of the request.
+    pub arrived: Instant,
+    /// Slightly before the deadline of the caller, so that it receives a specific error instead of its own timeout.
+    pub deadline: Instant,
+    /// Whether the caller has set the deadline.
+    pub deadline_stated: bool,
+    /// Permit for the bytes of the request; held while they may be in memory.
+    pub permit: Option<Permit>,
+    /// Permit for the values that a transaction copies into its log entry; held like `permit`.
+    pub copies: Option<Permit>,
+    /// The connection of a watch stream.
+    pub watch_connection: Option<WatchConnection>,
+    no_forward: bool,
+}
+
+impl CallContext {
+    /// Reads the metadata of `request` and takes its permit.
+    pub fn of<T: Message>(request: &Request<T>) -> Self {
+        let extensions = request.extensions();
+        let arrived = extensions.get::<Arrival>().map(|arrival| arrival.0);
+        let mut call = Self::from_metadata(request.metadata(), arrived.unwrap_or_else(Instant::now));
+        call.permit = extensions.get::<PermitSlot>().and_then(PermitSlot::take);
+        if call.permit.is_some() && !call.deadline_stated {
+            // The connections to the other members may be slow.
+            call.deadline += transfer_time(request.get_ref().encoded_len());
+        }
+        call
+    }
+
+    fn from_metadata(metadata: &MetadataMap, arrived: Instant) -> Self {
+        let set = |name| metadata.get(name).is_some_and(|value| value.as_bytes() == b"1");
+        let stated = metadata.get(TIMEOUT).and_then(|value| value.to_str().ok());
+        let stated = stated.and_then(|text| stated_deadline(text, arrived));
+        Self {
+            path: "",
+            is_etcd: false,
+            requires_leader: metadata.contains_key(HAS_LEADER),
+            forwarded: set(FORWARDED),
+            may_stream: set(FORWARDED) && set(MAY_STREAM),
+            no_forward: set(NO_FORWARD),
+            arrived,
+            deadline: stated.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT),
+            deadline_stated: stated.is_some(),
+            permit: None,
+            copies: None,
+            watch_connection: None,
+        }
+    }
+
+    /// Returns the metadata of a call that this member makes itself. `timeout`: as for [`CallContext::operation`].
+    pub fn internal(path: &'static str, timeout: Duration) -> Self {
+        let client = Self::from_metadata(&MetadataMap::new(), Instant::now());
+        client.with_path(path).operation(path, timeout, None)
+    }
+
+    /// Sets the method of the call.
+    pub fn with_path(mut self, path: &'static str) -> Self {
+        (self.path, self.is_etcd) = (path, is_etcd(path));
+        self
+    }
+
+    /// Reads the metadata of a stream. Each of its messages has its own permit.
+    pub fn of_stream<T>(request: &Request<T>) -> Self {
+        Self {
+            watch_connection: request.extensions().get().cloned(),
+            ..Self::from_metadata(request.metadata(), Instant::now())
+        }
+    }
+
+    /// Returns the metadata of an operation that just arrived on the stream of this call. `timeout` comes from the
+    /// caller; zero: none. `path`: the unary method with the same messages.
+    pub fn operation(&self, path: &'static str, timeout: Duration, permit: Option<Permit>) -> CallContext {
+        let stated = !timeout.is_zero();
+        let arrived = Instant::now();
+        CallContext {
+            path,
+            is_etcd: self.is_etcd,
+            // As in etcd, an open stream survives an election.
+            requires_leader: false,
+            forwarded: self.forwarded,
+            may_stream: false,
+            no_forward: self.no_forward,
+            arrived,
+            deadline: if stated {
+                response_deadline(timeout, arrived)
+            } else {
+                arrived + DEADLINE_DEFAULT
+            },
+            deadline_stated: stated,
+            permit,
+            copies: None,
+            watch_connection: None,
+        }
+    }
+
+    /// Whether the call may be forwarded to the leader. Calls are forwarded only once.
+    pub fn may_forward(&self) -> bool {
+        !self.forwarded && !self.no_forward
+    }
+
+    /// Whether the call waits while there is no leader. A forwarded call waits at the member that has forwarded it, which may know
+    /// the new leader first.
+    pub fn waits_for_leader(&self) -> bool {
+        self.is_etcd && !self.requires_leader && !self.forwarded
+    }
+
+    /// Returns the request that forwards this call, with all metadata that the leader needs.
+    pub fn forwarded<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        let metadata = request.metadata_mut();
+        metadata.insert(FORWARDED, MetadataValue::from_static("1"));
+        if self.requires_leader {
+            metadata.insert(HAS_LEADER, MetadataValue::from_static("true"));
+        }
+        if self.may_stream {
+            metadata.insert(MAY_STREAM, MetadataValue::from_static("1"));
+        }
+        // Otherwise the leader uses its default, which is longer for scans.
+        if self.deadline_stated {
+            request.set_timeout(self.deadline.saturating_duration_since(Instant::now()));
+        }
+        request
+    }
+}
+
+/// Whether the path of a gRPC method belongs to the etcd API.
+pub fn is_etcd(path: &str) -> bool {
+    let packages = ["/etcdserverpb.", "/v3electionpb.", "/v3lockpb."];
+    packages.iter().any(|package| path.starts_with(package))
+}
+
+/// Returns when the message of a request must have arrived. `arrived` is when its `headers` arrived.
+pub fn upload_deadline(headers: &HeaderMap, arrived: Instant) -> Instant {
+    let timeout = headers.get(TIMEOUT).and_then(|value| value.to_str().ok());
+    let stated = timeout.and_then(|text| stated_deadline(text, arrived));
+    stated.unwrap_or(arrived + UNLIMITED)
+}
+
+fn stated_deadline(text: &str, arrived: Instant) -> Option<Instant> {
+    Some(response_deadline(parse_timeout(text)?, arrived))
+}
+
+/// Returns the deadline for sending a response to a caller with this timeout.
+fn response_deadline(timeout: Duration, arrived: Instant) -> Instant {
+    let timeout = timeout.min(DEADLINE_MAX);
+    let early = (timeout / 20).clamp(Duration::from_millis(1), Duration::from_millis(50));
+    arrived + timeout.saturating_sub(early)
+}
+
+/// Parses a gRPC timeout: up to eight digits and a unit.
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
+        return None;
+    }
+    let number: u64 = digits.parse().ok()?;
+    Some(match unit {
+        "H" => Duration::from_secs(number * 3600),
+        "M" => Duration::from_secs(number * 60),
+        "S" => Duration::from_secs(number),
+        "m" => Duration::from_millis(number),
+        "u" => Duration::from_micros(number),
+        "n" => Duration::from_nanos(number),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn call(pairs: &[(&'static str, &'static str)]) -> CallContext {
+        let mut metadata = MetadataMap::new();
+        for (name, value) in pairs {
+            metadata.insert(*name, value.parse().unwrap());
+        }
+        CallContext::from_metadata(&metadata, Instant::now())
+    }
+
+    /// A call is forwarded at most once, and not at all if the client disables it.
+    #[test]
+    fn forwarding_guard() {
+        assert!(call(&[]).may_forward());
+        assert!(!call(&[(FORWARDED, "1")]).may_forward());
+        assert!(!call(&[(NO_FORWARD, "1")]).may_forward());
+        assert!(call(&[(NO_FORWARD, "0")]).may_forward());
+    }
+
+    #[test]
+    fn the_leader_receives_the_metadata_of_the_client() {
+        let at_leader = |pairs| CallContext::of(&call(pairs).forwarded(()));
+        let with = at_leader(&[(TIMEOUT, "2S"), (HAS_LEADER, "true")]);
+        assert!(with.requires_leader && with.deadline < Instant::now() + Duration::from_secs(2));
+        let without = at_leader(&[]);
+        assert!(!without.requires_leader && !without.deadline_stated && !without.may_forward());
+    }
+
+    #[test]
+    fn timeouts_are_parsed_as_grpc_states_them() {
+        assert_eq!(parse_timeout("250m"), Some(Duration::from_millis(250)));
+        assert_eq!(parse_timeout("2S"), Some(Duration::from_secs(2)));
+        assert_eq!(
+            parse_timeout("99999999H"),
+            Some(Duration::from_secs(99_999_999 * 3600))
+        );
+        for bad in ["", "S", "5", "1234567890S", "-1S", "1s", "5\u{fc}"] {
+            assert_eq!(parse_timeout(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn the_deadline_is_a_little_before_the_callers() {
+        let now = Instant::now();
+        let after = |text| stated_deadline(text, now).map(|deadline| deadline - now);
+        // Earlier by a twentieth, at least 1 ms and at most 50 ms.
+        assert_eq!(after("2S"), Some(Duration::from_millis(1950)));
+        assert_eq!(after("400m"), Some(Duration::from_millis(380)));
+        assert_eq!(after("10m"), Some(Duration::from_millis(9)));
+        assert_eq!(after("1u"), Some(Duration::ZERO));
+        assert_eq!(after("9H"), Some(Duration::from_millis(3_599_950)), "the maximum");
+        assert_eq!(after("soon"), None);
+        assert!(call(&[("grpc-timeout", "2S")]).deadline_stated);
+        assert!(!call(&[]).deadline_stated);
+    }
+
+    /// Regression: after waiting for admission, a call had its full timeout again.
+    #[test]
+    fn the_deadline_of_a_caller_counts_from_the_arrival() {
+        let arrived = Instant::now() - Duration::from_secs(1);
+        let mut request = Request::new(());
+        request.extensions_mut().insert(Arrival(arrived));
+        request.metadata_mut().insert(TIMEOUT, "2S".parse().unwrap());
+        let deadline = CallContext::of(&request).deadline;
+        let headers = request.into_parts().0.into_headers();
+        assert_eq!(deadline, upload_deadline(&headers, arrived));
+        assert!(deadline < arrived + Duration::from_secs(2));
+    }
+
+    /// Regression: a value that needed more than a minute to arrive was rejected.
+    #[test]
+    fn without_a_deadline_the_time_of_the_upload_does_not_count() {
+        for timeout in [None, Some("nonsense")] {
+            let mut request = Request::new(());
+            let arrived = Instant::now() - DEADLINE_DEFAULT;
+            request.extensions_mut().insert(Arrival(arrived));
+            if let Some(text) = timeout {
+                request.metadata_mut().insert(TIMEOUT, text.parse().unwrap());
+            }
+            assert!(CallContext::of(&request).deadline >= arrived + 2 * DEADLINE_DEFAULT);
+            let headers = request.into_parts().0.into_headers();
+            assert!(upload_deadline(&headers, arrived) > arrived + DEADLINE_MAX);
+        }
+    }
+}

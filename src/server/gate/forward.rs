@@ -1,0 +1,474 @@
+//! Serves a call on this member, or forwards it to the leader. `router/methods.rs` states the [`Access`] of each method.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
+use nezha_api::client::{Dialer, MemberChannel};
+use nezha_api::codec::SizedCodec;
+use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
+use nezha_api::v1::Consistency;
+use prost::Message;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::client::Grpc;
+use tonic::codegen::http::{self, uri::PathAndQuery};
+use tonic::{Code, Request, Response, Status};
+use tower::util::MapResponse;
+
+use super::call_context::{CallContext, LEADER_REVISION};
+use super::leader_connection::LeaderConnection;
+use super::node_state::NodeState;
+use crate::server::memory::admission::{
+    Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, PermitSlot, Reply, UNCOUNTED_BYTES_MAX,
+};
+
+/// Maximum time for which a call of the etcd API waits until its member has started, and again until there is a leader. etcd waits
+/// too, so its clients do not repeat writes. Longer than a normal election, and shorter than Patroni's timeout of 1.7 s.
+pub const LEADER_WAIT: Duration = Duration::from_millis(1500);
+/// Interval at which a waiting call looks for a leader.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which a forwarded read checks whether there is a new leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Which member may serve a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// The member that has received it.
+    Local,
+    /// The leader. The call can be repeated after a broken connection.
+    LeaderRead,
+    /// The leader. After a broken connection, the outcome is unknown.
+    LeaderWrite,
+}
+
+impl Access {
+    /// Returns the access of a read.
+    pub fn read(is_stale: bool) -> Access {
+        if is_stale {
+            Access::Local
+        } else {
+            Access::LeaderRead
+        }
+    }
+}
+
+impl From<Consistency> for Access {
+    fn from(consistency: Consistency) -> Access {
+        Access::read(consistency == Consistency::Stale)
+    }
+}
+
+/// Which member serves a call now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Route {
+    /// This member.
+    Local,
+    /// The leader, which is another member.
+    Forward(LeaderHint),
+}
+
+/// Result of a call with a stream of responses.
+pub type StreamReply<A> = Result<BoxStream<'static, Result<A, Status>>, Status>;
+
+/// Routes calls to this member or to the leader.
+pub struct Forwarder {
+    node: Arc<NodeState>,
+    connection: LeaderConnection,
+    /// Counts the responses of the leader, because a slow client keeps them in the memory of this member.
+    responses: Budget,
+}
+
+impl Forwarder {
+    /// Creates the forwarder of `node`. `dialer` connects to the leader.
+    pub fn new(node: Arc<NodeState>, dialer: Dialer, responses: Budget) -> Self {
+        Self {
+            connection: LeaderConnection::new(dialer, node.local_header().cluster_id),
+            node,
+            responses,
+        }
+    }
+
+    /// Returns which member serves a call.
+    ///
+    /// Errors: STOPPING; NO_LEADER; NOT_LEADER if the call may not be forwarded; TIMED_OUT; NOT_READY on a leader in the minority.
+    pub fn route(&self, access: Access, call: &CallContext) -> Result<Route, Status> {
+        let node = &self.node;
+        node.check_not_stopping()?;
+        if access == Access::Local {
+            return node.check_leader(call).map(|()| Route::Local);
+        }
+        // Until here, nothing was proposed. After forwarding, an expired call would have an unknown outcome.
+        if call.deadline <= Instant::now() {
+            return Err(errors::timed_out(
+                &node.name,
+                "the request to be admitted and read",
+            ));
+        }
+        match &node.leader_info().leader {
+            Some(leader) if leader.id == node.node_id => node.check_not_minority().map(|()| Route::Local),
+            Some(leader) if call.may_forward() => Ok(Route::Forward(leader.clone())),
+            _ => Err(node.not_leader()),
+        }
+    }
+
+    /// Serves a unary call with `handler`, or forwards it. Waits for a leader as [`Forwarder::dispatch`] does.
+    ///
+    /// Errors: from `handler`, [`Forwarder::route`] and [`Forwarder::forward`].
+    pub async fn serve<Q, A, F>(
+        &self,
+        access: Access,
+        message: Q,
+        call: CallContext,
+        handler: impl Fn(Q, CallContext) -> F,
+    ) -> Reply<A>
+    where
+        Q: Message + Clone + 'static,
+        A: Message + Default + 'static,
+        F: Future<Output = Reply<A>>,
+    {
+        let forward = |leader: LeaderHint, message, call: CallContext| async move {
+            let sent = Instant::now();
+            let result = self.forward(&leader, access, message, &call).await;
+            result.inspect(|_| self.node.log_slow_forward(call.arrived, sent, &leader.endpoint))
+        };
+        self.dispatch(access, message, call, handler, forward).await
+    }
+
+    /// Like [`Forwarder::serve`], for a call of `nezha.v1` with a stream of responses. Flow control limits their memory.
+    pub async fn serve_stream<Q, A, F>(
+        self: &Arc<Self>,
+        access: Access,
+        message: Q,
+        call: CallContext,
+        handler: impl Fn(Q, CallContext) -> F,
+    ) -> StreamReply<A>
+    where
+        Q: Message + Clone + 'static,
+        A: Message + Default + 'static,
+        F: Future<Output = StreamReply<A>>,
+    {
+        let forward = |leader, message, call| self.clone().forward_stream(leader, access, message, call);
+        self.dispatch(access, message, call, handler, forward).await
+    }
+
+    /// Passes a call to `handler` or to `forward`. Repeats it if it has found no leader and has changed nothing: each call while
+    /// leadership is being transferred, and a call of the etcd API for up to [`LEADER_WAIT`].
+    async fn dispatch<Q, R, F, G>(
+        &self,
+        access: Access,
+        mut message: Q,
+        mut call: CallContext,
+        handler: impl Fn(Q, CallContext) -> F,
+        forward: impl Fn(LeaderHint, Q, CallContext) -> G,
+    ) -> Result<R, Status>
+    where
+        Q: Clone,
+        F: Future<Output = Result<R, Status>>,
+        G: Future<Output = Result<R, Status>>,
+    {
+        let started = Instant::now();
+        loop {
+            let route = self.route(access, &call);
+            // Other calls keep no copy, so that the handler can free a large value early.
+            let may_repeat = call.waits_for_leader() || !matches!(route, Ok(Route::Local));
+            let copy = may_repeat.then(|| (message.clone(), call.clone()));
+            let result = match route {
+                Ok(Route::Local) => handler(message, call).await,
+                // Boxed, so that the future of a local call stays small.
+                Ok(Route::Forward(leader)) => Box::pin(forward(leader, message, call)).await,
+                Err(status) => Err(status),
+            };
+            (message, call) = match (result, copy) {
+                (Err(status), Some(copy)) if lacks_leader(&status) && self.may_wait(&copy.1, started) => copy,
+                (result, _) => return result,
+            };
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Whether a call that has looked for a leader since `started` waits any longer.
+    fn may_wait(&self, call: &CallContext, started: Instant) -> bool {
+        let is_expected = call.may_forward() && self.node.raft.is_leader_changing();
+        let is_patient = call.waits_for_leader() && started.elapsed() < LEADER_WAIT;
+        (is_expected || is_patient) && Instant::now() + RETRY_INTERVAL < call.deadline
+    }
+
+    /// Sends a call with a stream of responses to the peer port of `leader`. Errors: as [`Forwarder::forward`].
+    async fn forward_stream<Q, A>(
+        self: Arc<Self>,
+        leader: LeaderHint,
+        access: Access,
+        message: Q,
+        call: CallContext,
+    ) -> StreamReply<A>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let (channel, request, path) = self.prepare(&leader, message, &call)?;
+        let sending = async {
+            let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
+            grpc.ready()
+                .await
+                .map_err(|error| Status::from_error(error.into()))?;
+            grpc.server_streaming(request, path, SizedCodec::default()).await
+        };
+        let responses = self.wait_response(&leader, access, &call, sending).await?;
+        Ok(responses
+            .map_err(move |status| self.client_error(&leader, access, status))
+            .boxed())
+    }
+
+    /// Sends a unary call to the peer port of `leader`.
+    ///
+    /// Errors: from the leader, unchanged. NOT_LEADER (proposed=false) if the leader is unreachable or stopping, or if the
+    /// connection broke or the leader changed during a read. TIMED_OUT if a read timed out. OUTCOME_UNKNOWN if the connection broke
+    /// or the deadline expired after a write may have been sent.
+    pub async fn forward<Q, A>(
+        &self,
+        leader: &LeaderHint,
+        access: Access,
+        message: Q,
+        call: &CallContext,
+    ) -> Reply<A>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let (channel, request, path) = self.prepare(leader, message, call)?;
+        let slot = PermitSlot::default();
+        let channel = MapResponse::new(channel, self.admit_response(access, slot.clone(), call.deadline));
+        let sending = async {
+            let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
+            grpc.ready()
+                .await
+                .map_err(|error| Status::from_error(error.into()))?;
+            grpc.unary(request, path, SizedCodec::<Q, A>::default()).await
+        };
+        let result = self.wait_response(leader, access, call, sending).await;
+        let permit = slot.take();
+        let is_too_slow = result.is_err() && permit.is_some() && Instant::now() >= call.deadline;
+        if is_too_slow && access == Access::LeaderRead && !call.is_etcd {
+            // The response was arriving from the leader. The client may have a faster connection to it.
+            return Err(self.node.not_leader());
+        }
+        let mut response = result?;
+        if call.is_etcd {
+            // In etcd, the header (always field 1) names the member that the client has called. Merging keeps the revision.
+            let mut header = Vec::new();
+            prost::encoding::message::encode(1, &self.node.etcd_header(0), &mut header);
+            response.merge(&header[..]).expect("each response has a header");
+        }
+        Ok(Admitted(response, permit))
+    }
+
+    /// Returns connection, request and path of a forwarded call.
+    fn prepare<Q: Message>(
+        &self,
+        leader: &LeaderHint,
+        message: Q,
+        call: &CallContext,
+    ) -> Result<(MemberChannel, Request<Q>, PathAndQuery), Status> {
+        let info = self.node.leader_info();
+        let Some(addr) = info
+            .leader_peer_addr
+            .as_ref()
+            .filter(|_| info.leader.as_ref() == Some(leader))
+        else {
+            return Err(self.node.not_leader());
+        };
+        let channel = self.connection.channel(leader.id, addr, message.encoded_len())?;
+        let mut request = call.forwarded(message);
+        self.node.raft.sign(request.metadata_mut(), leader.id);
+        Ok((channel, request, PathAndQuery::from_static(call.path)))
+    }
+
+    /// Returns a function that counts a response before it is read. `slot` receives the permit.
+    fn admit_response(
+        &self,
+        access: Access,
+        slot: PermitSlot,
+        until: Instant,
+    ) -> impl FnOnce(http::Response<Body>) -> http::Response<Body> + Clone + use<> {
+        let limit = MessageLimit {
+            kind: match access {
+                Access::LeaderWrite => BodyKind::WriteResponse,
+                Access::Local | Access::LeaderRead => BodyKind::Unary,
+            },
+            message_bytes_max: u64::from(u32::MAX),
+            too_large: |_, _| unreachable!("the length of a message has 32 bits"),
+            is_upload: false,
+            uncounted_bytes_max: UNCOUNTED_BYTES_MAX,
+            budget: self.responses.clone(),
+        };
+        move |response| response.map(|body| Body::new(AdmittedBody::new(body, limit, slot, until)))
+    }
+
+    async fn wait_response<A>(
+        &self,
+        leader: &LeaderHint,
+        access: Access,
+        call: &CallContext,
+        sending: impl Future<Output = Result<Response<A>, Status>>,
+    ) -> Result<A, Status> {
+        let response = tokio::select! {
+            biased;
+            response = tokio::time::timeout_at(call.deadline, sending) => response,
+            // A leader that hangs or is cut off keeps its connections open.
+            () = self.wait_successor(leader), if access == Access::LeaderRead => return Err(self.node.not_leader()),
+        };
+        match response {
+            Ok(Ok(response)) => {
+                let revision = response.metadata().get(LEADER_REVISION);
+                let revision = revision.and_then(|text| text.to_str().ok()?.parse().ok());
+                // Health checks do not return this revision, and must not make the stale reads of a lagging member wait for it.
+                if !call.path.starts_with("/nezha.v1.MaintenanceService/") {
+                    self.node.record_leader_revision(revision.unwrap_or(0));
+                }
+                Ok(response.into_inner())
+            }
+            Ok(Err(status)) => Err(self.client_error(leader, access, status)),
+            Err(_) => Err(no_response(&self.node.name, leader, access)),
+        }
+    }
+
+    /// Waits until this node has another leader than `leader`, or has had none for longer than an election takes.
+    async fn wait_successor(&self, leader: &LeaderHint) {
+        let is_replaced = || match &self.node.leader_info().leader {
+            Some(now) => now.id != leader.id,
+            None => self.node.is_leaderless(),
+        };
+        while !is_replaced() {
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Converts an error of the leader or of the connection to the error for the client.
+    fn client_error(&self, leader: &LeaderHint, access: Access, status: Status) -> Status {
+        // Only errors of a Nezha server have a reason; all others come from the connection.
+        match ApiError::from_status(&status).reason {
+            // The client must not conclude that this member is stopping.
+            Some(Reason::Stopping) => {
+                self.node.raft.expect_successor();
+                return errors::not_leader(&self.node.name, self.node.leader_info().term, None);
+            }
+            None | Some(Reason::WrongMember) => {}
+            Some(_) => return status,
+        }
+        tracing::debug!(leader = leader.endpoint, %status, "forwarding failed");
+        connection_error(
+            &self.node.name,
+            self.node.leader_info().term,
+            leader,
+            access,
+            &status,
+        )
+    }
+}
+
+fn lacks_leader(status: &Status) -> bool {
+    let error = ApiError::from_status(status);
+    let reasons = [Reason::NotLeader, Reason::NoLeader, Reason::NotReady];
+    error.proposed == Some(false) && error.reason.is_some_and(|reason| reasons.contains(&reason))
+}
+
+/// Returns the error for a call to which `leader` has not responded in time.
+fn no_response(node: &str, leader: &LeaderHint, access: Access) -> Status {
+    match access {
+        Access::Local | Access::LeaderRead => {
+            errors::timed_out(node, &format!("the leader at {}", leader.endpoint))
+        }
+        Access::LeaderWrite => errors::outcome_unknown(
+            node,
+            &format!("no response from the leader at {} in time", leader.endpoint),
+        ),
+    }
+}
+
+/// Returns the error for a call that failed with `status` on the way to `leader`.
+fn connection_error(node: &str, term: u64, leader: &LeaderHint, access: Access, status: &Status) -> Status {
+    // The request has not reached the leader.
+    if errors::is_safe_to_retry(status) {
+        return errors::not_leader(node, term, Some(leader.clone()));
+    }
+    if status.code() == Code::Unimplemented {
+        let text = format!(
+            "the leader at {} does not support this call; upgrade all members",
+            leader.endpoint
+        );
+        return errors::refused(Reason::InvalidState, &text);
+    }
+    // The timeouts of the connection may expire before the deadline of the call.
+    if errors::is_timeout(status) {
+        return no_response(node, leader, access);
+    }
+    match access {
+        Access::Local | Access::LeaderRead => errors::not_leader(node, term, Some(leader.clone())),
+        Access::LeaderWrite => errors::outcome_unknown(
+            node,
+            &format!(
+                "the connection to the leader at {} broke: {}",
+                leader.endpoint,
+                status.message()
+            ),
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client_error(access: Access, status: &Status) -> ApiError {
+        let leader = LeaderHint {
+            id: 2,
+            endpoint: "h2:7379".into(),
+        };
+        ApiError::from_status(&connection_error("n1", 7, &leader, access, status))
+    }
+
+    /// Regression: a read failed with NOT_LEADER if the leader did not respond, and the client retried at the same
+    /// leader.
+    #[test]
+    fn an_unresponsive_leader_causes_a_timeout_and_not_a_redirect() {
+        for status in [
+            Status::cancelled("Timeout expired"),
+            Status::deadline_exceeded("too late"),
+        ] {
+            let read = client_error(Access::LeaderRead, &status);
+            assert_eq!(read.reason, Some(Reason::TimedOut), "{status}");
+            assert_eq!(read.proposed, Some(false));
+            assert!(read.message.contains("the leader at h2:7379"), "{}", read.message);
+            let write = client_error(Access::LeaderWrite, &status);
+            assert_eq!(write.reason, Some(Reason::OutcomeUnknown), "{status}");
+            assert_eq!(
+                write.cause.unwrap(),
+                "no response from the leader at h2:7379 in time"
+            );
+        }
+    }
+
+    /// Regression: during an upgrade, the outcome of a call that the leader had refused was unknown.
+    #[test]
+    fn an_older_leader_refuses_a_new_method() {
+        let write = client_error(Access::LeaderWrite, &Status::unimplemented(""));
+        assert_eq!(
+            (write.reason, write.proposed),
+            (Some(Reason::InvalidState), Some(false))
+        );
+    }
+
+    #[test]
+    fn after_a_broken_connection_a_write_is_unknown_and_a_read_can_be_retried() {
+        let status = Status::new(Code::Internal, "h2 protocol error: http2 error");
+        assert_eq!(
+            client_error(Access::LeaderRead, &status).reason,
+            Some(Reason::NotLeader)
+        );
+        let write = client_error(Access::LeaderWrite, &status);
+        assert_eq!(write.reason, Some(Reason::OutcomeUnknown));
+        assert_eq!(write.proposed, Some(true));
+    }
+}

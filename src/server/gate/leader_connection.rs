@@ -1,0 +1,83 @@
+//! The connections to the leader, over which this node forwards calls.
+
+use std::time::Duration;
+
+use nezha_api::client::{Dialer, MemberChannel};
+use nezha_api::errors;
+use parking_lot::Mutex;
+use tonic::Status;
+use tonic::transport::Endpoint;
+
+/// Maximum number of concurrent calls on one connection between members.
+pub const PEER_STREAMS_MAX: u32 = 256;
+/// Timeout of connecting to the leader.
+const CONNECT_WAIT: Duration = Duration::from_secs(1);
+/// Flow-control windows of the connection to the leader, in bytes. Scans with slow clients and responses that wait for
+/// admission must not block other calls, so the window of the connection is the sum of the windows of all calls: 32
+/// MiB.
+const STREAM_WINDOW_BYTES: u32 = 128 << 10;
+const CONNECTION_WINDOW_BYTES: u32 = PEER_STREAMS_MAX * STREAM_WINDOW_BYTES;
+
+/// Messages above this size use a separate connection, so that other calls do not wait behind them if the network is slow.
+const LARGE_MESSAGE_BYTES: usize = 64 << 10;
+
+/// The connections to the leader: one for large messages, and one for all others.
+///
+/// Invariant: at most one leader. A change of its address replaces the connections, and so does a response of another node.
+pub struct LeaderConnection {
+    dialer: Dialer,
+    cluster_id: u64,
+    current: Mutex<Option<(String, Channels)>>,
+}
+
+#[derive(Clone)]
+struct Channels {
+    small: MemberChannel,
+    large: MemberChannel,
+}
+
+impl Channels {
+    fn is_misdirected(&self, id: u64) -> bool {
+        self.small.is_misdirected(id) || self.large.is_misdirected(id)
+    }
+}
+
+impl LeaderConnection {
+    pub fn new(dialer: Dialer, cluster_id: u64) -> Self {
+        Self {
+            dialer,
+            cluster_id,
+            current: Mutex::default(),
+        }
+    }
+
+    /// Returns a channel to the leader `id` with the peer address `endpoint`, for a message of `bytes` bytes.
+    pub fn channel(&self, id: u64, endpoint: &str, bytes: usize) -> Result<MemberChannel, Status> {
+        let mut current = self.current.lock();
+        let channels = match &*current {
+            Some((at, channels)) if at == endpoint && !channels.is_misdirected(id) => channels.clone(),
+            _ => {
+                let channels = self.connect(endpoint)?;
+                *current = Some((endpoint.to_owned(), channels.clone()));
+                channels
+            }
+        };
+        Ok(if bytes > LARGE_MESSAGE_BYTES {
+            channels.large
+        } else {
+            channels.small
+        })
+    }
+
+    fn connect(&self, endpoint: &str) -> Result<Channels, Status> {
+        let to = Endpoint::from_shared(format!("http://{endpoint}"))
+            .map_err(|e| errors::invalid_request("leader_endpoint", &format!("{endpoint}: {e}")))?
+            .connect_timeout(CONNECT_WAIT)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        Ok(Channels {
+            small: MemberChannel::new(self.dialer.lazy(to.clone()), self.cluster_id),
+            large: MemberChannel::new(self.dialer.lazy(to), self.cluster_id),
+        })
+    }
+}

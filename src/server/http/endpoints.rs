@@ -1,0 +1,259 @@
+//! HTTP endpoints for monitoring: `/metrics`, `/livez`, `/readyz` and `/health`, on the client port and on
+//! `--listen-metrics-urls`.
+
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+
+use http_body_util::Full;
+use prometheus::TEXT_FORMAT;
+use tokio::sync::Semaphore;
+use tonic::body::Body;
+use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
+use tonic::codegen::{BoxFuture, Service};
+
+use crate::server::api::etcd;
+use crate::server::api::maintenance::{Affects, HealthCheck, MaintenanceHandler};
+use crate::server::api::refusal::CORRUPT_ALARM;
+
+/// Why all checks fail until [`HttpEndpoints::open`] is called.
+const STARTING: &str = "opening files and discovering the other members";
+
+const INDEX: &str = "\
+/metrics          metrics for Prometheus
+/livez            whether the process runs
+/readyz?verbose   whether this member can serve requests
+/health           the same, and whether the cluster accepts writes, in etcd's form
+/version          version of etcd whose API this is
+";
+
+/// Maximum number of concurrent requests that read files or ask the other members.
+const REQUESTS_MAX: usize = 16;
+
+/// Serves the endpoints. Cheap to clone.
+#[derive(Clone)]
+pub struct HttpEndpoints {
+    member: Arc<OnceLock<MaintenanceHandler>>,
+    free: Arc<Semaphore>,
+}
+
+impl Default for HttpEndpoints {
+    fn default() -> Self {
+        Self {
+            member: Arc::default(),
+            free: Arc::new(Semaphore::new(REQUESTS_MAX)),
+        }
+    }
+}
+
+impl HttpEndpoints {
+    /// Returns the state of `member` from now on. Later calls change nothing.
+    pub fn open(&self, member: MaintenanceHandler) {
+        let _ = self.member.set(member);
+    }
+}
+
+fn has_parameter(query: &str, parameter: &str) -> bool {
+    query.split('&').any(|each| each == parameter)
+}
+
+/// Whether the response depends only on the memory of this member. Such requests never wait, and have no limit.
+fn is_local(path: &str, query: &str) -> bool {
+    match path {
+        "/health" => has_parameter(query, "serializable=true"),
+        "/readyz" => has_parameter(query, "exclude=linearizable_read"),
+        "/readyz/linearizable_read" | "/metrics" => false,
+        _ => true,
+    }
+}
+
+async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -> Response<Body> {
+    let is_included = |name: &str| !has_parameter(query, &format!("exclude={name}"));
+    let is_local = is_local(path, query);
+    match path {
+        "/" => text(StatusCode::OK, INDEX.to_owned()),
+        // Orchestrators restart members that fail this check, so it must fail only if a restart helps.
+        "/livez" | "/livez/serializable_read" => {
+            let check = HealthCheck::new("serializable_read", Affects::Reads, String::new());
+            readiness(&[check], query.contains("verbose"))
+        }
+        "/readyz" => {
+            let mut checks = checks(member, is_local).await;
+            // An orchestrator that counts a learner as ready would stop a voter that the majority still needs.
+            checks.extend(member.is_some().then(|| non_learner(member)));
+            checks.retain(|check| check.affects != Affects::Writes && is_included(check.name));
+            readiness(&checks, query.contains("verbose"))
+        }
+        "/readyz/serializable_read" | "/readyz/data_corruption" | "/readyz/linearizable_read" => {
+            let name = path.trim_start_matches("/readyz/");
+            let mut checks = checks(member, is_local).await;
+            checks.retain(|check| member.is_none() || check.name == name);
+            readiness(&checks, query.contains("verbose"))
+        }
+        "/readyz/non_learner" => readiness(&[non_learner(member)], query.contains("verbose")),
+        "/health" => {
+            let mut checks = checks(member, is_local).await;
+            // The names of etcd's alarms.
+            checks.retain(|check| match check.name {
+                "write" if check.problem == CORRUPT_ALARM => is_included("CORRUPT"),
+                "write" => is_included("NOSPACE"),
+                "data_corruption" => is_included("CORRUPT"),
+                _ => true,
+            });
+            let problem = checks.iter().find(|check| !check.problem.is_empty());
+            // Orchestrators must not restart a member because a connection is slow.
+            let is_healthy = problem.is_none_or(|check| check.affects == Affects::Latency);
+            let reason = problem.map_or("", |check| check.problem.as_str());
+            let body = serde_json::json!({ "health": is_healthy.to_string(), "reason": reason });
+            typed(status(is_healthy), "application/json", body.to_string())
+        }
+        "/version" => {
+            let version = etcd::VERSION;
+            let body = format!(r#"{{"etcdserver":"{version}","etcdcluster":"3.5.0"}}"#);
+            typed(StatusCode::OK, "application/json", body)
+        }
+        "/metrics" => match member {
+            Some(member) => match member.metrics().await {
+                Ok(metrics) => typed(StatusCode::OK, TEXT_FORMAT, metrics),
+                Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+            },
+            None => text(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "this member is still starting\n".to_owned(),
+            ),
+        },
+        _ => text(StatusCode::NOT_FOUND, format!("unknown path: {path}\n\n{INDEX}")),
+    }
+}
+
+fn non_learner(member: Option<&MaintenanceHandler>) -> HealthCheck {
+    let problem = match member {
+        Some(member) if !member.is_learner() => "",
+        Some(_) => "this member is a learner",
+        None => STARTING,
+    };
+    HealthCheck::new("non_learner", Affects::Reads, problem.to_owned())
+}
+
+/// Runs the checks of a member. With `is_local`, runs only those that need no majority.
+async fn checks(member: Option<&MaintenanceHandler>, is_local: bool) -> Vec<HealthCheck> {
+    match member {
+        Some(member) if is_local => member.local_checks(),
+        Some(member) => member.checks().await,
+        None => vec![HealthCheck::new(
+            "serializable_read",
+            Affects::Reads,
+            STARTING.to_owned(),
+        )],
+    }
+}
+
+/// Returns whether a member is ready, in etcd's form. Lists the checks if one has failed, or if the caller wants it.
+fn readiness(checks: &[HealthCheck], is_verbose: bool) -> Response<Body> {
+    let has_failed = |check: &HealthCheck| check.affects == Affects::Reads && !check.problem.is_empty();
+    let is_ready = !checks.iter().any(has_failed);
+    let lines = checks.iter().filter(|_| is_verbose || !is_ready);
+    let mut lines: String = lines
+        .map(|check| match (check.name, check.problem.as_str()) {
+            (name, "") => format!("[+]{name} ok\n"),
+            (name, problem) if has_failed(check) => format!("[-]{name} failed: {problem}\n"),
+            (name, problem) => format!("[+]{name} slow: {problem}\n"),
+        })
+        .collect();
+    if is_ready {
+        lines.push_str("ok\n");
+    }
+    text(status(is_ready), lines)
+}
+
+fn status(is_ok: bool) -> StatusCode {
+    if is_ok {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    }
+}
+
+fn text(status: StatusCode, body: String) -> Response<Body> {
+    typed(status, "text/plain; charset=utf-8", body)
+}
+
+fn typed(status: StatusCode, content_type: &'static str, body: String) -> Response<Body> {
+    let mut response = Response::new(Body::new(Full::from(body)));
+    *response.status_mut() = status;
+    let content_type = header::HeaderValue::from_static(content_type);
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
+}
+
+impl Service<Request<Body>> for HttpEndpoints {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Response<Body>, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let (member, free) = (self.member.clone(), self.free.clone());
+        Box::pin(async move {
+            let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+            let slot = free.try_acquire();
+            if slot.is_err() && !is_local(path, query) {
+                let text = format!("{REQUESTS_MAX} requests are in progress, try again\n");
+                return Ok(self::text(StatusCode::SERVICE_UNAVAILABLE, text));
+            }
+            if ![Method::GET, Method::HEAD].contains(request.method()) {
+                let text = format!("{} is not supported, use GET\n", request.method());
+                return Ok(self::text(StatusCode::METHOD_NOT_ALLOWED, text));
+            }
+            Ok(respond(member.get(), path, query).await)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt;
+
+    use super::*;
+
+    /// Regression: `/health?serializable=true` failed while other probes waited for a majority.
+    #[tokio::test]
+    async fn local_checks_have_no_limit() {
+        let mut endpoints = HttpEndpoints::default();
+        endpoints.free.forget_permits(REQUESTS_MAX);
+        for (path, is_refused) in [
+            ("/livez", false),
+            ("/health?exclude=NOSPACE&serializable=true", false),
+            ("/readyz/serializable_read", false),
+            ("/version", false),
+            ("/health", true),
+            ("/readyz", true),
+        ] {
+            let response = endpoints
+                .call(Request::get(path).body(Body::empty()).unwrap())
+                .await;
+            let text = response.unwrap().into_body().collect().await.unwrap().to_bytes();
+            assert_eq!(text.ends_with(b"try again\n"), is_refused, "{path}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_starting_member_is_alive_and_not_ready() {
+        for (path, wanted) in [
+            ("/livez", StatusCode::OK),
+            ("/livez/serializable_read", StatusCode::OK),
+            ("/readyz", StatusCode::SERVICE_UNAVAILABLE),
+            ("/readyz/linearizable_read", StatusCode::SERVICE_UNAVAILABLE),
+            ("/readyz/non_learner", StatusCode::SERVICE_UNAVAILABLE),
+            ("/readyz/other", StatusCode::NOT_FOUND),
+            ("/health", StatusCode::SERVICE_UNAVAILABLE),
+            ("/metrics", StatusCode::SERVICE_UNAVAILABLE),
+            ("/metric", StatusCode::NOT_FOUND),
+        ] {
+            assert_eq!(respond(None, path, "").await.status(), wanted, "{path}");
+        }
+    }
+}

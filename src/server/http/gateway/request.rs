@@ -1,0 +1,146 @@
+//! Reads a request in JSON, and converts it to gRPC.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use http_body_util::Full;
+use nezha_api::MESSAGE_BYTES_MAX;
+use nezha_api::codec::check_submessages;
+use prost::Message;
+use prost_reflect::{DeserializeOptions, DynamicMessage, MethodDescriptor};
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version, header};
+use tonic::{Code, Status};
+
+use crate::server::api::etcd::errors::{convert, error};
+use crate::server::gate::call_context::{TIMEOUT, upload_deadline};
+use crate::server::memory::admission::{Budget, PREFIX_BYTES};
+use crate::server::memory::slow_uploads::Upload;
+
+/// Maximum length of the request to calls without values. Keys may be longer in JSON than in gRPC.
+pub const SMALL_BODY_BYTES: u64 = 256 << 10;
+/// Maximum length of a body without `Content-Length`: slightly more than the largest request of etcd.
+const CHUNKED_BODY_BYTES: u64 = 3 << 20;
+/// Maximum length of the request to calls with values. Base64 has four characters for three bytes.
+const LARGE_BODY_BYTES: u64 = MESSAGE_BYTES_MAX as u64 / 3 * 4;
+/// Prefix of headers that contain the metadata of the call.
+const METADATA_PREFIX: &str = "grpc-metadata-";
+
+/// Converts a request in JSON to a gRPC request for `method`, with the permit for its bytes in the extensions.
+pub async fn to_grpc(
+    method: &MethodDescriptor,
+    request: Request<Body>,
+    requests: &Budget,
+) -> Result<Request<Body>, Status> {
+    let bytes_max = match method.name() {
+        "Put" | "Txn" | "Campaign" | "Proclaim" => LARGE_BODY_BYTES,
+        _ => SMALL_BODY_BYTES,
+    };
+    let length = request.headers().get(header::CONTENT_LENGTH);
+    let length = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
+    let limit = length.unwrap_or(CHUNKED_BODY_BYTES.min(bytes_max));
+    if limit > bytes_max {
+        return Err(error(Code::InvalidArgument, "request is too large"));
+    }
+    let until = upload_deadline(request.headers(), Instant::now());
+    // At most two forms of the request are in memory at a time: the text and the parsed message, then two copies of the message.
+    let reserved = 2 * limit;
+    let permit = requests.acquire(reserved, until).await.map_err(convert)?;
+    let mut upload = Upload::new(requests.uploads.clone(), until);
+    upload.start(reserved, 0);
+    let (parts, body) = request.into_parts();
+    let text = collect(body, limit, &mut upload).await?;
+    // Base64 has no braces.
+    check_submessages(text.iter().filter(|byte| **byte == b'{').count()).map_err(convert)?;
+    // As in etcd, unknown fields are ignored, but not unknown names of enumerations.
+    let messages = match parse(method, &text, true) {
+        Err(error) if !error.to_string().contains("unrecognized enum value") => parse(method, &text, false),
+        result => result,
+    };
+    let messages = messages.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    drop(text);
+    let mut call = Request::new(Body::new(Full::new(encode(messages))));
+    *call.version_mut() = Version::HTTP_2;
+    *call.method_mut() = Method::POST;
+    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+    *call.uri_mut() = path.parse().map_err(|_| Status::internal("invalid path"))?;
+    *call.headers_mut() = metadata(&parts.headers);
+    call.extensions_mut().insert(permit);
+    Ok(call)
+}
+
+/// Returns the headers of the call: as in etcd, its timeout, `Authorization`, and those with the prefix `Grpc-Metadata-`.
+fn metadata(headers: &HeaderMap) -> HeaderMap {
+    let mut metadata = HeaderMap::new();
+    for (name, value) in headers {
+        let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
+            // gRPC reserves the names with this prefix.
+            Some(name) if name.starts_with("grpc-") => None,
+            Some(name) => HeaderName::from_bytes(name.as_bytes()).ok(),
+            None => [TIMEOUT, header::AUTHORIZATION.as_str()]
+                .contains(&name.as_str())
+                .then(|| name.clone()),
+        };
+        if let Some(name) = name {
+            metadata.append(name, value.clone());
+        }
+    }
+    let content_type = HeaderValue::from_static("application/grpc");
+    metadata.insert(header::CONTENT_TYPE, content_type);
+    metadata
+}
+
+/// Reads a body of up to `bytes_max` bytes. Errors: it is longer, or the sender has failed.
+pub async fn collect(mut body: Body, bytes_max: u64, upload: &mut Upload) -> Result<Bytes, Status> {
+    let mut received = BytesMut::with_capacity(usize::try_from(bytes_max).unwrap_or(0));
+    while let Some(frame) = upload.frame(&mut body).await {
+        let Ok(data) = frame?.into_data() else { continue };
+        if (received.len() + data.len()) as u64 > bytes_max {
+            return Err(error(Code::InvalidArgument, "request is too large"));
+        }
+        received.extend_from_slice(&data);
+    }
+    Ok(received.freeze())
+}
+
+/// Parses the messages in a request: one, or any number for a stream.
+fn parse(
+    method: &MethodDescriptor,
+    text: &[u8],
+    deny_unknown: bool,
+) -> Result<Vec<DynamicMessage>, serde_json::Error> {
+    let options = DeserializeOptions::new().deny_unknown_fields(deny_unknown);
+    let is_stream = method.is_client_streaming();
+    let text = if text.is_empty() && !is_stream {
+        b"{}"
+    } else {
+        text
+    };
+    let mut json = serde_json::Deserializer::from_slice(text);
+    let mut messages = Vec::new();
+    while !is_stream || json.end().is_err() {
+        messages.push(DynamicMessage::deserialize_with_options(
+            method.input(),
+            &mut json,
+            &options,
+        )?);
+        if !is_stream {
+            break;
+        }
+    }
+    Ok(messages)
+}
+
+/// Encodes gRPC messages with their prefixes: compression flag and length.
+fn encode(messages: Vec<DynamicMessage>) -> Bytes {
+    let len = |message: &DynamicMessage| message.encoded_len();
+    let total: usize = messages.iter().map(|message| PREFIX_BYTES + len(message)).sum();
+    let mut framed = BytesMut::with_capacity(total);
+    for message in messages {
+        framed.put_u8(0);
+        // The text is shorter than 4 GiB.
+        framed.put_u32(len(&message) as u32);
+        // The buffer has enough space.
+        let _ = message.encode(&mut framed);
+    }
+    framed.freeze()
+}

@@ -1,0 +1,86 @@
+//! Rejects requests for another member or cluster, and states the identity of this member in the responses. The caller can then
+//! resolve the name again: see [`nezha_api::client::MemberChannel`].
+
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+
+use nezha_api::client::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER, header_number};
+use nezha_api::errors;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+
+use super::{ResponseFuture, reject};
+use nezha_store::data_dir::Identity;
+
+/// Wraps the router of a port. Requests that state no cluster, such as those of etcd's clients, pass unchanged.
+#[derive(Clone)]
+pub struct AddresseeCheck<S> {
+    router: S,
+    name: Arc<str>,
+    identity: Arc<OnceLock<Identity>>,
+}
+
+impl<S> AddresseeCheck<S> {
+    /// `identity` is set when the node called `name` has one.
+    pub fn new(router: S, name: &str, identity: Arc<OnceLock<Identity>>) -> Self {
+        Self {
+            router,
+            name: name.into(),
+            identity,
+        }
+    }
+}
+
+fn check(identity: &Identity, headers: &HeaderMap) -> Result<(), Status> {
+    let cluster = header_number(headers, CLUSTER_ID_HEADER);
+    let to = header_number(headers, TO_HEADER);
+    let difference = if ![0, identity.cluster_id].contains(&cluster) {
+        format!(
+            "belongs to cluster {:016x}, not to {cluster:016x}",
+            identity.cluster_id
+        )
+    } else if ![0, identity.node_id].contains(&to) {
+        format!("is member {}, not member {to}", identity.node_id)
+    } else {
+        return Ok(());
+    };
+    Err(errors::wrong_member(&identity.name, &difference))
+}
+
+impl<S> Service<Request<Body>> for AddresseeCheck<S>
+where
+    S: Service<Request<Body>, Error = Infallible, Future = ResponseFuture>,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.router.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
+        if !request.headers().contains_key(CLUSTER_ID_HEADER) {
+            return self.router.call(request);
+        }
+        let Some(identity) = self.identity.get() else {
+            // The router may keep the request until this node has started, possibly as another member than the caller expects.
+            return reject(errors::not_ready(&self.name, "discovering the other members"));
+        };
+        let response = match check(identity, request.headers()) {
+            Ok(()) => self.router.call(request),
+            Err(status) => reject(status),
+        };
+        let (cluster_id, node_id) = (identity.cluster_id, identity.node_id);
+        Box::pin(async move {
+            let mut response = response.await?;
+            let headers = response.headers_mut();
+            headers.insert(CLUSTER_ID_HEADER, cluster_id.into());
+            headers.insert(FROM_HEADER, node_id.into());
+            Ok(response)
+        })
+    }
+}

@@ -1,0 +1,342 @@
+//! One gRPC call: admits and decodes its request, runs a handler, and sends the response.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use futures::{Stream, TryFutureExt};
+use nezha_api::codec::SizedCodec;
+use nezha_api::{MESSAGE_BYTES_MAX, errors};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::codec::Codec;
+use tonic::codec::CompressionEncoding::Gzip;
+use tonic::codegen::BoxFuture;
+use tonic::codegen::http::header::CONTENT_TYPE;
+use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::server::Grpc;
+use tonic::{Code, Status, Streaming};
+use tower::service_fn;
+
+use crate::metrics::calls::CallMetrics;
+use crate::server::api::pipeline;
+use crate::server::gate::call_context::{Arrival, CallContext, ENCODING, is_etcd, upload_deadline};
+use crate::server::memory::admission::{
+    Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, Permit, PermitSlot,
+};
+use crate::server::memory::chunked_body::{ChunkedBody, SentChunks};
+use nezha_store::KEY_BYTES_MAX;
+
+/// Maximum difference between the sizes of a message and its value: key, precondition, field headers. It also admits
+/// values slightly above the limit, so that the validation can return an error with exact sizes.
+const ENVELOPE_BYTES: u64 = 512 << 10;
+/// Maximum message size of a call without a value. Fits three keys of maximum size (start, end, resume key), with a margin.
+const SMALL_MESSAGE_BYTES_MAX: u64 = 8 * KEY_BYTES_MAX;
+/// Maximum size of the messages of a keep-alive stream, and of calls of the standard services.
+const STREAM_MESSAGE_BYTES_MAX: u64 = 1 << 10;
+/// Maximum size of a response that is compressed. Compressing a larger one would block a thread that Raft also needs.
+const COMPRESSED_BYTES_MAX: usize = 256 << 10;
+
+pub(super) type ResponseFuture = BoxFuture<Response<Body>, Infallible>;
+
+/// The body of a streamed response, in the extensions of a response with an empty message.
+#[derive(Clone)]
+struct StreamedBody(Arc<Mutex<Option<Body>>>);
+
+/// Returns the response to a unary call whose handler writes `body` itself.
+pub(super) fn streamed_response<A: Default>(body: Body) -> tonic::Response<A> {
+    let mut response = tonic::Response::new(A::default());
+    let body = StreamedBody(Arc::new(Mutex::new(Some(body))));
+    response.extensions_mut().insert(body);
+    response
+}
+
+/// Limits of requests, by their content.
+pub(super) struct RequestLimits {
+    pub(super) small: MessageLimit,
+    pub(super) value: MessageLimit,
+    pub(super) txn: MessageLimit,
+    pub(super) small_stream: MessageLimit,
+    pub(super) watch: MessageLimit,
+    pub(super) pipeline: MessageLimit,
+}
+
+impl RequestLimits {
+    pub(super) fn new(requests: &Budget, value_bytes_max: u64) -> Self {
+        let counted = |kind, message_bytes_max, too_large| MessageLimit {
+            kind,
+            message_bytes_max,
+            too_large,
+            is_upload: true,
+            uncounted_bytes_max: 0,
+            budget: requests.clone(),
+        };
+        let uncounted = |kind, bytes_max| MessageLimit {
+            uncounted_bytes_max: bytes_max,
+            ..counted(kind, bytes_max, message_too_large)
+        };
+        let [value, pipeline] = [value_bytes_max, pipeline::VALUE_BYTES_MAX].map(|max| max + ENVELOPE_BYTES);
+        Self {
+            small: uncounted(BodyKind::Unary, SMALL_MESSAGE_BYTES_MAX),
+            value: counted(BodyKind::Unary, value, value_request_too_large),
+            txn: counted(BodyKind::Unary, MESSAGE_BYTES_MAX as u64, message_too_large),
+            small_stream: uncounted(BodyKind::Stream, STREAM_MESSAGE_BYTES_MAX),
+            watch: uncounted(BodyKind::Stream, SMALL_MESSAGE_BYTES_MAX),
+            pipeline: counted(BodyKind::Stream, pipeline, pipeline_request_too_large),
+        }
+    }
+}
+
+fn value_request_too_large(actual: u64, limit: u64) -> Status {
+    let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
+    errors::request_too_large(size(actual), size(limit.saturating_sub(ENVELOPE_BYTES)))
+}
+
+fn pipeline_request_too_large(actual: u64, limit: u64) -> Status {
+    errors::invalid_request(
+        "message",
+        &format!("has {actual} bytes, limit {limit} on a pipeline; use KvService for larger values"),
+    )
+}
+
+fn message_too_large(actual: u64, limit: u64) -> Status {
+    errors::invalid_request("message", &format!("has {actual} bytes, limit {limit}"))
+}
+
+/// A call whose request has not been read yet.
+pub(super) struct GrpcCall {
+    pub(super) request: Request<Body>,
+    pub(super) metrics: CallMetrics,
+    /// Counts the call until its response starts. Streams have their own slots.
+    pub(super) slot: OwnedSemaphorePermit,
+}
+
+impl GrpcCall {
+    /// Serves the unary method `path` with `handler`.
+    pub(super) fn unary<Q, R, F>(
+        self,
+        path: &'static str,
+        limit: &MessageLimit,
+        handler: impl FnOnce(Q, CallContext) -> F + Clone + Send + 'static,
+    ) -> ResponseFuture
+    where
+        Q: Message + Default + 'static,
+        R: UnaryResponse<Message: Message + 'static>,
+        F: Future<Output = Result<R, Status>> + Send,
+    {
+        let service = service_fn(move |request: tonic::Request<Q>| {
+            let (call, handler) = (CallContext::of(&request).with_path(path), handler.clone());
+            let message = request.into_inner();
+            async move { handler(message, call).await.map(R::into_response) }
+        });
+        let mut grpc = self.codec(limit);
+        self.serve(limit, |request| {
+            Box::pin(async move { Ok(grpc.unary(service, request).await) })
+        })
+    }
+
+    /// Serves a method with a stream of responses.
+    pub(super) fn server_streaming<Q, A, S, F>(
+        self,
+        limit: &MessageLimit,
+        handler: impl Fn(tonic::Request<Q>) -> F + Send + 'static,
+    ) -> ResponseFuture
+    where
+        Q: Message + Default + 'static,
+        A: Message + 'static,
+        S: Stream<Item = Result<A, Status>> + Send + 'static,
+        F: Future<Output = Result<S, Status>> + Send + 'static,
+    {
+        let service = service_fn(move |request| handler(request).map_ok(tonic::Response::new));
+        let mut grpc = self.codec(limit);
+        self.serve(limit, |request| {
+            Box::pin(async move { Ok(grpc.server_streaming(service, request).await) })
+        })
+    }
+
+    /// Serves a method with a stream in each direction.
+    pub(super) fn streaming<Q, A, S, F>(
+        self,
+        limit: &MessageLimit,
+        handler: impl Fn(tonic::Request<Streaming<Q>>) -> F + Send + 'static,
+    ) -> ResponseFuture
+    where
+        Q: Message + Default + 'static,
+        A: Message + 'static,
+        S: Stream<Item = Result<A, Status>> + Send + 'static,
+        F: Future<Output = Result<S, Status>> + Send + 'static,
+    {
+        let service = service_fn(move |request| handler(request).map_ok(tonic::Response::new));
+        let mut grpc = self.codec(limit);
+        self.serve(limit, |request| {
+            Box::pin(async move { Ok(grpc.streaming(service, request).await) })
+        })
+    }
+
+    /// Serves a method with a stream in each direction, whose handler encodes the responses itself.
+    pub(super) fn encoded_streaming<Q, F>(
+        self,
+        path: &'static str,
+        limit: &MessageLimit,
+        handler: impl FnOnce(Streaming<Q>, CallContext) -> F,
+    ) -> ResponseFuture
+    where
+        Q: Message + Default + 'static,
+        F: Future<Output = Result<Body, Status>> + Send + 'static,
+    {
+        let bytes_max = usize::try_from(limit.message_bytes_max).ok();
+        self.serve(limit, |request| {
+            let (parts, body) = request.into_parts();
+            // Only the gateway has a permit. An endless call must not keep it.
+            drop(parts.extensions.get().and_then(PermitSlot::take));
+            let is_gzip = parts.headers.get(ENCODING).is_some_and(|name| name == "gzip");
+            let decoder = SizedCodec::<(), Q>::default().decoder();
+            let requests = Streaming::new_request(decoder, body, is_gzip.then_some(Gzip), bytes_max);
+            let call = CallContext::of_stream(&tonic::Request::from_http(Request::from_parts(parts, ())));
+            let body = handler(requests, call.with_path(path));
+            Box::pin(async move {
+                let mut response = body.await.map_or_else(Status::into_http, Response::new);
+                response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+                Ok(response)
+            })
+        })
+    }
+
+    /// Releases the slot of a call that may wait without a limit. Its handler counts it as a stream.
+    pub(super) fn without_slot(mut self) -> Self {
+        drop(self.slot.split(1));
+        self
+    }
+
+    /// Returns the decoder of the request and the encoder of the response. Only the etcd API supports compression.
+    fn codec<Q, A>(&self, limit: &MessageLimit) -> Grpc<SizedCodec<A, Q>>
+    where
+        Q: Message + Default + 'static,
+        A: Message + 'static,
+    {
+        let bytes_max = usize::try_from(limit.message_bytes_max).unwrap_or(usize::MAX);
+        let grpc = Grpc::new(SizedCodec::default()).max_decoding_message_size(bytes_max);
+        if is_etcd(self.request.uri().path()) {
+            return grpc.accept_compressed(Gzip).send_compressed(Gzip);
+        }
+        grpc
+    }
+
+    /// Passes the admitted request to `service`, and returns its response.
+    pub(super) fn serve(
+        self,
+        limit: &MessageLimit,
+        service: impl FnOnce(Request<Body>) -> ResponseFuture,
+    ) -> ResponseFuture {
+        // Only the JSON gateway sends requests that already have a permit.
+        let is_gateway = self.request.extensions().get::<Permit>().is_some();
+        let (request, permit) = admitted(self.request, limit);
+        Box::pin(respond(
+            service(request),
+            self.metrics,
+            self.slot,
+            permit,
+            is_gateway,
+        ))
+    }
+}
+
+/// The result of the handler of a unary method.
+pub(super) trait UnaryResponse {
+    type Message;
+
+    fn into_response(self) -> tonic::Response<Self::Message>;
+}
+
+impl<A> UnaryResponse for tonic::Response<A> {
+    type Message = A;
+
+    fn into_response(self) -> Self {
+        self
+    }
+}
+
+impl<A> UnaryResponse for Admitted<A> {
+    type Message = A;
+
+    /// Returns a response that holds the permit until it was sent.
+    fn into_response(self) -> tonic::Response<A> {
+        let Admitted(message, permit) = self;
+        let mut response = tonic::Response::new(message);
+        if let Some(permit) = permit {
+            if permit.bytes() > COMPRESSED_BYTES_MAX {
+                response.disable_compression();
+            }
+            response.extensions_mut().insert(permit);
+        }
+        response
+    }
+}
+
+/// Wraps the body of a request in an [`AdmittedBody`], and returns the slot from which its handler takes the permit.
+fn admitted(request: Request<Body>, limit: &MessageLimit) -> (Request<Body>, PermitSlot) {
+    let (permit, arrived) = (PermitSlot::default(), Instant::now());
+    let (mut parts, body) = request.into_parts();
+    parts.extensions.insert(permit.clone());
+    parts.extensions.insert(Arrival(arrived));
+    let until = match limit.kind {
+        BodyKind::Unary | BodyKind::WriteResponse => upload_deadline(&parts.headers, arrived),
+        // Each message of a stream has its own deadline.
+        BodyKind::Stream => upload_deadline(&HeaderMap::new(), arrived),
+    };
+    let mut limit = limit.clone();
+    if let Some(counted) = parts.extensions.remove::<Permit>() {
+        // The JSON gateway has counted the message.
+        permit.fill(counted);
+        limit.uncounted_bytes_max = limit.message_bytes_max;
+    }
+    let body = AdmittedBody::new(body, limit, permit.clone(), until);
+    (Request::from_parts(parts, Body::new(body)), permit)
+}
+
+/// Waits for the response, and releases the slot of the call. `is_gateway`: the JSON gateway splits the response into chunks itself.
+async fn respond(
+    response: ResponseFuture,
+    call: CallMetrics,
+    slot: OwnedSemaphorePermit,
+    permit: PermitSlot,
+    is_gateway: bool,
+) -> Result<Response<Body>, Infallible> {
+    let mut response = response.await?;
+    drop(slot);
+    let status = Status::from_header_map(response.headers());
+    if let Some(status) = status.as_ref().and_then(|status| decode_error(status, &permit)) {
+        call.finish(status.code());
+        return Ok(status.into_http());
+    }
+    let permit = response.extensions().get::<Permit>().cloned();
+    let streamed = response.extensions_mut().remove::<StreamedBody>();
+    let is_streamed = streamed.is_some();
+    if let Some(body) = streamed.and_then(|body| body.0.lock().take()) {
+        *response.body_mut() = body;
+    }
+    let stream = if is_streamed || call.has_response_stream() && status.is_none() {
+        Some(call)
+    } else {
+        call.finish(status.map_or(Code::Ok, |status| status.code()));
+        None
+    };
+    if (permit.is_none() || is_gateway) && stream.is_none() {
+        return Ok(response);
+    }
+    let sent = response.extensions().get::<SentChunks>().cloned();
+    Ok(response.map(|body| Body::new(ChunkedBody::new(body, permit, stream).counted(sent))))
+}
+
+/// Returns the error for a request that tonic could not decode, instead of tonic's INTERNAL without details; `None` for
+/// all other errors.
+///
+/// INTERNAL errors of this server have details. The handler must not have received the request, because the new error
+/// states that nothing was proposed.
+fn decode_error(status: &Status, permit: &PermitSlot) -> Option<Status> {
+    let bare = status.code() == Code::Internal && status.details().is_empty();
+    (bare && !permit.was_taken()).then(|| errors::invalid_request("message", status.message()))
+}

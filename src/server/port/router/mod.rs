@@ -1,0 +1,190 @@
+//! Routes the calls of both ports to their handlers. `methods` has the table of all methods.
+
+mod addressee;
+mod grpc_call;
+mod large_reads;
+mod methods;
+mod peer;
+
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context as TaskContext, Poll};
+use std::time::Duration;
+
+use nezha_api::errors;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{Request, Response, Version, header};
+use tonic::{Code, Status};
+
+use crate::metrics::calls::CallMetrics;
+use crate::server::api::Services;
+use crate::server::api::etcd;
+use crate::server::gate::call_context::{ENCODING, FORWARDED, is_etcd};
+use crate::server::gate::forward::LEADER_WAIT;
+use crate::server::http::endpoints::HttpEndpoints;
+use crate::server::http::gateway::Gateway;
+use grpc_call::{GrpcCall, ResponseFuture};
+use methods::Methods;
+
+pub use addressee::AddresseeCheck;
+pub use peer::PeerRouter;
+
+/// Maximum number of concurrent calls on all connections. The number of calls that wait for admission has a lower
+/// limit: see [`crate::server::memory::admission::UNREAD_MAX`].
+const CALLS_MAX: usize = 4096;
+/// Retry delay for clients above this limit.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// Interval at which calls check if this member has started.
+const START_INTERVAL: Duration = Duration::from_millis(20);
+/// Time after the start of the services in which calls of the etcd API wait for the first leader, even those that need none.
+const FIRST_LEADER_WAIT: Duration = Duration::from_secs(3);
+
+/// Header with the encodings that the client accepts.
+const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
+
+/// Routes the calls of the client port to the services; responds NOT_READY until they are running.
+#[derive(Clone)]
+pub struct Router {
+    name: Arc<str>,
+    calls: Arc<Semaphore>,
+    methods: Arc<OnceLock<Methods>>,
+    http: HttpEndpoints,
+}
+
+impl Router {
+    /// Creates the router of the node called `name`.
+    pub fn new(name: &str) -> Self {
+        Self {
+            name: name.into(),
+            calls: Arc::new(Semaphore::new(CALLS_MAX)),
+            methods: Arc::default(),
+            http: HttpEndpoints::default(),
+        }
+    }
+
+    /// Returns the endpoints for metrics and health checks, for ports of their own.
+    pub fn http(&self) -> HttpEndpoints {
+        self.http.clone()
+    }
+
+    /// Returns the error for a call before [`Router::open`].
+    fn starting(&self) -> Status {
+        errors::not_ready(&self.name, "opening its files and discovering the other members")
+    }
+
+    /// Serves `services` from now on. Later calls change nothing.
+    pub fn open(&self, services: &Arc<Services>) {
+        self.http.open(services.maintenance.clone());
+        let _ = self.methods.set(Methods::new(services.clone()));
+    }
+}
+
+/// Whether a request is a gRPC call. Calls over HTTP/1.1 are refused, because web pages could send them.
+fn is_grpc(request: &Request<Body>) -> bool {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    request.version() == Version::HTTP_2
+        && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+fn reject(status: Status) -> ResponseFuture {
+    Box::pin(async move { Ok(status.into_http()) })
+}
+
+impl Service<Request<Body>> for Router {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut TaskContext<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
+        // As in etcd, the response is compressed only if the request is.
+        if !request.headers().contains_key(ENCODING) {
+            request.headers_mut().remove(ACCEPT_ENCODING);
+        }
+        let path = request.uri().path();
+        let is_etcd = is_etcd(path) || path.starts_with("/v3");
+        // The member that has forwarded a request converts the error.
+        if !is_etcd || request.headers().contains_key(FORWARDED) {
+            return self.serve(request);
+        }
+        let mut router = self.clone();
+        Box::pin(async move {
+            router.wait_open().await;
+            router.serve(request).await.map(etcd::convert_error)
+        })
+    }
+}
+
+impl Router {
+    /// Whether this member has started. As in etcd, this includes its first leader, unless it finds none soon.
+    fn is_started(&self) -> bool {
+        self.methods.get().is_some_and(|methods| {
+            let node = &methods.services.kv.node;
+            methods.opened.elapsed() >= FIRST_LEADER_WAIT
+                || node.is_ready() && node.leader_info().leader.is_some()
+        })
+    }
+
+    /// Waits until this member has started. Returns immediately if too many calls are waiting.
+    async fn wait_open(&self) {
+        let Ok(_slot) = self.calls.try_acquire() else {
+            return;
+        };
+        let wait = async {
+            while !self.is_started() {
+                tokio::time::sleep(START_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(LEADER_WAIT, wait).await;
+    }
+
+    fn serve(&mut self, request: Request<Body>) -> ResponseFuture {
+        if !is_grpc(&request) {
+            let is_gateway = request.uri().path().starts_with("/v3");
+            return match self.methods.get() {
+                Some(methods) if is_gateway => {
+                    let Services {
+                        requests,
+                        json_messages,
+                        ..
+                    } = &*methods.services;
+                    Gateway::new(self.clone(), requests.clone(), json_messages.clone()).call(request)
+                }
+                None if is_gateway => {
+                    let response = crate::server::http::gateway::error_response(&self.starting());
+                    Box::pin(async { Ok(response) })
+                }
+                _ => self.http.call(request),
+            };
+        }
+        let metrics = CallMetrics::start(request.uri().path(), Instant::now());
+        let Some(methods) = self.methods.get() else {
+            metrics.finish(Code::Unavailable);
+            return reject(self.starting());
+        };
+        let Ok(slot) = self.calls.clone().try_acquire_owned() else {
+            methods.services.requests.uploads.release_call();
+            metrics.finish(Code::ResourceExhausted);
+            return reject(errors::overloaded(
+                &self.name,
+                &format!("{CALLS_MAX} calls are in flight"),
+                RETRY_AFTER,
+            ));
+        };
+        methods.serve(GrpcCall {
+            request,
+            metrics,
+            slot,
+        })
+    }
+}
+
+#[cfg(test)]
+#[path = "router_test.rs"]
+mod tests;

@@ -1,0 +1,98 @@
+//! Routes the calls of the peer port.
+
+use std::convert::Infallible;
+use std::task::{Context as TaskContext, Poll};
+
+use http_body_util::BodyExt;
+use nezha_api::peer::peer_service_server::PeerServiceServer;
+use nezha_api::{MESSAGE_BYTES_MAX, errors};
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{Request, Response};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+
+use super::{ResponseFuture, Router, is_grpc, reject};
+use crate::server::gate::call_context::LEADER_REVISION;
+use crate::server::port::peer_port::PeerPort;
+
+/// Routes the calls of the peer port: Raft messages, and calls of clients that other members forward.
+#[derive(Clone)]
+pub struct PeerRouter {
+    raft: PeerServiceServer<PeerPort>,
+    port: PeerPort,
+    clients: Router,
+}
+
+impl PeerRouter {
+    /// Routes forwarded calls to `clients`, and all others to `port`.
+    pub fn new(port: PeerPort, clients: Router) -> Self {
+        let raft = PeerServiceServer::new(port.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        Self { raft, port, clients }
+    }
+}
+
+impl Service<Request<Body>> for PeerRouter {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut TaskContext<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
+        let path = request.uri().path();
+        if !is_grpc(&request) {
+            return reject(Status::unimplemented("this port serves only other members"));
+        }
+        if path.starts_with("/nezha.peer.v1.PeerService/") {
+            return self.raft.call(request);
+        }
+        // A node that joins is not a member yet.
+        if [
+            "/nezha.v1.ClusterService/MemberList",
+            "/nezha.peer.v1.JoinService/Join",
+        ]
+        .contains(&path)
+        {
+            return self.clients.call(request);
+        }
+        let (mut parts, body) = request.into_parts();
+        let metadata = MetadataMap::from_headers(parts.headers);
+        if let Err(status) = self.port.check_sender(&metadata) {
+            let name = &self.clients.name;
+            return reject(match status.code() {
+                Code::Unavailable => errors::not_ready(name, status.message()),
+                // The caller is a client.
+                Code::InvalidArgument => {
+                    Status::unimplemented(format!("this is a peer port: {}", status.message()))
+                }
+                _ => errors::invalid_state(name, status.message(), None),
+            });
+        }
+        parts.headers = metadata.into_headers();
+        let request = Request::from_parts(parts, body);
+        let Some(services) = self.clients.methods.get().map(|methods| methods.services.clone()) else {
+            return self.clients.call(request);
+        };
+        let in_flight = services.forwarded_calls.subscribe();
+        // Before admission, in which the call would wait until this member has finished all others.
+        if let Err(status) = services.kv.node.check_not_stopping() {
+            return reject(status);
+        }
+        let response = self.clients.call(request);
+        Box::pin(async move {
+            let mut response = response.await?;
+            let revision = services.kv.node.store.index().revision();
+            response.headers_mut().insert(LEADER_REVISION, revision.into());
+            let keep_in_flight = move |frame| {
+                let _in_flight = &in_flight;
+                frame
+            };
+            Ok(response.map(|body| Body::new(body.map_frame(keep_in_flight))))
+        })
+    }
+}

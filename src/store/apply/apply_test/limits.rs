@@ -1,0 +1,112 @@
+//! Goal: a request at a limit is refused, and never stops a member.
+
+use super::*;
+use crate::apply::batch::Batch;
+use crate::index::Lease;
+use crate::txn::LEVELS_MAX;
+
+/// Returns a transaction with `levels` levels of nested transactions.
+fn nested(levels: usize) -> TxnRequest {
+    (1..levels).fold(TxnRequest::default(), |inner, _| {
+        txn(vec![], vec![Op::RequestTxn(inner)], vec![])
+    })
+}
+
+/// Regression: no member could decode the log entry, or the leader could not encode it.
+#[test]
+fn accepted_transactions_can_be_applied() {
+    Machine::each(|mut machine| {
+        for levels in 1..=LEVELS_MAX {
+            machine.txn(nested(levels)).unwrap();
+        }
+    });
+}
+
+/// Regression: the log contained the value, whose size nothing limits, and the leader stopped.
+#[test]
+fn a_comparison_of_a_number_does_not_log_a_value() {
+    Machine::each(|machine| {
+        let union = TargetUnion::Value(vec![7; 10_000].into());
+        let number = compare("a", CompareResult::Equal, CompareTarget::Version, union);
+        let prepared = prepare(
+            txn(vec![number], vec![], vec![]),
+            &machine.node.store.super_version(),
+            &|| false,
+        );
+        assert!(prepared.unwrap().txn.encoded_len() < 100);
+    });
+}
+
+/// Regression: each read had its own copy of all written keys, and the leader ran out of memory.
+#[test]
+fn reads_of_many_written_keys_are_refused() {
+    Machine::each(|mut machine| {
+        let keys: Vec<String> = (0..100).map(|n| format!("{n:03}")).collect();
+        let puts = |prefix: &str| {
+            let put = |key: &String| PutRequest {
+                key: format!("{prefix}{key}").into(),
+                ..PutRequest::default()
+            };
+            let puts: Vec<Op> = keys.iter().map(|key| put_with(put(key))).collect();
+            puts
+        };
+        let reads = |count| vec![get("a", "b"); count];
+        let many = |prefixes: &[&str], ranges| {
+            let lists = prefixes.iter().map(|prefix| puts(prefix)).chain([reads(ranges)]);
+            let lists = lists.map(|list| Op::RequestTxn(txn(vec![], list, vec![])));
+            txn(vec![], lists.collect(), vec![])
+        };
+        let prefixes: Vec<String> = (0..100).map(|n| format!("c{n:02}")).collect();
+        let prefixes: Vec<&str> = prefixes.iter().map(String::as_str).collect();
+        machine.txn(many(&prefixes, 100)).unwrap();
+        let refused = machine.txn(many(&prefixes, 101));
+        assert_eq!(refused.err(), Some(Refusal::TooManyKeys));
+    });
+}
+
+/// Regression: the key was also refused if it already belonged to the lease.
+#[test]
+fn a_full_lease_accepts_only_its_own_keys() {
+    Machine::each(|mut machine| {
+        machine.grant(7);
+        let attached = |key: &'static str| {
+            let put = PutRequest {
+                key: key.into(),
+                lease: 7,
+                ..PutRequest::default()
+            };
+            txn(vec![], vec![put_with(put)], vec![])
+        };
+        machine.txn(attached("a")).unwrap();
+        let index = machine.node.store.index();
+        let mut batch = Batch::load(index.as_ref(), [].into_iter(), false).unwrap();
+        let lease = batch.lease(7).unwrap().unwrap();
+        batch.set_lease(
+            7,
+            Some(Lease {
+                keys: 1_000_000,
+                ..lease
+            }),
+        );
+        index.commit(batch.into_write_set()).unwrap();
+
+        assert_eq!(machine.txn(attached("b")).err(), Some(Refusal::LeaseFull));
+        machine.txn(attached("a")).unwrap();
+    });
+}
+
+/// Regression: the read returned the state before all entries of its batch.
+#[test]
+fn a_read_at_a_revision_sees_the_entries_before_its_transaction() {
+    Machine::each(|mut machine| {
+        machine.append(Command::put(b"a", b"1"));
+        let read = Op::RequestRange(RangeRequest {
+            key: "a".into(),
+            revision: 2,
+            ..RangeRequest::default()
+        });
+        machine.append_txn(txn(vec![], vec![put("b", "1"), read], vec![]));
+        let result = machine.last_result().unwrap();
+        assert_eq!(read_keys(result.txn), [["a"]]);
+    });
+}

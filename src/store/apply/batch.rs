@@ -1,0 +1,234 @@
+//! The changes of a batch of log entries, while they are evaluated.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
+
+use bytes::Bytes;
+use nezha_vlog::{LogId, SegmentId};
+
+use super::change::Change;
+use crate::history::{HistoryWriter, PastChange};
+use crate::index::{AppliedState, Index, IndexEntry, IndexEntryMeta, IndexError, Lease, ScanRange, WriteSet};
+
+/// The keys and leases that a batch reads or writes.
+pub(super) struct Batch<'a> {
+    pub(super) index: &'a dyn Index,
+    pub(super) state: AppliedState,
+    /// Revision of the current log entry, if it changes keys.
+    pub(super) next_revision: u64,
+    /// Changes of the current log entry; `None` if neither the history nor the caller needs them.
+    pub(super) changes: Option<Vec<Change>>,
+    /// Buffer for the same changes in the form of the history.
+    pub(super) past_changes: Vec<PastChange>,
+    pub(super) history: HistoryWriter,
+    /// Oldest first.
+    pub(super) dropped_buckets: Vec<u64>,
+    slots: Vec<KeySlot>,
+    slot_of: HashMap<Bytes, usize>,
+    /// All slots in the order of their keys; updated by [`Batch::live_keys`].
+    by_key: Vec<usize>,
+    leases: HashMap<i64, LeaseSlot>,
+    lease_keys: HashMap<(i64, Bytes), bool>,
+    pub(super) live_delta: BTreeMap<SegmentId, i64>,
+}
+
+/// The current state of a key in a batch.
+pub(super) struct KeySlot {
+    key: Bytes,
+    /// `None` if the key does not exist.
+    pub(super) meta: Option<IndexEntryMeta>,
+    /// The complete index entry. Valid only if the key was changed, or if the batch lists changes.
+    pub(super) entry: Option<IndexEntry>,
+    pub(super) is_changed: bool,
+}
+
+struct LeaseSlot {
+    lease: Option<Lease>,
+    is_changed: bool,
+}
+
+impl<'a> Batch<'a> {
+    /// Reads the index entries of `keys` with one call. Other keys are read when they are needed.
+    pub(super) fn load<'k>(
+        index: &'a dyn Index,
+        keys: impl Iterator<Item = &'k Bytes>,
+        lists_changes: bool,
+    ) -> Result<Batch<'a>, IndexError> {
+        let state = index.state();
+        let mut batch = Batch {
+            index,
+            next_revision: 0,
+            changes: (lists_changes || state.history.is_on()).then(Vec::new),
+            state,
+            past_changes: Vec::new(),
+            history: HistoryWriter::default(),
+            dropped_buckets: Vec::new(),
+            slots: Vec::new(),
+            slot_of: HashMap::new(),
+            by_key: Vec::new(),
+            leases: HashMap::new(),
+            lease_keys: HashMap::new(),
+            live_delta: BTreeMap::new(),
+        };
+        batch.read(&keys.cloned().collect::<Vec<_>>())?;
+        Ok(batch)
+    }
+
+    /// Reads keys from the index into the batch.
+    fn read(&mut self, keys: &[Bytes]) -> Result<(), IndexError> {
+        self.slots.reserve(keys.len());
+        self.slot_of.reserve(keys.len());
+        if self.changes.is_some() {
+            for (key, entry) in keys.iter().zip(self.index.multi_get(keys)?) {
+                self.add(key, entry.as_ref().map(IndexEntry::meta), entry);
+            }
+        } else {
+            for (key, meta) in keys.iter().zip(self.index.multi_get_meta(keys)?) {
+                self.add(key, meta, None);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a key as it is in the index, unless the batch already has it.
+    pub(super) fn add(&mut self, key: &Bytes, meta: Option<IndexEntryMeta>, entry: Option<IndexEntry>) {
+        self.slot_of.entry(key.clone()).or_insert_with(|| {
+            self.slots.push(KeySlot {
+                key: key.clone(),
+                meta,
+                entry: entry.filter(|_| self.changes.is_some()),
+                is_changed: false,
+            });
+            self.slots.len() - 1
+        });
+    }
+
+    /// Returns the current state of a key, and reads it from the index if necessary.
+    pub(super) fn slot(&mut self, key: &Bytes) -> Result<&mut KeySlot, IndexError> {
+        if let Some(slot) = self.slot_of.get(key) {
+            return Ok(&mut self.slots[*slot]);
+        }
+        self.read(std::slice::from_ref(key))?;
+        Ok(&mut self.slots[self.slot_of[key]])
+    }
+
+    /// Continues with the entry `log_id`.
+    pub(super) fn advance(&mut self, log_id: LogId) -> Result<(), IndexError> {
+        if let Some(applied) = self.state.applied
+            && log_id.index <= applied.index
+        {
+            return Err(IndexError::OutOfOrder { applied, got: log_id });
+        }
+        self.state.applied = Some(log_id);
+        self.next_revision = self.state.revision + 1;
+        Ok(())
+    }
+
+    /// Returns the index of the current log entry.
+    pub(super) fn log_index(&self) -> u64 {
+        self.state.applied.map_or(0, |applied| applied.index)
+    }
+
+    /// Returns the index entry of a key.
+    pub(super) fn entry(&self, key: &Bytes) -> Result<Option<IndexEntry>, IndexError> {
+        let slot = self.slot_of.get(key).map(|slot| &self.slots[*slot]);
+        match slot.filter(|slot| slot.is_changed) {
+            Some(slot) => Ok(slot.entry.clone()),
+            None => self.index.get(key),
+        }
+    }
+
+    /// Returns the keys that the batch has changed, with their new entries.
+    pub(super) fn written(&self) -> impl Iterator<Item = (&Bytes, &Option<IndexEntry>)> {
+        let changed = self.slots.iter().filter(|slot| slot.is_changed);
+        changed.map(|slot| (&slot.key, &slot.entry))
+    }
+
+    /// Returns the keys in `range` that exist, in ascending order. The caller has read the range into the batch.
+    pub(super) fn live_keys(&mut self, range: &ScanRange) -> Vec<Bytes> {
+        let slots = &self.slots;
+        if self.by_key.len() != slots.len() {
+            self.by_key = (0..slots.len()).collect();
+            self.by_key
+                .sort_unstable_by(|a, b| slots[*a].key.cmp(&slots[*b].key));
+        }
+        let is_before = |slot: &usize| match &range.start {
+            Bound::Included(start) => slots[*slot].key < start,
+            Bound::Excluded(start) => slots[*slot].key <= start,
+            Bound::Unbounded => false,
+        };
+        let start = self.by_key.partition_point(is_before);
+        let selected = self.by_key[start..].iter().map(|slot| &slots[*slot]);
+        let live = selected
+            .take_while(|slot| range.contains(&slot.key))
+            .filter(|slot| slot.meta.is_some());
+        live.map(|slot| slot.key.clone()).collect()
+    }
+
+    /// Attaches a key to a lease, or detaches it.
+    pub(super) fn attach(&mut self, id: i64, key: &Bytes, attached: bool) -> Result<(), IndexError> {
+        if id == 0 {
+            return Ok(());
+        }
+        self.lease_keys.insert((id, key.clone()), attached);
+        let Some(mut lease) = self.lease(id)? else {
+            return Ok(());
+        };
+        let bytes = key.len() as u64;
+        if attached {
+            lease.keys += 1;
+            lease.key_bytes += bytes;
+        } else {
+            lease.keys -= 1;
+            lease.key_bytes -= bytes;
+        }
+        self.set_lease(id, Some(lease));
+        Ok(())
+    }
+
+    /// Returns the lease with this id.
+    pub(super) fn lease(&mut self, id: i64) -> Result<Option<Lease>, IndexError> {
+        if let Some(slot) = self.leases.get(&id) {
+            return Ok(slot.lease);
+        }
+        let lease = self.index.lease(id)?;
+        let slot = LeaseSlot {
+            lease,
+            is_changed: false,
+        };
+        self.leases.insert(id, slot);
+        Ok(lease)
+    }
+
+    /// Creates, changes or deletes a lease.
+    pub(super) fn set_lease(&mut self, id: i64, lease: Option<Lease>) {
+        let slot = LeaseSlot {
+            lease,
+            is_changed: true,
+        };
+        self.leases.insert(id, slot);
+    }
+
+    pub(super) fn into_write_set(mut self) -> WriteSet {
+        let history = self.take_history_writes();
+        let entries = self.slots.into_iter();
+        let leases = self.leases.into_iter();
+        let lease_keys = self.lease_keys.into_iter();
+        WriteSet {
+            entries: entries
+                .filter(|slot| slot.is_changed)
+                .map(|slot| (slot.key, slot.entry))
+                .collect(),
+            leases: leases
+                .filter(|(_, slot)| slot.is_changed)
+                .map(|(id, slot)| (id, slot.lease))
+                .collect(),
+            lease_keys: lease_keys
+                .map(|((id, key), attached)| (id, key, attached))
+                .collect(),
+            history,
+            live_delta: self.live_delta,
+            state: self.state,
+        }
+    }
+}

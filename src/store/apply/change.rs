@@ -1,0 +1,98 @@
+//! Changes one key. Puts, deletes, transactions and revoked leases all use [`Batch::change_key`].
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use nezha_vlog::{RecordRef, SegmentId, record_len};
+
+use super::batch::Batch;
+use crate::index::{AppliedState, IndexEntry, IndexEntryMeta, IndexError, ValueLocation};
+
+/// A put or a delete that has taken effect.
+///
+/// The changes of a log entry form one list, in the order of its operations. The list is never cut: the limits in `apply/txn.rs`
+/// bound its size. A key can occur more than once, for example if a transaction puts it and deletes a range without an end. Value
+/// locations are valid in the SuperVersion that was live during apply.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    /// Revision of the store after the log entry.
+    pub revision: u64,
+    /// The key.
+    pub key: Bytes,
+    /// The index entry before the change; `None` if the key was created.
+    pub old: Option<IndexEntry>,
+    /// The index entry after the change; `None` if the key was deleted.
+    pub new: Option<IndexEntry>,
+}
+
+impl Batch<'_> {
+    /// Writes a record with a lease (0: none), or deletes an existing key if `put` is `None`. The first change of a log entry
+    /// increments the revision of the store.
+    pub(super) fn change_key(
+        &mut self,
+        key: &Bytes,
+        put: Option<(&RecordRef, i64)>,
+    ) -> Result<(), IndexError> {
+        let (revision, log_index) = (self.next_revision, self.log_index());
+        self.state.revision = revision;
+        let slot = self.slot(key)?;
+        let before = slot.meta;
+        let new = put.map(|(record, lease)| IndexEntry {
+            create_revision: before.map_or(revision, |old| old.create_revision),
+            mod_revision: revision,
+            version: before.map_or(1, |old| old.version + 1),
+            lease,
+            log_index,
+            location: match &record.inline {
+                Some(value) => ValueLocation::Inline(value.clone()),
+                None => ValueLocation::At(record.value_ref),
+            },
+        });
+        let after = new.as_ref().map(IndexEntry::meta);
+        (slot.meta, slot.is_changed) = (after, true);
+        let old = std::mem::replace(&mut slot.entry, new.clone());
+        if let Some(changes) = &mut self.changes {
+            changes.push(Change {
+                revision,
+                key: key.clone(),
+                old,
+                new,
+            });
+        }
+        account(&mut self.state, &mut self.live_delta, key, before, after);
+        let [old_lease, new_lease] = [before, after].map(|meta| meta.map_or(0, |meta| meta.lease));
+        if old_lease != new_lease {
+            self.attach(old_lease, key, false)?;
+            self.attach(new_lease, key, true)?;
+        }
+        Ok(())
+    }
+}
+
+/// Updates key count and live bytes when an index entry changes from `old` to `new`. The history counts its values separately.
+pub(crate) fn account(
+    state: &mut AppliedState,
+    live_delta: &mut BTreeMap<SegmentId, i64>,
+    key: &[u8],
+    old: Option<IndexEntryMeta>,
+    new: Option<IndexEntryMeta>,
+) {
+    // A record is bounded by the frame size limit, far below i64::MAX.
+    let signed = |bytes: u64| i64::try_from(bytes).expect("a record is shorter than 2^63 bytes");
+    if let Some(old) = old {
+        let bytes = record_len(key.len(), old.value_len);
+        state.keys -= 1;
+        state.live_bytes -= bytes;
+        if let Some(segment) = old.segment {
+            *live_delta.entry(segment).or_default() -= signed(bytes);
+        }
+    }
+    if let Some(new) = new {
+        let bytes = record_len(key.len(), new.value_len);
+        state.keys += 1;
+        state.live_bytes += bytes;
+        if let Some(segment) = new.segment {
+            *live_delta.entry(segment).or_default() += signed(bytes);
+        }
+    }
+}

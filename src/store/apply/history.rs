@@ -1,0 +1,220 @@
+//! Records changes in the history, compacts it, and keeps it within its limit.
+//!
+//! Apply enforces the limit after each entry, so that it holds under any load and is the same on every replica (I11, I14).
+
+use std::collections::BTreeSet;
+
+use nezha_api::log::SetHistoryLimit;
+
+use super::alarm::check_alarms;
+use super::batch::Batch;
+use crate::history::{HistoryReader, PastChange};
+use crate::index::{Bucket, HistoryWrites, IndexError};
+use crate::planted_bugs::{Bug, planted};
+use crate::txn::{CommandError, Refusal, check_revision};
+
+/// Number of buckets in a history that has reached its limit.
+const BUCKETS: u64 = 10;
+/// Size of a revision, in bytes, above which a compaction at this revision frees the values that it has replaced.
+const KEPT_BYTES_MAX: u64 = 1 << 20;
+/// Highest revision that a bump can request. JSON parsers use 64-bit floats, which are exact only up to 2^53.
+const BUMPED_REVISION_MAX: u64 = 1 << 52;
+
+impl Batch<'_> {
+    /// Moves the changes of the current log entry to the history, or discards them if it is off.
+    pub(super) fn record_changes(&mut self) {
+        let Some(changes) = self.changes.as_mut().filter(|changes| !changes.is_empty()) else {
+            return;
+        };
+        let history = &mut self.state.history;
+        if !history.is_on() {
+            return changes.clear();
+        }
+        let is_sorted = changes.is_sorted_by_key(|change| &change.key);
+        let changes = changes.drain(..).zip(0..).map(|(change, position)| PastChange {
+            revision: change.revision,
+            key: change.key,
+            position,
+            time_ms: history.time_ms,
+            is_delete: change.new.is_none(),
+            old: change.old,
+        });
+        self.past_changes.extend(changes);
+        if !is_sorted {
+            self.past_changes.sort_by(|a, b| a.key.cmp(&b.key));
+        }
+        let bytes: u64 = self.past_changes.iter().map(PastChange::bytes).sum();
+        // A bucket with compacted revisions must not grow, or it could never be dropped. A bucket above the limit would be dropped
+        // with a revision that fits.
+        let is_complete = |last: &Bucket| {
+            last.bytes >= history.bytes_max / BUCKETS
+                || last.first < history.compacted
+                || last.bytes + bytes > history.bytes_max
+        };
+        if history.buckets.last().is_none_or(is_complete) {
+            history.buckets.push(Bucket {
+                first: self.state.revision,
+                bytes: 0,
+            });
+        }
+        let bucket = history.buckets.last_mut().expect("added above");
+        bucket.bytes += bytes;
+        for change in self.past_changes.drain(..) {
+            self.history.push(bucket.first, change);
+        }
+        self.shrink_history(self.state.history.bytes_max);
+    }
+
+    /// Sets the time of later changes.
+    pub(super) fn set_clock(&mut self, clock_ms: u64) {
+        self.state.history.set_clock(clock_ms, self.next_revision);
+    }
+
+    /// Switches the history on or off, or changes its limit. Needs its own batch.
+    pub(super) fn set_history_limit(&mut self, limit: &SetHistoryLimit) -> Result<(), IndexError> {
+        self.set_clock(limit.clock_ms);
+        let (history, revision) = (&mut self.state.history, self.state.revision);
+        if !history.is_on() {
+            history.compacted = if revision == 1 { 0 } else { revision };
+            history.start_ms = history.time_ms;
+        }
+        history.bytes_max = limit.bytes_max;
+        if history.is_on()
+            && history
+                .buckets
+                .last()
+                .is_some_and(|last| last.bytes > limit.bytes_max)
+        {
+            // The current revision alone may fit.
+            self.compact_to(revision)?;
+        }
+        self.shrink_history(limit.bytes_max);
+        Ok(())
+    }
+
+    /// Makes the revisions below `revision` unreadable, and drops the buckets that contain only such revisions. Needs its own batch.
+    pub(super) fn compact(&mut self, revision: i64) -> Result<(), CommandError> {
+        check_alarms(&self.state, false)?;
+        check_revision(revision, &self.state)?;
+        let (revision, compacted) = (revision.cast_unsigned(), self.state.compacted());
+        if revision <= compacted && compacted > 0 {
+            return Err(Refusal::Compacted(compacted).into());
+        }
+        Ok(self.compact_to(revision)?)
+    }
+
+    fn compact_to(&mut self, revision: u64) -> Result<(), IndexError> {
+        self.state.history.compacted = revision;
+        if revision == self.state.revision {
+            self.split_last_bucket()?;
+        }
+        while self
+            .state
+            .history
+            .buckets
+            .get(1)
+            .is_some_and(|next| next.first <= revision)
+        {
+            self.drop_oldest_bucket();
+        }
+        Ok(())
+    }
+
+    /// Raises the revision of a store without keys to at least `revision`, and drops the whole history, so that the revisions in the
+    /// history stay consecutive. Needs its own batch.
+    pub(super) fn bump_revision(&mut self, revision: u64) -> Result<(), Refusal> {
+        check_alarms(&self.state, false)?;
+        if revision > BUMPED_REVISION_MAX {
+            return Err(Refusal::RevisionTooHigh);
+        }
+        if self.state.keys > 0 {
+            return Err(Refusal::NotEmpty);
+        }
+        self.state.revision = self.state.revision.max(revision);
+        self.shrink_history(0);
+        let history = &mut self.state.history;
+        (history.compacted, history.start_ms) = (self.state.revision, history.time_ms);
+        Ok(())
+    }
+
+    /// Gives the changes of the current revision their own bucket, so that the caller can drop all older buckets. No read needs these
+    /// changes, but a watch may start with them. Large ones lose the values of earlier revisions, as in etcd, to free their space.
+    fn split_last_bucket(&mut self) -> Result<(), IndexError> {
+        let (first, buckets, writer) = (
+            self.state.revision,
+            &mut self.state.history.buckets,
+            &mut self.history,
+        );
+        self.index.with_view(|view| {
+            let mut reader = HistoryReader::new(view);
+            let changes: Vec<PastChange> = reader.changes(first..first + 1).collect::<Result<_, _>>()?;
+            let is_large = changes.iter().map(PastChange::bytes).sum::<u64>() > KEPT_BYTES_MAX;
+            let kept = |change: &PastChange| PastChange {
+                old: change
+                    .old
+                    .clone()
+                    .filter(|old| !is_large || old.mod_revision == first),
+                ..change.clone()
+            };
+            let bytes = changes.iter().map(|change| kept(change).bytes()).sum();
+            match buckets.last_mut() {
+                Some(last) if last.first < first => {
+                    buckets.push(Bucket { first, bytes });
+                    changes.iter().for_each(|change| writer.push(first, kept(change)));
+                }
+                Some(last) if is_large => {
+                    last.bytes = bytes;
+                    let mut rest = &changes[..];
+                    while let Some(next) = rest.first() {
+                        let block = reader.block(first, &next.key)?;
+                        writer.replace_block(first, block, block.iter().map(kept).collect());
+                        rest = &rest[block.len()..];
+                    }
+                }
+                _ => {}
+            }
+            Ok(())
+        })?
+    }
+
+    fn shrink_history(&mut self, bytes_max: u64) {
+        while self.state.history.bytes() > bytes_max {
+            self.drop_oldest_bucket();
+        }
+    }
+
+    fn drop_oldest_bucket(&mut self) {
+        let history = &mut self.state.history;
+        self.dropped_buckets.push(history.buckets.remove(0).first);
+        match history.buckets.first() {
+            Some(next) => history.compacted = history.compacted.max(next.first),
+            None => (history.compacted, history.start_ms) = (self.state.revision, history.time_ms),
+        }
+    }
+
+    /// Returns the writes of the history, and subtracts the values of the dropped buckets from the live bytes. (I15)
+    pub(super) fn take_history_writes(&mut self) -> HistoryWrites {
+        self.history.end_block();
+        let mut writes = self.history.take(&mut self.live_delta);
+        let (Some(first), Some(last)) = (self.dropped_buckets.first(), self.dropped_buckets.last()) else {
+            return writes;
+        };
+        writes.dropped = *first..last + 1;
+        writes
+            .rows
+            .retain(|(bucket, ..)| !writes.dropped.contains(bucket));
+        let committed = self.index.history_value_bytes();
+        let counted = committed.keys().chain(writes.value_delta.keys()).copied();
+        let dropped: BTreeSet<_> = counted
+            .filter(|(bucket, _)| writes.dropped.contains(bucket))
+            .collect();
+        for of @ (_, segment) in dropped {
+            let before = committed.get(&of).map_or(0, |bytes| bytes.cast_signed());
+            let added = writes.value_delta.insert(of, -before).unwrap_or(0);
+            if !planted(Bug::HistoryBytesKept) {
+                *self.live_delta.entry(segment).or_default() -= before + added;
+            }
+        }
+        writes
+    }
+}

@@ -1,0 +1,285 @@
+//! Changes the index: applies committed entries, and relocates keys whose values gc has copied.
+//!
+//! Both take the same lock, so that neither overwrites a change of the other (I6). The effect of an entry depends on the log
+//! alone, and is the same with every index engine and on every replica (I11).
+
+mod alarm;
+#[cfg(test)]
+mod apply_test;
+pub(crate) mod barrier;
+mod batch;
+mod change;
+mod history;
+mod lease;
+mod planted_bugs;
+mod relocate;
+mod txn;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use nezha_api::log::request::Request;
+use nezha_vlog::{Command, Entry, Payload, RecordRef};
+use parking_lot::MutexGuard;
+
+use super::command::feature_level;
+use super::index::{Index, IndexError};
+use super::txn::{
+    CommandError, CommandResult, Pair, RANGES_BYTES_MAX, RangeMemory, Refusal, TxnResult, Visitor,
+    collect_range, visit_range,
+};
+use super::{Store, SuperVersion, command};
+
+pub use alarm::check_alarms;
+use batch::Batch;
+pub use change::Change;
+pub(crate) use change::account;
+pub use relocate::Relocation;
+use txn::{PendingRange, TxnApplier};
+
+/// Result of applying an entry, or why it has changed nothing.
+pub type ApplyResult = Result<CommandResult, Refusal>;
+
+/// What apply needs to know besides the entries.
+pub struct ApplyContext<'a> {
+    /// Returns the highest node id of an encoded membership.
+    pub max_node_id: &'a dyn Fn(&Bytes) -> u64,
+    /// Whether this member responds to the client that has sent the entry with this log index.
+    pub responds: &'a dyn Fn(u64) -> bool,
+    /// Receives all changes of each entry that has changed keys, in the order of the log, as soon as readers can see them. It must
+    /// not block. Without it, apply builds a list of changes only for the history.
+    pub on_changes: Option<&'a dyn Fn(Vec<Change>)>,
+}
+
+impl Default for ApplyContext<'_> {
+    /// For tests and benchmarks without memberships.
+    fn default() -> Self {
+        Self {
+            max_node_id: &|_| 0,
+            responds: &|_| true,
+            on_changes: None,
+        }
+    }
+}
+
+impl Store {
+    /// Applies committed entries to the live index, in order. Their commands must be without values.
+    ///
+    /// The entries become visible atomically, except that apply pauses at each log index that [`Store::hash`] waits for, and that
+    /// requests that read key ranges are applied alone.
+    ///
+    /// Errors: `OutOfOrder` if the log indices do not ascend from the applied one; `UnsupportedLevel`; `UnknownRequest`;
+    /// errors of the engine.
+    /// Blocking: for each batch, one read of its keys, and one write without a sync.
+    pub fn apply(
+        &self,
+        entries: Vec<Entry>,
+        context: &ApplyContext<'_>,
+    ) -> Result<Vec<ApplyResult>, IndexError> {
+        self.waiting_applies.fetch_add(1, Ordering::Relaxed);
+        let _commits = self.commits();
+        self.waiting_applies.fetch_sub(1, Ordering::Relaxed);
+        let super_version = self.super_version();
+        let requests = decode(&entries)?;
+        let mut results = Vec::with_capacity(entries.len());
+        while let Some(first) = entries.get(results.len()) {
+            let (entries, requests) = (&entries[results.len()..], &requests[results.len()..]);
+            let pause_at = self
+                .apply_barrier
+                .next()
+                .unwrap_or(u64::MAX)
+                .max(first.log_id.index);
+            let alone = entries.iter().zip(requests).position(|(entry, request)| {
+                needs_own_batch(request.as_deref(), &|| (context.responds)(entry.log_id.index))
+            });
+            let end = alone.map_or(entries.len(), |alone| alone.max(1));
+            let end = end.min(entries.partition_point(|entry| entry.log_id.index <= pause_at));
+            let read = |pending| self.read_pending(&super_version, pending);
+            results.extend(apply_batch(
+                super_version.index(),
+                &entries[..end],
+                requests,
+                context,
+                read,
+            )?);
+            self.apply_barrier.release(self.applied_index());
+        }
+        for result in results.iter_mut().flatten() {
+            result.super_version = result.txn.has_pairs().then(|| super_version.clone());
+        }
+        Ok(results)
+    }
+
+    /// Reads ranges for the response to a transaction on another thread. Returns when their state is pinned.
+    fn read_pending(&self, super_version: &Arc<SuperVersion>, pending: Vec<PendingRange>) {
+        let (pinned, is_pinned) = std::sync::mpsc::channel::<()>();
+        let super_version = super_version.clone();
+        let read = move || {
+            let viewed = super_version.index().with_view(|view| {
+                drop(pinned);
+                let mut memory = RangeMemory::new(RANGES_BYTES_MAX);
+                for range in pending {
+                    let is_canceled = || range.result.is_closed();
+                    let visit = |visitor: &mut Visitor<'_>| {
+                        visit_range(&range.request, view, &range.overlay, &is_canceled, visitor)
+                    };
+                    let value = |(key, entry): &Pair| super_version.read(entry, key);
+                    let selected = collect_range(&range.request, &mut memory, visit, &value, &is_canceled);
+                    // The client may have disconnected.
+                    let _ = range.result.send(selected);
+                }
+            });
+            if let Err(error) = viewed {
+                tracing::error!(%error, "reading a range of a transaction failed");
+            }
+        };
+        // Without the thread, the results are dropped, and the client receives an error.
+        if let Err(error) = self.executor().spawn_short_thread("range-reader", read) {
+            tracing::error!(%error, "cannot start a thread to read a range of a transaction");
+        }
+        // Nothing is sent: the channel closes when the state is pinned.
+        let _ = is_pinned.recv();
+    }
+
+    pub(super) fn commits(&self) -> MutexGuard<'_, ()> {
+        self.commits.lock()
+    }
+}
+
+/// Returns the request of each entry that has a command.
+fn decode(entries: &[Entry]) -> Result<Vec<Option<Cow<'static, Request>>>, IndexError> {
+    let decode = |entry: &Entry| match &entry.payload {
+        Payload::Blank | Payload::Membership(_) => Ok(None),
+        Payload::Command(Command::WithoutValues { request, records }) => {
+            command::decode(request, records, entry.log_id.index).map(Some)
+        }
+        Payload::Command(other) => panic!("apply needs the locations of the values, got {other}"),
+    };
+    entries.iter().map(decode).collect()
+}
+
+fn records(entry: &Entry) -> &[RecordRef] {
+    match &entry.payload {
+        Payload::Command(Command::WithoutValues { records, .. }) => records,
+        _ => &[],
+    }
+}
+
+/// Whether this request needs its own batch: it reads the committed index and would miss earlier entries of the batch.
+fn needs_own_batch(request: Option<&Request>, responds: &dyn Fn() -> bool) -> bool {
+    match request {
+        Some(Request::Txn(txn)) => txn::reads_committed_index(txn, responds),
+        Some(Request::LeaseRevoke(_) | Request::SetHistoryLimit(_)) => true,
+        Some(Request::Compact(_) | Request::BumpRevision(_)) => true,
+        Some(Request::LeaseGrant(_) | Request::LeaseCheckpoint(_)) => false,
+        Some(Request::Alarm(_) | Request::RaiseFeatureLevel(_) | Request::ClockMs(_)) | None => false,
+    }
+}
+
+/// Like [`Store::apply`], in one batch, for an index without a store.
+#[cfg(any(test, debug_assertions))]
+pub fn apply_entries(
+    index: &dyn Index,
+    entries: Vec<Entry>,
+    max_node_id: &dyn Fn(&Bytes) -> u64,
+) -> Result<Vec<ApplyResult>, IndexError> {
+    if entries.is_empty() {
+        return Ok(Vec::new());
+    }
+    let context = ApplyContext {
+        max_node_id,
+        ..ApplyContext::default()
+    };
+    apply_batch(index, &entries, &decode(&entries)?, &context, drop)
+}
+
+/// Applies entries, and commits them in one write together with the applied log id. Each entry sees the effects of all earlier ones.
+/// After an error, nothing is committed.
+fn apply_batch(
+    index: &dyn Index,
+    entries: &[Entry],
+    requests: &[Option<Cow<'_, Request>>],
+    context: &ApplyContext<'_>,
+    read_pending: impl FnOnce(Vec<PendingRange>),
+) -> Result<Vec<ApplyResult>, IndexError> {
+    let keys = entries.iter().flat_map(records).map(|record| &record.key);
+    let mut batch = Batch::load(index, keys, context.on_changes.is_some())?;
+    let (mut pending_ranges, mut change_lists) = (Vec::new(), Vec::new());
+    let mut results = Vec::with_capacity(entries.len());
+    for (entry, request) in entries.iter().zip(requests) {
+        batch.advance(entry.log_id)?;
+        let applied = apply_entry(
+            &mut batch,
+            entry,
+            request.as_deref(),
+            context,
+            &mut pending_ranges,
+        );
+        results.push(match applied {
+            Ok(txn) => Ok(CommandResult {
+                revision: batch.state.revision,
+                log_index: entry.log_id.index,
+                txn,
+                super_version: None,
+            }),
+            Err(error) => Err(error.into_refusal()?),
+        });
+        if context.on_changes.is_some() {
+            change_lists.extend(batch.changes.clone().filter(|changes| !changes.is_empty()));
+        }
+        batch.record_changes();
+    }
+    if !pending_ranges.is_empty() {
+        read_pending(pending_ranges);
+    }
+    index.commit(batch.into_write_set())?;
+    if let Some(on_changes) = context.on_changes {
+        change_lists.into_iter().for_each(on_changes);
+    }
+    Ok(results)
+}
+
+fn apply_entry(
+    batch: &mut Batch<'_>,
+    entry: &Entry,
+    request: Option<&Request>,
+    context: &ApplyContext<'_>,
+    pending_ranges: &mut Vec<PendingRange>,
+) -> Result<TxnResult, CommandError> {
+    if let Payload::Membership(bytes) = &entry.payload {
+        batch.state.max_node_id = batch.state.max_node_id.max((context.max_node_id)(bytes));
+        batch.state.membership_log_id = Some(entry.log_id);
+        batch.state.membership = bytes.clone();
+    }
+    match request {
+        Some(Request::Txn(txn)) => {
+            let applier = TxnApplier {
+                batch,
+                records: records(entry),
+                responds: (context.responds)(entry.log_id.index),
+                pending_ranges,
+            };
+            return applier.apply(txn);
+        }
+        Some(Request::LeaseGrant(grant)) => lease::grant(batch, grant)?,
+        Some(Request::LeaseRevoke(revoke)) => lease::revoke(batch, revoke)?,
+        Some(Request::LeaseCheckpoint(checkpoint)) => lease::checkpoint(batch, checkpoint)?,
+        Some(Request::Alarm(alarm)) => alarm::apply(&mut batch.state, alarm)?,
+        Some(Request::ClockMs(clock_ms)) => batch.set_clock(*clock_ms),
+        Some(Request::SetHistoryLimit(limit)) => batch.set_history_limit(limit)?,
+        Some(Request::Compact(revision)) => batch.compact(*revision)?,
+        Some(Request::BumpRevision(revision)) => batch.bump_revision(*revision)?,
+        Some(Request::RaiseFeatureLevel(raise)) => {
+            // The leader has not asked a member that was added in the meantime.
+            if batch.state.membership_log_id.map_or(0, |id| id.index) != raise.membership_index {
+                return Err(Refusal::Conflict.into());
+            }
+            feature_level::check("the cluster", raise.level).map_err(IndexError::from)?;
+            batch.state.feature_level = batch.state.feature_level.max(raise.level);
+        }
+        None => {}
+    }
+    Ok(TxnResult::default())
+}

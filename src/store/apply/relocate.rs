@@ -1,0 +1,161 @@
+//! Relocates keys whose values gc has copied. Clients see no change: revisions and values stay the same.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use nezha_vlog::{SegmentId, ValueRef};
+use parking_lot::MutexGuard;
+
+use super::change::account;
+use crate::history::{HistoryReader, HistoryWriter};
+use crate::index::{Index, IndexEntry, ValueLocation, WriteSet};
+use crate::planted_bugs::{Bug, planted};
+use crate::{Store, StoreError, SuperVersion};
+
+/// A key whose value gc has copied.
+pub struct Relocation {
+    /// The key.
+    pub key: Bytes,
+    /// For a value of the history, the revision of the change that has replaced it.
+    pub replaced_at: Option<u64>,
+    /// Location of the original record.
+    pub from: ValueRef,
+    /// Location of the copy.
+    pub to: ValueRef,
+}
+
+impl Store {
+    /// Returns the oldest bucket of the history after the bucket `after` that has values in `segments`.
+    pub fn next_bucket_in(
+        &self,
+        super_version: &SuperVersion,
+        segments: &BTreeSet<SegmentId>,
+        after: u64,
+    ) -> Option<u64> {
+        // During a commit, the caller may have seen rows whose bytes are not counted yet.
+        let _commits = self.commits();
+        let mut counted = super_version.index().history_value_bytes().into_keys();
+        counted
+            .find_map(|(bucket, segment)| (bucket > after && segments.contains(&segment)).then_some(bucket))
+    }
+
+    /// Relocates keys to the copies of their values, if the index still refers to the originals. Either all or none of the values belong to
+    /// the history.
+    ///
+    /// Returns the number of values that were replaced or compacted since; `None` if `store_number` is no longer the live store.
+    pub fn relocate(&self, store_number: u64, relocations: &[Relocation]) -> Result<Option<u64>, StoreError> {
+        let mut overtaken = 0;
+        for batch in relocations.chunks(self.options.relocate_keys) {
+            self.executor().yield_now();
+            // The mutex is not fair: without yielding, the job would starve apply.
+            while self.waiting_applies.load(Ordering::Relaxed) > 0 {
+                std::thread::yield_now();
+            }
+            let commits = self.commits();
+            let super_version = self.super_version();
+            if super_version.number != store_number {
+                return Ok(None);
+            }
+            let relocate = if batch[0].replaced_at.is_some() {
+                relocate_history
+            } else {
+                relocate_batch
+            };
+            overtaken += relocate(&commits, super_version.index.as_ref(), batch)?;
+        }
+        Ok(Some(overtaken))
+    }
+}
+
+/// Relocates keys in one write of the index. Returns the number of keys that were written since they were copied.
+fn relocate_batch(
+    _commits: &MutexGuard<'_, ()>,
+    index: &dyn Index,
+    relocations: &[Relocation],
+) -> Result<u64, StoreError> {
+    let keys: Vec<Bytes> = relocations
+        .iter()
+        .map(|relocation| relocation.key.clone())
+        .collect();
+    let mut state = index.state();
+    let mut live_delta = BTreeMap::new();
+    let mut entries = Vec::new();
+    for (relocation, old) in relocations.iter().zip(index.multi_get(&keys)?) {
+        let unchanged = |old: &IndexEntry| {
+            old.location == ValueLocation::At(relocation.from) || planted(Bug::RelocateWithoutCompare)
+        };
+        let Some(old) = old.filter(unchanged) else {
+            continue;
+        };
+        let new = IndexEntry {
+            location: ValueLocation::At(relocation.to),
+            ..old.clone()
+        };
+        account(
+            &mut state,
+            &mut live_delta,
+            &relocation.key,
+            Some(old.meta()),
+            Some(new.meta()),
+        );
+        state.next_value_segment = state.next_value_segment.max(relocation.to.segment.get() + 1);
+        entries.push((relocation.key.clone(), Some(new)));
+    }
+    let overtaken = (relocations.len() - entries.len()) as u64;
+    if !entries.is_empty() {
+        index.commit(WriteSet {
+            entries,
+            live_delta,
+            state,
+            ..WriteSet::default()
+        })?;
+    }
+    Ok(overtaken)
+}
+
+/// Relocates values of the history in one write of the index. Returns the number of values whose buckets were dropped since.
+fn relocate_history(
+    _commits: &MutexGuard<'_, ()>,
+    index: &dyn Index,
+    relocations: &[Relocation],
+) -> Result<u64, StoreError> {
+    let mut set = WriteSet {
+        state: index.state(),
+        ..WriteSet::default()
+    };
+    let (mut writer, mut overtaken) = (HistoryWriter::default(), 0);
+    index.with_view(|view| -> Result<(), StoreError> {
+        let mut reader = HistoryReader::new(view);
+        // They are in the order of the history, so each block is written once.
+        let mut relocations = relocations.iter().peekable();
+        while let Some(next) = relocations.peek() {
+            let revision = next.replaced_at.expect("all values belong to the history");
+            let Some(bucket) = set.state.history.bucket_of(revision) else {
+                overtaken += 1;
+                relocations.next();
+                continue;
+            };
+            let block = reader.block(revision, &next.key)?;
+            let mut relocated = block.to_vec();
+            for old in relocated.iter_mut().flat_map(|change| &mut change.old) {
+                if let Some(relocation) =
+                    relocations.next_if(|next| old.location == ValueLocation::At(next.from))
+                {
+                    old.location = ValueLocation::At(relocation.to);
+                    set.state.next_value_segment =
+                        set.state.next_value_segment.max(relocation.to.segment.get() + 1);
+                }
+            }
+            assert!(
+                relocated != block,
+                "I6: a value of revision {revision} has moved during a gc job"
+            );
+            writer.replace_block(bucket, block, relocated);
+        }
+        Ok(())
+    })??;
+    set.history = writer.take(&mut set.live_delta);
+    index.commit(set)?;
+    Ok(overtaken)
+}

@@ -1,0 +1,300 @@
+//! Applies a transaction, and limits its size. Puts and deletes of one key are transactions too.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
+use nezha_api::log::operation::Operation;
+use nezha_api::log::{Put, Txn};
+use nezha_vlog::RecordRef;
+use tokio::sync::oneshot;
+
+use super::alarm::check_alarms;
+use super::batch::Batch;
+use super::planted_bugs::choose_after_write;
+use crate::history::HistoryReader;
+use crate::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
+use crate::planted_bugs::{Bug, planted};
+use crate::txn::{
+    Branch, CommandError, OperationResult, Overlay, Pair, RangeError, RangeMemory, RangeRead, RangeResult,
+    Refusal, Step, TxnResult, TxnState, Visitor, check_revision, collect_range, key_range,
+};
+
+/// Limits of one delete: the keys of a lease or of a range are deleted at one revision, in one write of the index. They belong to
+/// the format of the log, because all replicas must refuse the same requests.
+const DELETED_KEYS_MAX: u64 = 1_000_000;
+const DELETED_KEY_BYTES_MAX: u64 = 128 << 20;
+/// Maximum size of the previous values that one request returns.
+const PREVIOUS_BYTES_MAX: u64 = 64 << 20;
+/// Maximum number of keys that all range reads of a transaction must look up in its own writes: each read has a copy of them.
+const OVERLAY_KEYS_MAX: u64 = 1_000_000;
+
+/// A range to read at the state before the batch, as changed by `overlay`.
+pub struct PendingRange {
+    pub(super) request: RangeRequest,
+    pub(super) overlay: Overlay,
+    pub(super) result: oneshot::Sender<Result<RangeResult, RangeError>>,
+}
+
+/// Whether a transaction reads the index as it is before its batch. `responds`: whether this member needs the results of reads.
+pub(super) fn reads_committed_index(txn: &Txn, responds: &dyn Fn() -> bool) -> bool {
+    let mut compares = txn.compare.iter().flat_map(|compare| &compare.compare);
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    compares.any(|compare| !compare.range_end.is_empty())
+        || operations.any(|operation| match &operation.operation {
+            Some(Operation::DeleteRange(delete)) => !delete.range_end.is_empty(),
+            // A read at a revision reads the state before the transaction.
+            Some(Operation::Range(range)) => {
+                (!range.range_end.is_empty() || range.revision != 0) && responds()
+            }
+            Some(Operation::Txn(nested)) => reads_committed_index(nested, responds),
+            Some(Operation::Put(_)) | None => false,
+        })
+}
+
+/// What the operations of a transaction need in total.
+#[derive(Default)]
+struct Totals {
+    written_keys: u64,
+    written_key_bytes: u64,
+    range_reads: u64,
+    previous_bytes: u64,
+}
+
+impl Totals {
+    /// Adds a written key, and its previous value if the client requests it.
+    fn add(&mut self, key: &Bytes, previous: Option<IndexEntryMeta>) {
+        self.written_keys += 1;
+        self.written_key_bytes += key.len() as u64;
+        self.previous_bytes += previous.map_or(0, |meta| meta.value_len as u64);
+    }
+
+    fn check(&self) -> Result<(), Refusal> {
+        if self.written_keys > DELETED_KEYS_MAX
+            || self.written_key_bytes > DELETED_KEY_BYTES_MAX
+            || self.range_reads * self.written_keys > OVERLAY_KEYS_MAX
+        {
+            Err(Refusal::TooManyKeys)
+        } else if self.previous_bytes > PREVIOUS_BYTES_MAX {
+            Err(Refusal::ResponseTooLarge)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Applies one transaction.
+pub(super) struct TxnApplier<'b, 'a> {
+    pub(super) batch: &'b mut Batch<'a>,
+    /// Keys and value locations of the command.
+    pub(super) records: &'b [RecordRef],
+    /// Whether this member responds to the client.
+    pub(super) responds: bool,
+    pub(super) pending_ranges: &'b mut Vec<PendingRange>,
+}
+
+impl TxnApplier<'_, '_> {
+    pub(super) fn apply(mut self, txn: &Txn) -> Result<TxnResult, CommandError> {
+        let first_put = self.records.iter().find(|record| !record.is_delete);
+        check_alarms(&self.batch.state, first_put.is_some())?;
+        let revision = self.batch.next_revision;
+        let branch = match first_put {
+            Some(put) if planted(Bug::TxnComparesOwnWrite) => {
+                choose_after_write(txn, self.batch, put.key.clone(), revision)?
+            }
+            _ => Branch::choose(txn, self.batch)?,
+        };
+        self.check(&branch)?;
+        Ok(self.run(&branch)?)
+    }
+
+    /// Checks all operations on the state before the transaction, so that it takes effect completely or not at all.
+    fn check(&mut self, branch: &Branch<'_>) -> Result<(), CommandError> {
+        let mut totals = Totals::default();
+        // Puts come first, as in etcd 3.5, so that a request with several mistakes has the same error.
+        for checks_puts in [true, false] {
+            branch.try_visit(&mut |step| {
+                match step {
+                    Step::Put(put) if checks_puts => self.check_put(put, &mut totals)?,
+                    Step::Range(range) if !checks_puts => {
+                        totals.range_reads += u64::from(!range.range_end.is_empty());
+                        check_revision(range.revision, &self.batch.state)?;
+                    }
+                    Step::DeleteRange(delete) if !checks_puts => self.load_deleted(delete, &mut totals)?,
+                    _ => {}
+                }
+                totals.check().map_err(CommandError::from)
+            })?;
+        }
+        Ok(())
+    }
+
+    fn check_put(&mut self, put: &Put, totals: &mut Totals) -> Result<(), CommandError> {
+        let log_index = self.batch.log_index();
+        let Some(record) = self.records.get(put.position as usize) else {
+            return Err(IndexError::UnknownRequest { log_index }.into());
+        };
+        let current = self.batch.meta(&record.key)?;
+        totals.add(&record.key, current.filter(|_| put.prev_kv));
+        if put.ignore_lease || put.value_revision.is_some() {
+            let mod_revision = current.ok_or(Refusal::KeyNotFound)?.mod_revision;
+            if put.value_revision.is_some_and(|read| read != mod_revision) {
+                return Err(Refusal::Conflict.into());
+            }
+        }
+        if put.lease != 0 {
+            let lease = self.batch.lease(put.lease)?.ok_or(Refusal::LeaseNotFound)?;
+            let is_full = lease.keys >= DELETED_KEYS_MAX || lease.key_bytes >= DELETED_KEY_BYTES_MAX;
+            if is_full && current.is_none_or(|meta| meta.lease != put.lease) {
+                return Err(Refusal::LeaseFull.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the keys that `delete` selects into the batch, until there are too many.
+    fn load_deleted(&mut self, delete: &DeleteRangeRequest, totals: &mut Totals) -> Result<(), IndexError> {
+        if delete.range_end.is_empty() {
+            let current = self.batch.meta(&delete.key)?;
+            totals.add(&delete.key, current.filter(|_| delete.prev_kv));
+            return Ok(());
+        }
+        let range = key_range(&delete.key, &delete.range_end);
+        let index = self.batch.index;
+        index.scan(&range, &mut |item| {
+            if let ScanItem::Row { key, entry } = item {
+                totals.add(&key, Some(entry.meta()).filter(|_| delete.prev_kv));
+                self.batch.add(&key, Some(entry.meta()), Some(entry));
+            }
+            if totals.check().is_ok() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        })
+    }
+
+    fn run(&mut self, branch: &Branch<'_>) -> Result<TxnResult, IndexError> {
+        let mut result = TxnResult {
+            succeeded: branch.succeeded,
+            operations: Vec::with_capacity(if self.responds { branch.steps.len() } else { 0 }),
+        };
+        for step in &branch.steps {
+            let done = match step {
+                Step::Put(put) => self.put(put)?,
+                Step::DeleteRange(delete) => self.delete_range(delete)?,
+                // The response is the only effect of a read.
+                Step::Range(_) if !self.responds => continue,
+                Step::Range(range) => self.range(range)?,
+                Step::Txn(nested) => OperationResult::Txn(self.run(nested)?),
+            };
+            if self.responds {
+                result.operations.push(done);
+            }
+        }
+        Ok(result)
+    }
+
+    /// Returns a key with its current index entry, if the response needs it.
+    fn previous(&self, key: &Bytes, prev_kv: bool) -> Result<Option<Pair>, IndexError> {
+        if !(prev_kv && self.responds) {
+            return Ok(None);
+        }
+        Ok(self.batch.entry(key)?.map(|entry| (key.clone(), entry)))
+    }
+
+    fn put(&mut self, put: &Put) -> Result<OperationResult, IndexError> {
+        let record = &self.records[put.position as usize];
+        let previous = self.previous(&record.key, put.prev_kv)?;
+        let lease = if put.ignore_lease {
+            self.batch.meta(&record.key)?.map_or(0, |meta| meta.lease)
+        } else {
+            put.lease
+        };
+        self.batch.change_key(&record.key, Some((record, lease)))?;
+        let revision = self.batch.state.revision;
+        Ok(OperationResult::Put { revision, previous })
+    }
+
+    fn delete_range(&mut self, delete: &DeleteRangeRequest) -> Result<OperationResult, IndexError> {
+        let keys = if delete.range_end.is_empty() {
+            Vec::from_iter(self.batch.meta(&delete.key)?.map(|_| delete.key.clone()))
+        } else {
+            self.batch.live_keys(&key_range(&delete.key, &delete.range_end))
+        };
+        let mut previous = Vec::new();
+        for key in &keys {
+            previous.extend(self.previous(key, delete.prev_kv)?);
+            self.batch.change_key(key, None)?;
+        }
+        Ok(OperationResult::DeleteRange {
+            revision: self.batch.state.revision,
+            deleted: keys.len() as u64,
+            previous,
+        })
+    }
+
+    fn range(&mut self, range: &RangeRequest) -> Result<OperationResult, IndexError> {
+        // With a revision, the request reads a state before the transaction.
+        let is_earlier = range.revision != 0;
+        let read = if range.range_end.is_empty() {
+            let entry = if is_earlier {
+                let revision = range.revision.cast_unsigned();
+                self.batch
+                    .index
+                    .with_view(|view| HistoryReader::new(view).get(&range.key, revision))??
+            } else {
+                self.batch.entry(&range.key)?
+            };
+            let visit = |visitor: &mut Visitor<'_>| {
+                if let Some(entry) = entry {
+                    // There is no other key.
+                    let _ = visitor(range.key.clone(), entry);
+                }
+                Ok(())
+            };
+            // One key needs no sorting, and its size is bounded.
+            let mut memory = RangeMemory::new(u64::MAX);
+            let selected = collect_range(range, &mut memory, visit, &|_| Ok(Bytes::new()), &|| false);
+            RangeRead::Done(selected.unwrap_or_default())
+        } else {
+            let bounds = key_range(&range.key, &range.range_end);
+            let overlay = if is_earlier {
+                Overlay::new()
+            } else {
+                let written = self.batch.written().filter(|(key, _)| bounds.contains(key));
+                written.map(|(key, entry)| (key.clone(), entry.clone())).collect()
+            };
+            let (result, pending) = oneshot::channel();
+            self.pending_ranges.push(PendingRange {
+                request: range.clone(),
+                overlay,
+                result,
+            });
+            RangeRead::Pending(pending)
+        };
+        Ok(OperationResult::Range {
+            revision: self.batch.state.revision,
+            keys_only: range.keys_only,
+            read,
+        })
+    }
+}
+
+impl TxnState for Batch<'_> {
+    fn meta(&mut self, key: &Bytes) -> Result<Option<IndexEntryMeta>, IndexError> {
+        Ok(self.slot(key)?.meta)
+    }
+
+    /// Only for a request that has its own batch.
+    fn visit(
+        &mut self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(IndexEntryMeta) -> bool,
+    ) -> Result<(), IndexError> {
+        self.index.scan(range, &mut |item| match item {
+            ScanItem::Row { entry, .. } if !visit(entry.meta()) => ControlFlow::Break(()),
+            _ => ControlFlow::Continue(()),
+        })
+    }
+}

@@ -1,0 +1,255 @@
+//! Deletes obsolete files: segments that gc has rewritten, and replaced stores.
+//!
+//! A segment is deleted when the flushed index does not refer to it and no reader pins a SuperVersion that does (I5). A log
+//! segment is also kept until Raft has durably purged it (I4).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use nezha_vlog::{Log, SegmentId};
+use parking_lot::MutexGuard;
+
+use crate::error::StoreError;
+use crate::index::Index;
+use crate::planted_bugs::{Bug, planted};
+use crate::read::super_version::SuperVersion;
+use crate::{Store, remove_store};
+
+/// What pins an obsolete file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PinnedBy {
+    /// An open scan or a read.
+    Reader,
+    /// An outgoing snapshot, and possibly readers.
+    Snapshot,
+}
+
+impl Store {
+    /// Returns the obsolete segments that are still pinned.
+    pub fn pinned_segments(&self) -> BTreeMap<SegmentId, PinnedBy> {
+        let obsolete_files = self.obsolete_files();
+        let mut pinned_by = PinnedBy::Reader;
+        let mut pinned = BTreeMap::new();
+        for Replaced {
+            super_version,
+            segments,
+        } in &obsolete_files.replaced
+        {
+            // An older SuperVersion refers to all files that a newer one refers to.
+            if self.snapshot_pins.is_read(super_version) {
+                pinned_by = PinnedBy::Snapshot;
+            }
+            pinned.extend(segments.iter().map(|id| (*id, pinned_by)));
+        }
+        pinned
+    }
+
+    /// Deletes all obsolete files that are not pinned: rewritten segments, replaced stores, and incomplete snapshots.
+    ///
+    /// The next open deletes what an error or a crash leaves. Blocking: closes indexes and deletes files.
+    pub fn delete_obsolete_files(&self) -> Result<DeletedFiles, StoreError> {
+        let live = self.super_version.load().number;
+        let (unpinned, pinned) = self.obsolete_files().take_unpinned(live);
+        let mut stores = self.abandoned_stores.take();
+        let mut log_segments = Vec::new();
+        let mut files = 0;
+        for Replaced {
+            super_version,
+            segments,
+        } in unpinned
+        {
+            assert_unreferenced(super_version.index.as_ref(), &segments);
+            let (logs, values): (Vec<SegmentId>, Vec<SegmentId>) =
+                segments.into_iter().partition(|id| id.is_log());
+            log_segments.extend(logs);
+            super_version.remove_values(&values)?;
+            files += values.len() as u64;
+            if super_version.number != live {
+                stores.push(super_version.number);
+            }
+        }
+        stores.retain(|number| !self.obsolete_files().contains_store(*number));
+        stores.dedup();
+        for number in stores {
+            remove_store(&self.data, self.engine.as_ref(), number)?;
+        }
+        files += self.remove_log_segments(log_segments)?;
+        Ok(DeletedFiles { pinned, files })
+    }
+
+    /// Marks the segments that gc has rewritten as obsolete. New readers get a new SuperVersion, and the files are deleted when no
+    /// reader pins an older one.
+    ///
+    /// Returns false if the store of `super_version` was replaced; it will be deleted as a whole.
+    /// Blocking: flushes the index, so that it does not refer to the segments after a crash. (I6)
+    pub fn mark_obsolete(
+        &self,
+        super_version: &SuperVersion,
+        segments: BTreeSet<SegmentId>,
+    ) -> Result<bool, StoreError> {
+        if !planted(Bug::UnlinkBeforeFlush) {
+            super_version.index.flush()?;
+        }
+        let live_bytes = super_version.index.live_bytes();
+        let live: Vec<_> = segments.iter().filter(|id| live_bytes.contains_key(id)).collect();
+        assert!(
+            live.is_empty(),
+            "I6: obsolete segments have live records: {live:?}"
+        );
+        let _commits = self.commits();
+        let current = self.super_version();
+        if current.number != super_version.number {
+            return Ok(false);
+        }
+        let new = Arc::new(SuperVersion::clone(&current));
+        // Otherwise this function itself would pin the old SuperVersion.
+        drop(current);
+        let old = self.super_version.swap(new);
+        self.obsolete_files().push(old, segments.into_iter().collect());
+        Ok(true)
+    }
+
+    /// Deletes obsolete log segments up to the purge point, and returns their number. The others are kept for the next call.
+    fn remove_log_segments(&self, obsolete: Vec<SegmentId>) -> Result<u64, StoreError> {
+        let mut unpurged = std::mem::take(&mut self.obsolete_files().unpurged);
+        unpurged.extend(obsolete);
+        unpurged.sort();
+        let before = unpurged.len();
+        assert_unreferenced(self.index().as_ref(), &unpurged);
+        let result = remove_purged(&self.log, &unpurged);
+        let existing: BTreeSet<SegmentId> = self.log.segments().iter().map(|segment| segment.id).collect();
+        unpurged.retain(|id| existing.contains(id));
+        let removed = (before - unpurged.len()) as u64;
+        self.obsolete_files().unpurged.extend(unpurged);
+        result
+            .map(|()| removed)
+            .map_err(|e| StoreError::log(&self.data.log_dir(), e))
+    }
+
+    pub(crate) fn obsolete_files(&self) -> MutexGuard<'_, ObsoleteFiles> {
+        self.obsolete_files.lock()
+    }
+}
+
+/// Result of [`Store::delete_obsolete_files`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DeletedFiles {
+    /// Replaced SuperVersions that are still pinned.
+    pub pinned: usize,
+    /// Deleted segments.
+    pub files: u64,
+}
+
+/// Deletes all segments without live bytes; log segments only up to the purge point.
+///
+/// A crash leaves such segments if it comes before a relocation, or between the flush of the index and the deletion. Call this
+/// only while opening a store: the index is as on disk then, and there are no readers (I5). The entries that Raft replays later
+/// are in unpurged log segments.
+pub(crate) fn delete_unreferenced(super_version: &SuperVersion) -> Result<(), StoreError> {
+    let live_bytes = super_version.index.live_bytes();
+    let is_unreferenced = |id: &SegmentId| !live_bytes.contains_key(id);
+    let values: Vec<SegmentId> = super_version
+        .values
+        .segments()
+        .iter()
+        .map(|segment| segment.summary().id)
+        .filter(is_unreferenced)
+        .collect();
+    super_version.remove_values(&values)?;
+    let log_segments: Vec<SegmentId> = super_version
+        .log
+        .segments()
+        .iter()
+        .filter(|segment| segment.sealed)
+        .map(|segment| segment.id)
+        .filter(is_unreferenced)
+        .collect();
+    remove_purged(&super_version.log, &log_segments).map_err(|e| StoreError::log(&super_version.log_dir, e))
+}
+
+/// Deletes log segments up to the purge point.
+fn remove_purged(log: &Log, ids: &[SegmentId]) -> Result<(), nezha_vlog::Error> {
+    if ids.is_empty() {
+        return Ok(());
+    }
+    match log.remove_segments(ids) {
+        Err(nezha_vlog::Error::NotPurged { .. }) => Ok(()),
+        result => result,
+    }
+}
+
+fn assert_unreferenced(index: &dyn Index, segments: &[SegmentId]) {
+    let (current, flushed) = (index.live_bytes(), index.flushed_live_bytes());
+    for id in segments {
+        assert!(
+            planted(Bug::UnlinkBeforeFlush) || !(current.contains_key(id) || flushed.contains_key(id)),
+            "I5: cannot delete {id}: it has {:?} live bytes, {:?} in the flushed index",
+            current.get(id),
+            flushed.get(id)
+        );
+    }
+}
+
+/// Replaced SuperVersions and their obsolete segments.
+#[derive(Default)]
+pub(crate) struct ObsoleteFiles {
+    /// Oldest first.
+    replaced: Vec<Replaced>,
+    /// Unpinned log segments that Raft has not purged yet.
+    unpurged: Vec<SegmentId>,
+}
+
+/// A replaced SuperVersion.
+struct Replaced {
+    super_version: Arc<SuperVersion>,
+    /// Segments that no later SuperVersion refers to.
+    segments: Vec<SegmentId>,
+}
+
+impl ObsoleteFiles {
+    pub(crate) fn push(&mut self, super_version: Arc<SuperVersion>, segments: Vec<SegmentId>) {
+        self.replaced.push(Replaced {
+            super_version,
+            segments,
+        });
+    }
+
+    /// Takes the SuperVersions that are not pinned, and returns the number of the others.
+    ///
+    /// An older SuperVersion refers to all files that a newer one refers to, so a pinned one also keeps all after it.
+    fn take_unpinned(&mut self, live: u64) -> (Vec<Replaced>, usize) {
+        let is_pinned = |super_version: &Arc<SuperVersion>| {
+            if planted(Bug::UnlinkPinned) {
+                return false;
+            }
+            // The index of a replaced store must be closed before its files are deleted.
+            let sharing = self
+                .replaced
+                .iter()
+                .filter(|other| other.super_version.number == super_version.number);
+            let index_in_use =
+                super_version.number != live && Arc::strong_count(&super_version.index) > sharing.count();
+            Arc::strong_count(super_version) > 1 || index_in_use
+        };
+        let first_pinned = self
+            .replaced
+            .iter()
+            .position(|replaced| is_pinned(&replaced.super_version));
+        let unpinned = first_pinned.unwrap_or(self.replaced.len());
+        let unpinned = self.replaced.drain(..unpinned).collect();
+        (unpinned, self.replaced.len())
+    }
+
+    /// Returns all obsolete segments that are not deleted yet.
+    pub(crate) fn segments(&self) -> BTreeSet<SegmentId> {
+        let pinned = self.replaced.iter().flat_map(|replaced| &replaced.segments);
+        pinned.chain(&self.unpurged).copied().collect()
+    }
+
+    /// Whether a SuperVersion of store `number` is still pinned.
+    fn contains_store(&self, number: u64) -> bool {
+        self.replaced
+            .iter()
+            .any(|replaced| replaced.super_version.number == number)
+    }
+}

@@ -1,0 +1,245 @@
+//! Runs a gc job: copies the live records of its input segments to value segments, and relocates their keys.
+//!
+//! The order of the steps makes it safe (I6):
+//! 1. Sync the copies.
+//! 2. Relocate each key whose index entry still points to the old record. Repeat both steps for each bucket of the history.
+//! 3. Flush the index.
+//! 4. Mark the inputs as obsolete. They are deleted when no reader pins them.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nezha_gc::SegmentWriter;
+use nezha_gc::plan::{GcJob, LEVEL_HISTORY};
+use nezha_vlog::SegmentId;
+
+use super::live_entries::{SearchEvent, find_in_bucket, find_live};
+use crate::index::ValueLocation;
+use crate::{Relocation, Store, StoreError, SuperVersion, ValueReader, ValueRow};
+
+/// Result of a gc job.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RewriteStats {
+    /// Records copied.
+    pub records: u64,
+    /// Bytes copied.
+    pub bytes: u64,
+    /// Copied records that were garbage at once, because a client overwrote the key or compacted the history during the job.
+    pub overtaken: u64,
+    /// The job was not stopped early, and its inputs are obsolete now.
+    pub finished: bool,
+}
+
+/// Next step of a gc job; lengths in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GcStep {
+    /// Continue the search for live records, which has read this many bytes since the last step.
+    Search(u64),
+    /// Copy a live record of this length.
+    Copy(u64),
+}
+
+/// Runs one gc job.
+///
+/// All inputs are sealed. Log segments may be rewritten before Raft has purged them, but not deleted. The job does nothing if
+/// the live store is no longer `store_number`, for which it was planned, because segments of another store may have the same
+/// names. `on_step` is called before each copy, and every few milliseconds during the search for live records. It may sleep, and
+/// stops the job with `Break`. A stopped or failed job loses nothing: relocated keys stay relocated, and the inputs are kept.
+///
+/// Errors: `Corruption` with file and offset, because corrupt records are never copied; errors of log, values and index.
+/// Blocking: finds the live records (see `store/gc/live_entries.rs`), and reads and writes each of them once.
+/// Memory: up to 64 MiB of keys of the inputs, the keys of one output segment, and a [`ValueReader`].
+pub fn rewrite(
+    store: &Store,
+    job: &GcJob,
+    store_number: u64,
+    on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
+) -> Result<RewriteStats, StoreError> {
+    let super_version = store.super_version();
+    if super_version.number() != store_number {
+        return Ok(RewriteStats::default());
+    }
+    let inputs: BTreeSet<SegmentId> = job.inputs.iter().copied().collect();
+    store.set_gc_output(job.copy_bytes);
+    let mut rewriter = Rewriter {
+        store,
+        super_version: &super_version,
+        level: job.output_level,
+        split_keys: &job.split_keys,
+        output: None,
+        output_bytes_left: job.copy_bytes,
+        replaced_at: VecDeque::new(),
+        relocations: Vec::new(),
+        stats: RewriteStats::default(),
+        store_replaced: false,
+    };
+    let (key_ranges, lookup_cost) = (job.key_ranges.as_deref(), store.options().gc_lookup_cost);
+    let mut flow = rewriter.copy_found(on_step, |visit| {
+        find_live(&super_version, &inputs, key_ranges, lookup_cost, visit)
+    })?;
+    // The history comes last, because it receives the index entries that clients have replaced in the meantime.
+    (rewriter.level, rewriter.split_keys) = (LEVEL_HISTORY, &[]);
+    let mut last_bucket = 0;
+    while flow.is_continue()
+        && let Some(bucket) = store.next_bucket_in(&super_version, &inputs, last_bucket)
+    {
+        flow = rewriter.copy_found(on_step, |visit| {
+            find_in_bucket(&super_version, &inputs, bucket, visit)
+        })?;
+        last_bucket = bucket;
+    }
+    let mut stats = rewriter.stats;
+    if flow.is_continue() {
+        stats.finished = store.mark_obsolete(&super_version, inputs)?;
+    }
+    Ok(stats)
+}
+
+/// A running job.
+struct Rewriter<'a> {
+    store: &'a Store,
+    super_version: &'a Arc<SuperVersion>,
+    level: u8,
+    /// Keys at which a new output segment starts, ascending, without those already passed.
+    split_keys: &'a [Bytes],
+    output: Option<(SegmentId, SegmentWriter)>,
+    /// Upper bound of the bytes that the job still has to write.
+    output_bytes_left: u64,
+    /// For each record that is being read, as in [`Relocation`].
+    replaced_at: VecDeque<Option<u64>>,
+    relocations: Vec<Relocation>,
+    stats: RewriteStats,
+    /// An installed snapshot has replaced the store.
+    store_replaced: bool,
+}
+
+impl Drop for Rewriter<'_> {
+    fn drop(&mut self) {
+        self.store.set_gc_output(0);
+    }
+}
+
+impl Rewriter<'_> {
+    /// Copies and relocates the records that `search` finds. Breaks if the job must stop.
+    fn copy_found(
+        &mut self,
+        on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
+        search: impl FnOnce(&mut dyn FnMut(SearchEvent) -> ControlFlow<()>) -> Result<(), StoreError>,
+    ) -> Result<ControlFlow<()>, StoreError> {
+        let mut records = ValueReader::local(Arc::clone(self.super_version));
+        let mut flow = Ok(ControlFlow::Continue(()));
+        search(&mut |found| {
+            flow = match found {
+                SearchEvent::Progress(bytes) => Ok(on_step(GcStep::Search(bytes))),
+                SearchEvent::Live {
+                    key,
+                    entry,
+                    replaced_at,
+                } => {
+                    records.push(key, entry);
+                    self.replaced_at.push_back(replaced_at);
+                    self.copy_ready(&mut records, on_step)
+                }
+            };
+            *flow.as_ref().unwrap_or(&ControlFlow::Break(()))
+        })?;
+        let mut flow = flow?;
+        if flow.is_continue() {
+            records.submit();
+            flow = self.copy_ready(&mut records, on_step)?;
+        }
+        self.finish_output()?;
+        Ok(if self.store_replaced {
+            ControlFlow::Break(())
+        } else {
+            flow
+        })
+    }
+
+    /// Copies the records that the reader returns without further input.
+    fn copy_ready(
+        &mut self,
+        records: &mut ValueReader,
+        on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>, StoreError> {
+        while let Some(row) = records.pop()? {
+            if on_step(GcStep::Copy(row.entry.record_len(&row.key))).is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+            self.copy(row)?;
+            if self.store_replaced {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn copy(&mut self, row: ValueRow) -> Result<(), StoreError> {
+        let ValueRow { key, entry, record } = row;
+        let replaced_at = self.replaced_at.pop_front().flatten();
+        let (ValueLocation::At(from), Some(record)) = (entry.location, record) else {
+            return Ok(());
+        };
+        let passed = self.split_keys.iter().take_while(|split| **split <= key).count();
+        if passed > 0 {
+            self.split_keys = &self.split_keys[passed..];
+            self.finish_output()?;
+        }
+        let to = {
+            let (_, writer) = self.writer()?;
+            writer.append(&record)
+        };
+        let to = to.map_err(|e| StoreError::values(self.super_version.values().dir(), e))?;
+        self.relocations.push(Relocation {
+            key,
+            replaced_at,
+            from,
+            to,
+        });
+        self.stats.records += 1;
+        self.stats.bytes += record.len() as u64;
+        let segment_bytes = self.store.options().value_segment_bytes;
+        if self
+            .output
+            .as_ref()
+            .is_some_and(|(_, writer)| writer.len() >= segment_bytes)
+        {
+            self.finish_output()?;
+        }
+        Ok(())
+    }
+
+    fn writer(&mut self) -> Result<&mut (SegmentId, SegmentWriter), StoreError> {
+        if self.output.is_none() {
+            let id = self.store.next_value_segment();
+            let dir = self.super_version.values().dir();
+            let writer = SegmentWriter::create(Arc::clone(self.store.data().fs()), dir, self.level, id);
+            self.output = Some((id, writer.map_err(|e| StoreError::values(dir, e))?));
+        }
+        Ok(self.output.as_mut().expect("created above"))
+    }
+
+    /// Completes the output segment, and relocates its keys to it.
+    fn finish_output(&mut self) -> Result<(), StoreError> {
+        let Some((id, writer)) = self.output.take() else {
+            return Ok(());
+        };
+        let values_error = |e| StoreError::values(self.super_version.values().dir(), e);
+        let written = writer.finish().map_err(values_error)?;
+        // Before the relocation: readers must find the segment as soon as the index refers to it.
+        self.super_version
+            .values()
+            .add(self.level, id)
+            .map_err(values_error)?;
+        self.output_bytes_left = self.output_bytes_left.saturating_sub(written);
+        self.store.set_gc_output(self.output_bytes_left);
+        let relocations = std::mem::take(&mut self.relocations);
+        match self.store.relocate(self.super_version.number(), &relocations)? {
+            Some(overtaken) => self.stats.overtaken += overtaken,
+            None => self.store_replaced = true,
+        }
+        Ok(())
+    }
+}

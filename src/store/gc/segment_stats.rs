@@ -1,0 +1,112 @@
+//! Statistics of all segments, for the gc planner.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use nezha_gc::plan::{KeyRange, LEVEL_HISTORY, LEVEL_LOG, Limits, SegmentStat, Usage};
+use nezha_vlog::SegmentId;
+
+use crate::Store;
+use crate::error::StoreError;
+
+/// Statistics of a store, for the gc planner.
+#[derive(Debug, Clone)]
+pub struct StoreStats {
+    /// Number of the store.
+    pub store: u64,
+    /// All sealed segments.
+    pub segments: Vec<SegmentStat>,
+    /// Total size.
+    pub usage: Usage,
+    /// The part of the live bytes that belongs to the history.
+    pub history_value_bytes: u64,
+    /// Limit of the history in bytes; 0 while it is off.
+    pub history_bytes_max: u64,
+}
+
+impl StoreStats {
+    /// Returns `limits` with the space that is reserved for the history.
+    pub fn reserve_history(&self, limits: &Limits) -> Limits {
+        Limits {
+            history_headroom_bytes: self.history_bytes_max.saturating_sub(self.history_value_bytes),
+            ..limits.clone()
+        }
+    }
+}
+
+impl Store {
+    /// Returns the statistics of the live store.
+    ///
+    /// Log segments beyond the log index `purgeable` are not eligible, because Raft needs them. Corrupt segments with live bytes
+    /// are not eligible either, because each job would fail there.
+    /// Blocking: the first call reads the key ranges of value segments.
+    pub fn segment_stats(&self, purgeable: u64) -> Result<StoreStats, StoreError> {
+        let super_version = self.super_version();
+        let live = super_version.index.live_bytes();
+        let live_of = |id: &SegmentId| live.get(id).copied().unwrap_or(0);
+        let history = super_version.history_value_bytes();
+        // The two numbers may be from different commits.
+        let history_of = |id: &SegmentId| history.get(id).map_or(0, |bytes| live_of(id).min(*bytes));
+        let obsolete = self.obsolete_files().segments();
+        let corrupt = self.marks().quarantined();
+        let is_eligible =
+            |id: &SegmentId| !obsolete.contains(id) && (live_of(id) == 0 || !corrupt.contains(id));
+        let mut stats = Vec::new();
+        let segments = self.log.segments();
+        let mut file_bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
+        file_bytes += self.gc_output.load(Ordering::Relaxed);
+        let mut last = 0;
+        for segment in segments.iter().filter(|segment| segment.sealed) {
+            last = last.max(segment.last.unwrap_or(0));
+            stats.push(SegmentStat {
+                id: segment.id,
+                level: LEVEL_LOG,
+                bytes: segment.bytes,
+                live_bytes: live_of(&segment.id),
+                overhead_bytes: 0,
+                mean_record_bytes: segment.bytes / u64::from(segment.record_count.max(1)),
+                history_value_bytes: history_of(&segment.id),
+                keys: None,
+                eligible: last <= purgeable && is_eligible(&segment.id),
+            });
+        }
+        for segment in super_version.values.segments() {
+            let summary = segment.summary();
+            let (keys, readable) = match super_version.key_range(&segment) {
+                Ok(keys) => (keys, true),
+                // The key range is unknown. The empty range overlaps no other segment.
+                Err(StoreError::Corruption { .. }) => (
+                    KeyRange {
+                        first: Bytes::new(),
+                        last: Bytes::new(),
+                    },
+                    live_of(&summary.id) == 0,
+                ),
+                Err(error) => return Err(error),
+            };
+            file_bytes += summary.file_bytes;
+            stats.push(SegmentStat {
+                id: summary.id,
+                level: summary.level,
+                bytes: summary.file_bytes,
+                live_bytes: live_of(&summary.id),
+                overhead_bytes: summary.file_bytes - summary.record_bytes,
+                mean_record_bytes: 0,
+                history_value_bytes: history_of(&summary.id),
+                keys: (summary.level != LEVEL_HISTORY).then_some(keys),
+                eligible: readable && is_eligible(&summary.id),
+            });
+        }
+        let live_bytes = live.values().sum();
+        Ok(StoreStats {
+            store: super_version.number,
+            segments: stats,
+            history_value_bytes: history.values().sum(),
+            history_bytes_max: super_version.index.state().history.bytes_max,
+            usage: Usage {
+                file_bytes,
+                live_bytes,
+            },
+        })
+    }
+}

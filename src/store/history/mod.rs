@@ -1,0 +1,68 @@
+//! The history: all changes of keys since the compacted revision, each with the index entry that it has replaced.
+//!
+//! Changes are stored in the order of their revisions, many in one row of the index, so that a write adds almost no work for RocksDB.
+//! They form a chain for each key: the `mod_revision` of an index entry leads to the change that wrote it, and this change has the
+//! previous index entry. A read of the past follows this chain backwards.
+//!
+//! A **shortcut** is a row that is sorted by key, and names the revision of one change. Each delete has one, because the chain of a
+//! deleted key has no other start. Every [`SHORTCUT_INTERVAL`]th version has one too, which bounds the steps of a read.
+//!
+//! `store/apply/history.rs` records changes and drops buckets. `compactor/` decides how long the cluster keeps them.
+
+mod format;
+#[cfg(test)]
+pub(crate) mod history_test;
+mod reader;
+mod scan;
+mod writer;
+
+use bytes::Bytes;
+
+use super::index::IndexEntry;
+
+pub use reader::{HistoryReader, KeyVersion};
+pub use writer::HistoryWriter;
+
+/// Number of versions of a key from one shortcut to the next.
+const SHORTCUT_INTERVAL: u64 = 32;
+/// Bytes that each change and each shortcut counts for revision, time and metadata, in addition to key and value record.
+const OVERHEAD_BYTES: u64 = 48;
+
+/// A put or a delete in the history. The history is sorted by revision, key and position.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PastChange {
+    /// Revision of the store after the change.
+    pub revision: u64,
+    /// The key.
+    pub key: Bytes,
+    /// Position among the changes of its revision, in the order of the operations.
+    pub position: u32,
+    /// Time on the clock of the leader, in milliseconds since 1970. It may be up to a second early.
+    pub time_ms: u64,
+    /// Whether the change has deleted the key.
+    pub is_delete: bool,
+    /// The index entry before the change; `None` if the key was created.
+    pub old: Option<IndexEntry>,
+}
+
+impl PastChange {
+    /// Returns the size that counts for the limit of the history. It does not depend on the location of the value, so that all
+    /// replicas drop the same buckets (I11).
+    pub fn bytes(&self) -> u64 {
+        let rows = 1 + u64::from(self.has_shortcut());
+        let record = self.old.as_ref().map_or(0, |old| old.record_len(&self.key));
+        rows * (OVERHEAD_BYTES + self.key.len() as u64) + record
+    }
+
+    fn has_shortcut(&self) -> bool {
+        self.is_delete
+            || self
+                .old
+                .as_ref()
+                .is_some_and(|old| old.version % SHORTCUT_INTERVAL == 0)
+    }
+
+    fn sort_key(&self) -> (u64, &[u8]) {
+        (self.revision, &self.key)
+    }
+}

@@ -1,0 +1,417 @@
+//! Byte format of the index in RocksDB. All records are in one column family, and the first byte of a key is its type.
+//! Integers are little-endian. Varints are encoded as in protobuf.
+//!
+//! ```text
+//! key                     value
+//! 00 'F'                  format     "NZHAIDX\0", version u32
+//! 00 'S'                  state      version u8 = 3, applied opt, installed_at opt, revision u64, max_node_id u64, keys u64,
+//!                                    live_bytes u64, next_value_segment u64, feature_level u32, number of alarms u16, alarms,
+//!                                    length of the history state u32, `HistoryState` as protobuf
+//! 00 'M'                  membership version u8 = 3, log id opt, encoded membership to the end
+//! 00 'L' segment u64      live bytes of the segment u64; absent when 0
+//! 00 'H' bucket u64 segment u64      the part of these bytes that belongs to the bucket u64; absent when 0
+//! 01 key...               entry
+//! 02 bucket key...        a row of the history, see `store/history/format.rs`; the bucket is a big-endian u64
+//! 03 lease u64            lease      version u8 = 3, ttl, grant_index, remaining_ttl, keys, key_bytes: varints
+//! 04 lease u64 key...     empty: the key belongs to the lease
+//!
+//! opt: present u8 (0 or 1), term u64, node u64, index u64 (zeros when absent)
+//! alarm: member u64, type u32 as in etcd
+//!
+//! entry  format u8: version 2 in the high half. Bit 0: inline; bit 1: the value is in a value segment; bit 2: the key has a lease
+//!        varints: create_revision, mod_revision, version of the key, log_index, lease (if it has one)
+//!        inline:  the value to the end
+//!        else     varints: segment without its highest bit, offset, value_len
+//! ```
+
+use bytes::{Buf, BufMut, Bytes};
+use nezha_api::etcd::AlarmMember;
+use nezha_vlog::{LogId, SegmentId, ValueRef};
+use prost::Message;
+use prost::encoding::decode_varint;
+
+use super::{AppliedState, BucketSegment, HistoryState, IndexEntry, Lease, ValueLocation};
+
+pub(super) const VERSION: u32 = 5;
+
+pub(super) const KEY_FORMAT: &[u8] = b"\x00F";
+pub(super) const KEY_STATE: &[u8] = b"\x00S";
+pub(super) const KEY_MEMBERSHIP: &[u8] = b"\x00M";
+pub(super) const PREFIX_LIVE: &[u8] = b"\x00L";
+pub(super) const PREFIX_HISTORY_BYTES: &[u8] = b"\x00H";
+/// First byte of each user key.
+pub(super) const PREFIX_KEYS: u8 = 0x01;
+/// Exclusive upper bound of all user keys.
+pub(super) const END_OF_KEYS: &[u8] = b"\x02";
+const PREFIX_HISTORY: &[u8] = END_OF_KEYS;
+pub(super) const PREFIX_LEASES: &[u8] = b"\x03";
+const PREFIX_LEASE_KEYS: u8 = 0x04;
+
+const MAGIC: &[u8; 8] = b"NZHAIDX\0";
+const STATE_VERSION: u8 = 3;
+const ENTRY_VERSION: u8 = 2 << 4;
+const INLINE: u8 = 1;
+const IN_VALUE_SEGMENT: u8 = 2;
+const HAS_LEASE: u8 = 4;
+/// Capacity for an entry with numbers of average length and without an inline value.
+const ENTRY_BYTES: usize = 32;
+/// Bit that distinguishes value segments from log segments.
+const VALUE_SEGMENT_BIT: u64 = 1 << 63;
+
+/// Why a record of the index cannot be decoded. The caller adds the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    #[error("wrong length of {what}: {got} bytes, expected {expected}")]
+    Length {
+        what: &'static str,
+        got: usize,
+        expected: usize,
+    },
+    #[error("unknown {what}: {got}")]
+    Tag { what: &'static str, got: u8 },
+    #[error("wrong magic number in the format record")]
+    Magic,
+    #[error("invalid number in {0}")]
+    Number(&'static str),
+}
+
+pub(super) fn user_key(key: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(key.len() + 1);
+    out.push(PREFIX_KEYS);
+    out.extend_from_slice(key);
+    out
+}
+
+pub(super) fn live_key(segment: SegmentId) -> Vec<u8> {
+    let mut out = Vec::with_capacity(PREFIX_LIVE.len() + 8);
+    out.extend_from_slice(PREFIX_LIVE);
+    out.put_u64_le(segment.get());
+    out
+}
+
+pub(super) fn decode_live(key: &[u8], value: &[u8]) -> Result<(SegmentId, u64), DecodeError> {
+    let mut segment = key.strip_prefix(PREFIX_LIVE).unwrap_or_default();
+    expect_len("live bytes key", segment.len(), 8)?;
+    expect_len("live bytes", value.len(), 8)?;
+    let mut value = value;
+    Ok((SegmentId::new(segment.get_u64_le()), value.get_u64_le()))
+}
+
+#[allow(
+    clippy::big_endian_bytes,
+    reason = "rows must be in the order of their buckets"
+)]
+pub(super) fn history_key(bucket: u64, key: &[u8]) -> Vec<u8> {
+    [PREFIX_HISTORY, &bucket.to_be_bytes(), key].concat()
+}
+
+pub(super) fn history_bytes_key((bucket, segment): BucketSegment) -> Vec<u8> {
+    [
+        PREFIX_HISTORY_BYTES,
+        &bucket.to_le_bytes(),
+        &segment.get().to_le_bytes(),
+    ]
+    .concat()
+}
+
+pub(super) fn decode_history_bytes(
+    key: &[u8],
+    mut value: &[u8],
+) -> Result<(BucketSegment, u64), DecodeError> {
+    let mut key = key.strip_prefix(PREFIX_HISTORY_BYTES).unwrap_or_default();
+    expect_len("history bytes key", key.len(), 16)?;
+    expect_len("history bytes", value.len(), 8)?;
+    Ok((
+        (key.get_u64_le(), SegmentId::new(key.get_u64_le())),
+        value.get_u64_le(),
+    ))
+}
+
+pub(super) fn encode_format() -> Vec<u8> {
+    let mut out = MAGIC.to_vec();
+    out.put_u32_le(VERSION);
+    out
+}
+
+/// Returns the format version.
+pub(super) fn decode_format(bytes: &[u8]) -> Result<u32, DecodeError> {
+    let mut version = bytes.strip_prefix(MAGIC).ok_or(DecodeError::Magic)?;
+    expect_len("format record", version.len(), 4)?;
+    Ok(version.get_u32_le())
+}
+
+pub(super) fn encode_entry(entry: &IndexEntry) -> Vec<u8> {
+    let inline_bytes = entry.segment().map_or(entry.value_len(), |_| 0);
+    let mut out = Vec::with_capacity(ENTRY_BYTES + inline_bytes);
+    put_entry(entry, &mut out);
+    out
+}
+
+/// Appends the encoding of an entry.
+pub fn put_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
+    let (inline, segment) = match &entry.location {
+        ValueLocation::At(at) => (None, at.segment.get()),
+        ValueLocation::Inline(value) => (Some(value), 0),
+    };
+    let flag = |is_set, flag| if is_set { flag } else { 0 };
+    out.put_u8(
+        ENTRY_VERSION
+            | flag(inline.is_some(), INLINE)
+            | flag(segment & VALUE_SEGMENT_BIT != 0, IN_VALUE_SEGMENT)
+            | flag(entry.lease != 0, HAS_LEASE),
+    );
+    encode_varint(entry.create_revision, out);
+    encode_varint(entry.mod_revision, out);
+    encode_varint(entry.version, out);
+    encode_varint(entry.log_index, out);
+    if entry.lease != 0 {
+        encode_varint(entry.lease.cast_unsigned(), out);
+    }
+    match &entry.location {
+        ValueLocation::At(at) => {
+            encode_varint(segment & !VALUE_SEGMENT_BIT, out);
+            encode_varint(at.offset, out);
+            encode_varint(at.value_len.into(), out);
+        }
+        ValueLocation::Inline(value) => out.extend_from_slice(value),
+    }
+}
+
+/// Decodes an entry that ends with `bytes`.
+pub fn decode_entry(mut bytes: &[u8]) -> Result<IndexEntry, DecodeError> {
+    const WHAT: &str = "entry";
+    let format = bytes.try_get_u8().map_err(|_| DecodeError::Number(WHAT))?;
+    expect_tag(
+        "entry format",
+        format & !(INLINE | IN_VALUE_SEGMENT | HAS_LEASE),
+        ENTRY_VERSION,
+    )?;
+    let create_revision = varint(&mut bytes, WHAT)?;
+    let mod_revision = varint(&mut bytes, WHAT)?;
+    let version = varint(&mut bytes, WHAT)?;
+    let log_index = varint(&mut bytes, WHAT)?;
+    let lease = if format & HAS_LEASE == 0 {
+        0
+    } else {
+        varint(&mut bytes, WHAT)?.cast_signed()
+    };
+    let location = if format & INLINE == 0 {
+        let highest_bit = if format & IN_VALUE_SEGMENT == 0 {
+            0
+        } else {
+            VALUE_SEGMENT_BIT
+        };
+        let at = ValueRef {
+            segment: SegmentId::new(varint(&mut bytes, WHAT)? | highest_bit),
+            offset: varint(&mut bytes, WHAT)?,
+            value_len: u32::try_from(varint(&mut bytes, WHAT)?).map_err(|_| DecodeError::Number(WHAT))?,
+        };
+        expect_len("rest of an entry", bytes.len(), 0)?;
+        ValueLocation::At(at)
+    } else {
+        ValueLocation::Inline(Bytes::copy_from_slice(bytes))
+    };
+    Ok(IndexEntry {
+        location,
+        create_revision,
+        mod_revision,
+        version,
+        lease,
+        log_index,
+    })
+}
+
+/// Appends a varint. prost's function needs more instructions, and apply writes many of them for each put.
+#[inline]
+pub fn encode_varint(mut number: u64, out: &mut Vec<u8>) {
+    while number >= 0x80 {
+        out.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    out.push(number as u8);
+}
+
+fn varint(bytes: &mut &[u8], what: &'static str) -> Result<u64, DecodeError> {
+    decode_varint(bytes).map_err(|_| DecodeError::Number(what))
+}
+
+/// Returns the key of the record of a lease.
+pub(super) fn lease_id_key(id: i64) -> Vec<u8> {
+    let mut out = PREFIX_LEASES.to_vec();
+    out.put_i64_le(id);
+    out
+}
+
+pub(super) fn decode_lease_id(mut id: &[u8]) -> Result<i64, DecodeError> {
+    expect_len("lease id", id.len(), 8)?;
+    Ok(id.get_i64_le())
+}
+
+/// Returns the key of the record that attaches `key` to a lease.
+pub(super) fn lease_key(lease: i64, key: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(9 + key.len());
+    out.put_u8(PREFIX_LEASE_KEYS);
+    out.put_i64_le(lease);
+    out.put_slice(key);
+    out
+}
+
+pub(super) fn encode_lease(lease: &Lease) -> Vec<u8> {
+    let mut out = vec![STATE_VERSION];
+    encode_varint(lease.ttl.cast_unsigned(), &mut out);
+    encode_varint(lease.grant_index, &mut out);
+    encode_varint(lease.remaining_ttl.cast_unsigned(), &mut out);
+    encode_varint(lease.keys, &mut out);
+    encode_varint(lease.key_bytes, &mut out);
+    out
+}
+
+pub(super) fn decode_lease(mut bytes: &[u8]) -> Result<Lease, DecodeError> {
+    const WHAT: &str = "lease";
+    let version = bytes.try_get_u8().map_err(|_| DecodeError::Number(WHAT))?;
+    expect_tag("lease version", version, STATE_VERSION)?;
+    let lease = Lease {
+        ttl: varint(&mut bytes, WHAT)?.cast_signed(),
+        grant_index: varint(&mut bytes, WHAT)?,
+        remaining_ttl: varint(&mut bytes, WHAT)?.cast_signed(),
+        keys: varint(&mut bytes, WHAT)?,
+        key_bytes: varint(&mut bytes, WHAT)?,
+    };
+    expect_len("rest of a lease", bytes.len(), 0)?;
+    Ok(lease)
+}
+
+pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
+    let mut out = Vec::with_capacity(STATE_BYTES);
+    out.put_u8(STATE_VERSION);
+    put_log_id(&mut out, state.applied);
+    put_log_id(&mut out, state.installed_at);
+    out.put_u64_le(state.revision);
+    out.put_u64_le(state.max_node_id);
+    out.put_u64_le(state.keys);
+    out.put_u64_le(state.live_bytes);
+    out.put_u64_le(state.next_value_segment);
+    out.put_u32_le(state.feature_level);
+    // Apply limits their number.
+    out.put_u16_le(state.alarms.len() as u16);
+    for alarm in &state.alarms {
+        out.put_u64_le(alarm.member_id);
+        out.put_i32_le(alarm.alarm);
+    }
+    out.put_u32_le(state.history.encoded_len() as u32);
+    out.extend(state.history.encode_to_vec());
+    out
+}
+
+pub(super) fn encode_membership(state: &AppliedState) -> Vec<u8> {
+    let mut out = Vec::with_capacity(1 + LOG_ID_BYTES + state.membership.len());
+    out.put_u8(STATE_VERSION);
+    put_log_id(&mut out, state.membership_log_id);
+    out.extend_from_slice(&state.membership);
+    out
+}
+
+/// Decodes the state from its two records, which a new index does not have.
+pub(super) fn decode_state(
+    state: Option<&[u8]>,
+    membership: Option<&[u8]>,
+) -> Result<AppliedState, DecodeError> {
+    let mut out = AppliedState::default();
+    if let Some(mut bytes) = state {
+        if bytes.len() < STATE_BYTES {
+            return Err(DecodeError::Length {
+                what: "state",
+                got: bytes.len(),
+                expected: STATE_BYTES,
+            });
+        }
+        expect_tag("state version", bytes.get_u8(), STATE_VERSION)?;
+        out.applied = get_log_id(&mut bytes)?;
+        out.installed_at = get_log_id(&mut bytes)?;
+        out.revision = bytes.get_u64_le();
+        out.max_node_id = bytes.get_u64_le();
+        out.keys = bytes.get_u64_le();
+        out.live_bytes = bytes.get_u64_le();
+        out.next_value_segment = bytes.get_u64_le();
+        out.feature_level = bytes.get_u32_le();
+        let alarms = usize::from(bytes.get_u16_le());
+        let invalid = DecodeError::Number("history state");
+        let mut history = bytes.get(alarms * ALARM_BYTES..).ok_or(invalid)?;
+        let len = history.try_get_u32_le().map_err(|_| invalid)?;
+        expect_len("history state", history.len(), len as usize)?;
+        out.history = HistoryState::decode(history).map_err(|_| invalid)?;
+        out.alarms = (0..alarms)
+            .map(|_| AlarmMember {
+                member_id: bytes.get_u64_le(),
+                alarm: bytes.get_i32_le(),
+            })
+            .collect();
+    }
+    if let Some(mut bytes) = membership {
+        if bytes.len() < 1 + LOG_ID_BYTES {
+            return Err(DecodeError::Length {
+                what: "membership",
+                got: bytes.len(),
+                expected: 1 + LOG_ID_BYTES,
+            });
+        }
+        expect_tag("membership version", bytes.get_u8(), STATE_VERSION)?;
+        out.membership_log_id = get_log_id(&mut bytes)?;
+        out.membership = Bytes::copy_from_slice(bytes);
+    }
+    Ok(out)
+}
+
+const LOG_ID_BYTES: usize = 25;
+const STATE_BYTES: usize = 1 + 2 * LOG_ID_BYTES + 5 * 8 + 4 + 2;
+const ALARM_BYTES: usize = 12;
+
+fn put_log_id(out: &mut Vec<u8>, log_id: Option<LogId>) {
+    out.put_u8(u8::from(log_id.is_some()));
+    let LogId { term, node, index } = log_id.unwrap_or(LogId {
+        term: 0,
+        node: 0,
+        index: 0,
+    });
+    out.put_u64_le(term);
+    out.put_u64_le(node);
+    out.put_u64_le(index);
+}
+
+/// The caller has checked that `LOG_ID_BYTES` are left.
+fn get_log_id(bytes: &mut &[u8]) -> Result<Option<LogId>, DecodeError> {
+    let present = bytes.get_u8();
+    let log_id = LogId {
+        term: bytes.get_u64_le(),
+        node: bytes.get_u64_le(),
+        index: bytes.get_u64_le(),
+    };
+    match present {
+        0 => Ok(None),
+        1 => Ok(Some(log_id)),
+        got => Err(DecodeError::Tag {
+            what: "log id tag",
+            got,
+        }),
+    }
+}
+
+fn expect_len(what: &'static str, got: usize, expected: usize) -> Result<(), DecodeError> {
+    if got == expected {
+        Ok(())
+    } else {
+        Err(DecodeError::Length { what, got, expected })
+    }
+}
+
+fn expect_tag(what: &'static str, got: u8, expected: u8) -> Result<(), DecodeError> {
+    if got == expected {
+        Ok(())
+    } else {
+        Err(DecodeError::Tag { what, got })
+    }
+}
+
+#[cfg(test)]
+#[path = "format_test.rs"]
+mod tests;

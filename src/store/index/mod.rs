@@ -1,0 +1,527 @@
+//! The key index: maps each key to the location of its value.
+//!
+//! It also contains the state that must be consistent with the keys: applied log id, membership, live bytes per segment, counts.
+//! The trait [`Index`] has two engines: [`RocksIndex`] in the node, and [`MapIndex`] in tests and simulations. `store/apply/`
+//! implements the commands for both. The engines have no write-ahead log, because the Raft log replaces it. After a crash, an
+//! engine contains an exact prefix of its commits (I3, I8).
+
+mod engine;
+mod format;
+mod history_clock;
+mod history_state;
+mod live_bytes;
+mod map;
+mod rocks;
+
+#[cfg(test)]
+mod index_test;
+
+use std::collections::BTreeMap;
+use std::ops::{Bound, ControlFlow, RangeBounds};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use nezha_api::codec::field_len;
+use nezha_api::etcd::{AlarmMember, AlarmType, KeyValue};
+use nezha_vlog::{LogId, SegmentId, ValueRef, record_len};
+use prost::Message;
+
+use super::command::feature_level;
+
+use super::command::feature_level::UnsupportedLevel;
+
+pub use engine::{Engine, MapEngine, RocksEngine};
+pub(super) use format::{decode_entry, encode_varint, put_entry};
+pub use history_state::{Bucket, BucketSegment, HistoryState, HistoryWrites};
+pub use map::MapIndex;
+pub use rocks::{RocksIndex, RocksOptions, block_cache};
+
+/// First id of a value segment. The high bit distinguishes value segments from log segments.
+pub const FIRST_VALUE_SEGMENT: u64 = (1 << 63) | 1;
+
+/// Location of a live value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ValueLocation {
+    /// In a record of a log segment or of a value segment.
+    At(ValueRef),
+    /// Inline in the index entry (values up to `inline_value_max`).
+    Inline(Bytes),
+}
+
+/// Index entry of a live key. Revisions, version and lease have the same meaning as in etcd.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IndexEntry {
+    /// Location of the value.
+    pub location: ValueLocation,
+    /// Revision at which the key was created.
+    pub create_revision: u64,
+    /// Revision of the last write.
+    pub mod_revision: u64,
+    /// Number of writes since the key was created, including that one.
+    pub version: u64,
+    /// Lease of the key; 0: none.
+    pub lease: i64,
+    /// Raft log index of the last write, which the value record contains.
+    pub log_index: u64,
+}
+
+impl IndexEntry {
+    /// Returns the length of the value in bytes.
+    pub fn value_len(&self) -> usize {
+        match &self.location {
+            ValueLocation::At(at) => at.value_len as usize,
+            ValueLocation::Inline(value) => value.len(),
+        }
+    }
+
+    /// Returns the length of the value record in bytes, headers included. Inline values count the same, so that the result does
+    /// not depend on `inline_value_max`.
+    pub fn record_len(&self, key: &[u8]) -> u64 {
+        record_len(key.len(), self.value_len())
+    }
+
+    /// Returns the segment that contains the value; `None` if it is inline.
+    pub fn segment(&self) -> Option<SegmentId> {
+        match &self.location {
+            ValueLocation::At(at) => Some(at.segment),
+            ValueLocation::Inline(_) => None,
+        }
+    }
+
+    /// Returns the message for clients.
+    pub fn key_value(&self, key: Bytes, value: Bytes) -> KeyValue {
+        KeyValue {
+            key,
+            create_revision: self.create_revision.cast_signed(),
+            mod_revision: self.mod_revision.cast_signed(),
+            version: self.version.cast_signed(),
+            value,
+            lease: self.lease,
+        }
+    }
+
+    /// Returns the encoded size of [`IndexEntry::key_value`] with a value of `value_len` bytes.
+    pub fn key_value_len(&self, key: &Bytes, value_len: usize) -> usize {
+        let value_field_len = if value_len == 0 { 0 } else { field_len(value_len) };
+        self.key_value(key.clone(), Bytes::new()).encoded_len() + value_field_len
+    }
+
+    /// Returns the metadata of the entry.
+    pub fn meta(&self) -> IndexEntryMeta {
+        IndexEntryMeta {
+            create_revision: self.create_revision,
+            mod_revision: self.mod_revision,
+            version: self.version,
+            lease: self.lease,
+            value_len: self.value_len(),
+            segment: self.segment(),
+        }
+    }
+}
+
+/// Metadata of an index entry without its value. A write needs only this of the old entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IndexEntryMeta {
+    /// As in [`IndexEntry`].
+    pub create_revision: u64,
+    /// As in [`IndexEntry`].
+    pub mod_revision: u64,
+    /// As in [`IndexEntry`].
+    pub version: u64,
+    /// As in [`IndexEntry`].
+    pub lease: i64,
+    /// Length of the value in bytes.
+    pub value_len: usize,
+    /// The segment that contains the value; `None` if it is inline.
+    pub segment: Option<SegmentId>,
+}
+
+/// A lease, which deletes its keys when it ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Lease {
+    /// Granted time to live in seconds.
+    pub ttl: i64,
+    /// Raft log index of the grant. It distinguishes leases that had the same id one after the other.
+    pub grant_index: u64,
+    /// Remaining time in seconds at the last checkpoint; 0: the whole TTL.
+    pub remaining_ttl: i64,
+    /// Number of its keys.
+    pub keys: u64,
+    /// Sum of the lengths of its keys in bytes.
+    pub key_bytes: u64,
+}
+
+/// State that is committed atomically with the index entries.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AppliedState {
+    /// Last applied log id.
+    pub applied: Option<LogId>,
+    /// Revision of the store: 1 in an empty one, and one more for each log entry that changed keys.
+    pub revision: u64,
+    /// Log id of `membership`.
+    pub membership_log_id: Option<LogId>,
+    /// Encoded membership, as in the log; empty before the first one.
+    pub membership: Bytes,
+    /// Last log id of the snapshot from which the index was installed, if any. While it equals `applied`, the log may end before
+    /// `applied` (I3).
+    pub installed_at: Option<LogId>,
+    /// Highest node id ever seen in a membership. Node ids are never reused.
+    pub max_node_id: u64,
+    /// Number of live keys.
+    pub keys: u64,
+    /// Sum of the record lengths of all live keys in bytes, inline values included. It is the same on every replica.
+    pub live_bytes: u64,
+    /// Id of the next value segment. Ids are never reused.
+    pub next_value_segment: u64,
+    /// Feature level of the cluster: the leader proposes no entries that need a higher one. It never decreases.
+    pub feature_level: u32,
+    /// Active alarms of the etcd API, which limit what all members accept.
+    pub alarms: Vec<AlarmMember>,
+    /// Which past revisions the index keeps.
+    pub history: HistoryState,
+}
+
+impl Default for AppliedState {
+    fn default() -> Self {
+        AppliedState {
+            applied: None,
+            revision: 1,
+            membership_log_id: None,
+            membership: Bytes::new(),
+            installed_at: None,
+            max_node_id: 0,
+            keys: 0,
+            live_bytes: 0,
+            next_value_segment: FIRST_VALUE_SEGMENT,
+            feature_level: feature_level::FIRST,
+            alarms: Vec::new(),
+            history: HistoryState::default(),
+        }
+    }
+}
+
+impl AppliedState {
+    /// Returns the oldest revision that can be read; 0 if no revision was ever compacted.
+    pub fn compacted(&self) -> u64 {
+        if self.history.is_on() {
+            self.history.compacted
+        } else {
+            self.revision
+        }
+    }
+
+    /// Returns the oldest revision from which on the history has all changes. It follows the compacted revision if the changes of this
+    /// revision were never recorded, or were dropped for their size.
+    pub fn oldest_changes(&self) -> u64 {
+        let first = self.history.buckets.first();
+        first.map_or(self.revision + 1, |bucket| bucket.first.max(self.compacted()))
+    }
+
+    /// Whether an alarm of this type is active for any member.
+    pub fn has_alarm(&self, alarm: AlarmType) -> bool {
+        self.alarms.iter().any(|active| active.alarm() == alarm)
+    }
+}
+
+/// One atomic change of an index.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct WriteSet {
+    /// Keys and their new entries; `None` deletes the key. Each key occurs at most once.
+    pub entries: Vec<(Bytes, Option<IndexEntry>)>,
+    /// Leases by id and their new state; `None` deletes the lease. Each id occurs at most once.
+    pub leases: Vec<(i64, Option<Lease>)>,
+    /// Lease id, key, and whether the key belongs to the lease from now on.
+    pub lease_keys: Vec<(i64, Bytes, bool)>,
+    /// Changes of the history.
+    pub history: HistoryWrites,
+    /// Change of the live bytes per segment, which include the values of the history. Inline values do not count.
+    pub live_delta: BTreeMap<SegmentId, i64>,
+    /// The state after this change.
+    pub state: AppliedState,
+}
+
+/// Memory of an index, and how often reads found their key in it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CacheStats {
+    /// Size of the cache in bytes; 0 if the engine has none.
+    pub capacity_bytes: u64,
+    /// Bytes of the cache in use.
+    pub used_bytes: u64,
+    /// Calls of [`Index::try_get`].
+    pub reads: u64,
+    /// Calls that did not find the entry in memory.
+    pub misses: u64,
+}
+
+/// Key range and direction of a scan.
+#[derive(Debug, Clone)]
+pub struct ScanRange {
+    /// Lower bound.
+    pub start: Bound<Bytes>,
+    /// Upper bound.
+    pub end: Bound<Bytes>,
+    /// Scan in descending order.
+    pub reverse: bool,
+}
+
+impl ScanRange {
+    /// Returns the range of all keys in ascending order.
+    pub fn all() -> ScanRange {
+        ScanRange {
+            start: Bound::Unbounded,
+            end: Bound::Unbounded,
+            reverse: false,
+        }
+    }
+
+    /// Whether `key` is between the bounds.
+    pub fn contains(&self, key: &Bytes) -> bool {
+        RangeBounds::<Bytes>::contains(&(self.start.as_ref(), self.end.as_ref()), key)
+    }
+
+    /// Whether no key can be between the bounds.
+    fn is_empty(&self) -> bool {
+        match (&self.start, &self.end) {
+            (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
+            (Bound::Included(start), Bound::Included(end)) => start > end,
+            (
+                Bound::Included(start) | Bound::Excluded(start),
+                Bound::Included(end) | Bound::Excluded(end),
+            ) => start >= end,
+        }
+    }
+}
+
+/// Item of a scan.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ScanItem {
+    /// The first item: the state at which the scan reads.
+    Applied(AppliedState),
+    /// A live key.
+    Row {
+        /// The key.
+        key: Bytes,
+        /// Its entry.
+        entry: IndexEntry,
+    },
+}
+
+/// Part of the text of [`IndexError::NoSpace`], for callers that receive only the text.
+pub const NO_SPACE_LEFT: &str = "no space left on disk";
+
+/// Error of an index. All of them are fatal for the node, except `Canceled` and `Corruption` on a read, which fail only that read.
+#[derive(Debug, thiserror::Error)]
+pub enum IndexError {
+    /// The engine failed.
+    #[error("index {op} failed in {}: {detail}", dir.display())]
+    Engine {
+        /// The failed operation.
+        op: &'static str,
+        /// Directory of the index.
+        dir: PathBuf,
+        /// Error text of the engine.
+        detail: String,
+    },
+    /// The disk has less free space than a flush needs. The flush may be retried when there is space.
+    #[error("index flush failed in {}: {NO_SPACE_LEFT}: {free} bytes free, {needed} needed", dir.display())]
+    DiskFull {
+        /// Directory of the index.
+        dir: PathBuf,
+        /// Free bytes of the file system.
+        free: u64,
+        /// Bytes that the flush may write.
+        needed: u64,
+    },
+    /// The disk refused a write of the engine for lack of space.
+    #[error("index {op} failed in {}: {NO_SPACE_LEFT}: {detail}", dir.display())]
+    NoSpace {
+        /// The failed operation.
+        op: &'static str,
+        /// Directory of the index.
+        dir: PathBuf,
+        /// Error text of the engine.
+        detail: String,
+    },
+    /// A file of the index is corrupt.
+    #[error("index corruption in {} at offset {offset}: {reason}", file.display())]
+    Corruption {
+        /// The corrupt file; the index directory if the engine does not report a file.
+        file: PathBuf,
+        /// Offset in the file in bytes; 0 if unknown.
+        offset: u64,
+        /// Description of the corruption.
+        reason: String,
+    },
+    /// The index has an unsupported format version.
+    #[error("unsupported index format version in {}: {found}, supported: {supported}; start the kvd version that wrote it", dir.display())]
+    UnknownFormat {
+        /// Directory of the index.
+        dir: PathBuf,
+        /// Format version of the index.
+        found: u32,
+        /// Supported format version.
+        supported: u32,
+    },
+    /// The index or a log entry needs a newer build.
+    #[error(transparent)]
+    UnsupportedLevel(#[from] UnsupportedLevel),
+    /// A log entry contains a request or a field that this version does not know.
+    #[error(
+        "unknown request or field in log entry {log_index}; start the kvd version that the other members have"
+    )]
+    UnknownRequest {
+        /// Log index of the entry.
+        log_index: u64,
+    },
+    /// The caller of a read no longer waits for it.
+    #[error("the read was canceled")]
+    Canceled,
+    /// An entry to apply does not follow the last applied one.
+    #[error("entry out of order: {got} after applied {applied}")]
+    OutOfOrder {
+        /// Last applied log id.
+        applied: LogId,
+        /// Log id of the rejected entry.
+        got: LogId,
+    },
+}
+
+/// A consistent state of an index. Blocking: every method except `state`.
+pub trait IndexView {
+    /// Returns the applied state of the view.
+    fn state(&self) -> &AppliedState;
+
+    /// Returns the entry of `key`.
+    fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError>;
+
+    /// Visits the keys of `range` with their entries, until `visit` breaks.
+    fn scan(
+        &self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError>;
+
+    /// Returns the lease with this id.
+    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError>;
+
+    /// Returns all leases by id.
+    fn leases(&self) -> Result<Vec<(i64, Lease)>, IndexError>;
+
+    /// Returns the keys of a lease, in ascending order.
+    fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, IndexError>;
+
+    /// Returns key and value of the first row of a bucket at or after `key`; with `reverse`, of the last row at or before it.
+    fn seek_history(
+        &self,
+        bucket: u64,
+        key: &[u8],
+        reverse: bool,
+    ) -> Result<Option<(Bytes, Bytes)>, IndexError>;
+
+    /// Returns the directory of the index, for errors.
+    fn dir(&self) -> &Path;
+}
+
+/// An index engine.
+///
+/// Blocking: every call except `try_get`, `try_get_at_revision`, `state`, `revision`, `live_bytes`, `history_value_bytes`, `flushed` and
+/// `flushed_live_bytes` may read or write files. Calls of `commit` must not run concurrently; all other
+/// methods may be called from any thread.
+pub trait Index: Send + Sync {
+    /// Returns the entry of `key`.
+    ///
+    /// Errors: `Corruption` if the index is corrupt there.
+    fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError>;
+
+    /// Like [`Index::get`], but never blocks: `None` if the entry is not in memory.
+    fn try_get(&self, key: &[u8]) -> Result<Option<Option<IndexEntry>>, IndexError>;
+
+    /// Returns the revision of the store and the entry that `key` has at this revision.
+    ///
+    /// Never blocks: `None` if the entry is not in memory or if a commit is running. Use [`Index::view`] then.
+    fn try_get_at_revision(&self, key: &[u8]) -> Result<Option<(u64, Option<IndexEntry>)>, IndexError>;
+
+    /// Returns the entries of `keys`, in their order.
+    fn multi_get(&self, keys: &[Bytes]) -> Result<Vec<Option<IndexEntry>>, IndexError>;
+
+    /// Returns the metadata of the entries of `keys`, in their order. Each write calls it, so an engine with long inline values
+    /// should not read them here.
+    fn multi_get_meta(&self, keys: &[Bytes]) -> Result<Vec<Option<IndexEntryMeta>>, IndexError> {
+        let entries = self.multi_get(keys)?;
+        Ok(entries
+            .into_iter()
+            .map(|entry| entry.map(|entry| entry.meta()))
+            .collect())
+    }
+
+    /// Returns the state of the cache.
+    fn cache_stats(&self) -> CacheStats {
+        CacheStats::default()
+    }
+
+    /// Returns the lease with this id.
+    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError>;
+
+    /// Returns the state after the last commit.
+    fn state(&self) -> AppliedState;
+
+    /// Returns the revision after the last commit.
+    fn revision(&self) -> u64 {
+        self.state().revision
+    }
+
+    /// Returns the live bytes of each segment; segments without live bytes are missing.
+    fn live_bytes(&self) -> BTreeMap<SegmentId, u64>;
+
+    /// Returns the part of [`Index::live_bytes`] that belongs to each bucket of the history.
+    fn history_value_bytes(&self) -> BTreeMap<BucketSegment, u64>;
+
+    /// Checks that the disk has space for the files that the next commits may force the engine to write.
+    ///
+    /// Errors: `DiskFull`; `Engine` if this cannot be determined.
+    fn check_space(&self) -> Result<(), IndexError> {
+        Ok(())
+    }
+
+    /// Applies one change atomically.
+    ///
+    /// It is durable after the next [`Index::flush`] at the latest, but may be durable at any time before. The caller therefore
+    /// commits only entries that are durable in the log (I3).
+    fn commit(&self, set: WriteSet) -> Result<(), IndexError>;
+
+    /// Calls `read` once with a consistent state, which later commits do not change.
+    fn view(&self, read: &mut dyn FnMut(&dyn IndexView)) -> Result<(), IndexError>;
+
+    /// Visits a consistent state of the index: `ScanItem::Applied` first, then rows until `visit` breaks or the range ends.
+    fn scan(
+        &self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(ScanItem) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        let mut scanned = Ok(());
+        self.view(&mut |view| {
+            if visit(ScanItem::Applied(view.state().clone())).is_continue() {
+                scanned = view.scan(range, &mut |key, entry| visit(ScanItem::Row { key, entry }));
+            }
+        })?;
+        scanned
+    }
+
+    /// Makes all previous commits durable, and returns their applied log id.
+    fn flush(&self) -> Result<Option<LogId>, IndexError>;
+
+    /// Returns the applied log id of the last flush. The engine may have made later commits durable.
+    fn flushed(&self) -> Option<LogId>;
+
+    /// Returns the live bytes of each segment as of the last flush.
+    fn flushed_live_bytes(&self) -> BTreeMap<SegmentId, u64>;
+}
+
+impl dyn Index + '_ {
+    /// Like [`Index::view`], and returns the result of `read`.
+    pub fn with_view<T>(&self, read: impl FnOnce(&dyn IndexView) -> T) -> Result<T, IndexError> {
+        let (mut read, mut result) = (Some(read), None);
+        self.view(&mut |view| result = read.take().map(|read| read(view)))?;
+        Ok(result.expect("`view` calls its function once"))
+    }
+}

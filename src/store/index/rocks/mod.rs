@@ -1,0 +1,525 @@
+//! The index engine of the node: RocksDB without a write-ahead log.
+//!
+//! All records are in one column family. A write batch is therefore in one memtable, and memtables are flushed in order: after a
+//! crash, RocksDB contains an exact prefix of the batches, including their applied log ids.
+
+mod errors;
+pub(super) mod options;
+mod view;
+
+pub use options::{RocksOptions, block_cache};
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use nezha_vlog::{LogId, SegmentId};
+use parking_lot::{Mutex, MutexGuard};
+use rocksdb::{
+    ColumnFamilyDescriptor, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, ReadTier, WriteBatch,
+    WriteOptions,
+};
+
+use super::format::{self, DecodeError};
+use super::live_bytes::LiveBytes;
+use super::{
+    AppliedState, BucketSegment, CacheStats, Index, IndexEntry, IndexError, IndexView, Lease, WriteSet,
+};
+
+use crate::command::feature_level;
+use errors::{decode_error, engine_error};
+use view::{RocksView, decode_entry, decode_lease};
+
+const FAMILY: &str = "default";
+
+/// Free space that a flush needs in addition to the bytes of the memtables, for RocksDB's own records.
+const FLUSH_MARGIN_BYTES: u64 = 1 << 20;
+
+/// An index in a RocksDB directory.
+///
+/// Dropping it flushes, because RocksDB does so without a write-ahead log. A process that stops because the Raft log is poisoned
+/// must exit without dropping it (I7).
+pub struct RocksIndex {
+    db: DB,
+    dir: PathBuf,
+    inner: Mutex<Inner>,
+    /// Reads only from memory.
+    in_memory: ReadOptions,
+    /// Size of the memtables at which RocksDB may flush them, in bytes.
+    flush_bytes: u64,
+    /// Bytes committed since the size of the memtables was last checked.
+    unchecked_bytes: AtomicU64,
+    /// Calls of `try_get`, and how many of them did not find the entry in memory.
+    reads: AtomicU64,
+    misses: AtomicU64,
+    /// Revisions after the last commit and after the running one, if any.
+    committed_revision: AtomicU64,
+    committing_revision: AtomicU64,
+}
+
+/// Copy of the state records, so that reads of the state need no disk access.
+struct Inner {
+    state: AppliedState,
+    live: LiveBytes,
+    history_value_bytes: LiveBytes<BucketSegment>,
+    /// Number of commits since the index was opened.
+    commits: u64,
+    flushed: Flushed,
+}
+
+/// State as of a flush. RocksDB also flushes automatically, and the crate rocksdb has no listener for that: more may be durable.
+#[derive(Clone)]
+struct Flushed {
+    /// Number of commits that it contains; orders concurrent flushes.
+    commits: u64,
+    applied: Option<LogId>,
+    live: LiveBytes,
+}
+
+impl RocksIndex {
+    /// Opens the index in `dir`, creating it if there is none.
+    ///
+    /// Errors: `UnknownFormat`, `Corruption`, or `Engine` if RocksDB cannot open it.
+    pub fn open(dir: &Path, options: &RocksOptions) -> Result<RocksIndex, IndexError> {
+        RocksIndex::open_with(dir, options.build(), options.flush_bytes())
+    }
+
+    pub(super) fn open_with(
+        dir: &Path,
+        mut options: rocksdb::Options,
+        flush_bytes: u64,
+    ) -> Result<RocksIndex, IndexError> {
+        options.create_if_missing(true);
+        let family = ColumnFamilyDescriptor::new(FAMILY, options.clone());
+        let db =
+            DB::open_cf_descriptors(&options, dir, [family]).map_err(|e| engine_error("open", dir, &e))?;
+        let content = check_format(&db, dir)?;
+        let index = RocksIndex::load(db, dir, flush_bytes)?;
+        if content == Content::Empty {
+            index.write("create", {
+                let mut batch = WriteBatch::default();
+                batch.put(format::KEY_FORMAT, format::encode_format());
+                batch
+            })?;
+        }
+        Ok(index)
+    }
+
+    /// Opens the index of a stopped node read-only: `commit` and `flush` fail.
+    pub fn open_read_only(dir: &Path, options: &RocksOptions) -> Result<RocksIndex, IndexError> {
+        let flush_bytes = options.flush_bytes();
+        let options = options.build();
+        let family = ColumnFamilyDescriptor::new(FAMILY, options.clone());
+        let db = DB::open_cf_descriptors_read_only(&options, dir, [family], false)
+            .map_err(|e| engine_error("open", dir, &e))?;
+        check_format(&db, dir)?;
+        RocksIndex::load(db, dir, flush_bytes)
+    }
+
+    fn load(db: DB, dir: &Path, flush_bytes: u64) -> Result<RocksIndex, IndexError> {
+        let dir = dir.to_path_buf();
+        let state = read_state(&dir, |key| db.get(key))?;
+        feature_level::check("the data directory", state.feature_level)?;
+        let live = read_live_bytes(&db, &dir, format::PREFIX_LIVE, format::decode_live)?;
+        let history_value_bytes = read_live_bytes(
+            &db,
+            &dir,
+            format::PREFIX_HISTORY_BYTES,
+            format::decode_history_bytes,
+        )?;
+        let flushed = Flushed {
+            commits: 0,
+            applied: state.applied,
+            live: live.clone(),
+        };
+        let mut in_memory = ReadOptions::default();
+        in_memory.set_read_tier(ReadTier::BlockCache);
+        Ok(RocksIndex {
+            db,
+            in_memory,
+            flush_bytes,
+            unchecked_bytes: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
+            misses: AtomicU64::new(0),
+            committed_revision: AtomicU64::new(state.revision),
+            committing_revision: AtomicU64::new(state.revision),
+            dir,
+            inner: Mutex::new(Inner {
+                state,
+                live,
+                history_value_bytes,
+                commits: 0,
+                flushed,
+            }),
+        })
+    }
+
+    fn write(&self, op: &'static str, batch: WriteBatch) -> Result<(), IndexError> {
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.db
+            .write_opt(batch, &options)
+            .map_err(|e| engine_error(op, &self.dir, &e))
+    }
+
+    /// Checks that the disk has space for a flush.
+    ///
+    /// RocksDB must not run out of space itself: a flush that fails with ENOSPC stops its background work, and a second flush
+    /// that was requested in the meantime prevents it from resuming when there is space again.
+    fn check_flush_space(&self) -> Result<(), IndexError> {
+        let stat = rustix::fs::statvfs(&self.dir).map_err(|error| IndexError::Engine {
+            op: "flush",
+            dir: self.dir.clone(),
+            detail: format!("cannot get the free space: {error}"),
+        })?;
+        let needed = self.memtable_bytes()? + FLUSH_MARGIN_BYTES;
+        let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+        if free < needed {
+            let dir = self.dir.clone();
+            Err(IndexError::DiskFull { dir, free, needed })
+        } else {
+            Ok(())
+        }
+    }
+
+    fn memtable_bytes(&self) -> Result<u64, IndexError> {
+        let bytes = self.db.property_int_value("rocksdb.cur-size-all-mem-tables");
+        Ok(bytes
+            .map_err(|e| engine_error("measure", &self.dir, &e))?
+            .unwrap_or(0))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock()
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Content {
+    Empty,
+    Index,
+}
+
+/// Checks the format version. This comes first, because the other records of an unknown version would look corrupt.
+fn check_format(db: &DB, dir: &Path) -> Result<Content, IndexError> {
+    match db
+        .get(format::KEY_FORMAT)
+        .map_err(|e| engine_error("open", dir, &e))?
+    {
+        Some(bytes) => match format::decode_format(&bytes).map_err(|e| decode_error(dir, e))? {
+            format::VERSION => Ok(Content::Index),
+            found => Err(IndexError::UnknownFormat {
+                dir: dir.into(),
+                found,
+                supported: format::VERSION,
+            }),
+        },
+        None => match db.iterator(IteratorMode::Start).next() {
+            None => Ok(Content::Empty),
+            Some(Err(e)) => Err(engine_error("open", dir, &e)),
+            // The first batch contains the format record, so another program wrote this data.
+            Some(Ok(_)) => Err(IndexError::Corruption {
+                file: dir.into(),
+                offset: 0,
+                reason: "format record is missing".to_owned(),
+            }),
+        },
+    }
+}
+
+impl Index for RocksIndex {
+    fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
+        let found = self
+            .db
+            .get_pinned(format::user_key(key))
+            .map_err(|e| engine_error("get", &self.dir, &e))?;
+        found.map(|bytes| decode_entry(&self.dir, &bytes)).transpose()
+    }
+
+    fn try_get(&self, key: &[u8]) -> Result<Option<Option<IndexEntry>>, IndexError> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        match self.db.get_pinned_opt(format::user_key(key), &self.in_memory) {
+            Ok(found) => found
+                .map(|bytes| decode_entry(&self.dir, &bytes))
+                .transpose()
+                .map(Some),
+            Err(error) if error.kind() == ErrorKind::Incomplete => {
+                self.misses.fetch_add(1, Ordering::Relaxed);
+                Ok(None)
+            }
+            Err(error) => Err(engine_error("get", &self.dir, &error)),
+        }
+    }
+
+    fn try_get_at_revision(&self, key: &[u8]) -> Result<Option<(u64, Option<IndexEntry>)>, IndexError> {
+        let revision = self.committed_revision.load(Ordering::SeqCst);
+        let Some(entry) = self.try_get(key)? else {
+            return Ok(None);
+        };
+        // `commit` sets this before it writes: if it is unchanged, the entry is not newer than `revision`.
+        let is_current = self.committing_revision.load(Ordering::SeqCst) == revision;
+        Ok(is_current.then_some((revision, entry)))
+    }
+
+    fn multi_get(&self, keys: &[Bytes]) -> Result<Vec<Option<IndexEntry>>, IndexError> {
+        if let [key] = keys {
+            return Ok(vec![self.get(key)?]);
+        }
+        let keys: Vec<Vec<u8>> = keys.iter().map(|key| format::user_key(key)).collect();
+        let family = self.db.cf_handle(FAMILY).expect("the default family was opened");
+        let found = self.db.batched_multi_get_cf(family, keys.iter(), false);
+        found
+            .into_iter()
+            .map(
+                |result| match result.map_err(|e| engine_error("multi-get", &self.dir, &e))? {
+                    Some(bytes) => decode_entry(&self.dir, &bytes).map(Some),
+                    None => Ok(None),
+                },
+            )
+            .collect()
+    }
+
+    fn cache_stats(&self) -> CacheStats {
+        // Fails only for an unknown property.
+        let property = |name| self.db.property_int_value(name).ok().flatten().unwrap_or(0);
+        CacheStats {
+            capacity_bytes: property("rocksdb.block-cache-capacity"),
+            used_bytes: property("rocksdb.block-cache-usage"),
+            reads: self.reads.load(Ordering::Relaxed),
+            misses: self.misses.load(Ordering::Relaxed),
+        }
+    }
+
+    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
+        decode_lease(&self.dir, self.db.get_pinned(format::lease_id_key(id)))
+    }
+
+    fn state(&self) -> AppliedState {
+        self.lock().state.clone()
+    }
+
+    fn revision(&self) -> u64 {
+        self.committed_revision.load(Ordering::SeqCst)
+    }
+
+    fn live_bytes(&self) -> BTreeMap<SegmentId, u64> {
+        self.lock().live.by_segment().clone()
+    }
+
+    fn history_value_bytes(&self) -> BTreeMap<BucketSegment, u64> {
+        self.lock().history_value_bytes.by_segment().clone()
+    }
+
+    fn check_space(&self) -> Result<(), IndexError> {
+        // The memtables grow by the committed bytes and a small overhead per entry, so check them only once in a while.
+        if self.unchecked_bytes.load(Ordering::Relaxed) < self.flush_bytes / 8 {
+            return Ok(());
+        }
+        if self.memtable_bytes()? > self.flush_bytes / 4 * 3 {
+            return self.check_flush_space();
+        }
+        self.unchecked_bytes.store(0, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn commit(&self, set: WriteSet) -> Result<(), IndexError> {
+        let mut batch = WriteBatch::default();
+        for (key, entry) in &set.entries {
+            match entry {
+                Some(entry) => batch.put(format::user_key(key), format::encode_entry(entry)),
+                None => batch.delete(format::user_key(key)),
+            }
+        }
+        for (id, lease) in &set.leases {
+            match lease {
+                Some(lease) => batch.put(format::lease_id_key(*id), format::encode_lease(lease)),
+                None => batch.delete(format::lease_id_key(*id)),
+            }
+        }
+        for (lease, key, attached) in &set.lease_keys {
+            if *attached {
+                batch.put(format::lease_key(*lease, key), b"");
+            } else {
+                batch.delete(format::lease_key(*lease, key));
+            }
+        }
+        for (bucket, key, value) in &set.history.rows {
+            batch.put(format::history_key(*bucket, key), value);
+        }
+        let dropped = &set.history.dropped;
+        if !dropped.is_empty() {
+            // A range tombstone is atomic with the rest of the batch, and does not affect older RocksDB snapshots.
+            batch.delete_range(
+                format::history_key(dropped.start, b""),
+                format::history_key(dropped.end, b""),
+            );
+        }
+        // Commits do not run concurrently, so these values stay valid until the write ends. The write holds no lock, because
+        // readers need the state.
+        let inner = self.lock();
+        let live = inner.live.after(&set.live_delta);
+        let history_value_bytes = inner.history_value_bytes.after(&set.history.value_delta);
+        let membership_log_id = inner.state.membership_log_id;
+        drop(inner);
+        put_live_bytes(&mut batch, &live, format::live_key);
+        put_live_bytes(&mut batch, &history_value_bytes, format::history_bytes_key);
+        batch.put(format::KEY_STATE, format::encode_state(&set.state));
+        if membership_log_id != set.state.membership_log_id {
+            batch.put(format::KEY_MEMBERSHIP, format::encode_membership(&set.state));
+        }
+        self.unchecked_bytes
+            .fetch_add(batch.size_in_bytes() as u64, Ordering::Relaxed);
+        let revision = set.state.revision;
+        self.committing_revision.store(revision, Ordering::SeqCst);
+        self.write("commit", batch)?;
+        self.committed_revision.store(revision, Ordering::SeqCst);
+        let mut inner = self.lock();
+        inner.live.set(live);
+        inner.history_value_bytes.set(history_value_bytes);
+        inner.state = set.state;
+        inner.commits += 1;
+        Ok(())
+    }
+
+    fn view(&self, read: &mut dyn FnMut(&dyn IndexView)) -> Result<(), IndexError> {
+        let snapshot = self.db.snapshot();
+        let state = read_state(&self.dir, |key| snapshot.get(key))?;
+        read(&RocksView {
+            db: &self.db,
+            dir: &self.dir,
+            snapshot: &snapshot,
+            history_rows: RefCell::default(),
+            state,
+        });
+        Ok(())
+    }
+
+    fn flush(&self) -> Result<Option<LogId>, IndexError> {
+        let captured = {
+            let inner = self.lock();
+            Flushed {
+                commits: inner.commits,
+                applied: inner.state.applied,
+                live: inner.live.clone(),
+            }
+        };
+        let applied = captured.applied;
+        self.check_flush_space()?;
+        let mut options = FlushOptions::default();
+        options.set_wait(true);
+        self.db
+            .flush_opt(&options)
+            .map_err(|e| engine_error("flush", &self.dir, &e))?;
+        let mut inner = self.lock();
+        // Two flushes may run concurrently: keep the later state.
+        if inner.flushed.commits < captured.commits {
+            inner.flushed = captured;
+        }
+        let (flushed, now) = (inner.flushed.applied, inner.state.applied);
+        assert!(
+            flushed.map(|id| id.index) <= now.map(|id| id.index),
+            "I8: flushed {flushed:?} is beyond applied {now:?}"
+        );
+        Ok(applied)
+    }
+
+    fn flushed(&self) -> Option<LogId> {
+        self.lock().flushed.applied
+    }
+
+    fn flushed_live_bytes(&self) -> BTreeMap<SegmentId, u64> {
+        self.lock().flushed.live.by_segment().clone()
+    }
+}
+
+fn read_live_bytes<K: Copy + Ord + Debug>(
+    db: &DB,
+    dir: &Path,
+    prefix: &[u8],
+    decode: impl Fn(&[u8], &[u8]) -> Result<(K, u64), DecodeError>,
+) -> Result<LiveBytes<K>, IndexError> {
+    let mut options = ReadOptions::default();
+    options.set_iterate_range(rocksdb::PrefixRange(prefix));
+    let records = db.iterator_opt(IteratorMode::Start, options).map(|record| {
+        let (key, value) = record.map_err(|e| engine_error("open", dir, &e))?;
+        decode(&key, &value).map_err(|e| decode_error(dir, e))
+    });
+    Ok(LiveBytes::new(records.collect::<Result<_, _>>()?))
+}
+
+fn put_live_bytes<K: Copy>(batch: &mut WriteBatch, changed: &[(K, u64)], key: fn(K) -> Vec<u8>) {
+    for &(of, bytes) in changed {
+        match bytes {
+            0 => batch.delete(key(of)),
+            _ => batch.put(key(of), bytes.to_le_bytes()),
+        }
+    }
+}
+
+fn read_state(
+    dir: &Path,
+    read: impl Fn(&'static [u8]) -> Result<Option<Vec<u8>>, rocksdb::Error>,
+) -> Result<AppliedState, IndexError> {
+    let state = read(format::KEY_STATE).map_err(|e| engine_error("read state", dir, &e))?;
+    let membership = read(format::KEY_MEMBERSHIP).map_err(|e| engine_error("read state", dir, &e))?;
+    format::decode_state(state.as_deref(), membership.as_deref()).map_err(|e| decode_error(dir, e))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::ControlFlow;
+
+    use super::view::LONG_SCAN_ROWS;
+    use super::*;
+    use crate::index::{ScanItem, ScanRange, ValueLocation};
+
+    #[test]
+    fn long_scan_visits_each_row_once_and_in_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
+        let keys: Vec<Bytes> = (0..2 * LONG_SCAN_ROWS + 1)
+            .map(|number| Bytes::from(format!("{number:09}")))
+            .collect();
+        let entry = IndexEntry {
+            location: ValueLocation::Inline(Bytes::from_static(b"value")),
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
+            lease: 0,
+            log_index: 1,
+        };
+        let set = WriteSet {
+            entries: keys
+                .iter()
+                .map(|key| (key.clone(), Some(entry.clone())))
+                .collect(),
+            ..WriteSet::default()
+        };
+        index.commit(set).unwrap();
+        // From the memtable, then from a table file.
+        for _ in 0..2 {
+            for reverse in [false, true] {
+                let mut seen = Vec::new();
+                let mut visit = |item| {
+                    if let ScanItem::Row { key, .. } = item {
+                        seen.push(key);
+                    }
+                    ControlFlow::Continue(())
+                };
+                let all = ScanRange {
+                    reverse,
+                    ..ScanRange::all()
+                };
+                index.scan(&all, &mut visit).unwrap();
+                if reverse {
+                    seen.reverse();
+                }
+                assert!(seen == keys, "reverse: {reverse}, {} rows", seen.len());
+            }
+            index.flush().unwrap();
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! RocksDB settings for the index: many small entries, no write-ahead log, bounded memory.
+
+use rocksdb::{
+    BlockBasedOptions, BlockBasedTablePinningTier, Cache, DBCompressionType, InfoLogger, LogLevel,
+    LruCacheOptions, Options,
+};
+
+/// Settings of the RocksDB index.
+///
+/// Memory: at most `write_buffer_bytes * write_buffers + block_cache_bytes`, or more if the index and filter blocks of all files do
+/// not fit into the cache.
+#[derive(Debug, Clone)]
+pub struct RocksOptions {
+    /// Size of one memtable. Small memtables stay in the processor cache, which makes inserts faster. Bytes; default 8 MiB; 64 KiB to 1 GiB.
+    pub write_buffer_bytes: usize,
+    /// Number of full memtables that RocksDB merges into one table file, so that small memtables do not cause more files.
+    /// Default 8; 1 to 16, and below `write_buffers`.
+    pub write_buffers_merged: i32,
+    /// Maximum number of memtables, including the active one. When all are full, writes wait for a flush. Default 24; 2 to 64.
+    pub write_buffers: i32,
+    /// Cache of data, index and filter blocks. Bytes; default 64 MiB; 1 MiB and up, or 0 for none. Index and filter blocks
+    /// stay in memory even if they exceed it: about 2 bytes for each key.
+    pub block_cache_bytes: usize,
+    /// Size of a data block: about 100 entries, so that a lookup reads little. Bytes; default 8 KiB;
+    /// 1 KiB to 1 MiB.
+    pub block_bytes: usize,
+    /// Bits per key of the Bloom filters in table files and memtables, so that a write of a new key reads no data block.
+    /// Default 10; 1 to 20, or 0 for no filters.
+    pub bloom_bits_per_key: f64,
+    /// Number of threads for flushes and compactions. Default 2; 1 to 16.
+    pub background_jobs: i32,
+    /// Size of one table file. Bytes; default 64 MiB; 1 MiB and up.
+    pub table_bytes: u64,
+}
+
+impl Default for RocksOptions {
+    fn default() -> Self {
+        RocksOptions {
+            write_buffer_bytes: 8 << 20,
+            write_buffers_merged: 8,
+            write_buffers: 24,
+            block_cache_bytes: 64 << 20,
+            block_bytes: 8 << 10,
+            bloom_bits_per_key: 10.0,
+            background_jobs: 2,
+            table_bytes: 64 << 20,
+        }
+    }
+}
+
+impl RocksOptions {
+    /// Returns the size of the memtables at which RocksDB flushes them, in bytes.
+    pub(crate) fn flush_bytes(&self) -> u64 {
+        self.write_buffer_bytes as u64 * u64::from(self.write_buffers_merged.unsigned_abs())
+    }
+
+    pub(crate) fn build(&self) -> Options {
+        let mut table = BlockBasedOptions::default();
+        table.set_block_size(self.block_bytes);
+        if self.block_cache_bytes == 0 {
+            table.disable_cache();
+        } else {
+            table.set_block_cache(&block_cache(self.block_cache_bytes));
+            // Count index and filter blocks as part of the cache, but never evict them: a lookup would have to read megabytes.
+            // Partitioned blocks would be evicted in small parts, but they make each lookup 1.3 to 1.5 times as expensive.
+            table.set_cache_index_and_filter_blocks(true);
+            table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
+        }
+        if self.bloom_bits_per_key > 0.0 {
+            table.set_bloom_filter(self.bloom_bits_per_key, false);
+        }
+        table.set_format_version(6);
+
+        // Each dropped bucket of the history is a range tombstone, after which RocksDB sorts all tombstones of the memtable again.
+        let options = Options::default().get_options_from_string("memtable_max_range_deletions=64");
+        let mut options = options.expect("RocksDB has this option");
+        options.set_block_based_table_factory(&table);
+        // No compression library is compiled in, and entries are mostly numbers.
+        options.set_compression_type(DBCompressionType::None);
+        options.set_paranoid_checks(true);
+        options.set_write_buffer_size(self.write_buffer_bytes);
+        options.set_min_write_buffer_number_to_merge(self.write_buffers_merged);
+        options.set_max_write_buffer_number(self.write_buffers);
+        // One writer: the plain insert path is cheaper than the concurrent one.
+        options.set_allow_concurrent_memtable_write(false);
+        if self.bloom_bits_per_key > 0.0 {
+            options.set_memtable_prefix_bloom_ratio(0.02);
+            options.set_memtable_whole_key_filtering(true);
+        }
+        options.set_max_background_jobs(self.background_jobs);
+        options.set_target_file_size_base(self.table_bytes);
+        options.set_max_bytes_for_level_base(4 * self.table_bytes);
+        options.set_level_compaction_dynamic_level_bytes(true);
+        // Explicit flushes create many small files in level 0. Compaction keeps up, because entries are small compared with the
+        // values, whose fsync limits the write rate. The triggers only have to tolerate bursts.
+        options.set_level_zero_file_num_compaction_trigger(4);
+        options.set_level_zero_slowdown_writes_trigger(40);
+        options.set_level_zero_stop_writes_trigger(80);
+        // Write dirty pages back continuously, so that they do not delay the fdatasync of the log.
+        options.set_bytes_per_sync(1 << 20);
+        // -1: keep all table files open, so that a read never has to open one.
+        options.set_max_open_files(-1);
+        options.set_stats_dump_period_sec(0);
+        options.set_stats_persist_period_sec(0);
+        // Forward RocksDB messages to the log of the node, instead of LOG files.
+        options.set_info_logger(InfoLogger::new_callback_logger(
+            LogLevel::Warn,
+            |level, message| {
+                // RocksDB logs all options at level Info (a thousand lines), even with a higher log level.
+                if matches!(level, LogLevel::Warn | LogLevel::Error | LogLevel::Fatal) {
+                    tracing::warn!(target: "rocksdb", "{}", message.trim_end());
+                }
+            },
+        ));
+        options
+    }
+}
+
+/// Minimum size of a shard of the block cache, in bytes.
+const SHARD_BYTES_MIN: usize = 16 << 20;
+
+/// Creates a RocksDB block cache of `bytes` with few shards.
+///
+/// A block that is larger than its shard is evicted immediately. By default, RocksDB divides 64 MiB into 64 shards: the filter of a
+/// table with a million keys did not fit, and each lookup read it again.
+pub fn block_cache(bytes: usize) -> Cache {
+    let mut options = LruCacheOptions::default();
+    options.set_capacity(bytes);
+    options.set_num_shard_bits(shard_bits(bytes));
+    Cache::new_lru_cache_opts(&options)
+}
+
+/// Returns the binary logarithm of the number of shards: at most 64 shards.
+fn shard_bits(bytes: usize) -> i32 {
+    let shards = (bytes / SHARD_BYTES_MIN).clamp(1, 64);
+    shards.ilog2() as i32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: a filter did not fit into its shard of the cache, and each lookup read it again.
+    #[test]
+    fn largest_filter_fits_into_a_shard() {
+        let options = RocksOptions::default();
+        // Minimum size of a record in a table file: a key of one byte, and its overhead.
+        let keys = options.table_bytes / 24;
+        let filter = keys as f64 * options.bloom_bits_per_key / 8.0;
+        let shard = options.block_cache_bytes >> shard_bits(options.block_cache_bytes);
+        assert!(
+            shard as f64 > 4.0 * filter,
+            "{shard} bytes for a filter of {filter}"
+        );
+        assert_eq!((shard_bits(1 << 20), shard_bits(16 << 30)), (0, 6));
+    }
+}

@@ -1,0 +1,206 @@
+//! Reads of a RocksDB snapshot.
+
+use std::cell::RefCell;
+use std::ops::{Bound, ControlFlow};
+use std::path::Path;
+
+use bytes::Bytes;
+use rocksdb::{DB, DBPinnableSlice, DBRawIterator, IteratorMode, ReadOptions};
+
+use super::errors::{decode_error, engine_error};
+use crate::index::format;
+use crate::index::format::DecodeError;
+use crate::index::{AppliedState, IndexEntry, IndexError, IndexView, Lease, ScanRange};
+use crate::planted_bugs::{Bug, planted};
+
+/// After this many rows, about 1 MiB of the index, a scan stops filling the block cache, which reads of single keys need, and
+/// starts to read ahead.
+pub(super) const LONG_SCAN_ROWS: u64 = 10_000;
+const LONG_SCAN_READAHEAD_BYTES: usize = 256 << 10;
+
+/// A key without its prefix, and its value.
+type RawPair = (Bytes, Box<[u8]>);
+
+/// A RocksDB snapshot. It borrows the index, because the crate rocksdb has no owned snapshots: a scan stays on one thread.
+pub(super) struct RocksView<'a> {
+    pub(super) dir: &'a Path,
+    pub(super) db: &'a DB,
+    pub(super) snapshot: &'a rocksdb::Snapshot<'a>,
+    /// Created by the first seek in the history.
+    pub(super) history_rows: RefCell<Option<DBRawIterator<'a>>>,
+    pub(super) state: AppliedState,
+}
+
+impl RocksView<'_> {
+    /// Returns all records whose key starts with `prefix`, without the prefix.
+    fn records(&self, prefix: &[u8]) -> Result<Vec<RawPair>, IndexError> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_range(rocksdb::PrefixRange(prefix));
+        let records = self.snapshot.iterator_opt(IteratorMode::Start, options);
+        let found = records.map(|record| {
+            let (key, value) = record.map_err(|e| engine_error("scan", self.dir, &e))?;
+            Ok((Bytes::from(key).slice(prefix.len()..), value))
+        });
+        found.collect()
+    }
+}
+
+impl IndexView for RocksView<'_> {
+    fn state(&self) -> &AppliedState {
+        &self.state
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
+        let found = self
+            .snapshot
+            .get_pinned(format::user_key(key))
+            .map_err(|e| engine_error("get", self.dir, &e))?;
+        found.map(|bytes| decode_entry(self.dir, &bytes)).transpose()
+    }
+
+    fn scan(
+        &self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        if range.is_empty() {
+            return Ok(());
+        }
+        let mut rows = self.snapshot.raw_iterator_opt(scan_options(range));
+        if range.reverse {
+            rows.seek_to_last();
+        } else {
+            rows.seek_to_first();
+        }
+        let mut visited = 0;
+        while let Some((key, value)) = rows.item() {
+            let user_key = Bytes::copy_from_slice(key.get(1..).unwrap_or_default());
+            let entry = decode_entry(self.dir, value)?;
+            visited += 1;
+            if visited == LONG_SCAN_ROWS {
+                let at = key.to_vec();
+                let mut options = scan_options(range);
+                options.fill_cache(false);
+                options.set_readahead_size(LONG_SCAN_READAHEAD_BYTES);
+                rows = self.snapshot.raw_iterator_opt(options);
+                if range.reverse {
+                    rows.seek_for_prev(at)
+                } else {
+                    rows.seek(at)
+                }
+            }
+            if visit(user_key, entry).is_break() {
+                break;
+            }
+            if range.reverse {
+                rows.prev();
+            } else {
+                rows.next();
+            }
+        }
+        rows.status().map_err(|e| engine_error("scan", self.dir, &e))
+    }
+
+    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
+        decode_lease(self.dir, self.snapshot.get_pinned(format::lease_id_key(id)))
+    }
+
+    fn leases(&self) -> Result<Vec<(i64, Lease)>, IndexError> {
+        let records = self.records(format::PREFIX_LEASES)?;
+        records
+            .into_iter()
+            .map(|(id, lease)| {
+                let id = format::decode_lease_id(&id)?;
+                Ok((id, format::decode_lease(&lease)?))
+            })
+            .collect::<Result<_, DecodeError>>()
+            .map_err(|e| decode_error(self.dir, e))
+    }
+
+    fn seek_history(
+        &self,
+        bucket: u64,
+        key: &[u8],
+        reverse: bool,
+    ) -> Result<Option<(Bytes, Bytes)>, IndexError> {
+        let mut rows = self.history_rows.borrow_mut();
+        let rows = rows.get_or_insert_with(|| {
+            // Without bounds, a seek could step over many deleted rows.
+            let oldest = self
+                .state
+                .history
+                .buckets
+                .first()
+                .map_or(0, |oldest| oldest.first);
+            let mut options = ReadOptions::default();
+            options.set_iterate_range(format::history_key(oldest, b"")..format::history_key(u64::MAX, b""));
+            if !planted(Bug::BucketDroppedUnderReader) {
+                options.set_snapshot(self.snapshot);
+            }
+            self.db.raw_iterator_opt(options)
+        });
+        let target = format::history_key(bucket, key);
+        if reverse {
+            rows.seek_for_prev(&target);
+        } else {
+            rows.seek(&target);
+        }
+        rows.status().map_err(|e| engine_error("seek", self.dir, &e))?;
+        let prefix = &target[..target.len() - key.len()];
+        let copy = Bytes::copy_from_slice;
+        Ok(rows
+            .item()
+            .and_then(|(key, value)| Some((copy(key.strip_prefix(prefix)?), copy(value)))))
+    }
+
+    fn dir(&self) -> &Path {
+        self.dir
+    }
+
+    fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, IndexError> {
+        let records = self.records(&format::lease_key(lease, b""))?;
+        Ok(records.into_iter().map(|(key, _)| key).collect())
+    }
+}
+
+pub(super) fn decode_lease(
+    dir: &Path,
+    found: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>,
+) -> Result<Option<Lease>, IndexError> {
+    let found = found.map_err(|e| engine_error("get", dir, &e))?;
+    let lease = found.map(|bytes| format::decode_lease(&bytes)).transpose();
+    lease.map_err(|e| decode_error(dir, e))
+}
+
+pub(super) fn decode_entry(dir: &Path, bytes: &[u8]) -> Result<IndexEntry, IndexError> {
+    format::decode_entry(bytes).map_err(|e| decode_error(dir, e))
+}
+
+fn scan_options(range: &ScanRange) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_iterate_lower_bound(lower_bound(&range.start));
+    options.set_iterate_upper_bound(upper_bound(&range.end));
+    options
+}
+
+fn lower_bound(start: &Bound<Bytes>) -> Vec<u8> {
+    match start {
+        Bound::Unbounded => vec![format::PREFIX_KEYS],
+        Bound::Included(key) => format::user_key(key),
+        Bound::Excluded(key) => just_after(key),
+    }
+}
+
+fn upper_bound(end: &Bound<Bytes>) -> Vec<u8> {
+    match end {
+        Bound::Unbounded => format::END_OF_KEYS.to_vec(),
+        Bound::Included(key) => just_after(key),
+        Bound::Excluded(key) => format::user_key(key),
+    }
+}
+
+fn just_after(key: &[u8]) -> Vec<u8> {
+    let mut out = format::user_key(key);
+    out.push(0);
+    out
+}

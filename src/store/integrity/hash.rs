@@ -1,0 +1,253 @@
+//! Hashes the state of a key range, to compare replicas. Replicas with the same applied log have the same hash, wherever their
+//! values are stored.
+
+use std::cell::RefCell;
+use std::ops::ControlFlow;
+use std::time::Instant;
+
+use bytes::{BufMut, Bytes};
+use sha2::{Digest, Sha256};
+
+use crate::Store;
+use crate::apply::barrier::PauseError;
+use crate::error::StoreError;
+use crate::history::HistoryReader;
+use crate::index::{IndexEntry, IndexView, ScanRange};
+use crate::read::super_version::SuperVersion;
+use crate::txn::{Refusal, check_revision};
+
+/// Key range and log index of a hash.
+#[derive(Debug, Clone)]
+pub struct HashOptions {
+    /// Key range; not reverse.
+    pub range: ScanRange,
+    /// Log index at which the state is hashed; 0: the applied one.
+    pub applied_index: u64,
+    /// Deadline for reaching that index.
+    pub wait_until: Instant,
+    /// Hash the lengths of values instead of their bytes, without reading value files.
+    pub keys_only: bool,
+    /// Maximum number of keys; 0: unlimited.
+    pub keys_max: u64,
+    /// Revision at which the keys are read, and at which the hashed history ends; 0: the current one.
+    pub revision: u64,
+    /// Also hash the changes of all keys from this revision on, about `keys_max` of them; 0: none.
+    pub history_start: u64,
+}
+
+/// Hash of a key range, and the state that it covers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RangeHash {
+    /// Log index of the hashed state.
+    pub applied_index: u64,
+    /// Revision of the hashed state.
+    pub revision: u64,
+    /// SHA-256 of the records of all keys, in key order; see [`StateHash`].
+    pub digest: [u8; 32],
+    /// Number of keys.
+    pub keys: u64,
+    /// Key and value bytes.
+    pub bytes: u64,
+    /// Last hashed key; empty if there was none.
+    pub last_key: Bytes,
+    /// Oldest revision that can be read.
+    pub compacted: u64,
+    /// First revision whose changes were not hashed because of the limit; 0: none.
+    pub history_next: u64,
+}
+
+/// Why a hash was not computed.
+#[derive(Debug, thiserror::Error)]
+pub enum HashError {
+    /// The store has already applied a later index.
+    #[error("requested log index is in the past: {applied} is already applied")]
+    AlreadyApplied {
+        /// Applied log index.
+        applied: u64,
+    },
+    /// The index was not applied before the deadline.
+    #[error("requested log index was not reached in time: {applied} is applied")]
+    NotApplied {
+        /// Applied log index.
+        applied: u64,
+    },
+    /// The store does not have the requested revision.
+    #[error("requested revision cannot be read: {0:?}")]
+    Refused(Refusal),
+    /// The caller has canceled the hash.
+    #[error("canceled")]
+    Canceled,
+    /// A read failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// SHA-256 over one record per key, in ascending order of keys:
+///
+/// ```text
+/// key length u64, key, create_revision u64, mod_revision u64, version u64, lease i64, value length u64, value
+/// ```
+///
+/// Little-endian. Without values the record ends with their length.
+#[derive(Default)]
+pub struct StateHash {
+    sha: Sha256,
+    head: Vec<u8>,
+}
+
+impl StateHash {
+    /// Adds the next key.
+    pub fn add(&mut self, key: &[u8], entry: &IndexEntry, value: Option<&[u8]>) {
+        self.head.clear();
+        self.head.put_u64_le(key.len() as u64);
+        self.head.put_slice(key);
+        self.head.put_u64_le(entry.create_revision);
+        self.head.put_u64_le(entry.mod_revision);
+        self.head.put_u64_le(entry.version);
+        self.head.put_i64_le(entry.lease);
+        self.head.put_u64_le(entry.value_len() as u64);
+        self.sha.update(&self.head);
+        if let Some(value) = value {
+            assert_eq!(
+                value.len(),
+                entry.value_len(),
+                "value length differs from the index entry"
+            );
+            self.sha.update(value);
+        }
+    }
+
+    /// Returns the hash of all added keys.
+    pub fn finish(self) -> [u8; 32] {
+        self.sha.finalize().into()
+    }
+}
+
+impl Store {
+    /// Hashes the state of a key range at a log index, and verifies each value that it reads.
+    ///
+    /// Calls `keep_going` before each key and regularly while it waits for the index, and stops when that returns false.
+    ///
+    /// Errors: `AlreadyApplied`, `NotApplied`, `Canceled`; `Corruption` with file and offset.
+    /// Blocking: waits for the index and reads the range. Memory: one value.
+    pub fn hash(
+        &self,
+        options: &HashOptions,
+        keep_going: &mut dyn FnMut() -> bool,
+    ) -> Result<RangeHash, HashError> {
+        let applied = || self.applied_index();
+        let mut pause = None;
+        if options.applied_index != 0 {
+            let paused = self.pause_apply_at(options.applied_index, options.wait_until, keep_going);
+            pause = Some(paused.map_err(|error| match error {
+                PauseError::AlreadyApplied => HashError::AlreadyApplied { applied: applied() },
+                PauseError::Canceled if Instant::now() >= options.wait_until => {
+                    HashError::NotApplied { applied: applied() }
+                }
+                PauseError::Canceled => HashError::Canceled,
+            })?);
+        }
+        let super_version = self.super_version();
+        let hashed = super_version.index().with_view(|view| {
+            // The view has pinned the state.
+            drop(pause);
+            let applied = view.state().applied.map_or(0, |id| id.index);
+            if ![0, applied].contains(&options.applied_index) {
+                // Apply has resumed too early.
+                return Err(HashError::AlreadyApplied { applied });
+            }
+            let result = RangeHash {
+                applied_index: applied,
+                revision: check_revision(options.revision, view.state()).map_err(HashError::Refused)?,
+                compacted: view.state().compacted(),
+                ..RangeHash::default()
+            };
+            let keep_going = RefCell::new(keep_going);
+            let mut hasher = RangeHasher {
+                super_version: &super_version,
+                options,
+                is_canceled: &|| !keep_going.borrow_mut()(),
+                hash: StateHash::default(),
+                result,
+            };
+            hasher.add_keys(view)?;
+            if options.history_start != 0 && view.state().history.is_on() {
+                hasher.add_history(view)?;
+            }
+            Ok(RangeHash {
+                digest: hasher.hash.finish(),
+                ..hasher.result
+            })
+        });
+        hashed.map_err(StoreError::from)?
+    }
+}
+
+struct RangeHasher<'a> {
+    super_version: &'a SuperVersion,
+    options: &'a HashOptions,
+    is_canceled: &'a dyn Fn() -> bool,
+    hash: StateHash,
+    result: RangeHash,
+}
+
+impl RangeHasher<'_> {
+    fn add_keys(&mut self, view: &dyn IndexView) -> Result<(), HashError> {
+        let (options, mut added) = (self.options, Ok(()));
+        let scanned = HistoryReader::new(view).cancelable(self.is_canceled).scan(
+            &options.range,
+            self.result.revision,
+            &mut |key, entry| {
+                added = self.add(&key, Some(&entry));
+                self.result.keys += 1;
+                self.result.bytes += (key.len() + entry.value_len()) as u64;
+                self.result.last_key = key;
+                if added.is_err() || self.result.keys == options.keys_max {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            },
+        );
+        scanned.map_err(StoreError::from)?;
+        added
+    }
+
+    fn add_history(&mut self, view: &dyn IndexView) -> Result<(), HashError> {
+        self.hash.sha.update(self.result.compacted.to_le_bytes());
+        let start = self.options.history_start.max(self.result.compacted);
+        let mut previous = 0;
+        for (count, change) in (0..).zip(HistoryReader::new(view).changes(start..self.result.revision + 1)) {
+            let change = change.map_err(StoreError::from)?;
+            if (1..=count).contains(&self.options.keys_max) && change.revision != previous {
+                self.result.history_next = change.revision;
+                break;
+            }
+            previous = change.revision;
+            let numbers = [
+                change.revision,
+                change.position.into(),
+                change.time_ms,
+                change.is_delete.into(),
+                change.key.len() as u64,
+            ];
+            self.hash.sha.update(numbers.map(u64::to_le_bytes).as_flattened());
+            self.hash.sha.update(&change.key);
+            self.add(&change.key, change.old.as_ref())?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, key: &[u8], entry: Option<&IndexEntry>) -> Result<(), HashError> {
+        if (self.is_canceled)() {
+            return Err(HashError::Canceled);
+        }
+        if let Some(entry) = entry {
+            let value = (!self.options.keys_only)
+                .then(|| self.super_version.read_local(entry, key))
+                .transpose()?;
+            self.hash.add(key, entry, value.as_deref());
+        }
+        Ok(())
+    }
+}

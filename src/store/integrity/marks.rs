@@ -1,0 +1,228 @@
+//! Marks: the known defects of a store, which are its corrupt files and a difference from the other replicas.
+//!
+//! A mark is durable, and stays until its cause is gone: `store/gc/recheck.rs` clears corrupt files, and
+//! `server/api/maintenance/replica_check.rs` clears a difference. An installed snapshot is a new store without marks.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use nezha_vlog::SegmentId;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::data_dir::{DataDir, DataDirError, MarksFile};
+use crate::error::StoreError;
+
+/// Maximum number of corrupt files in the list; further ones are only logged.
+const FILES_MAX: usize = 1024;
+
+/// A corrupt file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CorruptFile {
+    /// The file.
+    pub file: PathBuf,
+    /// Its [`SegmentId`], if it is a segment with a corrupt live record or table. Gc does not rewrite it (it is quarantined).
+    segment: Option<u64>,
+    /// Offset of the first corruption found, in bytes.
+    pub offset: u64,
+    /// Description of the corruption.
+    pub reason: String,
+    /// Time of the first error, in milliseconds since 1970; for display only.
+    pub first_seen_ms: u64,
+    /// Number of reads that have found corruption.
+    pub count: u64,
+}
+
+impl CorruptFile {
+    /// Returns the id of the file, if it is a quarantined segment.
+    pub fn segment(&self) -> Option<SegmentId> {
+        self.segment.map(SegmentId::new)
+    }
+}
+
+/// A difference between the keys of this replica and of others.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Difference {
+    /// True: a majority has other keys, so this replica is wrong. False: it is not known which replica is wrong.
+    pub is_minority: bool,
+    /// The difference and the next step, for operators. At most 1 KiB.
+    pub description: String,
+}
+
+/// Content of the file MARKS, where paths are relative to the data directory.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct MarkList {
+    difference: Option<Difference>,
+    /// In the order in which they were found.
+    corrupt_files: Vec<CorruptFile>,
+}
+
+/// The marks of one store. Blocking: a change of the marks syncs a small file.
+#[derive(Debug)]
+pub struct Marks {
+    data_dir: PathBuf,
+    file: MarksFile,
+    /// Never held during disk writes.
+    list: Mutex<MarkList>,
+    /// Whether the file has the current marks. Held from a change until the end of its write.
+    is_saved: Mutex<bool>,
+    /// Follows `list`. Each request reads it.
+    is_minority: AtomicBool,
+}
+
+impl MarkList {
+    fn is_minority(&self) -> bool {
+        self.difference.as_ref().is_some_and(|found| found.is_minority)
+    }
+}
+
+impl Marks {
+    /// Reads the marks of store `number`.
+    pub(crate) fn open(data: &DataDir, number: u64) -> Result<Arc<Marks>, DataDirError> {
+        let file = data.marks_file(number);
+        let found: Option<MarkList> = file.read()?;
+        let is_saved = Mutex::new(found.is_some());
+        let mut list = found.unwrap_or_default();
+        for corrupt in &mut list.corrupt_files {
+            corrupt.file = data.path().join(&corrupt.file);
+        }
+        Ok(Arc::new(Marks {
+            data_dir: data.path().to_path_buf(),
+            file,
+            is_minority: AtomicBool::new(list.is_minority()),
+            list: Mutex::new(list),
+            is_saved,
+        }))
+    }
+
+    /// Writes the file if it does not exist yet, or if its last write has failed.
+    pub fn save(&self) {
+        self.change(|_| false);
+    }
+
+    /// Runs `change`, which returns whether it has added or removed a mark, and writes the file if it is outdated.
+    fn change(&self, change: impl FnOnce(&mut MarkList) -> bool) {
+        let mut is_saved = self.is_saved.lock();
+        let mut list = self.list.lock();
+        if !change(&mut list) && *is_saved {
+            return;
+        }
+        self.is_minority.store(list.is_minority(), Ordering::Release);
+        let mut stored = list.clone();
+        drop(list);
+        for CorruptFile { file, .. } in &mut stored.corrupt_files {
+            *file = file.strip_prefix(&self.data_dir).unwrap_or(file).to_path_buf();
+        }
+        // The first files keep the member marked.
+        while !MarksFile::fits(&stored) && !stored.corrupt_files.is_empty() {
+            stored.corrupt_files.truncate(stored.corrupt_files.len() / 2);
+        }
+        let written = self.file.write(&stored);
+        *is_saved = written
+            .inspect_err(|error| tracing::warn!(%error, "writing the marks failed, retrying"))
+            .is_ok();
+    }
+
+    /// Returns the known difference from other replicas.
+    pub fn difference(&self) -> Option<Difference> {
+        self.list.lock().difference.clone()
+    }
+
+    /// Whether a majority of the replicas has other keys.
+    pub fn is_minority(&self) -> bool {
+        self.is_minority.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_difference(&self, difference: Option<Difference>) {
+        self.change(|list| {
+            list.difference = difference;
+            true
+        });
+    }
+
+    /// Marks the file if `error` is a corruption. With a `segment`, gc excludes it from now on.
+    pub fn record(&self, segment: Option<SegmentId>, error: &StoreError) {
+        let StoreError::Corruption { file, offset, reason } = error else {
+            return;
+        };
+        let segment = segment.map(SegmentId::get);
+        // Missing segments all have the path of their directory, and each needs its own mark.
+        let is_same = |known: &&mut CorruptFile| {
+            known.file == *file && known.segment.zip(segment).is_none_or(|(known, new)| known == new)
+        };
+        self.change(|list| {
+            if let Some(known) = list.corrupt_files.iter_mut().find(is_same) {
+                known.count += 1;
+                return segment.is_some() && std::mem::replace(&mut known.segment, segment) != segment;
+            }
+            tracing::error!(file = %file.display(), offset, reason, "corrupt file found");
+            if list.corrupt_files.len() >= FILES_MAX {
+                return false;
+            }
+            let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+            list.corrupt_files.push(CorruptFile {
+                file: file.clone(),
+                segment,
+                offset: *offset,
+                reason: reason.clone(),
+                first_seen_ms: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX),
+                count: 1,
+            });
+            true
+        });
+    }
+
+    /// Marks a corrupt file that is not a segment, such as a file of the index. Reads mark corrupt segments themselves.
+    pub fn record_other(&self, error: &StoreError) {
+        if !self.is_quarantined(error) {
+            self.record(None, error);
+        }
+    }
+
+    /// Removes the mark of a corrupt file.
+    pub fn clear(&self, CorruptFile { file, segment, .. }: &CorruptFile) {
+        tracing::info!(file = %file.display(), "corrupt data is no longer in use");
+        self.change(|list| {
+            list.corrupt_files
+                .retain(|corrupt| (&corrupt.file, &corrupt.segment) != (file, segment));
+            true
+        });
+    }
+
+    /// Returns the corrupt files, in the order in which they were found.
+    pub fn corrupt_files(&self) -> Vec<CorruptFile> {
+        self.list.lock().corrupt_files.clone()
+    }
+
+    /// Whether a file is corrupt.
+    pub fn is_corrupt(&self) -> bool {
+        !self.list.lock().corrupt_files.is_empty()
+    }
+
+    /// Whether a corrupt file is not a quarantined segment, and so may belong to the index.
+    pub fn has_corrupt_index(&self) -> bool {
+        let list = self.list.lock();
+        list.corrupt_files.iter().any(|corrupt| corrupt.segment.is_none())
+    }
+
+    /// Returns the quarantined segments. Gc does not copy their records, and deletes them when they have no live bytes.
+    pub fn quarantined(&self) -> BTreeSet<SegmentId> {
+        let list = self.list.lock();
+        list.corrupt_files
+            .iter()
+            .filter_map(CorruptFile::segment)
+            .collect()
+    }
+
+    /// Whether `error` is the corruption of a quarantined segment.
+    pub fn is_quarantined(&self, error: &StoreError) -> bool {
+        let StoreError::Corruption { file, .. } = error else {
+            return false;
+        };
+        let is_it = |corrupt: &CorruptFile| corrupt.file == *file && corrupt.segment.is_some();
+        self.list.lock().corrupt_files.iter().any(is_it)
+    }
+}

@@ -1,0 +1,460 @@
+//! Storage of one node: the log, the index and the value segments.
+//!
+//! The log stays when a snapshot is installed. Index and value segments are in `store-<n>/`. A received snapshot becomes
+//! `store-<n+1>/`, and replacing the file CURRENT switches to it atomically: after a crash, one of the two stores is complete.
+#![forbid(unsafe_code)]
+
+mod apply;
+pub mod command;
+pub mod data_dir;
+mod disk_budget;
+mod error;
+mod executor;
+pub mod gc;
+pub mod history;
+pub mod index;
+mod integrity;
+mod planted_bugs;
+mod read;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+pub mod txn;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use nezha_gc::ValueSegments;
+use nezha_vlog::fs::DiskSpace;
+use nezha_vlog::{Log, LogId, RecoveryReport, SegmentId, Writer};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::data_dir::{DataDir, io_error};
+use crate::index::{Engine, Index, IndexEntry};
+
+#[cfg(any(test, debug_assertions))]
+pub use apply::apply_entries;
+pub use apply::{ApplyContext, ApplyResult, Change, Relocation, check_alarms};
+pub use disk_budget::{Disk, DiskBudget, PendingWrite, WriteKind};
+pub use error::{StoreError, caused_by_no_space};
+pub use executor::{Executor, JoinError, SimulatedExecutor, Work};
+pub use gc::obsolete_files::PinnedBy;
+pub use gc::segment_stats::StoreStats;
+pub use integrity::consistency::{Inconsistency, LogFacts, check_order, check_segments};
+pub use integrity::hash::{HashError, HashOptions};
+pub use integrity::marks::{CorruptFile, Difference, Marks};
+pub use read::super_version::SuperVersion;
+pub use read::value_reader::{ValueReader, ValueRow};
+pub use snapshot::pins::{SnapshotPin, SnapshotPins};
+pub use snapshot::stager::{SnapshotKey, SnapshotStager, StagedSnapshot};
+
+use apply::barrier::ApplyBarrier;
+use gc::obsolete_files::ObsoleteFiles;
+use planted_bugs::{Bug, planted};
+use read::super_version::{ReadRemote, RemoteRecords};
+use snapshot::stager::AbandonedStores;
+
+/// Maximum key size in bytes.
+pub const KEY_BYTES_MAX: u64 = 8 << 10;
+
+/// Settings of a store.
+#[derive(Debug, Clone)]
+pub struct StoreOptions {
+    /// Values up to this length are stored inline in the index. It does not affect what clients see, so it may differ between
+    /// nodes and may change. Keep it small: each write of a key reads its old index entry. Bytes; default 128; any.
+    pub inline_value_max: u32,
+    /// Length at which a value segment is completed. A gc job relocates keys after each completed segment, so this also bounds
+    /// the keys that it keeps in memory, and the work that a crash loses. Bytes; default 64 MiB; 64 KiB and up.
+    pub value_segment_bytes: u64,
+    /// Keys that a gc job relocates in one write of the index: bounds how long apply waits for the job. A snapshot being
+    /// received blocks nothing and writes eight times as many at once. Default 64; 1 and up.
+    pub relocate_keys: usize,
+    /// Cost of one lookup in the index, relative to visiting one entry in a scan. Gc looks up the keys of log segments with at most
+    /// `keys / gc_lookup_cost` records, and otherwise scans the index. Default 20; 0 and up; 0: always look up.
+    pub gc_lookup_cost: u64,
+    /// Settings of the log.
+    pub log: nezha_vlog::Options,
+    /// Runs blocking work outside of the async workers.
+    pub executor: Executor,
+}
+
+impl Default for StoreOptions {
+    fn default() -> Self {
+        StoreOptions {
+            inline_value_max: 128,
+            value_segment_bytes: 64 << 20,
+            relocate_keys: 64,
+            gc_lookup_cost: 20,
+            log: nezha_vlog::Options::default(),
+            executor: Executor::default(),
+        }
+    }
+}
+
+/// The open storage of one node.
+pub struct Store {
+    data: Arc<DataDir>,
+    engine: Arc<dyn Engine>,
+    options: StoreOptions,
+    log: Log,
+    super_version: ArcSwap<SuperVersion>,
+    remote_records: RemoteRecords,
+    /// Notified by [`Store::set_difference`].
+    difference_changed: Notify,
+    /// Serializes changes of the index, and of which index is live: apply, relocation, install. (I6)
+    commits: Mutex<()>,
+    /// Number of applies that wait for `commits`. Relocations yield to them.
+    waiting_applies: AtomicUsize,
+    apply_barrier: ApplyBarrier,
+    obsolete_files: Mutex<ObsoleteFiles>,
+    /// Lowest unused id of a value segment.
+    next_value_segment: AtomicU64,
+    /// Upper bound of the bytes that the running gc job still has to write. They count as used space.
+    gc_output: AtomicU64,
+    snapshot_pins: SnapshotPins,
+    disk_budget: Arc<DiskBudget>,
+    /// Size of the disk and its free space above the reserve for gc, in bytes; 0 before the first measurement. They limit the history.
+    pub measured_disk: Mutex<(u64, u64)>,
+    abandoned_stores: AbandonedStores,
+    next_store: AtomicU64,
+}
+
+impl Store {
+    /// Opens log, index and value segments in `data`, or creates them in an empty directory.
+    ///
+    /// Checks that log and index are consistent (I3, I4, I5), and never repairs an inconsistent directory.
+    ///
+    /// Errors: `Inconsistent`, `IncompleteDataDir`, `Corruption`, or an error of log, values or index.
+    pub fn open(
+        data: Arc<DataDir>,
+        engine: Arc<dyn Engine>,
+        options: StoreOptions,
+    ) -> Result<(Store, Writer, RecoveryReport), StoreError> {
+        let current = find_current_store(&data)?;
+        let log_dir = data.log_dir();
+        let opened = Log::open(Arc::clone(data.fs()), &log_dir, options.log.clone());
+        let (log, writer, recovered) = opened.map_err(|e| StoreError::log(&log_dir, e))?;
+        let number = match current {
+            Some(number) => number,
+            None => create_first(&data, engine.as_ref(), &recovered)?,
+        };
+        let remote_records = RemoteRecords::default();
+        let super_version = open_super_version(&data, engine.as_ref(), number, &log, &remote_records)?;
+        check_consistency(&super_version).map_err(|inconsistency| StoreError::Inconsistent {
+            dir: data.path().to_path_buf(),
+            inconsistency,
+        })?;
+        if let Some(applied) = super_version.index.state().applied
+            && log.last_log_id().is_none_or(|last| last.index < applied.index)
+        {
+            // A crash came between the install of a snapshot and the purge record: the log continues after the snapshot.
+            log.purge(applied, Box::new(|_| {}))
+                .map_err(|e| StoreError::log(&log_dir, e))?;
+        }
+        // A crash may have left replaced or incomplete stores.
+        for other in data.stores()?.into_iter().filter(|other| *other != number) {
+            remove_store(&data, engine.as_ref(), other)?;
+        }
+        data.remove_temporary_current()?;
+        gc::obsolete_files::delete_unreferenced(&super_version)?;
+        let store = Store {
+            data,
+            engine,
+            options,
+            log,
+            next_value_segment: AtomicU64::new(first_free_value_segment(&super_version)),
+            super_version: ArcSwap::from_pointee(super_version),
+            remote_records,
+            difference_changed: Notify::new(),
+            commits: Mutex::default(),
+            waiting_applies: AtomicUsize::new(0),
+            apply_barrier: ApplyBarrier::default(),
+            obsolete_files: Mutex::default(),
+            gc_output: AtomicU64::new(0),
+            snapshot_pins: SnapshotPins::default(),
+            disk_budget: Arc::default(),
+            measured_disk: Mutex::default(),
+            abandoned_stores: AbandonedStores::default(),
+            next_store: AtomicU64::new(number + 1),
+        };
+        Ok((store, writer, recovered))
+    }
+
+    /// Returns the executor for blocking work.
+    pub fn executor(&self) -> &Executor {
+        &self.options.executor
+    }
+
+    /// Pins and returns the current read state.
+    pub fn super_version(&self) -> Arc<SuperVersion> {
+        self.super_version.load_full()
+    }
+
+    /// Returns the live index. To read values too, use [`Store::super_version`].
+    pub fn index(&self) -> Arc<dyn Index> {
+        Arc::clone(&self.super_version.load().index)
+    }
+
+    /// Returns the log.
+    pub fn log(&self) -> &Log {
+        &self.log
+    }
+
+    /// Returns the budget from which writes take their disk space.
+    pub fn disk_budget(&self) -> &Arc<DiskBudget> {
+        &self.disk_budget
+    }
+
+    /// Returns the marks of the live store.
+    pub fn marks(&self) -> Arc<Marks> {
+        Arc::clone(&self.super_version.load().marks)
+    }
+
+    /// Whether a majority of the replicas has other keys than the live store. Cheap enough for each request.
+    pub fn is_minority(&self) -> bool {
+        self.super_version.load().marks.is_minority()
+    }
+
+    /// Waits until [`Store::is_minority`] is true.
+    pub async fn wait_minority(&self) {
+        loop {
+            let changed = self.difference_changed.notified();
+            if self.is_minority() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Sets or clears the difference of store `number`, unless a snapshot has replaced it. Blocking.
+    pub fn set_difference(&self, number: u64, difference: Option<Difference>) {
+        let super_version = self.super_version();
+        if super_version.number == number {
+            super_version.marks.set_difference(difference);
+            self.difference_changed.notify_waiters();
+        }
+    }
+
+    /// Sets the function that reads a corrupt record from other members. Later calls change nothing.
+    pub fn set_remote_records(&self, read: ReadRemote) {
+        let _ = self.remote_records.set(read);
+    }
+
+    /// Returns the pins of outgoing snapshots.
+    pub fn snapshot_pins(&self) -> &SnapshotPins {
+        &self.snapshot_pins
+    }
+
+    /// Returns the data directory.
+    pub fn data(&self) -> &Arc<DataDir> {
+        &self.data
+    }
+
+    /// Returns the settings that the store was opened with.
+    pub fn options(&self) -> &StoreOptions {
+        &self.options
+    }
+
+    /// Reads the value of `key`. `entry` was just read from the live index. See [`SuperVersion::read`].
+    pub fn read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
+        self.super_version.load().read(entry, key)
+    }
+
+    /// Flushes the live index and returns the durable applied log id. Blocking.
+    pub fn flush(&self) -> Result<Option<LogId>, StoreError> {
+        Ok(self.index().flush()?)
+    }
+
+    /// Returns the length of all log, value and index files in bytes. Blocking: one call of the file system per index file.
+    pub fn disk_bytes(&self) -> Result<u64, StoreError> {
+        let super_version = self.super_version();
+        let log: u64 = self.log.segments().iter().map(|segment| segment.bytes).sum();
+        let fs = self.data.fs();
+        let dir = self.data.index_dir(super_version.number);
+        let mut bytes = log + super_version.values.bytes();
+        for name in fs.list(&dir).map_err(io_error("list", &dir))? {
+            // Compaction may have just deleted the file.
+            bytes += fs.len(&dir.join(name)).unwrap_or(0);
+        }
+        Ok(bytes)
+    }
+
+    /// Returns the size and the free space of the disk. Blocking.
+    pub fn disk_space(&self) -> Result<DiskSpace, StoreError> {
+        let dir = self.data.path();
+        Ok(self
+            .data
+            .fs()
+            .space(dir)
+            .map_err(io_error("get the free space of", dir))?)
+    }
+
+    /// Replaces the live store by a staged snapshot, atomically: after a crash, the node has the old store or the new one.
+    ///
+    /// The caller has synced all log changes on which the snapshot relies. Readers may continue to use a pinned SuperVersion of
+    /// the old store. [`Store::delete_obsolete_files`] deletes the old store when none is left.
+    ///
+    /// Errors: `InvalidSnapshot` if the live store has applied more than the snapshot contains. After an error the old store
+    /// is still live, and the caller may retry with the same snapshot.
+    /// Blocking: syncs three small files.
+    pub fn install(&self, staged: &StagedSnapshot) -> Result<(), StoreError> {
+        let _commits = self.commits.lock();
+        let (applied, old) = (staged.applied(), self.index().state().applied);
+        if let Some(old) = old.filter(|old| old.index > applied.index) {
+            let reason = format!("it ends at {applied}, but this node has already applied {old}");
+            return Err(StoreError::InvalidSnapshot { reason });
+        }
+        let super_version = staged.super_version();
+        let purged = self.log.purged();
+        assert!(
+            purged.is_none_or(|purged| purged.index <= applied.index),
+            "I8: cannot install a snapshot that ends at {applied}, the log is purged up to {purged:?}"
+        );
+        if planted(Bug::InstallNotAtomic) {
+            let path = self.data.current_path();
+            self.data.fs().remove(&path).map_err(io_error("remove", &path))?;
+        }
+        // Crash before the rename in `write_current`: the old store is live, and the next open deletes the new one. Crash after
+        // it: the new store is live, and its `installed_at` allows a log that ends before `applied`.
+        self.data.write_current(super_version.number)?;
+        staged.keep();
+        self.next_value_segment
+            .fetch_max(first_free_value_segment(&super_version), Ordering::Relaxed);
+        let old = self.super_version.swap(super_version);
+        self.obsolete_files().push(old, Vec::new());
+        self.apply_barrier.release(applied.index);
+        Ok(())
+    }
+
+    /// Sets the upper bound of the bytes that the running gc job still has to write. They count as used space.
+    pub fn set_gc_output(&self, bytes: u64) {
+        self.gc_output.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns an unused id for a new value segment.
+    pub fn next_value_segment(&self) -> SegmentId {
+        SegmentId::new(self.next_value_segment.fetch_add(1, Ordering::Relaxed))
+    }
+
+    fn next_store_number(&self) -> u64 {
+        self.next_store.fetch_add(1, Ordering::Relaxed)
+    }
+}
+
+/// Returns the lowest id that is higher than those of all value segments in the files and in the index.
+fn first_free_value_segment(super_version: &SuperVersion) -> u64 {
+    let last = super_version
+        .values
+        .segments()
+        .last()
+        .map(|segment| segment.summary().id.get());
+    let recorded = super_version.index.state().next_value_segment;
+    recorded.max(last.map_or(0, |last| last + 1))
+}
+
+fn check_consistency(super_version: &SuperVersion) -> Result<(), Inconsistency> {
+    let state = super_version.index.state();
+    let at_applied = state.applied.and_then(|applied| {
+        let range = applied.index..applied.index.saturating_add(1);
+        super_version
+            .log
+            .log_ids(range)
+            .into_iter()
+            .find(|id| id.index == applied.index)
+    });
+    let log = &super_version.log;
+    let facts = LogFacts {
+        purged: log.purged(),
+        last: log.last_log_id(),
+        at_applied,
+        has_vote: log.vote().is_some(),
+    };
+    integrity::consistency::check_order(&state, &facts)?;
+    integrity::consistency::check_segments(super_version.index.live_bytes(), |segment| {
+        super_version.segment_bytes(segment)
+    })
+}
+
+fn open_super_version(
+    data: &DataDir,
+    engine: &dyn Engine,
+    number: u64,
+    log: &Log,
+    remote_records: &RemoteRecords,
+) -> Result<SuperVersion, StoreError> {
+    let values_dir = data.values_dir(number);
+    let values =
+        ValueSegments::open(data.fs(), &values_dir).map_err(|e| StoreError::values(&values_dir, e))?;
+    let index = engine.open(&data.index_dir(number))?;
+    Ok(SuperVersion {
+        number,
+        index,
+        values: Arc::new(values),
+        log: log.clone(),
+        log_dir: data.log_dir(),
+        marks: Marks::open(data, number)?,
+        remote_records: remote_records.clone(),
+    })
+}
+
+/// Returns the number of the live store; `None` in a new directory.
+///
+/// Errors: `IncompleteDataDir` if the store or the log is missing. A new log must not replace a lost one, because votes and
+/// acknowledged entries would be forgotten.
+fn find_current_store(data: &DataDir) -> Result<Option<u64>, StoreError> {
+    let fs = data.fs().as_ref();
+    let exists = |dir: &Path| fs.exists(dir).map_err(io_error("look for", dir));
+    let Some(number) = data.read_current()? else {
+        if data.stores()?.iter().any(|number| *number != 1) {
+            return Err(incomplete_data_dir(data, "CURRENT is missing, but there is data"));
+        }
+        return Ok(None);
+    };
+    if !exists(&data.store_dir(number))? {
+        let reason = format!("store-{number} is missing, but CURRENT refers to it");
+        return Err(incomplete_data_dir(data, &reason));
+    }
+    let log_dir = data.log_dir();
+    let has_log = exists(&log_dir)? && !fs.list(&log_dir).map_err(io_error("list", &log_dir))?.is_empty();
+    if !has_log {
+        return Err(incomplete_data_dir(
+            data,
+            "the log is missing, but there is a store",
+        ));
+    }
+    Ok(Some(number))
+}
+
+/// Creates the first store. CURRENT is written last: a directory with an empty log and without CURRENT is one whose creation
+/// was interrupted by a crash.
+fn create_first(data: &DataDir, engine: &dyn Engine, log: &RecoveryReport) -> Result<u64, StoreError> {
+    if log.last.is_some() || log.vote.is_some() {
+        return Err(incomplete_data_dir(data, "CURRENT is missing, but there is data"));
+    }
+    remove_store(data, engine, 1)?;
+    data.create_store_dir(1)?;
+    drop(engine.open(&data.index_dir(1))?);
+    data.sync_store_dir(1)?;
+    data.write_current(1)?;
+    Ok(1)
+}
+
+fn incomplete_data_dir(data: &DataDir, reason: &str) -> StoreError {
+    StoreError::IncompleteDataDir {
+        dir: data.path().to_path_buf(),
+        reason: reason.to_owned(),
+    }
+}
+
+fn remove_store(data: &DataDir, engine: &dyn Engine, number: u64) -> Result<(), StoreError> {
+    let dir = data.store_dir(number);
+    if data.fs().exists(&dir).map_err(io_error("look for", &dir))? {
+        data.fs().remove_dir_all(&dir).map_err(io_error("remove", &dir))?;
+    }
+    engine.removed(&data.index_dir(number));
+    Ok(())
+}

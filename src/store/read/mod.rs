@@ -1,0 +1,6 @@
+//! Reads of keys and values from a pinned state.
+
+pub mod super_version;
+pub mod value_reader;
+#[cfg(test)]
+mod value_reader_test;

@@ -1,0 +1,230 @@
+//! The pinned read state of a store.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use nezha_gc::plan::KeyRange;
+use nezha_gc::{ValueSegment, ValueSegments};
+use nezha_vlog::{Log, SegmentBytes, SegmentId, encode_record};
+
+use crate::error::StoreError;
+use crate::history::HistoryReader;
+use crate::index::{Index, IndexEntry, ValueLocation};
+use crate::integrity::marks::Marks;
+
+/// Returns the verified record of an index entry and its key from another member; `None` if no member returns it. Blocking.
+pub type ReadRemote = Box<dyn Fn(&IndexEntry, &[u8]) -> Option<Bytes> + Send + Sync>;
+/// Shared by all stores of a node; empty until Raft runs.
+pub(crate) type RemoteRecords = Arc<OnceLock<ReadRemote>>;
+
+/// A pinned, consistent read state: an index and the segments that it refers to.
+///
+/// While a reader holds it, every index entry stays readable, even after gc has rewritten segments or a snapshot was installed:
+/// files are deleted only when no SuperVersion that refers to them is left (I5).
+#[derive(Clone)]
+pub struct SuperVersion {
+    pub(crate) number: u64,
+    pub(crate) index: Arc<dyn Index>,
+    pub(crate) values: Arc<ValueSegments>,
+    pub(crate) log: Log,
+    pub(crate) log_dir: std::path::PathBuf,
+    /// Reads mark corrupt files here.
+    pub(crate) marks: Arc<Marks>,
+    pub(crate) remote_records: RemoteRecords,
+}
+
+impl SuperVersion {
+    /// Returns the number of the store, as in `store-<n>/`.
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Returns the index. Keep the SuperVersion for as long as you use value locations from it.
+    pub fn index(&self) -> &dyn Index {
+        self.index.as_ref()
+    }
+
+    /// Returns the value segments.
+    pub fn values(&self) -> &ValueSegments {
+        &self.values
+    }
+
+    /// Returns the live bytes of each segment that belong to the history.
+    pub fn history_value_bytes(&self) -> BTreeMap<SegmentId, u64> {
+        let mut by_segment = BTreeMap::new();
+        for ((_, segment), bytes) in self.index.history_value_bytes() {
+            *by_segment.entry(segment).or_default() += bytes;
+        }
+        by_segment
+    }
+
+    /// Returns the log.
+    pub fn log(&self) -> &Log {
+        &self.log
+    }
+
+    /// Returns the marks of the store.
+    pub fn marks(&self) -> &Marks {
+        &self.marks
+    }
+
+    /// Reads the value of `key`, from another member if its record is corrupt. `entry` must come from the index of this SuperVersion.
+    ///
+    /// Errors: as [`SuperVersion::read_local`], if no other member returns the record either. Blocking.
+    pub fn read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
+        self.read_local(entry, key).or_else(|error| {
+            let record = self.read_remote(entry, key, error)?;
+            Ok(record.slice(record.len() - entry.value_len()..))
+        })
+    }
+
+    /// Returns the record of `key` from another member if `error` is a corruption, and otherwise `error`. Blocking.
+    pub(crate) fn read_remote(
+        &self,
+        entry: &IndexEntry,
+        key: &[u8],
+        error: StoreError,
+    ) -> Result<Bytes, StoreError> {
+        match (&error, self.remote_records.get()) {
+            (StoreError::Corruption { .. }, Some(read)) => read(entry, key).ok_or(error),
+            _ => Err(error),
+        }
+    }
+
+    /// Reads the value of `key` from the files of this member.
+    ///
+    /// Errors: `Corruption` with file and offset if the record is corrupt or belongs to another key or write.
+    /// Blocking: at most one pread.
+    pub fn read_local(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
+        let at = match &entry.location {
+            ValueLocation::Inline(value) => return Ok(value.clone()),
+            ValueLocation::At(at) => *at,
+        };
+        let log_index = entry.log_index;
+        self.record_corruption(at.segment, || {
+            if at.segment.is_log() {
+                self.log_result(self.log.read_value(at, key, log_index))
+            } else {
+                self.values_result(self.values.read_value(at, key, log_index))
+            }
+        })
+    }
+
+    /// Reads the value record of `key`, as in its segment; `None` if the value is inline.
+    ///
+    /// Errors: as [`SuperVersion::read_local`]. Blocking: at most one pread.
+    pub fn read_record(&self, entry: &IndexEntry, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let at = match &entry.location {
+            ValueLocation::Inline(_) => return Ok(None),
+            ValueLocation::At(at) => *at,
+        };
+        let log_index = entry.log_index;
+        let record = self.record_corruption(at.segment, || {
+            if at.segment.is_log() {
+                self.log_result(self.log.read_record(at, key, log_index))
+            } else {
+                self.values_result(self.values.read_record(at, key, log_index))
+            }
+        });
+        record.map(Some)
+    }
+
+    /// Like [`SuperVersion::read`], but never blocks: `None` if the value is not in memory, or is corrupt.
+    pub fn try_read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let at = match &entry.location {
+            ValueLocation::Inline(value) => return Ok(Some(value.clone())),
+            ValueLocation::At(at) => *at,
+        };
+        let log_index = entry.log_index;
+        let read = if at.segment.is_log() {
+            self.log_result(self.log.try_read_value(at, key, log_index))
+        } else {
+            self.values_result(self.values.try_read_value(at, key, log_index))
+        };
+        match read {
+            Err(StoreError::Corruption { .. }) => Ok(None),
+            read => read,
+        }
+    }
+
+    /// Returns the first and last key of a value segment. Blocking: the first call reads the table of the segment.
+    pub fn key_range(&self, segment: &ValueSegment) -> Result<KeyRange, StoreError> {
+        self.record_corruption(segment.summary().id, || {
+            let (first, last) = self.values_result(segment.key_range())?;
+            Ok(KeyRange { first, last })
+        })
+    }
+
+    /// Runs a read of `segment`, and marks the file if it is corrupt.
+    fn record_corruption<T>(
+        &self,
+        segment: SegmentId,
+        read: impl FnOnce() -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        read().inspect_err(|error| self.marks.record(Some(segment), error))
+    }
+
+    fn log_result<T>(&self, read: Result<T, nezha_vlog::Error>) -> Result<T, StoreError> {
+        read.map_err(|e| StoreError::log(&self.log_dir, e))
+    }
+
+    fn values_result<T>(&self, read: Result<T, nezha_gc::Error>) -> Result<T, StoreError> {
+        read.map_err(|e| StoreError::values(self.values.dir(), e))
+    }
+
+    /// Deletes value segments; see [`ValueSegments::remove`].
+    pub(crate) fn remove_values(&self, ids: &[SegmentId]) -> Result<(), StoreError> {
+        self.values_result(self.values.remove(ids))
+    }
+
+    /// Reads the index entry and the value of `key`.
+    pub fn get(&self, key: &[u8]) -> Result<Option<(IndexEntry, Bytes)>, StoreError> {
+        let Some(entry) = self.index.get(key)? else {
+            return Ok(None);
+        };
+        let value = self.read(&entry, key)?;
+        Ok(Some((entry, value)))
+    }
+
+    /// Returns the record that log entry `log_index` has written for `key` at `mod_revision`, for another member; `None` if this
+    /// member does not have it, or is in the minority. Blocking.
+    pub fn find_record(
+        &self,
+        key: &[u8],
+        log_index: u64,
+        mod_revision: u64,
+    ) -> Result<Option<Bytes>, StoreError> {
+        let found = self.index.with_view(|view| {
+            HistoryReader::new(view).get(key, mod_revision.max(view.state().compacted()))
+        })??;
+        let Some(entry) = found.filter(|entry| entry.log_index == log_index && !self.marks.is_minority())
+        else {
+            return Ok(None);
+        };
+        Ok(Some(encode_record(
+            log_index,
+            key,
+            &self.read_local(&entry, key)?,
+        )))
+    }
+
+    /// Opens a segment that the index refers to, for reading; `None` if it cannot be opened.
+    pub(crate) fn segment_reader(&self, segment: SegmentId) -> Option<SegmentBytes> {
+        if segment.is_log() {
+            self.log.segment_bytes(segment).ok()
+        } else {
+            self.values.segment_bytes(segment).ok()
+        }
+    }
+
+    /// Returns the length in bytes of a segment that the index refers to; `None` if it does not exist.
+    pub fn segment_bytes(&self, segment: SegmentId) -> Option<u64> {
+        if segment.is_log() {
+            return self.log.segment(segment).map(|info| info.bytes);
+        }
+        self.values
+            .get(segment)
+            .map(|segment| segment.summary().record_bytes)
+    }
+}

@@ -1,0 +1,367 @@
+//! Reads the values of many index entries, with read-ahead.
+//!
+//! Rows are collected in batches, and each batch is read in the order of its records on disk. Adjacent records are read
+//! together. Gc leaves them adjacent in sorted segments, even where several segments overlap or the scan is reversed. If a batch
+//! is not in memory, the reader prefetches it and the following batches before it waits for the first one, so that the disk has
+//! up to [`BATCHES_AHEAD`] batches to work on. It never reads beyond the pushed rows, so a short scan reads only what it returns.
+//!
+//! Memory: the index entries of up to [`BATCHES_AHEAD`] + 2 batches, and the records of one. A batch has up to [`BATCH_ROWS`]
+//! rows and [`BATCH_BYTES`] of records and keys. The gaps between its records add at most half of that. Longer records are read
+//! one at a time. Rows share the memory of the read that returned them.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nezha_api::etcd::KeyValue;
+use nezha_vlog::{SegmentBytes, SegmentId, verify_record};
+
+use super::super_version::SuperVersion;
+use crate::error::StoreError;
+use crate::index::{IndexEntry, ValueLocation};
+
+/// Maximum bytes of records and keys in a batch.
+const BATCH_BYTES: u64 = 256 << 10;
+/// Maximum rows in a batch.
+const BATCH_ROWS: usize = 1024;
+/// Batches to prefetch before the reader waits for the first of them.
+const BATCHES_AHEAD: usize = 16;
+/// Longest gap between two records that are read together, in bytes.
+const GAP_BYTES: u64 = 4 << 10;
+
+/// Reads the values of index entries. Rows are popped in the order in which they were pushed.
+///
+/// ```text
+/// for each entry:  push it, then pop until None
+/// at the end:      submit, then pop until None
+/// ```
+pub struct ValueReader {
+    super_version: Arc<SuperVersion>,
+    /// Rows of the current batch, and the bytes of their records.
+    current: Vec<PendingRow>,
+    current_bytes: u64,
+    /// Submitted batches, oldest first.
+    submitted: VecDeque<ReadBatch>,
+    /// `pop` returns all rows, without waiting for more batches.
+    draining: bool,
+    /// Corrupt records fail, and are not read from other members.
+    is_local: bool,
+}
+
+/// A row with its verified value.
+#[derive(Debug, Clone)]
+pub struct ValueRow {
+    /// The key.
+    pub key: Bytes,
+    /// Its index entry.
+    pub entry: IndexEntry,
+    /// The value record, as in its segment; `None` if the value is inline.
+    pub record: Option<Bytes>,
+}
+
+impl ValueRow {
+    /// Returns the value. It shares the memory of the record.
+    pub fn value(&self) -> Bytes {
+        match (&self.entry.location, &self.record) {
+            (ValueLocation::Inline(value), _) => value.clone(),
+            (ValueLocation::At(at), Some(record)) => record.slice(record.len() - at.value_len as usize..),
+            (ValueLocation::At(at), None) => unreachable!("the record at {at:?} was read"),
+        }
+    }
+
+    /// Returns the message for clients.
+    pub fn into_key_value(self) -> KeyValue {
+        let value = self.value();
+        self.entry.key_value(self.key, value)
+    }
+}
+
+impl ValueReader {
+    /// Creates a reader for index entries of `super_version`. It reads corrupt records from other members.
+    pub fn new(super_version: Arc<SuperVersion>) -> ValueReader {
+        ValueReader {
+            super_version,
+            current: Vec::new(),
+            current_bytes: 0,
+            submitted: VecDeque::new(),
+            draining: false,
+            is_local: false,
+        }
+    }
+
+    /// Creates a reader that reads only the files of this member.
+    pub fn local(super_version: Arc<SuperVersion>) -> ValueReader {
+        ValueReader {
+            is_local: true,
+            ..ValueReader::new(super_version)
+        }
+    }
+
+    /// Adds a row from the index of the SuperVersion.
+    ///
+    /// Blocking: reads records that are in memory.
+    pub fn push(&mut self, key: Bytes, entry: IndexEntry) {
+        self.draining = false;
+        let bytes = entry.record_len(&key);
+        if self.current.len() == BATCH_ROWS || self.current_bytes + bytes > BATCH_BYTES {
+            self.submit_batch();
+        }
+        self.current_bytes += bytes;
+        self.current.push(PendingRow {
+            key,
+            entry,
+            source: Source::Single,
+        });
+    }
+
+    /// Submits the current batch, so that `pop` returns every row pushed so far.
+    pub fn submit(&mut self) {
+        self.submit_batch();
+        self.draining = true;
+    }
+
+    /// Returns the next row with its verified value; `None` until more rows are pushed or submitted.
+    ///
+    /// Errors: as [`SuperVersion::read`]; the next call continues after the failed row.
+    /// Blocking: at most one read.
+    pub fn pop(&mut self) -> Result<Option<ValueRow>, StoreError> {
+        self.drop_popped_batch();
+        let enough = self.draining || self.submitted.len() > BATCHES_AHEAD;
+        match self.submitted.front_mut() {
+            Some(batch) if enough || batch.pending_reads == 0 => {
+                batch.pop(&self.super_version, self.is_local)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns the next of `rows` with its verified value, and pushes as many as the read-ahead needs; `None` after the last one.
+    ///
+    /// Errors and blocking: as [`ValueReader::pop`].
+    pub fn next_of(
+        &mut self,
+        rows: &mut impl Iterator<Item = (Bytes, IndexEntry)>,
+    ) -> Result<Option<ValueRow>, StoreError> {
+        loop {
+            if let Some(row) = self.pop()? {
+                return Ok(Some(row));
+            }
+            let Some((key, entry)) = rows.next() else {
+                self.submit();
+                return self.pop();
+            };
+            self.push(key, entry);
+        }
+    }
+
+    fn drop_popped_batch(&mut self) {
+        if self.submitted.front().is_some_and(|batch| batch.slots.is_empty()) {
+            self.submitted.pop_front();
+        }
+    }
+
+    /// Submits the current batch: reads or prefetches its records.
+    fn submit_batch(&mut self) {
+        if !self.current.is_empty() {
+            self.drop_popped_batch();
+            // Behind other batches, a copy of records that are in memory already would only take more memory.
+            let may_read = self.submitted.is_empty();
+            let batch = ReadBatch::submit(&self.super_version, std::mem::take(&mut self.current), may_read);
+            self.current_bytes = 0;
+            self.submitted.push_back(batch);
+        }
+    }
+}
+
+/// A row that was not popped yet.
+struct PendingRow {
+    key: Bytes,
+    entry: IndexEntry,
+    source: Source,
+}
+
+/// Source of the record of a row.
+enum Source {
+    /// A read of its own, or the index entry.
+    Single,
+    /// The coalesced read with this number, which was not executed yet.
+    Coalesced(usize),
+    /// Already read, but not verified.
+    Read(Bytes),
+}
+
+/// Rows whose records are read together.
+struct ReadBatch {
+    slots: VecDeque<PendingRow>,
+    popped: usize,
+    /// Numbers of the slots whose records coalesced reads return, in the order of the records on disk.
+    order: Vec<usize>,
+    reads: Vec<CoalescedRead>,
+    /// Number of reads that were not executed yet.
+    pending_reads: usize,
+}
+
+/// Adjacent records that one read returns.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct CoalescedRead {
+    segment: SegmentId,
+    span: Range<u64>,
+    /// Sum of the record lengths.
+    useful: u64,
+    /// Range in `ReadBatch::order`.
+    slots: Range<usize>,
+}
+
+impl ReadBatch {
+    /// Plans the reads. Reads the records that are in memory if `may_read`, and prefetches the others.
+    fn submit(super_version: &SuperVersion, slots: Vec<PendingRow>, may_read: bool) -> ReadBatch {
+        let mut order: Vec<usize> = (0..slots.len())
+            .filter(|&i| {
+                slots[i]
+                    .span()
+                    .is_some_and(|(_, span)| span.end - span.start <= BATCH_BYTES)
+            })
+            .collect();
+        let span = |i: usize| slots[i].span().expect("filtered above");
+        order.sort_by_key(|&i| {
+            let (segment, span) = span(i);
+            (segment, span.start)
+        });
+        let reads = coalesce(order.iter().map(|&i| span(i)));
+        let mut batch = ReadBatch {
+            slots: slots.into(),
+            popped: 0,
+            order,
+            pending_reads: reads.len(),
+            reads,
+        };
+        let mut file = OpenSegment::default();
+        for number in 0..batch.reads.len() {
+            let CoalescedRead { segment, span, .. } = batch.reads[number].clone();
+            let bytes = file.open(super_version, segment);
+            match bytes
+                .filter(|_| may_read)
+                .and_then(|bytes| bytes.try_read(span.clone()))
+            {
+                Some(read) => batch.set_read(number, &read),
+                None => {
+                    if let Some(bytes) = bytes {
+                        bytes.prefetch(span);
+                    }
+                    for at in batch.reads[number].slots.clone() {
+                        batch.slots[batch.order[at]].source = Source::Coalesced(number);
+                    }
+                }
+            }
+        }
+        batch
+    }
+
+    /// Assigns the bytes of a coalesced read to its rows.
+    fn set_read(&mut self, number: usize, bytes: &Bytes) {
+        let read = &self.reads[number];
+        self.pending_reads -= 1;
+        for at in read.slots.clone() {
+            // No row is popped before its read is executed.
+            let slot = &mut self.slots[self.order[at] - self.popped];
+            let (_, span) = slot.span().expect("the row has a coalesced read");
+            let start = (span.start - read.span.start) as usize;
+            slot.source = Source::Read(bytes.slice(start..start + (span.end - span.start) as usize));
+        }
+    }
+
+    fn pop(&mut self, super_version: &SuperVersion, is_local: bool) -> Result<Option<ValueRow>, StoreError> {
+        if let Some(PendingRow {
+            source: Source::Coalesced(number),
+            ..
+        }) = self.slots.front()
+        {
+            let number = *number;
+            let CoalescedRead { segment, span, .. } = self.reads[number].clone();
+            match OpenSegment::default()
+                .open(super_version, segment)
+                .and_then(|bytes| bytes.read(span))
+            {
+                Some(read) => self.set_read(number, &read),
+                None => self.split_read(number),
+            }
+        }
+        let Some(PendingRow { key, entry, source }) = self.slots.pop_front() else {
+            return Ok(None);
+        };
+        self.popped += 1;
+        let record = match source {
+            Source::Read(record) if verify_record(&record, &key, entry.log_index).is_ok() => Some(record),
+            // Inline values, single reads, and corrupt records: this read returns the error with file and offset.
+            _ => match super_version.read_record(&entry, &key) {
+                Err(error) if !is_local => Some(super_version.read_remote(&entry, &key, error)?),
+                read => read?,
+            },
+        };
+        Ok(Some(ValueRow { key, entry, record }))
+    }
+
+    /// Replaces a failed read by one read per record, so that only the corrupt records fail.
+    fn split_read(&mut self, number: usize) {
+        self.pending_reads -= 1;
+        for at in self.reads[number].slots.clone() {
+            self.slots[self.order[at] - self.popped].source = Source::Single;
+        }
+    }
+}
+
+impl PendingRow {
+    /// Returns segment and byte range of the record; `None` if the value is inline.
+    fn span(&self) -> Option<(SegmentId, Range<u64>)> {
+        match &self.entry.location {
+            ValueLocation::Inline(_) => None,
+            ValueLocation::At(at) => {
+                let end = at.offset.saturating_add(self.entry.record_len(&self.key));
+                Some((at.segment, at.offset..end))
+            }
+        }
+    }
+}
+
+/// Coalesces sorted byte ranges: merges adjacent ones into one read.
+fn coalesce(spans: impl Iterator<Item = (SegmentId, Range<u64>)>) -> Vec<CoalescedRead> {
+    let mut reads: Vec<CoalescedRead> = Vec::new();
+    for (i, (segment, span)) in spans.enumerate() {
+        let len = span.end - span.start;
+        if let Some(read) = reads.last_mut() {
+            let gap = span.start.checked_sub(read.span.end);
+            let useful = read.useful + len;
+            if read.segment == segment
+                && gap.is_some_and(|gap| gap <= GAP_BYTES)
+                && span.end - read.span.start <= useful + useful / 2
+            {
+                read.span.end = span.end;
+                read.useful = useful;
+                read.slots.end = i + 1;
+                continue;
+            }
+        }
+        reads.push(CoalescedRead {
+            segment,
+            span,
+            useful: len,
+            slots: i..i + 1,
+        });
+    }
+    reads
+}
+
+/// Caches the last opened segment.
+#[derive(Default)]
+struct OpenSegment(Option<(SegmentId, Option<SegmentBytes>)>);
+
+impl OpenSegment {
+    /// Opens a segment; `None` if that fails. A later read of a single record then returns the error.
+    fn open(&mut self, super_version: &SuperVersion, segment: SegmentId) -> Option<&SegmentBytes> {
+        if self.0.as_ref().is_none_or(|(open, _)| *open != segment) {
+            self.0 = Some((segment, super_version.segment_reader(segment)));
+        }
+        self.0.as_ref().and_then(|(_, bytes)| bytes.as_ref())
+    }
+}

@@ -1,0 +1,86 @@
+//! Compares the past revisions of a replica with the model, and copies them in snapshots.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::time::Instant;
+
+use bytes::Bytes;
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+use super::model::Model;
+use super::{Events, row, visit};
+use crate::history::HistoryReader;
+use crate::index::{IndexEntry, ScanRange};
+use crate::{HashOptions, SnapshotKey, Store, StoreError};
+
+/// Reads the oldest revision and a random one with scans and gets. Returns the hash of keys and history.
+pub(super) fn check_past(store: &Store, model: &Model, rng: &mut StdRng, events: &mut Events) -> [u8; 32] {
+    let super_version = store.super_version();
+    let read = |key: &[u8], entry: IndexEntry| row(entry.clone(), super_version.read(&entry, key).unwrap());
+    let checked = super_version.index().with_view(|view| {
+        let (oldest, current) = (view.state().compacted().max(1), view.state().revision);
+        let mut reader = HistoryReader::new(view);
+        for revision in [oldest, rng.random_range(oldest..=current)] {
+            let mut found = BTreeMap::new();
+            let scanned = reader.scan(&ScanRange::all(), revision, &mut |key, entry| {
+                found.insert(key.clone(), read(&key, entry));
+                ControlFlow::Continue(())
+            });
+            scanned.unwrap();
+            assert_eq!(&found, model.rows_at(revision), "revision {revision}");
+            let key = Bytes::from(format!("key-{:02}", rng.random_range(0..8)));
+            assert_eq!(
+                reader
+                    .get(&key, revision)
+                    .unwrap()
+                    .map(|entry| read(&key, entry))
+                    .as_ref(),
+                found.get(&key)
+            );
+        }
+        if current - oldest > 30 {
+            events.count(if view.state().installed_at.is_some() {
+                "past read after a snapshot"
+            } else {
+                "past read"
+            });
+        }
+    });
+    checked.unwrap();
+    let options = HashOptions {
+        range: ScanRange::all(),
+        applied_index: 0,
+        wait_until: Instant::now(),
+        keys_only: false,
+        keys_max: 0,
+        revision: 0,
+        history_start: 1,
+    };
+    store.hash(&options, &mut || true).unwrap().digest
+}
+
+/// Installs a snapshot of `source`, as a transfer does.
+pub(super) fn receive(store: &Store, source: &Store) -> Result<(), StoreError> {
+    let super_version = source.super_version();
+    let state = super_version.index().state();
+    let with_value = |key: &[u8], entry: &IndexEntry| {
+        let value = super_version.read(entry, key).unwrap();
+        SnapshotKey::new(entry, nezha_vlog::encode_record(entry.log_index, key, &value))
+    };
+    let mut keys = Vec::new();
+    visit(&super_version, &ScanRange::all(), &mut |key, entry| {
+        keys.push(with_value(&key, &entry))
+    });
+    let mut stager = store.stage()?;
+    keys.into_iter().try_for_each(|key| stager.push(key))?;
+    for change in super_version
+        .index()
+        .with_view(|view| Vec::from_iter(HistoryReader::new(view).changes(0..u64::MAX)))?
+    {
+        let change = change?;
+        let old = change.old.as_ref().map(|old| with_value(&change.key, old));
+        stager.push_change(state.history.bucket_of(change.revision).unwrap(), change, old)?;
+    }
+    store.install(&stager.finish(state)?)
+}

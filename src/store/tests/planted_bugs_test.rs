@@ -1,0 +1,50 @@
+//! Goal: the tests of the store find its planted bugs.
+
+use super::seeds::is_caught;
+
+#[test]
+fn relocate_without_compare_is_caught() {
+    is_caught(
+        "relocate-without-compare",
+        "gc::gc_test::concurrent_writes_win_over_relocation",
+    );
+    is_caught(
+        "relocate-without-compare",
+        "tests::steps_test::crash_at_any_step_of_a_gc_job",
+    );
+}
+
+#[test]
+fn unlink_before_flush_is_caught() {
+    is_caught(
+        "unlink-before-flush",
+        "tests::steps_test::crash_at_any_step_of_a_gc_job",
+    );
+}
+
+#[test]
+fn unlink_pinned_is_caught() {
+    is_caught(
+        "unlink-pinned",
+        "tests::steps_test::crash_at_any_step_of_a_snapshot_transfer",
+    );
+}
+
+#[test]
+fn install_not_atomic_is_caught() {
+    is_caught(
+        "install-not-atomic",
+        "tests::steps_test::crash_at_any_step_of_a_snapshot_transfer",
+    );
+}
+
+#[test]
+fn bugs_of_the_history_are_caught() {
+    let model_test = "tests::metamorphic_test::replicas_with_different_settings_are_equal";
+    is_caught("snapshot-misses-history", model_test);
+    is_caught("history-bytes-kept", model_test);
+    is_caught(
+        "bucket-dropped-under-reader",
+        "history::history_test::counterexamples::case_10_a_long_scan_survives_the_drop_of_its_bucket",
+    );
+}

@@ -1,0 +1,29 @@
+//! Evaluates transactions. This module only reads; `store/apply/txn.rs` changes the index.
+//!
+//! 1. [`prepare`] converts a valid transaction for the Raft log. The leader reads the values that it compares or keeps, because
+//!    apply reads no values.
+//! 2. [`Branch::choose`] evaluates all comparisons on the state before the transaction, and returns the operations to run.
+//! 3. [`collect_range`] collects the keys of a range for the response.
+
+mod compare;
+mod count;
+mod prepare;
+mod range;
+mod read_only;
+mod result;
+
+pub use compare::{Branch, Step, TxnState};
+pub use count::CountCache;
+pub use prepare::{PreparedTxn, copied_keys, prepare, reads_values};
+pub use range::{
+    Overlay, Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult, Visitor, collect_range,
+    has_filters, key_range, pair_bytes, range_bytes_max, visit_range,
+};
+pub use read_only::read;
+pub use result::{
+    CommandError, CommandResult, OperationResult, PrepareError, RangeRead, Refusal, TxnResult, check_revision,
+};
+
+/// Maximum number of transactions inside of each other. All members must be able to decode the log entry, and protobuf decoders
+/// refuse messages with more than 100 levels, of which a nested transaction takes two.
+pub const LEVELS_MAX: usize = 32;

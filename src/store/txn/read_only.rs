@@ -1,0 +1,107 @@
+//! Runs transactions that only read.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nezha_api::log::Txn;
+
+use super::compare::{Branch, Step, TxnState};
+use super::count::{CountCache, page_keys};
+use super::range::{Overlay, Pair, RangeError, RangeMemory, Visitor, collect_range, visit_range};
+use super::result::{CommandResult, OperationResult, RangeRead, Refusal, TxnResult, check_revision};
+use crate::index::{IndexEntryMeta, IndexError, IndexView, ScanRange};
+use crate::{StoreError, SuperVersion};
+
+/// Runs a transaction that contains only range reads, at one consistent state.
+///
+/// Blocking: reads the index, until `is_canceled` returns true.
+pub fn read(
+    txn: &Txn,
+    super_version: &Arc<SuperVersion>,
+    counts: &CountCache,
+    mut memory: RangeMemory,
+    is_canceled: &dyn Fn() -> bool,
+) -> Result<Result<CommandResult, Refusal>, RangeError> {
+    let read = super_version
+        .index()
+        .with_view(|view| read_view(txn, super_version, counts, &mut memory, is_canceled, view));
+    read.map_err(StoreError::from)?
+}
+
+fn read_view(
+    txn: &Txn,
+    super_version: &Arc<SuperVersion>,
+    counts: &CountCache,
+    memory: &mut RangeMemory,
+    is_canceled: &dyn Fn() -> bool,
+    view: &dyn IndexView,
+) -> Result<Result<CommandResult, Refusal>, RangeError> {
+    let branch = match Branch::choose(txn, &mut ViewState(view)) {
+        Ok(branch) => branch,
+        Err(error) => return Ok(Err(error.into_refusal().map_err(StoreError::from)?)),
+    };
+    let state = view.state();
+    let mut operations = Vec::with_capacity(branch.steps.len());
+    for step in &branch.steps {
+        // The transaction contains no other operations.
+        let Step::Range(range) = step else { continue };
+        let revision = match check_revision(range.revision, state) {
+            Ok(revision) => revision,
+            Err(refused) => return Ok(Err(refused)),
+        };
+        let mut keys_left = page_keys(range).unwrap_or(u64::MAX);
+        let visit_page = |visitor: &mut Visitor<'_>| {
+            visit_range(range, view, &Overlay::new(), is_canceled, &mut |key, entry| {
+                visitor(key, entry)?;
+                keys_left -= 1;
+                if keys_left == 0 {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            })
+        };
+        let value = |(key, entry): &Pair| super_version.read(entry, key);
+        let mut selected = collect_range(range, memory, visit_page, &value, is_canceled)?;
+        if keys_left == 0 {
+            selected.count = counts.count(range, revision, view, is_canceled)?;
+        }
+        operations.push(OperationResult::Range {
+            revision: state.revision,
+            keys_only: range.keys_only,
+            read: RangeRead::Done(selected),
+        });
+    }
+    Ok(Ok(CommandResult {
+        revision: state.revision,
+        log_index: state.applied.map_or(0, |id| id.index),
+        txn: TxnResult {
+            succeeded: branch.succeeded,
+            operations,
+        },
+        super_version: Some(super_version.clone()),
+    }))
+}
+
+struct ViewState<'a>(&'a dyn IndexView);
+
+impl TxnState for ViewState<'_> {
+    fn meta(&mut self, key: &Bytes) -> Result<Option<IndexEntryMeta>, IndexError> {
+        Ok(self.0.get(key)?.map(|entry| entry.meta()))
+    }
+
+    fn visit(
+        &mut self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(IndexEntryMeta) -> bool,
+    ) -> Result<(), IndexError> {
+        self.0.scan(range, &mut |_, entry| {
+            if visit(entry.meta()) {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        })
+    }
+}

@@ -1,0 +1,182 @@
+//! Results and errors of transactions, without values.
+
+use std::fmt;
+use std::sync::Arc;
+
+use nezha_api::etcd::AlarmType;
+use nezha_vlog::format::BODY_LEN_MAX;
+use tokio::sync::oneshot;
+
+use super::range::{Pair, RangeError, RangeResult};
+use crate::index::{AppliedState, IndexError};
+use crate::{StoreError, SuperVersion};
+
+/// Result of a command. Only the member that has proposed it has the results of its operations.
+pub struct CommandResult {
+    /// Revision of the store after the command.
+    pub revision: u64,
+    /// Raft log index of the command.
+    pub log_index: u64,
+    /// Result of a transaction.
+    pub txn: TxnResult,
+    /// Keeps the files with the values of the returned pairs.
+    pub super_version: Option<Arc<SuperVersion>>,
+}
+
+impl fmt::Debug for CommandResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CommandResult")
+            .field("revision", &self.revision)
+            .field("txn", &self.txn)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Result of a transaction.
+#[derive(Debug, Default)]
+pub struct TxnResult {
+    /// Whether all comparisons hold.
+    pub succeeded: bool,
+    /// Results of the operations that ran.
+    pub operations: Vec<OperationResult>,
+}
+
+impl TxnResult {
+    /// Whether the response may contain keys.
+    pub fn has_pairs(&self) -> bool {
+        self.operations.iter().any(|operation| match operation {
+            OperationResult::Put { previous, .. } => previous.is_some(),
+            OperationResult::DeleteRange { previous, .. } => !previous.is_empty(),
+            OperationResult::Range { read, .. } => match read {
+                RangeRead::Done(selected) => !selected.pairs.is_empty(),
+                RangeRead::Pending(_) => true,
+            },
+            OperationResult::Txn(nested) => nested.has_pairs(),
+        })
+    }
+}
+
+/// Result of an operation of a transaction, with the revision after it.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "each variant describes its fields")]
+pub enum OperationResult {
+    /// `previous`: if it was requested and the key existed.
+    Put { revision: u64, previous: Option<Pair> },
+    /// `deleted`: number of keys. `previous`: if they were requested.
+    DeleteRange {
+        revision: u64,
+        deleted: u64,
+        previous: Vec<Pair>,
+    },
+    /// `keys_only`: the response needs no values.
+    Range {
+        revision: u64,
+        keys_only: bool,
+        read: RangeRead,
+    },
+    /// A nested transaction.
+    Txn(TxnResult),
+}
+
+/// Keys of a range in a transaction that writes.
+#[derive(Debug)]
+pub enum RangeRead {
+    /// The keys were read.
+    Done(RangeResult),
+    /// Another thread reads the range.
+    Pending(oneshot::Receiver<Result<RangeResult, RangeError>>),
+}
+
+impl Default for RangeRead {
+    fn default() -> Self {
+        RangeRead::Done(RangeResult::default())
+    }
+}
+
+/// Why a command has no result.
+#[derive(Debug)]
+pub enum CommandError {
+    /// All replicas refuse it, and continue with the next one.
+    Refused(Refusal),
+    /// The index of this member has failed.
+    Index(IndexError),
+}
+
+impl CommandError {
+    /// Returns the refusal for the client. Errors: the index has failed.
+    pub fn into_refusal(self) -> Result<Refusal, IndexError> {
+        match self {
+            CommandError::Refused(refusal) => Ok(refusal),
+            CommandError::Index(error) => Err(error),
+        }
+    }
+}
+
+impl From<Refusal> for CommandError {
+    fn from(refusal: Refusal) -> Self {
+        CommandError::Refused(refusal)
+    }
+}
+
+impl From<IndexError> for CommandError {
+    fn from(error: IndexError) -> Self {
+        CommandError::Index(error)
+    }
+}
+
+/// Why a command has changed nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    /// A value or the membership has changed since the leader has read it. The leader must prepare the command again.
+    Conflict,
+    /// No lease has this id.
+    LeaseNotFound,
+    /// A lease has this id.
+    LeaseExists,
+    /// The lease has too many keys.
+    LeaseFull,
+    /// A put must keep the value or the lease of a key that does not exist.
+    KeyNotFound,
+    /// Ranges select too many keys to delete or to compare.
+    TooManyKeys,
+    /// The previous values to return are too large.
+    ResponseTooLarge,
+    /// The requested revision is compacted. Contains the oldest revision that can be read.
+    Compacted(u64),
+    /// The requested revision does not exist yet. Contains the current revision.
+    FutureRevision(u64),
+    /// A bump requests a revision above the limit.
+    RevisionTooHigh,
+    /// A bump needs a store without keys.
+    NotEmpty,
+    /// An alarm forbids the change.
+    Alarm(AlarmType),
+    /// Too many alarms are active.
+    TooManyAlarms,
+    /// The command needs this feature level, which the cluster does not have yet.
+    FeatureLevel(u32),
+}
+
+/// Returns the revision at which a request reads; `requested` 0 means the current one. Errors: the store does not have it. (I14)
+pub fn check_revision(requested: impl Into<i128>, state: &AppliedState) -> Result<u64, Refusal> {
+    match u64::try_from(requested.into()) {
+        Ok(0) => Ok(state.revision),
+        Ok(requested) if requested > state.revision => Err(Refusal::FutureRevision(state.revision)),
+        Ok(requested) if requested >= state.compacted() => Ok(requested),
+        _ => Err(Refusal::Compacted(state.compacted())),
+    }
+}
+
+/// Why a transaction cannot be prepared.
+#[derive(Debug, thiserror::Error)]
+pub enum PrepareError {
+    /// It does not fit into a log entry.
+    #[error("transaction too large: limit {BODY_LEN_MAX} bytes; split it")]
+    TooLarge,
+    /// The caller no longer waits for the result.
+    #[error("the caller has disconnected")]
+    Canceled,
+    /// A value cannot be read.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}

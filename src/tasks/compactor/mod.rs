@@ -1,0 +1,113 @@
+//! Sets the limit of the history, and compacts old revisions. Acts only on the leader, and only through log entries.
+
+mod limit;
+mod schedule;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_api::log::SetHistoryLimit;
+use nezha_api::log::request::Request;
+use tokio::time::Instant;
+
+use crate::config::HistoryConfig;
+use crate::raft::{RaftHandle, ServerState, WriteError};
+use crate::space::{Space, WriteController};
+use limit::{LimitController, lowest_limit};
+use nezha_store::{Store, check_alarms, command};
+use schedule::Schedule;
+
+/// Interval between two checks.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Decides which past revisions the cluster keeps.
+pub struct Compactor {
+    config: HistoryConfig,
+    raft: RaftHandle,
+    store: Arc<Store>,
+    write_controller: Arc<WriteController>,
+}
+
+impl Compactor {
+    /// Creates the compactor of a node. `write_controller` reports the space pressure.
+    pub fn new(
+        config: HistoryConfig,
+        raft: RaftHandle,
+        store: Arc<Store>,
+        write_controller: Arc<WriteController>,
+    ) -> Self {
+        Self {
+            config,
+            raft,
+            store,
+            write_controller,
+        }
+    }
+
+    /// Runs until the runtime ends.
+    pub async fn run(self) {
+        let mut schedule = Schedule::new(self.config.retention, Instant::now());
+        let mut limits = LimitController::new(self.config);
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            // Followers follow the schedule too, so that elections do not postpone compactions.
+            let expired = schedule.next(Instant::now(), self.store.index().revision());
+            if self.raft.metrics().role == ServerState::Leader {
+                // After a failure, this leader or the next one tries again.
+                let _ = self.check(&mut limits, expired).await;
+            } else {
+                limits = LimitController::new(self.config);
+            }
+        }
+    }
+
+    /// Updates limit and time of the history, and compacts it at the revision `expired` unless this is done.
+    async fn check(&self, limits: &mut LimitController, expired: Option<u64>) -> Result<(), WriteError> {
+        if self.config.limit(0) == 0 && !self.store.index().state().history.is_on() {
+            return Ok(());
+        }
+        let disks = self.raft.member_disks().await;
+        let (state, space) = (self.store.index().state(), self.write_controller.space());
+        let wanted = limits.next(Instant::now(), &state, &disks);
+        let (bytes_max, clock_ms) = (
+            wanted.max(lowest_limit(state.history.bytes_max, &space)),
+            self.store.executor().clock_ms(),
+        );
+        if bytes_max != state.history.bytes_max {
+            self.write(Request::SetHistoryLimit(SetHistoryLimit { bytes_max, clock_ms }))
+                .await?;
+            tracing::info!(bytes_max, "limit of the history changed");
+        } else if state.history.needs_clock(clock_ms) {
+            self.write(Request::ClockMs(clock_ms)).await?;
+        }
+        if check_alarms(&state, false).is_err() {
+            return Ok(());
+        }
+        let mut revision = expired.unwrap_or(0);
+        if let [_, second, _, ..] = state.history.buckets[..]
+            && is_close_to_stall(&space)
+            && !self.store.index().history_value_bytes().is_empty()
+        {
+            revision = revision.max(second.first);
+            tracing::warn!(revision, "compacting the history early: gc needs the space");
+        }
+        if revision > state.compacted().max(1) {
+            tracing::debug!(revision, "compacting the history");
+            // Apply refuses the entry if a client has compacted more in the meantime.
+            self.write(Request::Compact(revision.cast_signed())).await?;
+        }
+        Ok(())
+    }
+
+    async fn write(&self, request: Request) -> Result<(), WriteError> {
+        self.raft.write(command::request(request)).await.map(drop)
+    }
+}
+
+/// Whether writes will soon be delayed because gc does not keep up. Pinned garbage does not count: a compaction cannot free it.
+fn is_close_to_stall(space: &Space) -> bool {
+    space.pressure.filter(|_| !space.paused).is_some_and(|now| {
+        let margin = now.slow_bytes.saturating_sub(now.urgent_bytes) / 8;
+        now.file_bytes + margin >= now.slow_bytes + now.held_garbage_bytes
+    })
+}

@@ -1,0 +1,365 @@
+//! The gc worker: plans jobs, runs them one at a time at a limited rate, and deletes obsolete files.
+//!
+//! A log segment can be deleted only after Raft has purged it. Before a job rewrites log segments, the worker therefore
+//! builds a snapshot (metadata only) and purges the log up to the end of the inputs. It never purges beyond
+//! [`RaftHandle::purgeable`], so that a lagging follower still finds its entries.
+//!
+//! There are three tasks. `run` plans and runs jobs, each on its own thread with low priority. `monitor_space` measures space
+//! and foreground latency several times a second, for the [`WriteController`] and for the rate of the running job.
+//! `monitor_followers` requests the free space of the followers.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use nezha_gc::plan::{GcJob, Limits, plan};
+use nezha_vlog::SegmentId;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
+
+use super::blocking_rate_limiter::BlockingRateLimiter;
+use crate::raft::{AdminError, Purgeable, RaftHandle};
+use crate::space::rate_limiter::UNBOUNDED;
+use crate::space::write_stall::WriteController;
+use nezha_store::gc::Recheck;
+use nezha_store::gc::{GcStep, RewriteStats, rewrite};
+use nezha_store::{Store, StoreError};
+
+/// Interval between two planning attempts.
+const PLAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay after a failed job.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Niceness of the threads that copy: foreground threads get the processor first.
+const NICENESS: i32 = 10;
+
+/// Settings of the gc worker.
+#[derive(Debug, Clone, Default)]
+pub struct GcSettings {
+    /// Jobs start automatically when a limit is exceeded. If false, jobs start only after [`GcWorker::run_now`], and there is
+    /// no space limit.
+    pub automatic: bool,
+    /// Maximum rate at which a job copies, in bytes per second; 0: unlimited.
+    pub bytes_per_second: u64,
+    /// Log kept for a lagging member, in bytes; less while space is short.
+    pub lagging_log_bytes_max: u64,
+    /// Limits that start a job and bound its size.
+    pub limits: Limits,
+}
+
+/// Why a job failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum JobError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("cannot purge the Raft log: {0}")]
+    Purge(#[from] AdminError),
+    #[error(transparent)]
+    Interrupted(#[from] nezha_store::JoinError),
+    #[error("cannot start the gc thread: {0}")]
+    Spawn(#[from] std::io::Error),
+    #[error("gc thread ended early: {0}")]
+    Thread(#[from] oneshot::error::RecvError),
+}
+
+/// Runs the gc jobs of one node.
+pub struct GcWorker {
+    pub(super) store: Arc<Store>,
+    pub(super) raft: RaftHandle,
+    pub(super) settings: GcSettings,
+    pub(super) write_controller: Arc<WriteController>,
+    /// Rate limit of the running job in bytes per second, set by the [`super::rate_controller`].
+    pub(super) rate: AtomicU64,
+    state: Mutex<WorkerState>,
+    pub(super) wake: Notify,
+}
+
+/// State that the worker shares with the callers of its API.
+#[derive(Debug, Default)]
+pub(super) struct WorkerState {
+    pub(super) paused: bool,
+    pub(super) requested: bool,
+    pub(super) running: Option<Progress>,
+    pub(super) jobs_finished: u64,
+    pub(super) bytes_copied: u64,
+    pub(super) files_deleted: u64,
+    pub(super) last_error: Option<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct Progress {
+    pub(super) job: GcJob,
+    pub(super) bytes_copied: u64,
+    pub(super) started: Instant,
+}
+
+impl GcWorker {
+    /// Starts the tasks; they run until the runtime ends. They keep `write_controller` up to date.
+    pub fn spawn(
+        store: Arc<Store>,
+        raft: RaftHandle,
+        write_controller: Arc<WriteController>,
+        settings: GcSettings,
+    ) -> Arc<GcWorker> {
+        let worker = Arc::new(GcWorker {
+            store,
+            raft,
+            settings,
+            write_controller,
+            rate: AtomicU64::new(UNBOUNDED),
+            state: Mutex::default(),
+            wake: Notify::new(),
+        });
+        tokio::spawn(worker.clone().run());
+        tokio::spawn(worker.clone().monitor_space());
+        tokio::spawn(worker.clone().monitor_followers());
+        worker
+    }
+
+    /// Returns the controller that admits, delays or rejects writes.
+    pub fn write_controller(&self) -> &Arc<WriteController> {
+        &self.write_controller
+    }
+
+    /// Requests jobs until no limit of [`Limits::manual`] is exceeded. Returns immediately.
+    pub fn run_now(&self) {
+        let mut state = self.state();
+        state.requested = true;
+        state.last_error = None;
+        drop(state);
+        self.wake.notify_one();
+    }
+
+    /// Stops the running job within milliseconds, and starts no other until [`GcWorker::resume`].
+    pub fn pause(&self) {
+        self.state().paused = true;
+    }
+
+    /// Reverts [`GcWorker::pause`].
+    pub fn resume(&self) {
+        self.state().paused = false;
+        self.wake.notify_one();
+    }
+
+    async fn run(self: Arc<Self>) {
+        let recheck = Arc::default();
+        loop {
+            let _ = tokio::time::timeout(PLAN_INTERVAL, self.wake.notified()).await;
+            self.delete_obsolete_files().await;
+            loop {
+                self.recheck_marks(&recheck).await;
+                let Some(limits) = self.job_limits() else { break };
+                match self.run_next_job(limits).await {
+                    Ok(true) => self.delete_obsolete_files().await,
+                    Ok(false) => {
+                        self.state().requested = false;
+                        break;
+                    }
+                    // The planner excludes the corrupt segment from now on, so there is no reason to wait.
+                    Err(JobError::Store(error)) if self.store.marks().is_quarantined(&error) => {
+                        tracing::warn!(%error, "gc job stopped at a corrupt segment, continuing with other segments");
+                        self.state().last_error = Some(error.to_string());
+                    }
+                    // The node is stopping. Its next start deletes the output of the job.
+                    Err(_) if self.raft.metrics().stopped.is_some() => return,
+                    Err(error) => {
+                        tracing::error!(%error, "gc job failed; its input segments are kept");
+                        self.set_failed(&error);
+                        tokio::time::sleep(RETRY_DELAY).await;
+                        break;
+                    }
+                }
+            }
+            // After the jobs: it may wait for a replication, and most jobs purge the log themselves.
+            if let Err(error) = self.purge_long_log().await {
+                tracing::warn!(%error, "cannot purge the Raft log, retrying");
+            }
+        }
+    }
+
+    async fn recheck_marks(&self, recheck: &Arc<Mutex<Recheck>>) {
+        let (store, recheck) = (self.store.clone(), recheck.clone());
+        let checking = self
+            .store
+            .executor()
+            .spawn_blocking(move || recheck.lock().run(&store));
+        if let Ok(Err(error)) = checking.await {
+            tracing::warn!(%error, "checking the corrupt files failed");
+        }
+    }
+
+    fn set_failed(&self, error: &JobError) {
+        let mut state = self.state();
+        state.requested = false;
+        state.last_error = Some(error.to_string());
+    }
+
+    /// Returns the function that adapts the limits for the next job; `None` if no job may start.
+    fn job_limits(&self) -> Option<fn(&Limits) -> Limits> {
+        let state = self.state();
+        match (state.paused, state.requested, self.settings.automatic) {
+            (true, _, _) | (false, false, false) => None,
+            (false, _, _) if self.write_controller.space().disk.is_short() => Some(Limits::disk_almost_full),
+            (false, true, _) => Some(Limits::manual),
+            (false, false, true) => Some(Limits::clone),
+        }
+    }
+
+    /// Plans and runs one job. Returns false if no limit is exceeded.
+    async fn run_next_job(self: &Arc<Self>, adapt: fn(&Limits) -> Limits) -> Result<bool, JobError> {
+        let limits = self.settings.limits.clone();
+        let purgeable = self.purgeable().index;
+        let store = self.store.clone();
+        let executor = store.executor().clone();
+        let planned = executor.spawn_blocking(move || -> Result<Option<(GcJob, u64)>, StoreError> {
+            let stats = store.segment_stats(purgeable)?;
+            let job = plan(
+                &stats.segments,
+                stats.usage,
+                &adapt(&stats.reserve_history(&limits)),
+            );
+            Ok(job.map(|job| (job, stats.store)))
+        });
+        let Some((job, store_number)) = planned.await?? else {
+            return Ok(false);
+        };
+        self.state().running = Some(Progress {
+            job: job.clone(),
+            bytes_copied: 0,
+            started: Instant::now(),
+        });
+        let result = self.run_job(job, store_number).await;
+        let progress = self.state().running.take();
+        let stats = result?;
+        let mut state = self.state();
+        state.jobs_finished += u64::from(stats.finished);
+        state.bytes_copied += stats.bytes;
+        drop(state);
+        if let Some(Progress { job, started, .. }) = progress {
+            tracing::info!(
+                reason = %job.reason,
+                inputs = job.inputs.len(),
+                output_level = job.output_level,
+                records = stats.records,
+                bytes = stats.bytes,
+                overtaken = stats.overtaken,
+                finished = stats.finished,
+                seconds = started.elapsed().as_secs_f64(),
+                "gc job ended"
+            );
+        }
+        Ok(true)
+    }
+
+    async fn run_job(self: &Arc<Self>, job: GcJob, store_number: u64) -> Result<RewriteStats, JobError> {
+        let inputs: BTreeSet<SegmentId> = job.inputs.iter().copied().collect();
+        let segments = self.store.log().segments();
+        let last = segments
+            .iter()
+            .filter(|segment| inputs.contains(&segment.id))
+            .filter_map(|segment| segment.last)
+            .max();
+        if let Some(last) = last.filter(|last| self.store.log().purged().is_none_or(|at| at.index < *last)) {
+            self.raft.purge(last).await?;
+        }
+        let (sender, receiver) = oneshot::channel();
+        let worker = self.clone();
+        // One thread per job: a thread cannot lower its niceness again, so the thread pool must not run jobs.
+        self.store.executor().spawn_thread("gc", move || {
+            if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
+                tracing::debug!(%error, "cannot lower the priority of the gc thread");
+            }
+            // The receiver is dropped only when the process ends.
+            let _ = sender.send(worker.rewrite(&job, store_number));
+        })?;
+        Ok(receiver.await??)
+    }
+
+    /// Rewrites the inputs of a job at the current rate limit, which applies to the search and to the copies. Blocking.
+    fn rewrite(&self, job: &GcJob, store_number: u64) -> Result<RewriteStats, StoreError> {
+        let mut rate_limiter = BlockingRateLimiter::new();
+        let rate = || self.rate.load(Ordering::Relaxed);
+        rewrite(&self.store, job, store_number, &mut |step| {
+            let (bytes, copied) = match step {
+                GcStep::Search(bytes) => (bytes, 0),
+                GcStep::Copy(bytes) => (bytes, bytes),
+            };
+            let sleep = |time| self.store.executor().sleep(time);
+            self.store.executor().yield_now();
+            rate_limiter.acquire(bytes, rate, || self.state().paused, sleep);
+            self.record_copied(copied)
+        })
+    }
+
+    /// Adds to the progress of the running job. Breaks if gc was paused.
+    fn record_copied(&self, bytes: u64) -> ControlFlow<()> {
+        let mut state = self.state();
+        if let Some(progress) = &mut state.running {
+            progress.bytes_copied += bytes;
+        }
+        if state.paused {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
+    }
+
+    /// Returns the log index up to which the log may be purged.
+    ///
+    /// While space is short, the node keeps less log for a lagging member: a quarter of the allowed garbage, and on an almost
+    /// full disk at most the disk reserve. Sending a snapshot costs less than rejecting writes.
+    pub(super) fn purgeable(&self) -> Purgeable {
+        let space = self.write_controller.space();
+        let mut lagging_bytes_max = self.settings.lagging_log_bytes_max;
+        if space.is_urgent() {
+            lagging_bytes_max = lagging_bytes_max.min(
+                space
+                    .pressure
+                    .map_or(u64::MAX, |pressure| pressure.allowed_bytes() / 4),
+            );
+        }
+        if space.disk.is_short() {
+            lagging_bytes_max = lagging_bytes_max.min(space.disk.reserve_bytes);
+        }
+        self.raft.purgeable(lagging_bytes_max)
+    }
+
+    /// Purges the Raft log if it is longer than the log that is kept for a lagging member. A new member then receives a
+    /// snapshot, and not all writes since the first one.
+    ///
+    /// Jobs also purge the log, but gc does not sort long values, and so may not need a job for a long time.
+    async fn purge_long_log(&self) -> Result<(), AdminError> {
+        if !self.settings.automatic || self.state().paused {
+            return Ok(());
+        }
+        let log = self.store.log();
+        let purgeable = self.purgeable().index;
+        let purged = log.purged().map_or(0, |at| at.index);
+        let bytes = log.bytes_since(purged).saturating_sub(log.bytes_since(purgeable));
+        if bytes > self.settings.lagging_log_bytes_max {
+            self.raft.purge(purgeable).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_obsolete_files(&self) {
+        let store = self.store.clone();
+        let deleted = self
+            .store
+            .executor()
+            .spawn_blocking(move || store.delete_obsolete_files());
+        match deleted.await {
+            Ok(Ok(deleted)) => self.state().files_deleted += deleted.files,
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "cannot delete some obsolete files; the next start deletes them")
+            }
+            Err(error) => tracing::warn!(%error, "deletion of obsolete files was interrupted, retrying"),
+        }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, WorkerState> {
+        self.state.lock()
+    }
+}

@@ -1,0 +1,426 @@
+//! The lessor: revokes expired leases. Raft replicates the leases (`store/apply/lease.rs`), but only the leader tracks when they
+//! expire. It revokes a lease by a request in the log.
+//!
+//! A lease lasts at least its TTL, counted from the time at which the client sent the last acknowledged keep-alive:
+//!
+//! - A keep-alive is acknowledged only after a majority has confirmed the leader, and no lease expires while one of its
+//!   keep-alives waits for that.
+//! - A new leader gives each lease its whole TTL, or the remaining time of its last checkpoint, and one election timeout.
+//!   So does a leader that regains its majority: no keep-alive was acknowledged without it.
+//! - After a pause of the process, every lease is extended by the pause: its keep-alives may still wait in the sockets.
+
+mod planted_bugs;
+mod timers;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_api::etcd::AlarmType;
+use nezha_api::log::request::Request as LogRequest;
+use nezha_api::log::{LeaseCheckpoint, LeaseRevoke, lease_checkpoint};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::raft::{RaftHandle, ReadError};
+use nezha_store::index::Lease;
+use nezha_store::txn::Refusal;
+use nezha_store::{Store, command};
+use timers::{Timers, seconds_to_duration};
+
+/// Shortest TTL in seconds: shorter ones would end during an election.
+pub const TTL_MIN: i64 = 2;
+/// Longest TTL in seconds, as in etcd.
+pub const TTL_MAX: i64 = 9_000_000_000;
+/// Maximum number of leases in one call of [`Lessor::renew`].
+pub const RENEWALS_MAX: usize = CHECKPOINT_LEASES_MAX;
+
+/// Interval at which the leader looks for expired leases.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of leases that end per interval, so that the deletes do not delay other writes.
+const REVOKES_MAX: usize = 250;
+/// Interval at which the leader records the remaining time of leases with a longer TTL.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
+/// Maximum number of leases in one checkpoint.
+const CHECKPOINT_LEASES_MAX: usize = 1000;
+
+/// Revokes expired leases while this member is the leader.
+pub struct Lessor {
+    raft: RaftHandle,
+    store: Arc<Store>,
+    election_timeout: Duration,
+    state: Mutex<LessorState>,
+    /// Notified when the leases are loaded, and when a revocation or a checkpoint ends.
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct LessorState {
+    /// Term of this leader; `None` while this member does not lead a majority.
+    term: Option<u64>,
+    /// Whether `timers` has all leases.
+    is_loaded: bool,
+    timers: Timers,
+}
+
+impl LessorState {
+    /// Forgets the timers of earlier terms. Does nothing if this term has already started.
+    fn start_term(&mut self, term: u64) {
+        if self.term < Some(term) {
+            (self.term, self.is_loaded) = (Some(term), false);
+            if !planted_bugs::lease_local_clock() {
+                self.timers.clear();
+            }
+        }
+    }
+
+    /// Starts the timer of a lease that the leader of `term` has granted.
+    fn grant(&mut self, term: u64, id: i64, lease: &Lease, now: Instant) {
+        // The leader may grant leases before `Lessor::run` notices its election.
+        self.start_term(term);
+        // `Lessor::load` may have found the lease first, and has then extended it like the leases of earlier terms.
+        self.timers.renew(id, lease, now);
+    }
+
+    /// Forgets all timers, because this member does not lead a majority.
+    fn stop(&mut self) {
+        (self.term, self.is_loaded) = (None, false);
+        self.timers.clear();
+    }
+}
+
+impl Lessor {
+    /// Creates the lessor of a member. [`Lessor::run`] must run.
+    pub fn new(raft: RaftHandle, store: Arc<Store>, election_timeout: Duration) -> Self {
+        Self {
+            raft,
+            store,
+            election_timeout,
+            state: Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Revokes expired leases while this member is the leader. Runs until Raft stops.
+    pub async fn run(self: Arc<Self>) {
+        let mut ticks = tokio::time::interval(INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last = Instant::now();
+        let mut checkpointed = last;
+        loop {
+            ticks.tick().await;
+            let now = Instant::now();
+            let late = now.duration_since(last).saturating_sub(INTERVAL);
+            last = now;
+            let metrics = self.raft.metrics();
+            if metrics.stopped.is_some() {
+                return;
+            }
+            if !metrics.is_leader() {
+                if planted_bugs::lease_local_clock() {
+                    self.measure_as_follower().await;
+                } else {
+                    self.state.lock().stop();
+                }
+                continue;
+            }
+            let is_loaded = {
+                let state = self.state.lock();
+                state.is_loaded && state.term == Some(metrics.term)
+            };
+            if !is_loaded {
+                self.load(metrics.term).await;
+                last = Instant::now();
+                checkpointed = last;
+                continue;
+            }
+            if late > self.election_timeout {
+                tracing::warn!(
+                    late_ms = late.as_millis(),
+                    "lease timer was delayed, extending all leases"
+                );
+                self.state.lock().timers.extend_all(late);
+                continue;
+            }
+            self.revoke_expired(now);
+            if now.duration_since(checkpointed) >= CHECKPOINT_INTERVAL {
+                checkpointed = now;
+                self.checkpoint(now);
+            }
+        }
+    }
+
+    /// Starts to measure the time of all leases, when this leader has applied all entries that were proposed until now.
+    async fn load(&self, term: u64) {
+        // `granted` adds the leases of this term. Older ones are applied before the barrier.
+        self.state.lock().start_term(term);
+        let Ok(point) = self.raft.read_barrier().await else {
+            return;
+        };
+        // The barrier does not cover the revocations and checkpoints that this leader has proposed before it lost its majority.
+        let mut applied = pin!(self.raft.wait_applied(self.raft.metrics().last_log_index));
+        while tokio::time::timeout(INTERVAL, &mut applied).await.is_err() {
+            if !self.raft.metrics().is_leader() {
+                return;
+            }
+        }
+        let Some(leases) = self.read_leases().await else {
+            return;
+        };
+        let metrics = self.raft.metrics();
+        if !metrics.is_leader() || metrics.term != term || point.term != term {
+            return;
+        }
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        for (id, lease) in &leases {
+            let seconds = match lease.remaining_ttl {
+                0 => lease.ttl,
+                remaining => remaining,
+            };
+            let expires = now + seconds_to_duration(seconds) + self.election_timeout;
+            state.timers.insert(*id, lease, expires);
+        }
+        state.is_loaded = true;
+        drop(state);
+        if !leases.is_empty() {
+            tracing::info!(term, leases = leases.len(), "lease timers started");
+        }
+        self.changed.notify_waiters();
+    }
+
+    /// Reads all leases of the index.
+    async fn read_leases(&self) -> Option<Vec<(i64, Lease)>> {
+        let store = self.store.clone();
+        let read = self.store.executor().spawn_blocking(move || {
+            let mut leases = Ok(Vec::new());
+            store.index().view(&mut |view| leases = view.leases())?;
+            leases
+        });
+        match read.await {
+            Ok(Ok(leases)) => return Some(leases),
+            Ok(Err(error)) => tracing::error!(%error, "reading the leases failed, retrying"),
+            Err(error) => tracing::error!(%error, "reading the leases failed, retrying"),
+        }
+        None
+    }
+
+    /// Proposes to revoke the leases that have expired. Does nothing while the alarm CORRUPT is active.
+    fn revoke_expired(self: &Arc<Self>, now: Instant) {
+        if self.store.index().state().has_alarm(AlarmType::Corrupt) {
+            return;
+        }
+        let expired = self.state.lock().timers.take_expired(now, REVOKES_MAX);
+        for (id, grant_index) in expired {
+            let revoke = LogRequest::LeaseRevoke(LeaseRevoke { id, grant_index });
+            let lessor = self.clone();
+            tokio::spawn(async move {
+                let written = lessor.raft.write(command::request(revoke)).await;
+                let is_over = written.is_ok_and(|result| !matches!(result, Err(Refusal::Alarm(_))));
+                lessor.state.lock().timers.revoked(id, grant_index, is_over);
+                lessor.changed.notify_waiters();
+                tracing::debug!(lease = format!("{id:x}"), is_over, "revoked an expired lease");
+            });
+        }
+    }
+
+    /// Records the remaining time of long leases, so that they end even if the leader often changes.
+    fn checkpoint(self: &Arc<Self>, now: Instant) {
+        let leases = self
+            .state
+            .lock()
+            .timers
+            .start_checkpoint(now, CHECKPOINT_INTERVAL);
+        for leases in leases.chunks(CHECKPOINT_LEASES_MAX) {
+            let ids: Vec<i64> = leases.iter().map(|lease| lease.id).collect();
+            let leases = leases.iter().map(|lease| lease_checkpoint::Lease {
+                id: lease.id,
+                grant_index: lease.grant_index,
+                remaining_ttl: seconds_rounded_up(lease.remaining),
+            });
+            let checkpoint = LogRequest::LeaseCheckpoint(LeaseCheckpoint {
+                leases: leases.collect(),
+            });
+            let lessor = self.clone();
+            // If it fails, the next checkpoint follows.
+            tokio::spawn(async move {
+                drop(lessor.raft.write(command::request(checkpoint)).await);
+                lessor.state.lock().timers.end_checkpoint(&ids);
+                lessor.changed.notify_waiters();
+            });
+        }
+    }
+
+    /// Starts the timer of a lease that was just granted.
+    pub fn granted(&self, id: i64, ttl: i64, grant_index: u64) {
+        let lease = Lease {
+            ttl,
+            grant_index,
+            remaining_ttl: 0,
+            keys: 0,
+            key_bytes: 0,
+        };
+        let term = self.raft.metrics().term;
+        self.state.lock().grant(term, id, &lease, Instant::now());
+    }
+
+    /// Removes the timer of a lease that the log entry `revoke_index` has revoked.
+    pub fn revoked(&self, id: i64, revoke_index: u64) {
+        self.state.lock().timers.remove(id, revoke_index);
+    }
+
+    /// Waits until the timers of all leases run. Returns false if this member is not the leader.
+    pub async fn wait_loaded(&self) -> bool {
+        loop {
+            // Registers before the check, so that no notification is lost.
+            let changed = self.changed.notified();
+            if self.state.lock().is_loaded {
+                return true;
+            }
+            if !self.raft.metrics().is_leader() {
+                return false;
+            }
+            let _ = tokio::time::timeout(INTERVAL, changed).await;
+        }
+    }
+
+    /// Gives up to [`RENEWALS_MAX`] leases their whole TTL again. Returns the TTL of each; 0 if it does not exist.
+    ///
+    /// Errors: this member is not the leader, or cannot confirm it.
+    pub async fn renew(&self, ids: &[i64]) -> Result<Vec<i64>, ReadError> {
+        let _renewal = Renewal::start(self, ids);
+        self.raft.read_barrier().await?;
+        let (mut ttls, mut checkpointed) = (Vec::with_capacity(ids.len()), Vec::new());
+        for &id in ids {
+            let lease = self.restart_timer(id).await?;
+            ttls.push(lease.map_or(0, |lease| lease.ttl));
+            if let Some(lease) = lease.filter(|lease| lease.remaining_ttl != 0) {
+                checkpointed.push(lease_checkpoint::Lease {
+                    id,
+                    grant_index: lease.grant_index,
+                    remaining_ttl: 0,
+                });
+            }
+            // Raft needs this thread, too.
+            tokio::task::consume_budget().await;
+        }
+        if !checkpointed.is_empty() {
+            // A new leader must not use the remaining time of the last checkpoint after a renewal.
+            let clear = LogRequest::LeaseCheckpoint(LeaseCheckpoint { leases: checkpointed });
+            let written = self.raft.write(command::request(clear)).await;
+            written.map(drop).map_err(|error| ReadError::Unavailable {
+                reason: error.to_string(),
+            })?;
+        }
+        Ok(ttls)
+    }
+
+    /// Restarts the timer of a lease when no revocation or checkpoint of it is in flight. Returns the lease; `None` if it does not exist.
+    async fn restart_timer(&self, id: i64) -> Result<Option<Lease>, ReadError> {
+        loop {
+            // Registers before the check, so that no notification is lost.
+            let changed = self.changed.notified();
+            let Some(lease) = self.read_lease(id)? else {
+                return Ok(None);
+            };
+            let renewed = {
+                let mut state = self.state.lock();
+                state.is_loaded && state.timers.renew(id, &lease, Instant::now())
+            };
+            if renewed {
+                // Reads the lease again: a checkpoint may have ended just before the renewal.
+                let remaining_ttl = self.read_lease(id)?.map_or(0, |lease| lease.remaining_ttl);
+                return Ok(Some(Lease {
+                    remaining_ttl,
+                    ..lease
+                }));
+            }
+            if !self.raft.metrics().is_leader() {
+                return Err(ReadError::NotLeader { leader: None });
+            }
+            let _ = tokio::time::timeout(INTERVAL, changed).await;
+        }
+    }
+
+    fn read_lease(&self, id: i64) -> Result<Option<Lease>, ReadError> {
+        let lease = self.store.index().lease(id);
+        lease.map_err(|error| ReadError::Unavailable {
+            reason: error.to_string(),
+        })
+    }
+
+    /// Returns the number of leases whose time this member measures.
+    pub fn lease_count(&self) -> usize {
+        self.state.lock().timers.len()
+    }
+
+    /// Returns the remaining time of a lease; `None` if this member does not measure it.
+    pub fn remaining(&self, id: i64) -> Option<Duration> {
+        self.state.lock().timers.remaining(id, Instant::now())
+    }
+}
+
+/// Returns at least 1: a checkpoint with 0 means the whole TTL.
+fn seconds_rounded_up(time: Duration) -> i64 {
+    (time + Duration::from_nanos(999_999_999))
+        .as_secs()
+        .max(1)
+        .cast_signed()
+}
+
+/// Keep-alives in progress. Their leases cannot expire until this is dropped.
+struct Renewal<'a> {
+    lessor: &'a Lessor,
+    ids: &'a [i64],
+}
+
+impl<'a> Renewal<'a> {
+    fn start(lessor: &'a Lessor, ids: &'a [i64]) -> Self {
+        let mut state = lessor.state.lock();
+        ids.iter().for_each(|id| state.timers.start_renewal(*id));
+        Self { lessor, ids }
+    }
+}
+
+impl Drop for Renewal<'_> {
+    fn drop(&mut self) {
+        let mut state = self.lessor.state.lock();
+        self.ids.iter().for_each(|id| state.timers.end_renewal(*id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the expiry of a lease that was granted right after an election was one election timeout late.
+    #[test]
+    fn a_lease_that_is_granted_while_the_others_are_loaded_keeps_its_expiry() {
+        let lease = Lease {
+            ttl: 2,
+            grant_index: 7,
+            remaining_ttl: 0,
+            keys: 0,
+            key_bytes: 0,
+        };
+        let now = Instant::now();
+        let expires = now + Duration::from_secs(2);
+        let load = |state: &mut LessorState| {
+            state.start_term(5);
+            state.timers.insert(1, &lease, expires + Duration::from_secs(1));
+        };
+        for is_loaded_first in [false, true] {
+            let mut state = LessorState::default();
+            if is_loaded_first {
+                load(&mut state);
+            }
+            state.grant(5, 1, &lease, now);
+            load(&mut state);
+            assert_eq!(state.timers.take_expired(expires, 10), [(1, 7)]);
+
+            state.start_term(6);
+            assert_eq!(state.timers.remaining(1, now), None);
+        }
+    }
+}

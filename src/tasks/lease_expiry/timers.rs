@@ -1,0 +1,272 @@
+//! Expiry timers of leases.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use nezha_store::index::Lease;
+
+/// Expiry of each lease.
+#[derive(Default)]
+pub(super) struct Timers {
+    by_id: HashMap<i64, Timer>,
+    by_expiry: BTreeSet<(Instant, i64)>,
+    /// Number of keep-alives in progress by lease.
+    renewals: HashMap<i64, u32>,
+}
+
+struct Timer {
+    grant_index: u64,
+    ttl: Duration,
+    expires: Instant,
+    /// Its revocation is proposed.
+    revoke_pending: bool,
+    /// A checkpoint of its remaining time is proposed.
+    checkpoint_pending: bool,
+}
+
+/// Remaining time of a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Remaining {
+    pub(super) id: i64,
+    pub(super) grant_index: u64,
+    pub(super) remaining: Duration,
+}
+
+impl Timers {
+    /// Adds a lease. Does nothing if there is the same or a newer one with this id.
+    pub(super) fn insert(&mut self, id: i64, lease: &Lease, expires: Instant) {
+        if let Some(timer) = self.by_id.get(&id) {
+            if timer.grant_index >= lease.grant_index {
+                return;
+            }
+            self.by_expiry.remove(&(timer.expires, id));
+        }
+        self.by_expiry.insert((expires, id));
+        let timer = Timer {
+            grant_index: lease.grant_index,
+            ttl: seconds_to_duration(lease.ttl),
+            expires,
+            revoke_pending: false,
+            checkpoint_pending: false,
+        };
+        self.by_id.insert(id, timer);
+    }
+
+    /// Gives a lease its whole TTL again. Returns false while its revocation or a checkpoint is proposed: a new leader would use
+    /// the remaining time in the checkpoint.
+    pub(super) fn renew(&mut self, id: i64, lease: &Lease, now: Instant) -> bool {
+        // The lease may have been granted a moment ago.
+        self.insert(id, lease, now);
+        let Some(timer) = self
+            .by_id
+            .get_mut(&id)
+            .filter(|timer| !timer.revoke_pending && !timer.checkpoint_pending)
+        else {
+            return false;
+        };
+        self.by_expiry.remove(&(timer.expires, id));
+        timer.expires = now + timer.ttl;
+        self.by_expiry.insert((timer.expires, id));
+        true
+    }
+
+    /// Returns id and log index of the grant of up to `max` expired leases. Their revocation must be proposed.
+    pub(super) fn take_expired(&mut self, now: Instant, max: usize) -> Vec<(i64, u64)> {
+        let expired = self.by_expiry.iter().take_while(|(expires, _)| *expires <= now);
+        let is_renewing = |id: &i64| self.renewals.contains_key(id);
+        let ids = expired.map(|(_, id)| *id).filter(|id| !is_renewing(id));
+        let ids: Vec<i64> = ids.take(max).collect();
+        let mut taken = Vec::with_capacity(ids.len());
+        for id in ids {
+            if let Some(timer) = self.by_id.get_mut(&id) {
+                timer.revoke_pending = true;
+                self.by_expiry.remove(&(timer.expires, id));
+                taken.push((id, timer.grant_index));
+            }
+        }
+        taken
+    }
+
+    /// Ends the revocation of a lease. If it has failed, the lease expires again immediately.
+    pub(super) fn revoked(&mut self, id: i64, grant_index: u64, succeeded: bool) {
+        let Some(timer) = self
+            .by_id
+            .get_mut(&id)
+            .filter(|timer| timer.grant_index == grant_index)
+        else {
+            return;
+        };
+        if succeeded {
+            self.by_expiry.remove(&(timer.expires, id));
+            self.by_id.remove(&id);
+        } else {
+            timer.revoke_pending = false;
+            self.by_expiry.insert((timer.expires, id));
+        }
+    }
+
+    /// Extends all leases.
+    pub(super) fn extend_all(&mut self, by: Duration) {
+        self.by_expiry.clear();
+        for (id, timer) in &mut self.by_id {
+            timer.expires += by;
+            if !timer.revoke_pending {
+                self.by_expiry.insert((timer.expires, *id));
+            }
+        }
+    }
+
+    /// Returns the remaining time of all leases with a longer TTL than `interval`. It must be proposed.
+    pub(super) fn start_checkpoint(&mut self, now: Instant, interval: Duration) -> Vec<Remaining> {
+        let long = self.by_id.iter_mut().filter(|(_, timer)| timer.ttl > interval);
+        long.map(|(id, timer)| {
+            timer.checkpoint_pending = true;
+            Remaining {
+                id: *id,
+                grant_index: timer.grant_index,
+                remaining: timer.expires.saturating_duration_since(now),
+            }
+        })
+        .collect()
+    }
+
+    /// Ends the checkpoint of some leases.
+    pub(super) fn end_checkpoint(&mut self, ids: &[i64]) {
+        for id in ids {
+            if let Some(timer) = self.by_id.get_mut(id) {
+                timer.checkpoint_pending = false;
+            }
+        }
+    }
+
+    /// Removes a lease that was revoked by the log entry `revoke_index`.
+    pub(super) fn remove(&mut self, id: i64, revoke_index: u64) {
+        if let Some(timer) = self.by_id.get(&id)
+            && timer.grant_index < revoke_index
+        {
+            self.by_expiry.remove(&(timer.expires, id));
+            self.by_id.remove(&id);
+        }
+    }
+
+    /// Removes all leases. Keep-alives in progress remain.
+    pub(super) fn clear(&mut self) {
+        *self = Timers {
+            renewals: std::mem::take(&mut self.renewals),
+            ..Timers::default()
+        };
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub(super) fn remaining(&self, id: i64, now: Instant) -> Option<Duration> {
+        let timer = self.by_id.get(&id)?;
+        Some(timer.expires.saturating_duration_since(now))
+    }
+
+    pub(super) fn start_renewal(&mut self, id: i64) {
+        *self.renewals.entry(id).or_default() += 1;
+    }
+
+    pub(super) fn end_renewal(&mut self, id: i64) {
+        if let Some(count) = self.renewals.get_mut(&id) {
+            *count -= 1;
+            if *count == 0 {
+                self.renewals.remove(&id);
+            }
+        }
+    }
+}
+
+pub(super) fn seconds_to_duration(seconds: i64) -> Duration {
+    Duration::from_secs(seconds.max(0).cast_unsigned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn lease(ttl: i64, grant_index: u64) -> Lease {
+        Lease {
+            ttl,
+            grant_index,
+            remaining_ttl: 0,
+            keys: 0,
+            key_bytes: 0,
+        }
+    }
+
+    #[tokio::test]
+    async fn leases_expire_in_order_and_not_while_a_keep_alive_waits() {
+        let start = Instant::now();
+        let mut timers = Timers::default();
+        for (id, ttl) in [(1, 10), (2, 5), (3, 20)] {
+            timers.insert(id, &lease(ttl, 7), start + seconds_to_duration(ttl));
+        }
+        assert_eq!(timers.take_expired(start + 4 * SECOND, 9), []);
+        timers.start_renewal(2);
+        assert_eq!(timers.take_expired(start + 10 * SECOND, 9), [(1, 7)]);
+        assert!(
+            !timers.renew(1, &lease(10, 7), start),
+            "its revocation is proposed"
+        );
+        assert!(timers.renew(2, &lease(5, 7), start + 10 * SECOND));
+        timers.end_renewal(2);
+        assert_eq!(timers.take_expired(start + 14 * SECOND, 9), []);
+        assert_eq!(timers.take_expired(start + 15 * SECOND, 9), [(2, 7)]);
+        timers.revoked(2, 7, false);
+        assert_eq!(timers.take_expired(start + 15 * SECOND, 9), [(2, 7)], "again");
+        timers.revoked(2, 7, true);
+        assert_eq!(timers.remaining(2, start), None);
+        timers.extend_all(2 * SECOND);
+        assert_eq!(timers.remaining(3, start), Some(22 * SECOND));
+    }
+
+    #[tokio::test]
+    async fn a_lease_that_was_granted_again_is_another_one() {
+        let start = Instant::now();
+        let mut timers = Timers::default();
+        timers.insert(1, &lease(5, 7), start + 5 * SECOND);
+        assert_eq!(timers.take_expired(start + 5 * SECOND, 9), [(1, 7)]);
+        timers.insert(1, &lease(50, 9), start + 50 * SECOND);
+        timers.revoked(1, 7, true);
+        assert_eq!(timers.remaining(1, start), Some(50 * SECOND));
+        timers.insert(1, &lease(5, 7), start);
+        assert_eq!(
+            timers.remaining(1, start),
+            Some(50 * SECOND),
+            "an older grant changes nothing"
+        );
+    }
+
+    #[tokio::test]
+    async fn only_long_leases_have_checkpoints() {
+        let start = Instant::now();
+        let mut timers = Timers::default();
+        timers.insert(1, &lease(300, 7), start + 300 * SECOND);
+        timers.insert(2, &lease(301, 8), start + 301 * SECOND);
+        let expected = Remaining {
+            id: 2,
+            grant_index: 8,
+            remaining: 201 * SECOND,
+        };
+        assert_eq!(
+            timers.start_checkpoint(start + 100 * SECOND, 300 * SECOND),
+            [expected]
+        );
+        // A new leader would use the checkpoint, although the client has renewed the lease.
+        assert!(!timers.renew(2, &lease(301, 8), start));
+        timers.end_checkpoint(&[2]);
+        assert!(timers.renew(2, &lease(301, 8), start));
+        timers.remove(2, 8);
+        assert!(timers.remaining(2, start).is_some(), "granted by this entry");
+        timers.remove(2, 9);
+        assert_eq!(timers.remaining(2, start), None);
+    }
+}
