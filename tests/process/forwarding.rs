@@ -1,6 +1,7 @@
 //! Goal: the router knows each method of both APIs, and a follower serves only those that need no leader.
 //! Method: the test sends an empty request to each method of the .proto files, with and without forwarding.
 
+use nezha_api::client::Dialer;
 use nezha_api::codec::SizedCodec;
 use nezha_api::etcd::DefragmentResponse;
 use prost::Message;
@@ -9,6 +10,7 @@ use tonic::client::Grpc;
 use tonic::{Code, Request, Status};
 
 use crate::harness::block_on;
+use crate::harness::client::Conn;
 use crate::harness::cluster::{Cluster, Node};
 
 async fn call<A: Message + Default + 'static>(
@@ -83,6 +85,51 @@ fn each_method_is_served_by_the_right_member() {
                 Some(Code::Unimplemented),
                 "{path}"
             );
+        }
+    });
+}
+
+/// Regression: the client port ran `Join`, and believed a header that said that a member had forwarded the call.
+#[test]
+fn the_port_states_where_a_call_comes_from() {
+    let cluster = Cluster::new(3).steady().plaintext().start_and_serve();
+    block_on(async {
+        let follower = &cluster.nodes[(cluster.leader().await + 1) % 3];
+        let call = async |address: &str, path: &str| {
+            let mut request = Request::new(());
+            let claim = "1".parse().unwrap();
+            request.metadata_mut().insert("nezha-forwarded", claim);
+            let mut grpc = Grpc::new(Conn::to(address, &Dialer::default()).channel());
+            grpc.ready().await.unwrap();
+            let codec = SizedCodec::<(), ()>::default();
+            let response = grpc.unary(request, path.parse().unwrap(), codec).await;
+            response.map_or_else(|status| status.code(), |_| Code::Ok)
+        };
+        let join = "/nezha.peer.v1.JoinService/Join";
+        let (members, leases) = (
+            "/nezha.v1.ClusterService/MemberList",
+            "/nezha.v1.LeaseService/List",
+        );
+        for (address, path, expected) in [
+            (&follower.client, join, Code::Unimplemented),
+            (
+                &follower.client,
+                "/nezha.peer.v1.LeaseService/Renew",
+                Code::Unimplemented,
+            ),
+            (
+                &follower.client,
+                "/nezha.peer.v1.HealthService/CheckLeader",
+                Code::Unimplemented,
+            ),
+            // Despite the header, the follower forwards the call.
+            (&follower.client, leases, Code::Ok),
+            // A node that is not a member may only find the members, and ask to join.
+            (&follower.peer, members, Code::Ok),
+            (&follower.peer, join, Code::FailedPrecondition),
+            (&follower.peer, leases, Code::Unimplemented),
+        ] {
+            assert_eq!(call(address, path).await, expected, "{path} at {address}");
         }
     });
 }

@@ -27,10 +27,11 @@ use tonic::Status;
 
 use super::Services;
 use super::etcd;
-use super::txn::{access, unconditional_txn};
+use super::txn::unconditional_txn;
 use super::watch::read_error;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::forward::{Access, StreamReply};
+use crate::server::gate::forward::StreamReply;
+use crate::server::gate::methods::{LEASE_GRANT, TXN};
 use crate::server::memory::admission::Reply;
 use crate::watch::{KeyRange, Update, Watch, Watcher};
 
@@ -225,20 +226,18 @@ impl LockCall {
     }
 
     async fn grant_lease(&self) -> Result<i64, Status> {
-        let (request, call) = (
-            LeaseGrantRequest {
-                ttl: DEFAULT_TTL,
-                id: 0,
-            },
-            self.call
-                .operation("/etcdserverpb.Lease/LeaseGrant", Duration::ZERO, None),
+        let request = LeaseGrantRequest {
+            ttl: DEFAULT_TTL,
+            id: 0,
+        };
+        let Services { gate, leases, .. } = &*self.services;
+        let handler = |request, call| leases.grant(request, call);
+        let granted = gate.serve(
+            &LEASE_GRANT,
+            request,
+            self.call.operation(Duration::ZERO, None),
+            handler,
         );
-        let Services {
-            forwarder, leases, ..
-        } = &*self.services;
-        let granted = forwarder.serve(Access::LeaderWrite, request, call, |request, call| {
-            leases.grant(request, call)
-        });
         Ok(granted.await?.0.id)
     }
 
@@ -439,13 +438,11 @@ impl LockCall {
 
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
         let permit = self.call.permit.clone();
-        let call = self
-            .call
-            .operation("/etcdserverpb.KV/Txn", Duration::ZERO, permit);
-        let Services { forwarder, txn, .. } = &*self.services;
+        let call = self.call.operation(Duration::ZERO, permit);
+        let Services { gate, txn, .. } = &*self.services;
         let handler = |request, call| txn.txn(request, call);
         // Boxed, so that the future of a waiting call stays small.
-        let reply = Box::pin(forwarder.serve(access(&request), request, call, handler));
+        let reply = Box::pin(gate.serve(&TXN, request, call, handler));
         Ok(reply.await?.0)
     }
 }

@@ -20,7 +20,7 @@ use nezha_api::client::Dialer;
 
 use crate::config::{Config, PortTls};
 use crate::membership::cluster_size::ClusterSize;
-use crate::server::gate::forward::Forwarder;
+use crate::server::gate::Gate;
 use crate::server::gate::node_state::NodeState;
 use crate::server::memory::admission::Budget;
 use crate::tasks::gc::GcWorker;
@@ -38,7 +38,7 @@ const JSON_MESSAGES_BYTES_MAX: u64 = 256 << 20;
 
 /// The services of the client port.
 pub struct Services {
-    pub forwarder: Arc<Forwarder>,
+    pub gate: Arc<Gate>,
     pub kv: Arc<KvHandler>,
     pub txn: Arc<TxnHandler>,
     pub leases: LeaseHandler,
@@ -83,18 +83,14 @@ impl Services {
         ));
         let hasher = Hasher::new(node.clone(), config.admission_timeout);
         let txn = Arc::new(TxnHandler::new(config, kv.clone()));
-        let forwarder = Arc::new(Forwarder::new(
-            node.clone(),
-            dialer.clone(),
-            txn.forwarded_responses(),
-        ));
-        let maintenance = MaintenanceHandler::new(version, kv.clone(), gc, hasher, forwarder.clone());
+        let gate = Arc::new(Gate::new(node.clone(), dialer.clone(), txn.forwarded_responses()));
+        let maintenance = MaintenanceHandler::new(version, kv.clone(), gc, hasher, gate.clone());
         let [client_tls, peer_tls] =
             [&config.client_tls, &config.peer_tls].map(|tls| *tls != PortTls::Disabled);
         let cluster = Arc::new(ClusterHandler::new(node.clone()));
         let auto_membership = AutoMembership::new(config, size, cluster.clone(), maintenance.clone(), dialer);
         Self {
-            watches: Arc::new(WatchHandler::new(config, node.clone())),
+            watches: Arc::new(WatchHandler::new(config, node.clone(), gate.clone())),
             cluster,
             auto_membership: Arc::new(auto_membership),
             etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls),
@@ -103,7 +99,7 @@ impl Services {
             leases: LeaseHandler::new(kv.clone(), lessor),
             kv,
             txn,
-            forwarder,
+            gate,
             forwarded_calls: tokio::sync::watch::Sender::new(()),
             json_messages: Budget::new(
                 "JSON messages",

@@ -1,4 +1,4 @@
-//! Metadata of a call: deadline, forwarding, admission.
+//! Metadata of a call: origin, deadline, forwarding, admission.
 
 use std::time::Duration;
 
@@ -12,8 +12,6 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use super::watch_connection::WatchConnection;
 use crate::server::memory::admission::{Permit, PermitSlot};
 
-/// Header of a forwarded call, which must not be forwarded again.
-pub const FORWARDED: &str = "nezha-forwarded";
 /// Header of the response to a forwarded call: the revision of the leader after the call.
 pub const LEADER_REVISION: &str = "nezha-revision";
 /// Header of a forwarded call with [`CallContext::may_stream`].
@@ -34,22 +32,39 @@ const DEADLINE_MAX: Duration = Duration::from_secs(3600);
 /// Deadline of an upload without the header: none.
 const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// Arrival time of the request headers, in the extensions of the request. Deadlines of callers count from then, because
-/// the message may wait for admission before the handler runs.
+/// Where a call comes from. The port states it, and no header can change it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// The client port.
+    Client,
+    /// The peer port, from a member of this cluster. Such a call is not forwarded again.
+    Member,
+    /// The peer port, from a node that is not a member yet.
+    NonMember,
+    /// This member itself.
+    Internal,
+}
+
+/// What the port knows about a call, in the extensions of its request.
 #[derive(Debug, Clone, Copy)]
-pub struct Arrival(pub Instant);
+pub struct Arrival {
+    /// When its headers arrived. Deadlines count from then, because the message may wait for admission.
+    pub at: Instant,
+    /// Where it comes from.
+    pub origin: Origin,
+    /// Whether its path belongs to the etcd API.
+    pub is_etcd: bool,
+}
 
 /// Metadata of one call.
 #[derive(Debug, Clone)]
 pub struct CallContext {
-    /// Path of the method that the leader receives if the call is forwarded.
-    pub path: &'static str,
+    /// Where the call comes from.
+    pub origin: Origin,
     /// Whether the client uses the etcd API.
     pub is_etcd: bool,
     /// Whether the client has set `hasleader`.
     pub requires_leader: bool,
-    /// Whether another member has forwarded the call.
-    pub forwarded: bool,
     /// Whether the handler returns `too_large_to_forward` instead of a response above 2 MiB: see `txn/streamed.rs`.
     pub may_stream: bool,
     /// Arrival of the request.
@@ -70,10 +85,11 @@ pub struct CallContext {
 impl CallContext {
     /// Reads the metadata of `request` and takes its permit.
     pub fn of<T: Message>(request: &Request<T>) -> Self {
-        let extensions = request.extensions();
-        let arrived = extensions.get::<Arrival>().map(|arrival| arrival.0);
-        let mut call = Self::from_metadata(request.metadata(), arrived.unwrap_or_else(Instant::now));
-        call.permit = extensions.get::<PermitSlot>().and_then(PermitSlot::take);
+        let mut call = Self::of_stream(request);
+        call.permit = request
+            .extensions()
+            .get::<PermitSlot>()
+            .and_then(PermitSlot::take);
         if call.permit.is_some() && !call.deadline_stated {
             // The connections to the other members may be slow.
             call.deadline += transfer_time(request.get_ref().encoded_len());
@@ -81,16 +97,20 @@ impl CallContext {
         call
     }
 
-    fn from_metadata(metadata: &MetadataMap, arrived: Instant) -> Self {
+    fn from_metadata(metadata: &MetadataMap, arrival: Arrival) -> Self {
+        let Arrival {
+            at: arrived,
+            origin,
+            is_etcd,
+        } = arrival;
         let set = |name| metadata.get(name).is_some_and(|value| value.as_bytes() == b"1");
         let stated = metadata.get(TIMEOUT).and_then(|value| value.to_str().ok());
         let stated = stated.and_then(|text| stated_deadline(text, arrived));
         Self {
-            path: "",
-            is_etcd: false,
+            origin,
+            is_etcd,
             requires_leader: metadata.contains_key(HAS_LEADER),
-            forwarded: set(FORWARDED),
-            may_stream: set(FORWARDED) && set(MAY_STREAM),
+            may_stream: origin == Origin::Member && set(MAY_STREAM),
             no_forward: set(NO_FORWARD),
             arrived,
             deadline: stated.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT),
@@ -102,36 +122,37 @@ impl CallContext {
     }
 
     /// Returns the metadata of a call that this member makes itself. `timeout`: as for [`CallContext::operation`].
-    pub fn internal(path: &'static str, timeout: Duration) -> Self {
-        let client = Self::from_metadata(&MetadataMap::new(), Instant::now());
-        client.with_path(path).operation(path, timeout, None)
-    }
-
-    /// Sets the method of the call.
-    pub fn with_path(mut self, path: &'static str) -> Self {
-        (self.path, self.is_etcd) = (path, is_etcd(path));
-        self
+    pub fn internal(timeout: Duration) -> Self {
+        let arrival = Arrival {
+            at: Instant::now(),
+            origin: Origin::Internal,
+            is_etcd: false,
+        };
+        Self::from_metadata(&MetadataMap::new(), arrival).operation(timeout, None)
     }
 
     /// Reads the metadata of a stream. Each of its messages has its own permit.
     pub fn of_stream<T>(request: &Request<T>) -> Self {
+        let arrival = request
+            .extensions()
+            .get()
+            .expect("the router records each arrival");
         Self {
             watch_connection: request.extensions().get().cloned(),
-            ..Self::from_metadata(request.metadata(), Instant::now())
+            ..Self::from_metadata(request.metadata(), *arrival)
         }
     }
 
     /// Returns the metadata of an operation that just arrived on the stream of this call. `timeout` comes from the
-    /// caller; zero: none. `path`: the unary method with the same messages.
-    pub fn operation(&self, path: &'static str, timeout: Duration, permit: Option<Permit>) -> CallContext {
+    /// caller; zero: none.
+    pub fn operation(&self, timeout: Duration, permit: Option<Permit>) -> CallContext {
         let stated = !timeout.is_zero();
         let arrived = Instant::now();
         CallContext {
-            path,
+            origin: self.origin,
             is_etcd: self.is_etcd,
             // As in etcd, an open stream survives an election.
             requires_leader: false,
-            forwarded: self.forwarded,
             may_stream: false,
             no_forward: self.no_forward,
             arrived,
@@ -149,20 +170,19 @@ impl CallContext {
 
     /// Whether the call may be forwarded to the leader. Calls are forwarded only once.
     pub fn may_forward(&self) -> bool {
-        !self.forwarded && !self.no_forward
+        self.origin != Origin::Member && !self.no_forward
     }
 
     /// Whether the call waits while there is no leader. A forwarded call waits at the member that has forwarded it, which may know
     /// the new leader first.
     pub fn waits_for_leader(&self) -> bool {
-        self.is_etcd && !self.requires_leader && !self.forwarded
+        self.is_etcd && !self.requires_leader && self.origin != Origin::Member
     }
 
     /// Returns the request that forwards this call, with all metadata that the leader needs.
     pub fn forwarded<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
-        metadata.insert(FORWARDED, MetadataValue::from_static("1"));
         if self.requires_leader {
             metadata.insert(HAS_LEADER, MetadataValue::from_static("true"));
         }
@@ -223,26 +243,32 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    fn call(pairs: &[(&'static str, &'static str)]) -> CallContext {
-        let mut metadata = MetadataMap::new();
-        for (name, value) in pairs {
-            metadata.insert(*name, value.parse().unwrap());
-        }
-        CallContext::from_metadata(&metadata, Instant::now())
+    /// Returns `request` as the router passes it on.
+    fn arrive(mut request: Request<()>, at: Instant, origin: Origin) -> Request<()> {
+        let is_etcd = false;
+        request.extensions_mut().insert(Arrival { at, origin, is_etcd });
+        request
     }
 
-    /// A call is forwarded at most once, and not at all if the client disables it.
+    fn call(pairs: &[(&'static str, &'static str)]) -> CallContext {
+        let mut request = arrive(Request::new(()), Instant::now(), Origin::Client);
+        for (name, value) in pairs {
+            request.metadata_mut().insert(*name, value.parse().unwrap());
+        }
+        CallContext::of(&request)
+    }
+
     #[test]
-    fn forwarding_guard() {
+    fn a_client_can_disable_forwarding() {
         assert!(call(&[]).may_forward());
-        assert!(!call(&[(FORWARDED, "1")]).may_forward());
         assert!(!call(&[(NO_FORWARD, "1")]).may_forward());
         assert!(call(&[(NO_FORWARD, "0")]).may_forward());
     }
 
     #[test]
     fn the_leader_receives_the_metadata_of_the_client() {
-        let at_leader = |pairs| CallContext::of(&call(pairs).forwarded(()));
+        let at_leader =
+            |pairs| CallContext::of(&arrive(call(pairs).forwarded(()), Instant::now(), Origin::Member));
         let with = at_leader(&[(TIMEOUT, "2S"), (HAS_LEADER, "true")]);
         assert!(with.requires_leader && with.deadline < Instant::now() + Duration::from_secs(2));
         let without = at_leader(&[]);
@@ -281,8 +307,7 @@ mod tests {
     #[test]
     fn the_deadline_of_a_caller_counts_from_the_arrival() {
         let arrived = Instant::now() - Duration::from_secs(1);
-        let mut request = Request::new(());
-        request.extensions_mut().insert(Arrival(arrived));
+        let mut request = arrive(Request::new(()), arrived, Origin::Client);
         request.metadata_mut().insert(TIMEOUT, "2S".parse().unwrap());
         let deadline = CallContext::of(&request).deadline;
         let headers = request.into_parts().0.into_headers();
@@ -294,9 +319,8 @@ mod tests {
     #[test]
     fn without_a_deadline_the_time_of_the_upload_does_not_count() {
         for timeout in [None, Some("nonsense")] {
-            let mut request = Request::new(());
             let arrived = Instant::now() - DEADLINE_DEFAULT;
-            request.extensions_mut().insert(Arrival(arrived));
+            let mut request = arrive(Request::new(()), arrived, Origin::Client);
             if let Some(text) = timeout {
                 request.metadata_mut().insert(TIMEOUT, text.parse().unwrap());
             }

@@ -1,4 +1,4 @@
-//! Serves a call on this member, or forwards it to the leader. `router/methods.rs` states the [`Access`] of each method.
+//! Sends a call to the peer port of the leader, and converts the errors of the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,6 @@ use futures::{StreamExt, TryStreamExt};
 use nezha_api::client::{Dialer, MemberChannel};
 use nezha_api::codec::SizedCodec;
 use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
-use nezha_api::v1::Consistency;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::body::Body;
@@ -17,62 +16,21 @@ use tonic::codegen::http::{self, uri::PathAndQuery};
 use tonic::{Code, Request, Response, Status};
 use tower::util::MapResponse;
 
-use super::call_context::{CallContext, LEADER_REVISION};
+use super::call_context::{CallContext, LEADER_REVISION, Origin};
 use super::leader_connection::LeaderConnection;
+use super::methods::{Access, Method, Row};
 use super::node_state::NodeState;
 use crate::server::memory::admission::{
     Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, PermitSlot, Reply, UNCOUNTED_BYTES_MAX,
 };
 
-/// Maximum time for which a call of the etcd API waits until its member has started, and again until there is a leader. etcd waits
-/// too, so its clients do not repeat writes. Longer than a normal election, and shorter than Patroni's timeout of 1.7 s.
-pub const LEADER_WAIT: Duration = Duration::from_millis(1500);
-/// Interval at which a waiting call looks for a leader.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which a forwarded read checks whether there is a new leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Which member may serve a call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Access {
-    /// The member that has received it.
-    Local,
-    /// The leader. The call can be repeated after a broken connection.
-    LeaderRead,
-    /// The leader. After a broken connection, the outcome is unknown.
-    LeaderWrite,
-}
-
-impl Access {
-    /// Returns the access of a read.
-    pub fn read(is_stale: bool) -> Access {
-        if is_stale {
-            Access::Local
-        } else {
-            Access::LeaderRead
-        }
-    }
-}
-
-impl From<Consistency> for Access {
-    fn from(consistency: Consistency) -> Access {
-        Access::read(consistency == Consistency::Stale)
-    }
-}
-
-/// Which member serves a call now.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Route {
-    /// This member.
-    Local,
-    /// The leader, which is another member.
-    Forward(LeaderHint),
-}
 
 /// Result of a call with a stream of responses.
 pub type StreamReply<A> = Result<BoxStream<'static, Result<A, Status>>, Status>;
 
-/// Routes calls to this member or to the leader.
+/// Forwards calls to the leader.
 pub struct Forwarder {
     node: Arc<NodeState>,
     connection: LeaderConnection,
@@ -90,116 +48,11 @@ impl Forwarder {
         }
     }
 
-    /// Returns which member serves a call.
-    ///
-    /// Errors: STOPPING; NO_LEADER; NOT_LEADER if the call may not be forwarded; TIMED_OUT; NOT_READY on a leader in the minority.
-    pub fn route(&self, access: Access, call: &CallContext) -> Result<Route, Status> {
-        let node = &self.node;
-        node.check_not_stopping()?;
-        if access == Access::Local {
-            return node.check_leader(call).map(|()| Route::Local);
-        }
-        // Until here, nothing was proposed. After forwarding, an expired call would have an unknown outcome.
-        if call.deadline <= Instant::now() {
-            return Err(errors::timed_out(
-                &node.name,
-                "the request to be admitted and read",
-            ));
-        }
-        match &node.leader_info().leader {
-            Some(leader) if leader.id == node.node_id => node.check_not_minority().map(|()| Route::Local),
-            Some(leader) if call.may_forward() => Ok(Route::Forward(leader.clone())),
-            _ => Err(node.not_leader()),
-        }
-    }
-
-    /// Serves a unary call with `handler`, or forwards it. Waits for a leader as [`Forwarder::dispatch`] does.
-    ///
-    /// Errors: from `handler`, [`Forwarder::route`] and [`Forwarder::forward`].
-    pub async fn serve<Q, A, F>(
-        &self,
-        access: Access,
-        message: Q,
-        call: CallContext,
-        handler: impl Fn(Q, CallContext) -> F,
-    ) -> Reply<A>
-    where
-        Q: Message + Clone + 'static,
-        A: Message + Default + 'static,
-        F: Future<Output = Reply<A>>,
-    {
-        let forward = |leader: LeaderHint, message, call: CallContext| async move {
-            let sent = Instant::now();
-            let result = self.forward(&leader, access, message, &call).await;
-            result.inspect(|_| self.node.log_slow_forward(call.arrived, sent, &leader.endpoint))
-        };
-        self.dispatch(access, message, call, handler, forward).await
-    }
-
-    /// Like [`Forwarder::serve`], for a call of `nezha.v1` with a stream of responses. Flow control limits their memory.
-    pub async fn serve_stream<Q, A, F>(
-        self: &Arc<Self>,
-        access: Access,
-        message: Q,
-        call: CallContext,
-        handler: impl Fn(Q, CallContext) -> F,
-    ) -> StreamReply<A>
-    where
-        Q: Message + Clone + 'static,
-        A: Message + Default + 'static,
-        F: Future<Output = StreamReply<A>>,
-    {
-        let forward = |leader, message, call| self.clone().forward_stream(leader, access, message, call);
-        self.dispatch(access, message, call, handler, forward).await
-    }
-
-    /// Passes a call to `handler` or to `forward`. Repeats it if it has found no leader and has changed nothing: each call while
-    /// leadership is being transferred, and a call of the etcd API for up to [`LEADER_WAIT`].
-    async fn dispatch<Q, R, F, G>(
-        &self,
-        access: Access,
-        mut message: Q,
-        mut call: CallContext,
-        handler: impl Fn(Q, CallContext) -> F,
-        forward: impl Fn(LeaderHint, Q, CallContext) -> G,
-    ) -> Result<R, Status>
-    where
-        Q: Clone,
-        F: Future<Output = Result<R, Status>>,
-        G: Future<Output = Result<R, Status>>,
-    {
-        let started = Instant::now();
-        loop {
-            let route = self.route(access, &call);
-            // Other calls keep no copy, so that the handler can free a large value early.
-            let may_repeat = call.waits_for_leader() || !matches!(route, Ok(Route::Local));
-            let copy = may_repeat.then(|| (message.clone(), call.clone()));
-            let result = match route {
-                Ok(Route::Local) => handler(message, call).await,
-                // Boxed, so that the future of a local call stays small.
-                Ok(Route::Forward(leader)) => Box::pin(forward(leader, message, call)).await,
-                Err(status) => Err(status),
-            };
-            (message, call) = match (result, copy) {
-                (Err(status), Some(copy)) if lacks_leader(&status) && self.may_wait(&copy.1, started) => copy,
-                (result, _) => return result,
-            };
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    /// Whether a call that has looked for a leader since `started` waits any longer.
-    fn may_wait(&self, call: &CallContext, started: Instant) -> bool {
-        let is_expected = call.may_forward() && self.node.raft.is_leader_changing();
-        let is_patient = call.waits_for_leader() && started.elapsed() < LEADER_WAIT;
-        (is_expected || is_patient) && Instant::now() + RETRY_INTERVAL < call.deadline
-    }
-
     /// Sends a call with a stream of responses to the peer port of `leader`. Errors: as [`Forwarder::forward`].
-    async fn forward_stream<Q, A>(
+    pub async fn forward_stream<Q, A>(
         self: Arc<Self>,
         leader: LeaderHint,
-        access: Access,
+        method: &Method<Q>,
         message: Q,
         call: CallContext,
     ) -> StreamReply<A>
@@ -207,7 +60,8 @@ impl Forwarder {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        let (channel, request, path) = self.prepare(&leader, message, &call)?;
+        let access = (method.access)(&message);
+        let (channel, request, path) = self.prepare(&leader, &method.row, message, &call)?;
         let sending = async {
             let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
             grpc.ready()
@@ -229,7 +83,7 @@ impl Forwarder {
     pub async fn forward<Q, A>(
         &self,
         leader: &LeaderHint,
-        access: Access,
+        method: &Method<Q>,
         message: Q,
         call: &CallContext,
     ) -> Reply<A>
@@ -237,7 +91,8 @@ impl Forwarder {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        let (channel, request, path) = self.prepare(leader, message, call)?;
+        let access = (method.access)(&message);
+        let (channel, request, path) = self.prepare(leader, &method.row, message, call)?;
         let slot = PermitSlot::default();
         let channel = MapResponse::new(channel, self.admit_response(access, slot.clone(), call.deadline));
         let sending = async {
@@ -268,6 +123,7 @@ impl Forwarder {
     fn prepare<Q: Message>(
         &self,
         leader: &LeaderHint,
+        row: &Row,
         message: Q,
         call: &CallContext,
     ) -> Result<(MemberChannel, Request<Q>, PathAndQuery), Status> {
@@ -282,7 +138,11 @@ impl Forwarder {
         let channel = self.connection.channel(leader.id, addr, message.encoded_len())?;
         let mut request = call.forwarded(message);
         self.node.raft.sign(request.metadata_mut(), leader.id);
-        Ok((channel, request, PathAndQuery::from_static(call.path)))
+        Ok((
+            channel,
+            request,
+            PathAndQuery::from_static(row.path(call.is_etcd)),
+        ))
     }
 
     /// Returns a function that counts a response before it is read. `slot` receives the permit.
@@ -293,9 +153,10 @@ impl Forwarder {
         until: Instant,
     ) -> impl FnOnce(http::Response<Body>) -> http::Response<Body> + Clone + use<> {
         let limit = MessageLimit {
-            kind: match access {
-                Access::LeaderWrite => BodyKind::WriteResponse,
-                Access::Local | Access::LeaderRead => BodyKind::Unary,
+            kind: if access == Access::LeaderWrite {
+                BodyKind::WriteResponse
+            } else {
+                BodyKind::Unary
             },
             message_bytes_max: u64::from(u32::MAX),
             too_large: |_, _| unreachable!("the length of a message has 32 bits"),
@@ -324,7 +185,7 @@ impl Forwarder {
                 let revision = response.metadata().get(LEADER_REVISION);
                 let revision = revision.and_then(|text| text.to_str().ok()?.parse().ok());
                 // Health checks do not return this revision, and must not make the stale reads of a lagging member wait for it.
-                if !call.path.starts_with("/nezha.v1.MaintenanceService/") {
+                if call.origin != Origin::Internal {
                     self.node.record_leader_revision(revision.unwrap_or(0));
                 }
                 Ok(response.into_inner())
@@ -368,23 +229,13 @@ impl Forwarder {
     }
 }
 
-fn lacks_leader(status: &Status) -> bool {
-    let error = ApiError::from_status(status);
-    let reasons = [Reason::NotLeader, Reason::NoLeader, Reason::NotReady];
-    error.proposed == Some(false) && error.reason.is_some_and(|reason| reasons.contains(&reason))
-}
-
 /// Returns the error for a call to which `leader` has not responded in time.
 fn no_response(node: &str, leader: &LeaderHint, access: Access) -> Status {
-    match access {
-        Access::Local | Access::LeaderRead => {
-            errors::timed_out(node, &format!("the leader at {}", leader.endpoint))
-        }
-        Access::LeaderWrite => errors::outcome_unknown(
-            node,
-            &format!("no response from the leader at {} in time", leader.endpoint),
-        ),
+    if access != Access::LeaderWrite {
+        return errors::timed_out(node, &format!("the leader at {}", leader.endpoint));
     }
+    let cause = format!("no response from the leader at {} in time", leader.endpoint);
+    errors::outcome_unknown(node, &cause)
 }
 
 /// Returns the error for a call that failed with `status` on the way to `leader`.
@@ -404,17 +255,12 @@ fn connection_error(node: &str, term: u64, leader: &LeaderHint, access: Access, 
     if errors::is_timeout(status) {
         return no_response(node, leader, access);
     }
-    match access {
-        Access::Local | Access::LeaderRead => errors::not_leader(node, term, Some(leader.clone())),
-        Access::LeaderWrite => errors::outcome_unknown(
-            node,
-            &format!(
-                "the connection to the leader at {} broke: {}",
-                leader.endpoint,
-                status.message()
-            ),
-        ),
+    if access != Access::LeaderWrite {
+        return errors::not_leader(node, term, Some(leader.clone()));
     }
+    let (endpoint, error) = (&leader.endpoint, status.message());
+    let cause = format!("the connection to the leader at {endpoint} broke: {error}");
+    errors::outcome_unknown(node, &cause)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use nezha_api::peer::{IdentifyRequest, JoinRequest, JoinResponse};
 use nezha_api::v1::{StatusRequest, StatusResponse};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout, timeout_at};
-use tonic::{Request, Status};
+use tonic::Status;
 
 use super::planted_bugs::{Bug, planted};
 use super::{ClusterHandler, check_node};
@@ -272,7 +272,7 @@ impl AutoMembership {
 
     /// Makes the next change, if one is due.
     async fn step(&self) -> Result<(), Status> {
-        let call = CallContext::of(&Request::new(()));
+        let call = CallContext::internal(Duration::ZERO);
         let _changing = self.lock(&call).await?;
         let raft = &self.cluster.node.raft;
         let metrics = raft.metrics();

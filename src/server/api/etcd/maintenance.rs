@@ -9,10 +9,8 @@ use nezha_api::etcd::{
     StatusRequest, StatusResponse,
 };
 use nezha_api::log::request::Request as LogRequest;
-use nezha_api::v1::maintenance_service_server::MaintenanceService;
 use nezha_api::{errors, v1};
-use tokio::time::Instant;
-use tonic::{Code, Request};
+use tonic::Code;
 
 use super::VERSION;
 use super::errors::error;
@@ -85,9 +83,11 @@ impl EtcdMaintenance {
 
     /// Returns the state of this member.
     pub async fn status(&self, _: StatusRequest, call: CallContext) -> Reply<StatusResponse> {
-        let mut request = Request::new(v1::StatusRequest::default());
-        request.set_timeout(call.deadline.saturating_duration_since(Instant::now()));
-        let status = self.maintenance.status(request).await?.into_inner();
+        let status = self
+            .maintenance
+            .status(v1::StatusRequest::default(), call)
+            .await?
+            .0;
         let node = self.node();
         let metrics = node.raft.metrics();
         let leader = metrics.leader.map_or(0, |(id, _)| id);

@@ -13,20 +13,23 @@ use tonic::{Status, Streaming};
 
 use crate::server::api::{Services, etcd};
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::forward::{Access, StreamReply};
+use crate::server::gate::forward::StreamReply;
+use crate::server::gate::methods::{KEEP_ALIVE_STREAM, RENEW};
 use crate::tasks::lease_expiry::RENEWALS_MAX;
 
 type Batch = Vec<LeaseKeepAliveResponse>;
 
 /// Starts a keep-alive stream. Its responses are in the order of the requests.
 ///
-/// Errors: NO_LEADER if the call requires a leader.
+/// Errors: those of the gate.
 pub async fn serve(
     services: Arc<Services>,
     requests: Streaming<LeaseKeepAliveRequest>,
     call: CallContext,
 ) -> StreamReply<LeaseKeepAliveResponse> {
-    services.kv.node.check_leader(&call)?;
+    services
+        .gate
+        .admit(&KEEP_ALIVE_STREAM, &LeaseKeepAliveRequest::default(), &call)?;
     let (responses, receiver) = mpsc::channel(1);
     // In a task: the connection does not poll the stream of a client that stops reading, and a lease cannot expire during its renewal.
     tokio::spawn(async move {
@@ -55,15 +58,11 @@ async fn renew_all(
         .map_ok(|request| request.id)
         .try_ready_chunks(RENEWALS_MAX);
     while let Some(ids) = batches.try_next().await.map_err(|error| error.1)? {
-        let call = stream.operation("/nezha.peer.v1.LeaseService/Renew", Duration::ZERO, None);
+        let call = stream.operation(Duration::ZERO, None);
         let handler = |request, call| services.leases.renew(request, call);
         let request = RenewRequest { ids: ids.clone() };
         // Boxed, so that an idle stream stays small.
-        let renewed = Box::pin(
-            services
-                .forwarder
-                .serve(Access::LeaderRead, request, call, handler),
-        );
+        let renewed = Box::pin(services.gate.serve(&RENEW, request, call, handler));
         let RenewResponse { header, ttls } = renewed.await?.0;
         let response = |(id, ttl)| LeaseKeepAliveResponse { header, id, ttl };
         let batch = ids.into_iter().zip(ttls).map(response).collect();

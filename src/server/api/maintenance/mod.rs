@@ -10,7 +10,7 @@ use std::time::{Duration, Instant as StdInstant};
 use nezha_api::client::Dialer;
 use nezha_api::errors;
 use nezha_api::etcd::{AlarmMember, AlarmType};
-use nezha_api::v1::maintenance_service_server::MaintenanceService;
+use nezha_api::peer::CheckLeaderRequest;
 use nezha_api::v1::{
     CorruptFile, GcDebt, GcJob, GcLevel, GcPauseRequest, GcPauseResponse, GcPin, GcResumeRequest,
     GcResumeResponse, GcRunRequest, GcRunResponse, GcSpace, GcStatusRequest, GcStatusResponse, HashRequest,
@@ -18,15 +18,16 @@ use nezha_api::v1::{
     StatusResponse,
 };
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
 
 use crate::logging;
 use crate::raft::{AdminError, RaftStatus, ServerState};
 use crate::server::api::kv::KvHandler;
 use crate::server::api::refusal::CORRUPT_ALARM;
+use crate::server::gate::Gate;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::forward::{Access, Forwarder};
+use crate::server::gate::methods::CHECK_LEADER;
 use crate::server::gate::node_state::NodeState;
+use crate::server::memory::admission::{Admitted, Reply};
 use crate::space::{Space, WriteStalls};
 use crate::tasks::gc;
 use crate::tasks::gc::GcWorker;
@@ -48,7 +49,7 @@ pub struct MaintenanceHandler {
     node: Arc<NodeState>,
     kv: Arc<KvHandler>,
     gc: Arc<GcWorker>,
-    forwarder: Arc<Forwarder>,
+    gate: Arc<Gate>,
     pub hasher: Hasher,
     /// Version of the program.
     version: Arc<str>,
@@ -62,14 +63,14 @@ impl MaintenanceHandler {
         kv: Arc<KvHandler>,
         gc: Arc<GcWorker>,
         hasher: Hasher,
-        forwarder: Arc<Forwarder>,
+        gate: Arc<Gate>,
     ) -> Self {
         Self {
             node: kv.node.clone(),
             kv,
             gc,
             hasher,
-            forwarder,
+            gate,
             version: version.into(),
             started: StdInstant::now(),
         }
@@ -82,7 +83,7 @@ impl MaintenanceHandler {
 
     /// Checks whether this member serves requests. Takes at most two seconds.
     pub async fn checks(&self) -> Vec<HealthCheck> {
-        let service = self.check_service(CallContext::of(&Request::new(()))).await;
+        let service = self.check_service(Instant::now() + SERVICE_WAIT).await;
         let mut checks = self.local_checks();
         checks.retain(|check| check.affects != Affects::Writes);
         checks.extend([
@@ -153,33 +154,36 @@ impl MaintenanceHandler {
 
     /// Checks whether a linearizable read and a write through this member would succeed now. Takes at most two seconds. Sets only
     /// `read_error`, `write_error` and `slow_commit`.
-    async fn check_service(&self, call: CallContext) -> StatusResponse {
-        let deadline = call.deadline.min(Instant::now() + SERVICE_WAIT);
-        let problem = |status: Status| status.message().to_owned();
-        let on_leader = |_, _| async move {
-            let confirmed = self.node.read_point(false, Instant::now() + CONFIRM_WAIT).await;
-            let status = StatusResponse {
-                read_error: confirmed.err().map_or_else(String::new, |_| {
-                    "no majority confirms that this member is the leader".to_owned()
-                }),
-                write_error: self.kv.write_error().map_or_else(String::new, problem),
-                slow_commit: self.slow_commit(),
-                ..StatusResponse::default()
-            };
-            Ok(status.into())
-        };
-        let request = StatusRequest { check_service: true };
-        let call = call.with_path("/nezha.v1.MaintenanceService/Status");
-        let checked = self.forwarder.serve(Access::LeaderRead, request, call, on_leader);
+    async fn check_service(&self, deadline: Instant) -> StatusResponse {
+        let deadline = deadline.min(Instant::now() + SERVICE_WAIT);
+        let call = CallContext::internal(Duration::ZERO);
+        let handler = |request, call| self.check_leader(request, call);
+        let checked = self
+            .gate
+            .serve(&CHECK_LEADER, CheckLeaderRequest {}, call, handler);
         let read_error = match tokio::time::timeout_at(deadline, checked).await {
             Ok(Ok(response)) => return response.0,
-            Ok(Err(status)) => problem(status),
+            Ok(Err(status)) => status.message().to_owned(),
             Err(_) => "no response from the leader".to_owned(),
         };
         StatusResponse {
             read_error,
             ..StatusResponse::default()
         }
+    }
+
+    /// The part of [`MaintenanceHandler::check_service`] that runs on the leader.
+    pub async fn check_leader(&self, _: CheckLeaderRequest, _: CallContext) -> Reply<StatusResponse> {
+        let confirmed = self.node.read_point(false, Instant::now() + CONFIRM_WAIT).await;
+        let write_error = self.kv.write_error();
+        Ok(Admitted::from(StatusResponse {
+            read_error: confirmed.err().map_or_else(String::new, |_| {
+                "no majority confirms that this member is the leader".to_owned()
+            }),
+            write_error: write_error.map_or_else(String::new, |status| status.message().to_owned()),
+            slow_commit: self.slow_commit(),
+            ..StatusResponse::default()
+        }))
     }
 
     /// Returns the oldest entry that waits too long for its commit, as text; empty if there is none.
@@ -305,14 +309,13 @@ fn gc_response(node: &NodeState, status: gc::Status) -> GcStatusResponse {
     }
 }
 
-#[tonic::async_trait]
-impl MaintenanceService for MaintenanceHandler {
-    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+/// The calls of `MaintenanceService`, which `maintenance.proto` describes.
+impl MaintenanceHandler {
+    pub async fn status(&self, request: StatusRequest, call: CallContext) -> Reply<StatusResponse> {
         let node = &self.node;
-        let call = CallContext::of(&request);
         node.wait_known_revision(call.deadline).await;
-        let service = if request.get_ref().check_service {
-            self.check_service(call).await
+        let service = if request.check_service {
+            self.check_service(call.deadline).await
         } else {
             StatusResponse {
                 slow_commit: self.slow_commit(),
@@ -345,7 +348,7 @@ impl MaintenanceService for MaintenanceHandler {
                 failure.cause
             )
         });
-        Ok(Response::new(StatusResponse {
+        Ok(Admitted::from(StatusResponse {
             header: Some(node.local_header()),
             name: node.name.clone(),
             version: self.version.to_string(),
@@ -392,66 +395,59 @@ impl MaintenanceService for MaintenanceHandler {
         }))
     }
 
-    async fn log_level(
-        &self,
-        request: Request<LogLevelRequest>,
-    ) -> Result<Response<LogLevelResponse>, Status> {
-        let level = request.into_inner().level;
+    pub async fn log_level(&self, request: LogLevelRequest, _: CallContext) -> Reply<LogLevelResponse> {
+        let level = request.level;
         if !level.is_empty() {
             logging::set_level(&level).map_err(|error| errors::invalid_request("level", &error))?;
             tracing::info!(level, "log level changed");
         }
-        Ok(Response::new(LogLevelResponse {
+        Ok(Admitted::from(LogLevelResponse {
             header: Some(self.node.local_header()),
             level: logging::level(),
         }))
     }
 
-    async fn gc_status(&self, _: Request<GcStatusRequest>) -> Result<Response<GcStatusResponse>, Status> {
+    pub async fn gc_status(&self, _: GcStatusRequest, _: CallContext) -> Reply<GcStatusResponse> {
         let node = &self.node;
         let gc = self.gc.clone();
         let asked = node.store.executor().spawn_blocking(move || gc.status()).await;
         let asked = asked.map_err(|e| errors::internal(&node.name, &e.to_string(), false))?;
         let status = asked.map_err(|error| node.store_error(&error))?;
-        Ok(Response::new(gc_response(node, status)))
+        Ok(Admitted::from(gc_response(node, status)))
     }
 
-    async fn gc_run(&self, _: Request<GcRunRequest>) -> Result<Response<GcRunResponse>, Status> {
+    pub async fn gc_run(&self, _: GcRunRequest, _: CallContext) -> Reply<GcRunResponse> {
         self.node.check_local_read()?;
         self.gc.run_now();
         tracing::info!("gc requested");
         let header = Some(self.node.local_header());
-        Ok(Response::new(GcRunResponse { header }))
+        Ok(Admitted::from(GcRunResponse { header }))
     }
 
-    async fn gc_pause(&self, _: Request<GcPauseRequest>) -> Result<Response<GcPauseResponse>, Status> {
+    pub async fn gc_pause(&self, _: GcPauseRequest, _: CallContext) -> Reply<GcPauseResponse> {
         self.gc.pause();
         tracing::info!("gc paused on request");
         let header = Some(self.node.local_header());
-        Ok(Response::new(GcPauseResponse { header }))
+        Ok(Admitted::from(GcPauseResponse { header }))
     }
 
-    async fn gc_resume(&self, _: Request<GcResumeRequest>) -> Result<Response<GcResumeResponse>, Status> {
+    pub async fn gc_resume(&self, _: GcResumeRequest, _: CallContext) -> Reply<GcResumeResponse> {
         self.gc.resume();
         tracing::info!("gc resumed on request");
         let header = Some(self.node.local_header());
-        Ok(Response::new(GcResumeResponse { header }))
+        Ok(Admitted::from(GcResumeResponse { header }))
     }
 
-    async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        let call = CallContext::of(&request);
+    pub async fn hash(&self, request: HashRequest, call: CallContext) -> Reply<HashResponse> {
         self.node.check_local_read()?;
-        Ok(Response::new(
-            self.hasher.hash(request.into_inner(), &call).await?,
-        ))
+        Ok(Admitted::from(self.hasher.hash(request, &call).await?))
     }
 
-    async fn purge(&self, request: Request<PurgeRequest>) -> Result<Response<PurgeResponse>, Status> {
+    pub async fn purge(&self, request: PurgeRequest, call: CallContext) -> Reply<PurgeResponse> {
         let node = &self.node;
-        let call = CallContext::of(&request);
         node.check_local_read()?;
         let raft = node.raft.clone();
-        let upto = request.into_inner().log_index;
+        let upto = request.log_index;
         let purge = tokio::spawn(async move { raft.purge(upto).await });
         let Ok(joined) = tokio::time::timeout_at(call.deadline, purge).await else {
             return Err(errors::outcome_unknown(
@@ -467,7 +463,7 @@ impl MaintenanceService for MaintenanceHandler {
             AdminError::Unknown { reason } => errors::outcome_unknown(&node.name, &reason),
         })?;
         tracing::info!(purged_index, "log purged on request");
-        Ok(Response::new(PurgeResponse {
+        Ok(Admitted::from(PurgeResponse {
             header: Some(node.local_header()),
             purged_index,
         }))

@@ -252,7 +252,7 @@ impl ReplicaCheck {
             let request = request.clone();
             async move { timeout(HASH_TIMEOUT, client?.hash(request)).await.ok() }
         });
-        let call = CallContext::internal("/nezha.v1.MaintenanceService/Hash", HASH_TIMEOUT);
+        let call = CallContext::internal(HASH_TIMEOUT);
         let (ours, theirs) = tokio::join!(self.hasher.hash(request.clone(), &call), join_all(theirs));
         let has_passed = |status: &Status| ApiError::from_status(status).reason == Some(Reason::InvalidState);
         let is_too_early = theirs

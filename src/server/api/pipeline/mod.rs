@@ -30,8 +30,9 @@ use super::Services;
 use super::kv::{delete_response, put_response, validate};
 use super::refusal::refusal_status;
 use crate::metrics::calls::CallMetrics;
+use crate::server::gate::Route;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::forward::{Access, Route};
+use crate::server::gate::methods::{DELETE, GET, PUT};
 use crate::server::memory::admission::{Admitted, PermitSlot, Reply};
 use gets::{Get, Gets};
 use nezha_store::txn::CommandResult;
@@ -47,24 +48,19 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// If a client reads no responses for this time, up to twice as long, the stream is aborted.
 const UNREAD_WAIT: Duration = PROGRESS_TIMEOUT;
 
-/// Returns the path of the unary method that an operation stands for, and its access.
-type MethodOf = fn(&Operation) -> (&'static str, Access);
-
 /// Implements `PipelineService`.
 #[derive(Clone)]
 pub struct PipelineHandler {
     services: Arc<Services>,
-    method_of: MethodOf,
     /// Slots of open pipelines.
     slots: Arc<Semaphore>,
 }
 
 impl PipelineHandler {
     /// Serves operations with the handlers in `services`.
-    pub fn new(services: Arc<Services>, method_of: MethodOf) -> Self {
+    pub fn new(services: Arc<Services>) -> Self {
         Self {
             services,
-            method_of,
             slots: Arc::new(Semaphore::new(PIPELINES_MAX)),
         }
     }
@@ -79,7 +75,6 @@ impl PipelineService for PipelineHandler {
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<ResponseStream>, Status> {
         let kv = &self.services.kv;
-        kv.node.check_not_stopping()?;
         let Ok(open) = self.slots.clone().try_acquire_owned() else {
             let what = format!("{PIPELINES_MAX} pipelines are open");
             return Err(errors::overloaded(&kv.node.name, &what, RETRY_AFTER));
@@ -90,7 +85,6 @@ impl PipelineService for PipelineHandler {
         let gets = Gets::spawn(kv, &responses);
         let reader = Reader {
             services: self.services.clone(),
-            method_of: self.method_of,
             call,
             permits: permits.unwrap_or_default(),
             slots: Arc::new(Semaphore::new(OPERATIONS_MAX)),
@@ -108,7 +102,6 @@ impl PipelineService for PipelineHandler {
 /// Receives and starts the operations of one stream.
 struct Reader {
     services: Arc<Services>,
-    method_of: MethodOf,
     /// Metadata of the stream.
     call: CallContext,
     permits: PermitSlot,
@@ -168,19 +161,23 @@ impl Reader {
 
     /// Starts an operation.
     async fn take(&self, request: PipelineRequest, permit: OwnedSemaphorePermit) {
-        let (path, access) = request
-            .operation
-            .as_ref()
-            .map_or(("", Access::Local), self.method_of);
         let timeout = Duration::from_millis(request.timeout_ms.into());
-        let call = self.call.operation(path, timeout, self.permits.take());
+        let call = self.call.operation(timeout, self.permits.take());
+        let gate = &self.services.gate;
+        let (path, route) = match &request.operation {
+            Some(Operation::Put(put)) => (PUT.row.paths[0], gate.admit(&PUT, put, &call).ok()),
+            Some(Operation::Delete(delete)) => (DELETE.row.paths[0], gate.admit(&DELETE, delete, &call).ok()),
+            Some(Operation::Get(get)) => (GET.row.paths[0], gate.admit(&GET, get, &call).ok()),
+            None => ("", None),
+        };
         let slot = OperationSlot {
             id: request.id,
             call: CallMetrics::start(path, call.arrived),
             permit,
         };
         let kv = &self.services.kv;
-        let is_local = matches!(self.services.forwarder.route(access, &call), Ok(Route::Local));
+        // Other operations pass the gate again in their task, which can wait for a leader.
+        let is_local = route == Some(Route::Local);
         match request.operation {
             Some(Operation::Put(put)) if is_local => {
                 let outcome = |result: &_| Outcome::Put(put_response(None, result));
@@ -199,7 +196,7 @@ impl Reader {
             operation => {
                 let (services, responses) = (self.services.clone(), self.responses.clone());
                 tokio::spawn(async move {
-                    let reply = serve_unary(&services, access, operation, call).await;
+                    let reply = serve_unary(&services, operation, call).await;
                     responses.send(QueuedResponse::new(slot, reply));
                 });
             }
@@ -236,34 +233,26 @@ impl Reader {
 /// Serves an operation like a unary call, on this member or on the leader. Replaces the header of the response by its revision.
 async fn serve_unary(
     services: &Services,
-    access: Access,
     operation: Option<Operation>,
     call: CallContext,
 ) -> Reply<(u64, Outcome)> {
-    let (kv, forwarder) = (&services.kv, &services.forwarder);
+    let (kv, gate) = (&services.kv, &services.gate);
     let revision = |header: Option<ResponseHeader>| header.map_or(0, |header| header.revision);
     Ok(match operation {
         Some(Operation::Put(put)) => {
             let handler = |put, call| kv.put(put, call);
-            let Admitted(mut put, permit) = forwarder.serve(access, put, call, handler).await?;
+            let Admitted(mut put, permit) = gate.serve(&PUT, put, call, handler).await?;
             Admitted((revision(put.header.take()), Outcome::Put(put)), permit)
         }
         Some(Operation::Delete(delete)) => {
             let handler = |delete, call| kv.delete(delete, call);
-            let Admitted(mut delete, permit) = forwarder.serve(access, delete, call, handler).await?;
+            let Admitted(mut delete, permit) = gate.serve(&DELETE, delete, call, handler).await?;
             Admitted((revision(delete.header.take()), Outcome::Delete(delete)), permit)
         }
         Some(Operation::Get(get)) => {
             let handler = |get, call| kv.get(get, call);
-            let Admitted(mut get, permit) = forwarder.serve(access, get, call, handler).await?;
+            let Admitted(mut get, permit) = gate.serve(&GET, get, call, handler).await?;
             Admitted((revision(get.header.take()), Outcome::Get(get)), permit)
-        }
-        Some(Operation::Txn(txn)) => {
-            let _lists = services.txn.admit_lists(&txn)?;
-            let handler = |txn, call| services.txn.txn(txn, call);
-            let Admitted(mut txn, permit) = forwarder.serve(access, txn, call, handler).await?;
-            let revision = txn.header.take().map_or(0, |header| header.revision);
-            Admitted((revision.cast_unsigned(), Outcome::Txn(txn)), permit)
         }
         None => {
             return Err(errors::invalid_request(

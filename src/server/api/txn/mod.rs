@@ -25,7 +25,7 @@ use super::kv::KvHandler;
 use super::refusal::refusal_status;
 use crate::config::Config;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::forward::Access;
+use crate::server::gate::methods::{Access, TXN};
 use crate::server::gate::node_state::NodeState;
 use crate::server::memory::admission::{Admitted, Budget, Permit, Reply, UNCOUNTED_BYTES_MAX};
 use nezha_store::txn;
@@ -55,19 +55,6 @@ pub struct TxnHandler {
     max_txn_ops: usize,
     read_bytes_max: u64,
     scan_lifetime: Duration,
-}
-
-/// Returns which member may serve a transaction. As in etcd, a nested transaction counts as a write.
-pub fn access(txn: &TxnRequest) -> Access {
-    // A transaction without operations is linearizable.
-    let mut is_stale = !(txn.success.is_empty() && txn.failure.is_empty());
-    for operation in txn.success.iter().chain(&txn.failure) {
-        match &operation.request {
-            Some(TxnOperation::RequestRange(range)) => is_stale &= range.serializable,
-            _ => return Access::LeaderWrite,
-        }
-    }
-    Access::read(is_stale)
 }
 
 /// Returns a transaction without comparisons.
@@ -253,7 +240,7 @@ impl TxnHandler {
     /// Runs a transaction whose structure is valid.
     async fn run(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
         validate::sizes(&request, self.kv.value_bytes_max())?;
-        let access = access(&request);
+        let access = (TXN.access)(&request);
         if access != Access::LeaderWrite {
             self.node
                 .read_point(access == Access::Local, call.deadline)

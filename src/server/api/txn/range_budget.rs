@@ -9,7 +9,7 @@ use std::time::Duration;
 use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::{RangeRequest, TxnRequest};
 
-use crate::server::gate::forward::Access;
+use crate::server::gate::methods::Access;
 use crate::server::memory::admission::Budget;
 use nezha_store::txn::RANGES_BYTES_MAX;
 
@@ -41,7 +41,7 @@ impl RangeBudget {
     /// Returns the reservations that a call tries in this order: the share, and the number of bytes.
     pub fn reservations(&self, access: Access) -> [(&Budget, u64); 3] {
         let small = match access {
-            Access::Local | Access::LeaderRead => &self.small_reads,
+            Access::Always | Access::Local | Access::Watch | Access::LeaderRead => &self.small_reads,
             Access::LeaderWrite => &self.small_writes,
         };
         [

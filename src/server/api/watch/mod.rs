@@ -16,7 +16,9 @@ use tonic::{Status, Streaming};
 
 use super::etcd;
 use crate::config::Config;
+use crate::server::gate::Gate;
 use crate::server::gate::call_context::CallContext;
+use crate::server::gate::methods::WATCH;
 use crate::server::gate::node_state::NodeState;
 use crate::server::gate::watch_connection::WatchConnection;
 use crate::server::memory::response_writer::ResponseWriter;
@@ -33,32 +35,41 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Serves watches.
 pub struct WatchHandler {
     node: Arc<NodeState>,
+    gate: Arc<Gate>,
     streams: Arc<Semaphore>,
     context: StreamContext,
 }
 
 impl WatchHandler {
     /// Creates the handler.
-    pub fn new(config: &Config, node: Arc<NodeState>) -> Self {
+    pub fn new(config: &Config, node: Arc<NodeState>, gate: Arc<Gate>) -> Self {
         Self {
             context: StreamContext::new(config, node.clone()),
             node,
+            gate,
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
         }
     }
 
     /// Starts a watch stream, and returns the body of its response.
     ///
-    /// Errors: as [`WatchHandler::open`].
+    /// Errors: those of the gate, and OVERLOADED.
     pub async fn watch(
         self: Arc<Self>,
         requests: Streaming<WatchRequest>,
         call: CallContext,
     ) -> Result<Body, Status> {
+        self.gate.admit(&WATCH, &WatchRequest::default(), &call)?;
         let (watcher, slot) = self.open(&call).await?;
         let (mut writer, body) = ResponseWriter::new();
         tokio::spawn(async move {
             let stream = WatchStream::new(&self.context, watcher, &mut writer);
+            let requests = requests.map(|request| {
+                let request = request?;
+                self.gate
+                    .admit(&WATCH, &request, &call.operation(Duration::ZERO, None))?;
+                Ok(request)
+            });
             // Polled only after it has woken this task, and not for each event.
             let mut interrupted = FuturesUnordered::from_iter([self.interrupted(&call)]);
             let status = tokio::select! {
@@ -83,15 +94,11 @@ impl WatchHandler {
         Ok(body)
     }
 
-    /// Admits a call that waits for changes. The call keeps the returned slot until it ends.
+    /// Creates the watcher of a call that waits for changes. The call keeps the returned slot until it ends.
     ///
-    /// Errors: STOPPING; NOT_READY; OVERLOADED; NO_LEADER if the call requires a leader.
+    /// Errors: OVERLOADED.
     pub async fn open(&self, call: &CallContext) -> Result<(Watcher, OwnedSemaphorePermit), Status> {
         let node = &self.node;
-        // Go's client retries after this error, but not after NO_LEADER.
-        node.check_local_read()?;
-        node.check_not_minority()?;
-        node.check_leader(call)?;
         let Ok(slot) = self.streams.clone().try_acquire_owned() else {
             let what = format!("{STREAMS_MAX} watch streams are open");
             return Err(errors::overloaded(&node.name, &what, RETRY_AFTER));

@@ -13,7 +13,7 @@ use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
 use prost::Message;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::slow_responses::SlowResponses;
 use crate::config::Config;
@@ -115,7 +115,10 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Runs until the client disconnects. As in etcd, the watches continue after the end of `requests`.
-    pub(super) async fn run(mut self, requests: Streaming<WatchRequest>) -> Result<Infallible, Status> {
+    pub(super) async fn run(
+        mut self,
+        requests: impl futures::Stream<Item = Result<WatchRequest, Status>> + Unpin,
+    ) -> Result<Infallible, Status> {
         // Polls the requests only after they have woken this task, and not for each event.
         let mut requests = select_all([requests]);
         let period = self.context.progress_interval;

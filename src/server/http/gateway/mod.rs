@@ -21,6 +21,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
+use crate::server::gate::methods::{Row, Size};
 use crate::server::memory::admission::Budget;
 use crate::server::memory::slow_uploads::Upload;
 
@@ -30,52 +31,27 @@ use request::{SMALL_BODY_BYTES, collect};
 
 /// Prefixes of the paths. `/v3beta/` and `/v3alpha/` are for older clients.
 const PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
-/// Path after the prefix, service and method.
-const METHODS: [(&str, &str, &str); 28] = [
-    ("kv/range", "etcdserverpb.KV", "Range"),
-    ("kv/put", "etcdserverpb.KV", "Put"),
-    ("kv/deleterange", "etcdserverpb.KV", "DeleteRange"),
-    ("kv/txn", "etcdserverpb.KV", "Txn"),
-    ("kv/compaction", "etcdserverpb.KV", "Compact"),
-    ("lease/grant", "etcdserverpb.Lease", "LeaseGrant"),
-    ("lease/revoke", "etcdserverpb.Lease", "LeaseRevoke"),
-    ("lease/keepalive", "etcdserverpb.Lease", "LeaseKeepAlive"),
-    ("lease/timetolive", "etcdserverpb.Lease", "LeaseTimeToLive"),
-    ("lease/leases", "etcdserverpb.Lease", "LeaseLeases"),
-    ("kv/lease/revoke", "etcdserverpb.Lease", "LeaseRevoke"),
-    ("kv/lease/timetolive", "etcdserverpb.Lease", "LeaseTimeToLive"),
-    ("kv/lease/leases", "etcdserverpb.Lease", "LeaseLeases"),
-    ("cluster/member/list", "etcdserverpb.Cluster", "MemberList"),
-    ("maintenance/alarm", "etcdserverpb.Maintenance", "Alarm"),
-    ("maintenance/status", "etcdserverpb.Maintenance", "Status"),
-    ("maintenance/defragment", "etcdserverpb.Maintenance", "Defragment"),
-    ("maintenance/hash", "etcdserverpb.Maintenance", "Hash"),
-    ("maintenance/hashkv", "etcdserverpb.Maintenance", "HashKV"),
-    (
-        "maintenance/transfer-leadership",
-        "etcdserverpb.Maintenance",
-        "MoveLeader",
-    ),
-    ("watch", "etcdserverpb.Watch", "Watch"),
-    ("lock/lock", "v3lockpb.Lock", "Lock"),
-    ("lock/unlock", "v3lockpb.Lock", "Unlock"),
-    ("election/campaign", "v3electionpb.Election", "Campaign"),
-    ("election/proclaim", "v3electionpb.Election", "Proclaim"),
-    ("election/leader", "v3electionpb.Election", "Leader"),
-    ("election/observe", "v3electionpb.Election", "Observe"),
-    ("election/resign", "v3electionpb.Election", "Resign"),
-];
 /// Maximum time to read the body of a request that is rejected.
 const UNUSED_BODY_WAIT: Duration = Duration::from_secs(5);
 
-static ROUTES: LazyLock<HashMap<&'static str, MethodDescriptor>> = LazyLock::new(|| {
+/// The methods, by their path after the prefix.
+static ROUTES: LazyLock<HashMap<&'static str, (MethodDescriptor, Size)>> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(nezha_api::FILE_DESCRIPTOR_SET).unwrap_or_default();
-    let find = |(path, service, method): (&'static str, &str, &str)| {
-        let service = pool.get_service_by_name(service)?;
-        let method = service.methods().find(|found| found.name() == method)?;
-        Some((path, method))
-    };
-    METHODS.into_iter().filter_map(find).collect()
+    let mut routes = HashMap::new();
+    for method in pool
+        .services()
+        .flat_map(|service| service.methods().collect::<Vec<_>>())
+    {
+        let path = request::grpc_path(&method);
+        if let Some(row) = Row::find(&path).filter(|row| row.path(true) == path) {
+            routes.extend(
+                row.json_paths
+                    .iter()
+                    .map(|json| (*json, (method.clone(), row.size))),
+            );
+        }
+    }
+    routes
 });
 
 /// Serves JSON calls by the gRPC service `S`.
@@ -112,7 +88,7 @@ where
             let path = request.uri().path().to_owned();
             let name = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
             let method = name.and_then(|name| ROUTES.get(name));
-            let Some(method) = method.filter(|_| request.method() == Method::POST) else {
+            let Some((method, size)) = method.filter(|_| request.method() == Method::POST) else {
                 let response = if method.is_some() {
                     let text = Body::new(Full::from("Method Not Allowed\n"));
                     self::response(StatusCode::METHOD_NOT_ALLOWED, "text/plain", text)
@@ -126,7 +102,7 @@ where
                 let _ = collect(request.into_body(), SMALL_BODY_BYTES, &mut upload).await;
                 return Ok(response);
             };
-            Ok(match self.respond(method, request).await {
+            Ok(match self.respond(method, *size, request).await {
                 Ok(response) => response,
                 Err(status) if method.is_server_streaming() => {
                     json_response(http_status(status.code()), stream_error_body(&status))
@@ -139,9 +115,10 @@ where
     async fn respond(
         mut self,
         method: &MethodDescriptor,
+        size: Size,
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
-        let call = request::to_grpc(method, request, &self.requests).await?;
+        let call = request::to_grpc(method, size, request, &self.requests).await?;
         let response = match self.grpc.call(call).await {
             Ok(response) => response,
             Err(never) => match never {},

@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 
 use crate::server::api::etcd::errors::{convert, error};
 use crate::server::gate::call_context::{TIMEOUT, upload_deadline};
+use crate::server::gate::methods::Size;
 use crate::server::memory::admission::{Budget, PREFIX_BYTES};
 use crate::server::memory::slow_uploads::Upload;
 
@@ -28,11 +29,12 @@ const METADATA_PREFIX: &str = "grpc-metadata-";
 /// Converts a request in JSON to a gRPC request for `method`, with the permit for its bytes in the extensions.
 pub async fn to_grpc(
     method: &MethodDescriptor,
+    size: Size,
     request: Request<Body>,
     requests: &Budget,
 ) -> Result<Request<Body>, Status> {
-    let bytes_max = match method.name() {
-        "Put" | "Txn" | "Campaign" | "Proclaim" => LARGE_BODY_BYTES,
+    let bytes_max = match size {
+        Size::Value | Size::Txn => LARGE_BODY_BYTES,
         _ => SMALL_BODY_BYTES,
     };
     let length = request.headers().get(header::CONTENT_LENGTH);
@@ -61,11 +63,17 @@ pub async fn to_grpc(
     let mut call = Request::new(Body::new(Full::new(encode(messages))));
     *call.version_mut() = Version::HTTP_2;
     *call.method_mut() = Method::POST;
-    let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    *call.uri_mut() = path.parse().map_err(|_| Status::internal("invalid path"))?;
+    *call.uri_mut() = grpc_path(method)
+        .parse()
+        .map_err(|_| Status::internal("invalid path"))?;
     *call.headers_mut() = metadata(&parts.headers);
     call.extensions_mut().insert(permit);
     Ok(call)
+}
+
+/// Returns the gRPC path of `method`.
+pub fn grpc_path(method: &MethodDescriptor) -> String {
+    format!("/{}/{}", method.parent_service().full_name(), method.name())
 }
 
 /// Returns the headers of the call: as in etcd, its timeout, `Authorization`, and those with the prefix `Grpc-Metadata-`.

@@ -23,7 +23,8 @@ use tower::service_fn;
 
 use crate::metrics::calls::CallMetrics;
 use crate::server::api::pipeline;
-use crate::server::gate::call_context::{Arrival, CallContext, ENCODING, is_etcd, upload_deadline};
+use crate::server::gate::call_context::{Arrival, CallContext, ENCODING, Origin, is_etcd, upload_deadline};
+use crate::server::gate::methods::Size;
 use crate::server::memory::admission::{
     Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, Permit, PermitSlot,
 };
@@ -54,39 +55,28 @@ pub(super) fn streamed_response<A: Default>(body: Body) -> tonic::Response<A> {
     response
 }
 
-/// Limits of requests, by their content.
-pub(super) struct RequestLimits {
-    pub(super) small: MessageLimit,
-    pub(super) value: MessageLimit,
-    pub(super) txn: MessageLimit,
-    pub(super) small_stream: MessageLimit,
-    pub(super) watch: MessageLimit,
-    pub(super) pipeline: MessageLimit,
-}
-
-impl RequestLimits {
-    pub(super) fn new(requests: &Budget, value_bytes_max: u64) -> Self {
-        let counted = |kind, message_bytes_max, too_large| MessageLimit {
-            kind,
-            message_bytes_max,
-            too_large,
-            is_upload: true,
-            uncounted_bytes_max: 0,
-            budget: requests.clone(),
-        };
-        let uncounted = |kind, bytes_max| MessageLimit {
-            uncounted_bytes_max: bytes_max,
-            ..counted(kind, bytes_max, message_too_large)
-        };
-        let [value, pipeline] = [value_bytes_max, pipeline::VALUE_BYTES_MAX].map(|max| max + ENVELOPE_BYTES);
-        Self {
-            small: uncounted(BodyKind::Unary, SMALL_MESSAGE_BYTES_MAX),
-            value: counted(BodyKind::Unary, value, value_request_too_large),
-            txn: counted(BodyKind::Unary, MESSAGE_BYTES_MAX as u64, message_too_large),
-            small_stream: uncounted(BodyKind::Stream, STREAM_MESSAGE_BYTES_MAX),
-            watch: uncounted(BodyKind::Stream, SMALL_MESSAGE_BYTES_MAX),
-            pipeline: counted(BodyKind::Stream, pipeline, pipeline_request_too_large),
-        }
+/// Returns the limit of the requests of a method. `requests` counts their bytes.
+pub(super) fn request_limit(size: Size, requests: &Budget, value_bytes_max: u64) -> MessageLimit {
+    let counted = |kind, message_bytes_max, too_large| MessageLimit {
+        kind,
+        message_bytes_max,
+        too_large,
+        is_upload: true,
+        uncounted_bytes_max: 0,
+        budget: requests.clone(),
+    };
+    let uncounted = |kind, bytes_max| MessageLimit {
+        uncounted_bytes_max: bytes_max,
+        ..counted(kind, bytes_max, message_too_large)
+    };
+    let [value, pipeline] = [value_bytes_max, pipeline::VALUE_BYTES_MAX].map(|max| max + ENVELOPE_BYTES);
+    match size {
+        Size::Small => uncounted(BodyKind::Unary, SMALL_MESSAGE_BYTES_MAX),
+        Size::Value => counted(BodyKind::Unary, value, value_request_too_large),
+        Size::Txn => counted(BodyKind::Unary, MESSAGE_BYTES_MAX as u64, message_too_large),
+        Size::SmallStream => uncounted(BodyKind::Stream, STREAM_MESSAGE_BYTES_MAX),
+        Size::WatchStream => uncounted(BodyKind::Stream, SMALL_MESSAGE_BYTES_MAX),
+        Size::Pipeline => counted(BodyKind::Stream, pipeline, pipeline_request_too_large),
     }
 }
 
@@ -109,17 +99,17 @@ fn message_too_large(actual: u64, limit: u64) -> Status {
 /// A call whose request has not been read yet.
 pub(super) struct GrpcCall {
     pub(super) request: Request<Body>,
+    pub(super) origin: Origin,
+    pub(super) limit: MessageLimit,
     pub(super) metrics: CallMetrics,
     /// Counts the call until its response starts. Streams have their own slots.
     pub(super) slot: OwnedSemaphorePermit,
 }
 
 impl GrpcCall {
-    /// Serves the unary method `path` with `handler`.
+    /// Serves a unary method with `handler`.
     pub(super) fn unary<Q, R, F>(
         self,
-        path: &'static str,
-        limit: &MessageLimit,
         handler: impl FnOnce(Q, CallContext) -> F + Clone + Send + 'static,
     ) -> ResponseFuture
     where
@@ -128,21 +118,18 @@ impl GrpcCall {
         F: Future<Output = Result<R, Status>> + Send,
     {
         let service = service_fn(move |request: tonic::Request<Q>| {
-            let (call, handler) = (CallContext::of(&request).with_path(path), handler.clone());
+            let (call, handler) = (CallContext::of(&request), handler.clone());
             let message = request.into_inner();
             async move { handler(message, call).await.map(R::into_response) }
         });
-        let mut grpc = self.codec(limit);
-        self.serve(limit, |request| {
-            Box::pin(async move { Ok(grpc.unary(service, request).await) })
-        })
+        let mut grpc = self.codec();
+        self.serve(|request| Box::pin(async move { Ok(grpc.unary(service, request).await) }))
     }
 
     /// Serves a method with a stream of responses.
     pub(super) fn server_streaming<Q, A, S, F>(
         self,
-        limit: &MessageLimit,
-        handler: impl Fn(tonic::Request<Q>) -> F + Send + 'static,
+        handler: impl Fn(Q, CallContext) -> F + Send + 'static,
     ) -> ResponseFuture
     where
         Q: Message + Default + 'static,
@@ -150,18 +137,18 @@ impl GrpcCall {
         S: Stream<Item = Result<A, Status>> + Send + 'static,
         F: Future<Output = Result<S, Status>> + Send + 'static,
     {
-        let service = service_fn(move |request| handler(request).map_ok(tonic::Response::new));
-        let mut grpc = self.codec(limit);
-        self.serve(limit, |request| {
-            Box::pin(async move { Ok(grpc.server_streaming(service, request).await) })
-        })
+        let service = service_fn(move |request: tonic::Request<Q>| {
+            let call = CallContext::of(&request);
+            handler(request.into_inner(), call).map_ok(tonic::Response::new)
+        });
+        let mut grpc = self.codec();
+        self.serve(|request| Box::pin(async move { Ok(grpc.server_streaming(service, request).await) }))
     }
 
     /// Serves a method with a stream in each direction.
     pub(super) fn streaming<Q, A, S, F>(
         self,
-        limit: &MessageLimit,
-        handler: impl Fn(tonic::Request<Streaming<Q>>) -> F + Send + 'static,
+        handler: impl Fn(Streaming<Q>, CallContext) -> F + Send + 'static,
     ) -> ResponseFuture
     where
         Q: Message + Default + 'static,
@@ -169,26 +156,25 @@ impl GrpcCall {
         S: Stream<Item = Result<A, Status>> + Send + 'static,
         F: Future<Output = Result<S, Status>> + Send + 'static,
     {
-        let service = service_fn(move |request| handler(request).map_ok(tonic::Response::new));
-        let mut grpc = self.codec(limit);
-        self.serve(limit, |request| {
-            Box::pin(async move { Ok(grpc.streaming(service, request).await) })
-        })
+        let service = service_fn(move |request: tonic::Request<Streaming<Q>>| {
+            let call = CallContext::of_stream(&request);
+            handler(request.into_inner(), call).map_ok(tonic::Response::new)
+        });
+        let mut grpc = self.codec();
+        self.serve(|request| Box::pin(async move { Ok(grpc.streaming(service, request).await) }))
     }
 
     /// Serves a method with a stream in each direction, whose handler encodes the responses itself.
     pub(super) fn encoded_streaming<Q, F>(
         self,
-        path: &'static str,
-        limit: &MessageLimit,
         handler: impl FnOnce(Streaming<Q>, CallContext) -> F,
     ) -> ResponseFuture
     where
         Q: Message + Default + 'static,
         F: Future<Output = Result<Body, Status>> + Send + 'static,
     {
-        let bytes_max = usize::try_from(limit.message_bytes_max).ok();
-        self.serve(limit, |request| {
+        let bytes_max = usize::try_from(self.limit.message_bytes_max).ok();
+        self.serve(|request| {
             let (parts, body) = request.into_parts();
             // Only the gateway has a permit. An endless call must not keep it.
             drop(parts.extensions.get().and_then(PermitSlot::take));
@@ -196,7 +182,7 @@ impl GrpcCall {
             let decoder = SizedCodec::<(), Q>::default().decoder();
             let requests = Streaming::new_request(decoder, body, is_gzip.then_some(Gzip), bytes_max);
             let call = CallContext::of_stream(&tonic::Request::from_http(Request::from_parts(parts, ())));
-            let body = handler(requests, call.with_path(path));
+            let body = handler(requests, call);
             Box::pin(async move {
                 let mut response = body.await.map_or_else(Status::into_http, Response::new);
                 response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
@@ -212,12 +198,12 @@ impl GrpcCall {
     }
 
     /// Returns the decoder of the request and the encoder of the response. Only the etcd API supports compression.
-    fn codec<Q, A>(&self, limit: &MessageLimit) -> Grpc<SizedCodec<A, Q>>
+    fn codec<Q, A>(&self) -> Grpc<SizedCodec<A, Q>>
     where
         Q: Message + Default + 'static,
         A: Message + 'static,
     {
-        let bytes_max = usize::try_from(limit.message_bytes_max).unwrap_or(usize::MAX);
+        let bytes_max = usize::try_from(self.limit.message_bytes_max).unwrap_or(usize::MAX);
         let grpc = Grpc::new(SizedCodec::default()).max_decoding_message_size(bytes_max);
         if is_etcd(self.request.uri().path()) {
             return grpc.accept_compressed(Gzip).send_compressed(Gzip);
@@ -226,14 +212,10 @@ impl GrpcCall {
     }
 
     /// Passes the admitted request to `service`, and returns its response.
-    pub(super) fn serve(
-        self,
-        limit: &MessageLimit,
-        service: impl FnOnce(Request<Body>) -> ResponseFuture,
-    ) -> ResponseFuture {
+    pub(super) fn serve(self, service: impl FnOnce(Request<Body>) -> ResponseFuture) -> ResponseFuture {
         // Only the JSON gateway sends requests that already have a permit.
         let is_gateway = self.request.extensions().get::<Permit>().is_some();
-        let (request, permit) = admitted(self.request, limit);
+        let (request, permit) = admitted(self.request, self.origin, self.limit);
         Box::pin(respond(
             service(request),
             self.metrics,
@@ -277,17 +259,20 @@ impl<A> UnaryResponse for Admitted<A> {
 }
 
 /// Wraps the body of a request in an [`AdmittedBody`], and returns the slot from which its handler takes the permit.
-fn admitted(request: Request<Body>, limit: &MessageLimit) -> (Request<Body>, PermitSlot) {
+fn admitted(request: Request<Body>, origin: Origin, mut limit: MessageLimit) -> (Request<Body>, PermitSlot) {
     let (permit, arrived) = (PermitSlot::default(), Instant::now());
     let (mut parts, body) = request.into_parts();
     parts.extensions.insert(permit.clone());
-    parts.extensions.insert(Arrival(arrived));
+    parts.extensions.insert(Arrival {
+        at: arrived,
+        origin,
+        is_etcd: is_etcd(parts.uri.path()),
+    });
     let until = match limit.kind {
         BodyKind::Unary | BodyKind::WriteResponse => upload_deadline(&parts.headers, arrived),
         // Each message of a stream has its own deadline.
         BodyKind::Stream => upload_deadline(&HeaderMap::new(), arrived),
     };
-    let mut limit = limit.clone();
     if let Some(counted) = parts.extensions.remove::<Permit>() {
         // The JSON gateway has counted the message.
         permit.fill(counted);

@@ -11,8 +11,9 @@ use super::grpc_call::{UnaryResponse, streamed_response};
 use crate::server::api::Services;
 use crate::server::api::txn;
 use crate::server::api::txn::ResponseType;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::forward::{Access, Route};
+use crate::server::gate::Route;
+use crate::server::gate::call_context::{CallContext, Origin};
+use crate::server::gate::methods::{Access, Method, RANGE, TXN};
 use crate::server::memory::admission::Reply;
 
 /// Serves a range.
@@ -21,11 +22,10 @@ pub(super) async fn range(
     request: RangeRequest,
     call: CallContext,
 ) -> Result<Response<RangeResponse>, Status> {
-    let access = Access::read(request.serializable);
     let read =
         (!request.range_end.is_empty()).then(|| (txn::range_txn(request.clone()), ResponseType::Range));
     let handler = |request, call| services.txn.range(request, call);
-    serve(&services, access, request, read, call, handler).await
+    serve(&services, &RANGE, request, read, call, handler).await
 }
 
 /// Serves a transaction.
@@ -35,17 +35,17 @@ pub(super) async fn txn(
     call: CallContext,
 ) -> Result<Response<TxnResponse>, Status> {
     let _lists = services.txn.admit_lists(&request)?;
-    let access = txn::access(&request);
+    let access = (TXN.access)(&request);
     let read = (access != Access::LeaderWrite).then(|| (request.clone(), ResponseType::Txn));
     let handler = |request, call| services.txn.txn(request, call);
-    serve(&services, access, request, read, call, handler).await
+    serve(&services, &TXN, request, read, call, handler).await
 }
 
 /// Serves a call with `handler` or forwards it. `read` is the same request as a transaction, if it only reads: this member
 /// streams its response if it is large.
 async fn serve<Q, A, F>(
     services: &Services,
-    access: Access,
+    method: &Method<Q>,
     request: Q,
     read: Option<(TxnRequest, ResponseType)>,
     call: CallContext,
@@ -56,20 +56,17 @@ where
     A: Message + Default + 'static,
     F: Future<Output = Reply<A>>,
 {
-    let forwarder = &services.forwarder;
-    let Some((read, response_type)) = read.filter(|_| !call.forwarded) else {
-        return Ok(forwarder
-            .serve(access, request, call, handler)
-            .await?
-            .into_response());
+    let gate = &services.gate;
+    let Some((read, response_type)) = read.filter(|_| call.origin != Origin::Member) else {
+        return Ok(gate.serve(method, request, call, handler).await?.into_response());
     };
     // Other members replace the corrupt records of a follower, but not its corrupt index. It then uses the whole response of the leader.
     let node = &services.kv.node;
     let has_corrupt_index = node.store.marks().has_corrupt_index()
-        && matches!(forwarder.route(access, &call), Ok(Route::Forward(_)));
+        && matches!(gate.admit(method, &request, &call), Ok(Route::Forward(_)));
     let mut routed_call = call.clone();
     routed_call.may_stream = !has_corrupt_index;
-    let status = match forwarder.serve(access, request, routed_call, handler).await {
+    let status = match gate.serve(method, request, routed_call, handler).await {
         Ok(response) => return Ok(response.into_response()),
         Err(status) => status,
     };

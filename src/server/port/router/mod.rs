@@ -1,11 +1,12 @@
-//! Routes the calls of both ports to their handlers. `methods` has the table of all methods.
+//! Routes the calls of both ports to their handlers, and states where each call comes from.
 
 mod addressee;
 mod grpc_call;
+mod handlers;
 mod large_reads;
-mod methods;
 mod peer;
 
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context as TaskContext, Poll};
@@ -22,12 +23,12 @@ use tonic::{Code, Status};
 use crate::metrics::calls::CallMetrics;
 use crate::server::api::Services;
 use crate::server::api::etcd;
-use crate::server::gate::call_context::{ENCODING, FORWARDED, is_etcd};
-use crate::server::gate::forward::LEADER_WAIT;
+use crate::server::gate::LEADER_WAIT;
+use crate::server::gate::call_context::{ENCODING, Origin, is_etcd};
 use crate::server::http::endpoints::HttpEndpoints;
 use crate::server::http::gateway::Gateway;
 use grpc_call::{GrpcCall, ResponseFuture};
-use methods::Methods;
+use handlers::{Handler, handlers};
 
 pub use addressee::AddresseeCheck;
 pub use peer::PeerRouter;
@@ -50,8 +51,15 @@ const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 pub struct Router {
     name: Arc<str>,
     calls: Arc<Semaphore>,
-    methods: Arc<OnceLock<Methods>>,
+    open: Arc<OnceLock<OpenServices>>,
     http: HttpEndpoints,
+}
+
+/// The services of a member that has started them.
+struct OpenServices {
+    services: Arc<Services>,
+    handlers: HashMap<&'static str, Handler>,
+    since: Instant,
 }
 
 impl Router {
@@ -60,7 +68,7 @@ impl Router {
         Self {
             name: name.into(),
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
-            methods: Arc::default(),
+            open: Arc::default(),
             http: HttpEndpoints::default(),
         }
     }
@@ -78,7 +86,11 @@ impl Router {
     /// Serves `services` from now on. Later calls change nothing.
     pub fn open(&self, services: &Arc<Services>) {
         self.http.open(services.maintenance.clone());
-        let _ = self.methods.set(Methods::new(services.clone()));
+        let _ = self.open.set(OpenServices {
+            services: services.clone(),
+            handlers: handlers(services),
+            since: Instant::now(),
+        });
     }
 }
 
@@ -102,7 +114,13 @@ impl Service<Request<Body>> for Router {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
+        self.route(request, Origin::Client)
+    }
+}
+
+impl Router {
+    fn route(&mut self, mut request: Request<Body>, origin: Origin) -> ResponseFuture {
         // As in etcd, the response is compressed only if the request is.
         if !request.headers().contains_key(ENCODING) {
             request.headers_mut().remove(ACCEPT_ENCODING);
@@ -110,23 +128,21 @@ impl Service<Request<Body>> for Router {
         let path = request.uri().path();
         let is_etcd = is_etcd(path) || path.starts_with("/v3");
         // The member that has forwarded a request converts the error.
-        if !is_etcd || request.headers().contains_key(FORWARDED) {
-            return self.serve(request);
+        if !is_etcd || origin != Origin::Client {
+            return self.serve(request, origin);
         }
         let mut router = self.clone();
         Box::pin(async move {
             router.wait_open().await;
-            router.serve(request).await.map(etcd::convert_error)
+            router.serve(request, origin).await.map(etcd::convert_error)
         })
     }
-}
 
-impl Router {
     /// Whether this member has started. As in etcd, this includes its first leader, unless it finds none soon.
     fn is_started(&self) -> bool {
-        self.methods.get().is_some_and(|methods| {
-            let node = &methods.services.kv.node;
-            methods.opened.elapsed() >= FIRST_LEADER_WAIT
+        self.open.get().is_some_and(|open| {
+            let node = &open.services.kv.node;
+            open.since.elapsed() >= FIRST_LEADER_WAIT
                 || node.is_ready() && node.leader_info().leader.is_some()
         })
     }
@@ -144,16 +160,16 @@ impl Router {
         let _ = tokio::time::timeout(LEADER_WAIT, wait).await;
     }
 
-    fn serve(&mut self, request: Request<Body>) -> ResponseFuture {
+    fn serve(&mut self, request: Request<Body>, origin: Origin) -> ResponseFuture {
         if !is_grpc(&request) {
             let is_gateway = request.uri().path().starts_with("/v3");
-            return match self.methods.get() {
-                Some(methods) if is_gateway => {
+            return match self.open.get() {
+                Some(open) if is_gateway => {
                     let Services {
                         requests,
                         json_messages,
                         ..
-                    } = &*methods.services;
+                    } = &*open.services;
                     Gateway::new(self.clone(), requests.clone(), json_messages.clone()).call(request)
                 }
                 None if is_gateway => {
@@ -164,12 +180,22 @@ impl Router {
             };
         }
         let metrics = CallMetrics::start(request.uri().path(), Instant::now());
-        let Some(methods) = self.methods.get() else {
+        let Some(open) = self.open.get() else {
             metrics.finish(Code::Unavailable);
             return reject(self.starting());
         };
+        let path = request.uri().path();
+        let Some(handler) = open.handlers.get(path) else {
+            return reject(Status::unimplemented(format!(
+                "this version of Nezha does not support {path}"
+            )));
+        };
+        if !handler.row.ports.serve(origin) {
+            metrics.finish(Code::Unimplemented);
+            return reject(Status::unimplemented(format!("this port does not serve {path}")));
+        }
         let Ok(slot) = self.calls.clone().try_acquire_owned() else {
-            methods.services.requests.uploads.release_call();
+            open.services.requests.uploads.release_call();
             metrics.finish(Code::ResourceExhausted);
             return reject(errors::overloaded(
                 &self.name,
@@ -177,8 +203,10 @@ impl Router {
                 RETRY_AFTER,
             ));
         };
-        methods.serve(GrpcCall {
+        (handler.serve)(GrpcCall {
             request,
+            origin,
+            limit: handler.limit.clone(),
             metrics,
             slot,
         })

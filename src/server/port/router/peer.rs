@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::task::{Context as TaskContext, Poll};
 
 use http_body_util::BodyExt;
+use nezha_api::client::FROM_HEADER;
 use nezha_api::peer::peer_service_server::PeerServiceServer;
 use nezha_api::{MESSAGE_BYTES_MAX, errors};
 use tonic::body::Body;
@@ -13,7 +14,8 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::{ResponseFuture, Router, is_grpc, reject};
-use crate::server::gate::call_context::LEADER_REVISION;
+use crate::server::gate::call_context::{LEADER_REVISION, Origin};
+use crate::server::gate::methods::{RAFT_SERVICE, Row};
 use crate::server::port::peer_port::PeerPort;
 
 /// Routes the calls of the peer port: Raft messages, and calls of clients that other members forward.
@@ -48,17 +50,13 @@ impl Service<Request<Body>> for PeerRouter {
         if !is_grpc(&request) {
             return reject(Status::unimplemented("this port serves only other members"));
         }
-        if path.starts_with("/nezha.peer.v1.PeerService/") {
+        if path.starts_with(RAFT_SERVICE) {
             return self.raft.call(request);
         }
-        // A node that joins is not a member yet.
-        if [
-            "/nezha.v1.ClusterService/MemberList",
-            "/nezha.peer.v1.JoinService/Join",
-        ]
-        .contains(&path)
+        if !request.headers().contains_key(FROM_HEADER)
+            && Row::find(path).is_some_and(|row| row.permission.is_granted(Origin::NonMember))
         {
-            return self.clients.call(request);
+            return self.clients.route(request, Origin::NonMember);
         }
         let (mut parts, body) = request.into_parts();
         let metadata = MetadataMap::from_headers(parts.headers);
@@ -75,15 +73,15 @@ impl Service<Request<Body>> for PeerRouter {
         }
         parts.headers = metadata.into_headers();
         let request = Request::from_parts(parts, body);
-        let Some(services) = self.clients.methods.get().map(|methods| methods.services.clone()) else {
-            return self.clients.call(request);
+        let Some(services) = self.clients.open.get().map(|open| open.services.clone()) else {
+            return self.clients.route(request, Origin::Member);
         };
         let in_flight = services.forwarded_calls.subscribe();
         // Before admission, in which the call would wait until this member has finished all others.
         if let Err(status) = services.kv.node.check_not_stopping() {
             return reject(status);
         }
-        let response = self.clients.call(request);
+        let response = self.clients.route(request, Origin::Member);
         Box::pin(async move {
             let mut response = response.await?;
             let revision = services.kv.node.store.index().revision();

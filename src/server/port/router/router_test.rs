@@ -5,15 +5,16 @@ use nezha_api::errors::{ApiError, Reason};
 use nezha_api::v1::{PutRequest, PutResponse};
 use tonic::codegen::http::StatusCode;
 
-use super::grpc_call::RequestLimits;
+use super::grpc_call::request_limit;
 use super::*;
+use crate::server::gate::methods::Size;
 use crate::server::memory::admission::{Budget, Reply};
 
 /// Regression: the response was 405, so that clients did not try again.
 #[tokio::test]
 async fn a_starting_member_asks_clients_of_the_gateway_to_try_again() {
     let request = Request::post("/v3/kv/put").body(Body::empty()).unwrap();
-    let response = Router::new("n1").serve(request).await.unwrap();
+    let response = Router::new("n1").serve(request, Origin::Client).await.unwrap();
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     let body = response.into_body().collect().await.unwrap().to_bytes();
     let text = str::from_utf8(&body).unwrap();
@@ -23,14 +24,16 @@ async fn a_starting_member_asks_clients_of_the_gateway_to_try_again() {
 
 /// Returns the error of a put whose handler fails without details.
 async fn put(body: &'static str) -> Status {
-    let limits = RequestLimits::new(&Budget::new("requests", "n1", 1 << 20, Duration::ZERO), 100);
+    let budget = Budget::new("requests", "n1", 1 << 20, Duration::ZERO);
     let call = GrpcCall {
         request: Request::new(Body::new(body.to_owned())),
+        origin: Origin::Client,
+        limit: request_limit(Size::Value, &budget, 100),
         metrics: CallMetrics::start("", Instant::now()),
         slot: Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap(),
     };
     let handler = |_: PutRequest, _| async { Reply::<PutResponse>::Err(Status::internal("handler")) };
-    let response = call.unary("", &limits.value, handler).await.unwrap();
+    let response = call.unary(handler).await.unwrap();
     Status::from_header_map(response.headers()).unwrap()
 }
 

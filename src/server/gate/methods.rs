@@ -1,0 +1,308 @@
+//! The table of all methods. A new call needs a row here, and a handler in `port/router/handlers.rs`.
+
+use nezha_api::etcd::alarm_request::AlarmAction;
+use nezha_api::etcd::request_op::Request as TxnOperation;
+use nezha_api::{etcd, peer, v1};
+
+use super::call_context::{Origin, is_etcd};
+use Access::{Always, LeaderRead, LeaderWrite, Local, Watch};
+use Permission::{Admin, Anybody, Member, Read, User, Write};
+use Ports::{Both, Client, Peer};
+use Size::{Pipeline, Small, SmallStream, Txn, Value, WatchStream};
+
+/// Prefix of the messages of Raft. The peer port passes them to `raft/network/server.rs`, which checks each sender.
+pub const RAFT_SERVICE: &str = "/nezha.peer.v1.PeerService/";
+
+/// Defines a [`Method`] for each row, and [`ROWS`].
+macro_rules! methods {
+    ($($name:ident($request:ty): [$($path:literal),+] $(json [$($json:literal),+])?,
+        $ports:ident, $size:ident, $permission:ident, $access:expr;)*) => {
+        $(pub static $name: Method<$request> = Method {
+            row: Row {
+                paths: &[$($path),+],
+                json_paths: &[$($($json),+)?],
+                ports: $ports,
+                size: $size,
+                permission: $permission,
+            },
+            access: $access,
+        };)*
+
+        /// The rows of all methods.
+        pub static ROWS: &[&Row] = &[$(&$name.row),*];
+    };
+}
+
+methods! {
+    // NAME(request): [gRPC paths] json [paths below /v3/],
+    //     ports, size limit, permission, where it runs;
+    PUT(v1::PutRequest): ["/nezha.v1.KvService/Put"],
+        Both, Value, Write, |_| LeaderWrite;
+    DELETE(v1::DeleteRequest): ["/nezha.v1.KvService/Delete"],
+        Both, Value, Write, |_| LeaderWrite;
+    GET(v1::GetRequest): ["/nezha.v1.KvService/Get"],
+        Both, Small, Read, |get| get.consistency().into();
+    SCAN(v1::ScanRequest): ["/nezha.v1.KvService/Scan"],
+        Both, Small, Read, |scan| scan.consistency().into();
+    // Each operation passes the gate as PUT, DELETE or GET.
+    PIPELINE(()): ["/nezha.v1.PipelineService/Pipeline"],
+        Client, Pipeline, User, |_| Local;
+
+    ETCD_PUT(etcd::PutRequest): ["/etcdserverpb.KV/Put"] json ["kv/put"],
+        Both, Value, Write, |_| LeaderWrite;
+    RANGE(etcd::RangeRequest): ["/etcdserverpb.KV/Range", "/nezha.v1.TxnService/Range"] json ["kv/range"],
+        Both, Small, Read, |range| Access::read(range.serializable);
+    DELETE_RANGE(etcd::DeleteRangeRequest):
+        ["/etcdserverpb.KV/DeleteRange", "/nezha.v1.TxnService/DeleteRange"] json ["kv/deleterange"],
+        Both, Small, Write, |_| LeaderWrite;
+    TXN(etcd::TxnRequest): ["/etcdserverpb.KV/Txn", "/nezha.v1.TxnService/Txn"] json ["kv/txn"],
+        Both, Txn, Write, txn_access;
+    WATCH(etcd::WatchRequest): ["/etcdserverpb.Watch/Watch", "/nezha.v1.WatchService/Watch"] json ["watch"],
+        Client, WatchStream, Read, |_| Watch;
+
+    COMPACT(etcd::CompactionRequest):
+        ["/etcdserverpb.KV/Compact", "/nezha.v1.HistoryService/Compact"] json ["kv/compaction"],
+        Both, Small, Admin, |_| LeaderWrite;
+    BUMP_REVISION(v1::BumpRevisionRequest): ["/nezha.v1.HistoryService/BumpRevision"],
+        Both, Small, Admin, |_| LeaderWrite;
+    VERSIONS(v1::VersionsRequest): ["/nezha.v1.HistoryService/Versions"],
+        Both, Small, Read, |_| LeaderRead;
+    REVISION_AT(v1::RevisionAtRequest): ["/nezha.v1.HistoryService/RevisionAt"],
+        Both, Small, User, |_| LeaderRead;
+
+    LEASE_GRANT(etcd::LeaseGrantRequest):
+        ["/etcdserverpb.Lease/LeaseGrant", "/nezha.v1.LeaseService/Grant"] json ["lease/grant"],
+        Both, Small, User, |_| LeaderWrite;
+    LEASE_REVOKE(etcd::LeaseRevokeRequest):
+        ["/etcdserverpb.Lease/LeaseRevoke", "/nezha.v1.LeaseService/Revoke"]
+        json ["lease/revoke", "kv/lease/revoke"],
+        Both, Small, Write, |_| LeaderWrite;
+    LEASE_TIME_TO_LIVE(etcd::LeaseTimeToLiveRequest):
+        ["/etcdserverpb.Lease/LeaseTimeToLive", "/nezha.v1.LeaseService/TimeToLive"]
+        json ["lease/timetolive", "kv/lease/timetolive"],
+        Both, Small, Read, |_| LeaderRead;
+    LEASE_LIST(etcd::LeaseLeasesRequest):
+        ["/etcdserverpb.Lease/LeaseLeases", "/nezha.v1.LeaseService/List"]
+        json ["lease/leases", "kv/lease/leases"],
+        Both, Small, Read, |_| LeaderRead;
+    KEEP_ALIVE(etcd::LeaseKeepAliveRequest): ["/nezha.v1.LeaseService/KeepAlive"],
+        Both, Small, Write, |_| LeaderRead;
+    // Each batch of its messages passes the gate as RENEW.
+    KEEP_ALIVE_STREAM(etcd::LeaseKeepAliveRequest):
+        ["/etcdserverpb.Lease/LeaseKeepAlive"] json ["lease/keepalive"],
+        Client, SmallStream, User, |_| Local;
+    RENEW(peer::RenewRequest): ["/nezha.peer.v1.LeaseService/Renew"],
+        Peer, Small, Write, |_| LeaderRead;
+
+    // Each transaction that these calls make passes the gate as TXN.
+    LOCK(etcd::LockRequest): ["/v3lockpb.Lock/Lock"] json ["lock/lock"],
+        Client, Small, Write, |_| Watch;
+    UNLOCK(etcd::UnlockRequest): ["/v3lockpb.Lock/Unlock"] json ["lock/unlock"],
+        Client, Small, Write, |_| Local;
+    CAMPAIGN(etcd::CampaignRequest): ["/v3electionpb.Election/Campaign"] json ["election/campaign"],
+        Client, Value, Write, |_| Watch;
+    PROCLAIM(etcd::ProclaimRequest): ["/v3electionpb.Election/Proclaim"] json ["election/proclaim"],
+        Client, Value, Write, |_| Local;
+    LEADER(etcd::LeaderRequest): ["/v3electionpb.Election/Leader"] json ["election/leader"],
+        Client, Small, Read, |_| Local;
+    OBSERVE(etcd::LeaderRequest): ["/v3electionpb.Election/Observe"] json ["election/observe"],
+        Client, Small, Read, |_| Watch;
+    RESIGN(etcd::ResignRequest): ["/v3electionpb.Election/Resign"] json ["election/resign"],
+        Client, Small, Write, |_| Local;
+
+    MEMBER_LIST(v1::MemberListRequest): ["/nezha.v1.ClusterService/MemberList"],
+        Both, Small, Anybody, |list| if list.local { Local } else { LeaderRead };
+    MEMBER_ADD(v1::MemberAddRequest): ["/nezha.v1.ClusterService/MemberAdd"],
+        Both, Small, Admin, |_| LeaderWrite;
+    MEMBER_PROMOTE(v1::MemberPromoteRequest): ["/nezha.v1.ClusterService/MemberPromote"],
+        Both, Small, Admin, |_| LeaderWrite;
+    MEMBER_UPDATE(v1::MemberUpdateRequest): ["/nezha.v1.ClusterService/MemberUpdate"],
+        Both, Small, Admin, |_| LeaderWrite;
+    MEMBER_REMOVE(v1::MemberRemoveRequest): ["/nezha.v1.ClusterService/MemberRemove"],
+        Both, Small, Admin, |_| LeaderWrite;
+    LEADER_TRANSFER(v1::LeaderTransferRequest): ["/nezha.v1.ClusterService/LeaderTransfer"],
+        Both, Small, Admin, |_| LeaderWrite;
+    JOIN(peer::JoinRequest): ["/nezha.peer.v1.JoinService/Join"],
+        Peer, Small, Anybody, |_| LeaderWrite;
+    ETCD_MEMBER_LIST(etcd::MemberListRequest):
+        ["/etcdserverpb.Cluster/MemberList"] json ["cluster/member/list"],
+        Both, Small, User, |list| if list.linearizable { LeaderRead } else { Local };
+
+    // Members request STATUS, GC_STATUS and HASH from each other.
+    STATUS(v1::StatusRequest): ["/nezha.v1.MaintenanceService/Status"],
+        Both, Small, User, |_| Always;
+    GC_STATUS(v1::GcStatusRequest): ["/nezha.v1.MaintenanceService/GcStatus"],
+        Both, Small, Admin, |_| Always;
+    HASH(v1::HashRequest): ["/nezha.v1.MaintenanceService/Hash"],
+        Both, Small, Admin, |_| Always;
+    GC_RUN(v1::GcRunRequest): ["/nezha.v1.MaintenanceService/GcRun"],
+        Client, Small, Admin, |_| Always;
+    GC_PAUSE(v1::GcPauseRequest): ["/nezha.v1.MaintenanceService/GcPause"],
+        Client, Small, Admin, |_| Always;
+    GC_RESUME(v1::GcResumeRequest): ["/nezha.v1.MaintenanceService/GcResume"],
+        Client, Small, Admin, |_| Always;
+    PURGE(v1::PurgeRequest): ["/nezha.v1.MaintenanceService/Purge"],
+        Client, Small, Admin, |_| Always;
+    LOG_LEVEL(v1::LogLevelRequest): ["/nezha.v1.MaintenanceService/LogLevel"],
+        Client, Small, Admin, |_| Always;
+    CHECK_LEADER(peer::CheckLeaderRequest): ["/nezha.peer.v1.HealthService/CheckLeader"],
+        Peer, Small, Member, |_| LeaderRead;
+
+    ALARM(etcd::AlarmRequest): ["/etcdserverpb.Maintenance/Alarm"] json ["maintenance/alarm"],
+        Both, Small, Admin, |alarm| if alarm.action() == AlarmAction::Get { LeaderRead } else { LeaderWrite };
+    ETCD_STATUS(etcd::StatusRequest): ["/etcdserverpb.Maintenance/Status"] json ["maintenance/status"],
+        Client, Small, User, |_| Local;
+    DEFRAGMENT(etcd::DefragmentRequest):
+        ["/etcdserverpb.Maintenance/Defragment"] json ["maintenance/defragment"],
+        Client, Small, Admin, |_| Local;
+    ETCD_HASH(etcd::HashRequest): ["/etcdserverpb.Maintenance/Hash"] json ["maintenance/hash"],
+        Client, Small, Admin, |_| Local;
+    HASH_KV(etcd::HashKvRequest): ["/etcdserverpb.Maintenance/HashKV"] json ["maintenance/hashkv"],
+        Client, Small, Admin, |_| Local;
+    MOVE_LEADER(etcd::MoveLeaderRequest):
+        ["/etcdserverpb.Maintenance/MoveLeader"] json ["maintenance/transfer-leadership"],
+        Client, Small, Admin, |_| Local;
+
+    STANDARD(()): [
+            "/grpc.health.v1.Health/Check",
+            "/grpc.health.v1.Health/Watch",
+            "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+            "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
+        ],
+        Client, SmallStream, Anybody, |_| Always;
+}
+
+/// As in etcd, a nested transaction counts as a write, and a transaction without operations is linearizable.
+fn txn_access(txn: &etcd::TxnRequest) -> Access {
+    let mut is_stale = !(txn.success.is_empty() && txn.failure.is_empty());
+    for operation in txn.success.iter().chain(&txn.failure) {
+        match &operation.request {
+            Some(TxnOperation::RequestRange(range)) => is_stale &= range.serializable,
+            _ => return LeaderWrite,
+        }
+    }
+    Access::read(is_stale)
+}
+
+/// A method whose requests have the type `Q`.
+pub struct Method<Q> {
+    /// The columns that do not depend on the request.
+    pub row: Row,
+    /// Returns where a request runs.
+    pub access: fn(&Q) -> Access,
+}
+
+/// The rules for one method.
+pub struct Row {
+    /// Its gRPC paths, at most one for each API.
+    pub paths: &'static [&'static str],
+    /// Its paths in the JSON gateway, without the prefix `/v3/`.
+    pub json_paths: &'static [&'static str],
+    /// The ports that serve it.
+    pub ports: Ports,
+    /// The limit of its requests.
+    pub size: Size,
+    /// Who may call it.
+    pub permission: Permission,
+}
+
+impl Row {
+    /// Returns the row with this gRPC path.
+    pub fn find(path: &str) -> Option<&'static Row> {
+        ROWS.iter().copied().find(|row| row.paths.contains(&path))
+    }
+
+    /// Returns the gRPC path in the etcd API or in `nezha.v1`, or else the only one.
+    pub fn path(&self, of_etcd: bool) -> &'static str {
+        let path = self.paths.iter().find(|path| is_etcd(path) == of_etcd);
+        path.unwrap_or(&self.paths[0])
+    }
+}
+
+/// The ports that serve a method. The leader receives forwarded calls on its peer port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ports {
+    Client,
+    Peer,
+    Both,
+}
+
+impl Ports {
+    /// Whether these ports include the one at which calls of `origin` arrive.
+    pub fn serve(self, origin: Origin) -> bool {
+        self == Both || (self == Client) == (origin == Origin::Client)
+    }
+}
+
+/// The limit of a request, by its content. `port/router/grpc_call.rs` has the numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Size {
+    /// A few keys.
+    Small,
+    /// One value.
+    Value,
+    /// Any number of values.
+    Txn,
+    /// A stream of messages without keys.
+    SmallStream,
+    /// A stream of messages with a few keys each.
+    WatchStream,
+    /// A stream of messages with one value each.
+    Pipeline,
+}
+
+/// The right that a caller needs. There are no users yet, so each client has all rights except `Member`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Permission {
+    /// None. Nodes that are not members yet may call these methods on the peer port.
+    Anybody,
+    /// To use the cluster at all.
+    User,
+    /// To read the keys that the request concerns.
+    Read,
+    /// To change the keys that the request concerns.
+    Write,
+    /// To administer the cluster.
+    Admin,
+    /// To be a member of the cluster.
+    Member,
+}
+
+impl Permission {
+    /// Whether the callers of `origin` have this right.
+    pub fn is_granted(self, origin: Origin) -> bool {
+        match origin {
+            Origin::NonMember => self == Anybody,
+            Origin::Client => self != Member,
+            Origin::Member | Origin::Internal => true,
+        }
+    }
+}
+
+/// Where a call runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// On the member that has received it, in any state: operators need it to diagnose this member.
+    Always,
+    /// On the member that has received it, unless this member is stopping.
+    Local,
+    /// Like `Local`, and only if the member has replayed its log and has the keys of the majority.
+    Watch,
+    /// On the leader. The call can be repeated after a broken connection.
+    LeaderRead,
+    /// On the leader. After a broken connection, the outcome is unknown.
+    LeaderWrite,
+}
+
+impl Access {
+    /// Returns the access of a read.
+    pub fn read(is_stale: bool) -> Access {
+        if is_stale { Local } else { LeaderRead }
+    }
+}
+
+impl From<v1::Consistency> for Access {
+    fn from(consistency: v1::Consistency) -> Access {
+        Access::read(consistency == v1::Consistency::Stale)
+    }
+}

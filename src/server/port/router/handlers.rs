@@ -1,0 +1,240 @@
+//! Connects each method of `gate/methods.rs` to its handler.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use futures::{StreamExt, TryStreamExt};
+use nezha_api::etcd::{AlarmRequest, AlarmResponse};
+use nezha_api::v1::pipeline_service_server::PipelineServiceServer;
+use nezha_api::v1::{ScanRequest, ScanResponse};
+use tonic::body::Body;
+use tonic::codegen::http::Request;
+use tonic_health::pb::health_server::HealthServer;
+use tower::Service;
+
+use super::grpc_call::{GrpcCall, ResponseFuture, request_limit};
+use super::large_reads;
+use crate::server::api::Services;
+use crate::server::api::health::HealthHandler;
+use crate::server::api::lease::keep_alive;
+use crate::server::api::lock::LockCall;
+use crate::server::api::pipeline::PipelineHandler;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::forward::StreamReply;
+use crate::server::gate::methods::{self, Access, Method, Row};
+use crate::server::memory::admission::{MessageLimit, Reply};
+
+/// The handler of one method.
+#[derive(Clone)]
+pub(super) struct Handler {
+    pub(super) row: &'static Row,
+    pub(super) limit: MessageLimit,
+    pub(super) serve: Arc<dyn Fn(GrpcCall) -> ResponseFuture + Send + Sync>,
+}
+
+/// Returns the handlers of all methods, by their paths.
+pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Handler> {
+    let mut all = Registry {
+        services: services.clone(),
+        handlers: HashMap::new(),
+    };
+    // The gate runs these methods on this member, or forwards them.
+    macro_rules! unary {
+        ($($method:ident => $service:ident.$handler:ident,)*) => {$(
+            all.add(&methods::$method, |services, call| {
+                call.unary(|request, call| async move {
+                    let handler = |request, call| services.$service.$handler(request, call);
+                    services.gate.serve(&methods::$method, request, call, handler).await
+                })
+            });
+        )*};
+    }
+    unary! {
+        PUT => kv.put,
+        DELETE => kv.delete,
+        GET => kv.get,
+        ETCD_PUT => txn.put,
+        DELETE_RANGE => txn.delete_range,
+        COMPACT => kv.compact,
+        BUMP_REVISION => kv.bump_revision,
+        VERSIONS => kv.versions,
+        REVISION_AT => kv.revision_at,
+        LEASE_GRANT => leases.grant,
+        LEASE_REVOKE => leases.revoke,
+        LEASE_TIME_TO_LIVE => leases.time_to_live,
+        LEASE_LIST => leases.list,
+        KEEP_ALIVE => leases.keep_alive,
+        RENEW => leases.renew,
+        MEMBER_LIST => cluster.member_list,
+        MEMBER_ADD => cluster.member_add,
+        MEMBER_PROMOTE => cluster.member_promote,
+        MEMBER_UPDATE => cluster.member_update,
+        MEMBER_REMOVE => cluster.member_remove,
+        LEADER_TRANSFER => cluster.leader_transfer,
+        JOIN => auto_membership.join,
+        ETCD_MEMBER_LIST => etcd_cluster.member_list,
+        STATUS => maintenance.status,
+        GC_STATUS => maintenance.gc_status,
+        HASH => maintenance.hash,
+        GC_RUN => maintenance.gc_run,
+        GC_PAUSE => maintenance.gc_pause,
+        GC_RESUME => maintenance.gc_resume,
+        PURGE => maintenance.purge,
+        LOG_LEVEL => maintenance.log_level,
+        CHECK_LEADER => maintenance.check_leader,
+        ETCD_STATUS => etcd_maintenance.status,
+        DEFRAGMENT => etcd_maintenance.defragment,
+        ETCD_HASH => etcd_maintenance.hash,
+        HASH_KV => etcd_maintenance.hash_kv,
+        MOVE_LEADER => etcd_maintenance.move_leader,
+    }
+    all.add(&methods::RANGE, |services, call| {
+        call.unary(|request, call| large_reads::range(services, request, call))
+    });
+    all.add(&methods::TXN, |services, call| {
+        call.unary(|request, call| large_reads::txn(services, request, call))
+    });
+    all.add(&methods::ALARM, |services, call| {
+        call.unary(|request, call| alarm(services, request, call))
+    });
+
+    all.add(&methods::SCAN, |services, call| {
+        call.server_streaming(move |request, call| scan(services.clone(), request, call))
+    });
+    all.add(&methods::KEEP_ALIVE_STREAM, |services, call| {
+        call.streaming(move |requests, call| keep_alive::serve(services.clone(), requests, call))
+    });
+    all.add(&methods::WATCH, |services, call| {
+        call.encoded_streaming(|requests, call| services.watches.clone().watch(requests, call))
+    });
+
+    all.add_lock(&methods::LOCK, LockCall::lock);
+    all.add_lock(&methods::UNLOCK, LockCall::unlock);
+    all.add_lock(&methods::CAMPAIGN, LockCall::campaign);
+    all.add_lock(&methods::PROCLAIM, LockCall::proclaim);
+    all.add_lock(&methods::LEADER, LockCall::leader);
+    all.add_lock(&methods::RESIGN, LockCall::resign);
+    all.add(&methods::OBSERVE, |services, call| {
+        call.server_streaming(move |request, mut call| {
+            let services = services.clone();
+            async move {
+                services.gate.admit(&methods::OBSERVE, &request, &call)?;
+                // An endless call must not keep its permit.
+                call.permit = None;
+                LockCall::new(services, call).observe(request).await
+            }
+        })
+    });
+
+    let pipeline = PipelineServiceServer::new(PipelineHandler::new(services.clone()));
+    all.add_service(&methods::PIPELINE, move |request| pipeline.clone().call(request));
+    let standard = standard_services(services);
+    all.add_service(&methods::STANDARD, move |request| {
+        Box::pin(standard.clone().call(request))
+    });
+
+    let is_served = |row: &&Row| all.handlers.contains_key(row.paths[0]);
+    assert!(methods::ROWS.iter().all(is_served), "each method needs a handler");
+    all.handlers
+}
+
+/// Collects the handlers.
+struct Registry {
+    services: Arc<Services>,
+    handlers: HashMap<&'static str, Handler>,
+}
+
+impl Registry {
+    /// Adds a handler that calls the gate itself.
+    fn add<Q>(
+        &mut self,
+        method: &'static Method<Q>,
+        serve: impl Fn(Arc<Services>, GrpcCall) -> ResponseFuture + Send + Sync + 'static,
+    ) {
+        let (services, row) = (self.services.clone(), &method.row);
+        let handler = Handler {
+            row,
+            limit: request_limit(row.size, &services.requests, services.kv.value_bytes_max()),
+            serve: Arc::new(move |call| serve(services.clone(), call)),
+        };
+        self.handlers
+            .extend(row.paths.iter().map(|path| (*path, handler.clone())));
+    }
+
+    /// Adds a unary method of locks or elections.
+    fn add_lock<Q, A, F>(&mut self, method: &'static Method<Q>, handler: fn(LockCall, Q) -> F)
+    where
+        Q: prost::Message + Default + 'static,
+        A: prost::Message + 'static,
+        F: Future<Output = Reply<A>> + Send + 'static,
+    {
+        let may_wait = (method.access)(&Q::default()) == Access::Watch;
+        self.add(method, move |services, call| {
+            let call = if may_wait { call.without_slot() } else { call };
+            call.unary(move |request, call| async move {
+                services.gate.admit(method, &request, &call)?;
+                handler(LockCall::new(services, call), request).await
+            })
+        });
+    }
+
+    /// Adds a service that decodes its requests itself.
+    fn add_service(
+        &mut self,
+        method: &'static Method<()>,
+        service: impl Fn(Request<Body>) -> ResponseFuture + Send + Sync + 'static,
+    ) {
+        self.add(method, move |services, call| {
+            call.serve(|request| {
+                let (parts, body) = request.into_parts();
+                let head = tonic::Request::from_http(Request::from_parts(parts.clone(), ()));
+                match services.gate.admit(method, &(), &CallContext::of_stream(&head)) {
+                    Ok(_) => service(Request::from_parts(parts, body)),
+                    Err(status) => Box::pin(async { Ok(status.into_http()) }),
+                }
+            })
+        });
+    }
+}
+
+/// The leader has the replicated alarms. This member adds its own problems to the list.
+async fn alarm(services: Arc<Services>, request: AlarmRequest, call: CallContext) -> Reply<AlarmResponse> {
+    let maintenance = &services.etcd_maintenance;
+    let handler = |request, call| maintenance.alarm(request, call);
+    let mut reply = services
+        .gate
+        .serve(&methods::ALARM, request, call, handler)
+        .await?;
+    maintenance.add_local_alarms(request, &mut reply.0.alarms);
+    Ok(reply)
+}
+
+async fn scan(services: Arc<Services>, request: ScanRequest, call: CallContext) -> StreamReply<ScanResponse> {
+    let handler = |request, call| services.kv.scan(request, call);
+    let chunks = services
+        .gate
+        .serve_stream(&methods::SCAN, request, call, handler)
+        .await?;
+    // The leader chooses the revision of a scan after it has sent the headers of the response.
+    let node = services.kv.node.clone();
+    let record = move |chunk: &ScanResponse| {
+        node.record_leader_revision(chunk.header.as_ref().map_or(0, |header| header.revision));
+    };
+    Ok(chunks.inspect_ok(record).boxed())
+}
+
+/// Returns the services that all gRPC servers have: `grpc.health.v1` and `grpc.reflection`.
+fn standard_services(services: &Services) -> tonic::service::Routes {
+    let health = HealthHandler::new(services.maintenance.clone());
+    let routes = tonic::service::Routes::new(HealthServer::new(health));
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(nezha_api::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    // Never fails, because the files are complete.
+    match (reflection().build_v1(), reflection().build_v1alpha()) {
+        (Ok(v1), Ok(v1alpha)) => routes.add_service(v1).add_service(v1alpha),
+        _ => routes,
+    }
+}
