@@ -3,6 +3,9 @@
 //! The root of the crate exports what `kvd` uses. [`internals`] exports parts of the node for benchmarks and simulations.
 #![forbid(unsafe_code)]
 
+#[macro_use(planted)]
+extern crate nezha_vlog;
+
 mod config;
 mod local;
 mod logging;

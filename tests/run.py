@@ -158,12 +158,16 @@ CONTROL_PLANE = [machine.KUBERNETES, machine.OPENSSL]
 PODS = [*CONTROL_PLANE, machine.NODE, machine.ISOLATION, machine.NAMESPACES, machine.CGROUPS]
 
 
+def has_planted_bugs(program):
+    return b"NEZHA_PLANTED_BUG" in program.read_bytes()
+
+
 def programs(section, options):
     section.cargo("build", "--release", "--bin=kvd", "--bin=kvctl")
     # Clippy checks only the dev profile.
     if re.search("^warning:", section.output(), re.MULTILINE):
         raise Failed("the release build has warnings")
-    if b"NEZHA_PLANTED_BUG" in (PROGRAMS / "kvd").read_bytes():
+    if has_planted_bugs(PROGRAMS / "kvd"):
         raise Failed("target/release/kvd has planted bugs")
 
 
@@ -172,6 +176,9 @@ def tests(section, options):
     with open(messages, "w") as out:
         section.cargo("test", "--no-run", "--message-format=json-render-diagnostics", out=out)
     TESTS.read(messages)
+    # Otherwise the same check of the release build would prove nothing.
+    if not has_planted_bugs(TOOLS / "kvd"):
+        raise Failed("the check for planted bugs finds none in target/debug/kvd")
 
 
 def verify(section, options):

@@ -39,6 +39,8 @@ use nezha_store::command::feature_level;
 use nezha_store::txn::Refusal;
 use nezha_store::{ApplyResult, Store, command};
 
+planted!(mod "../../jepsen/planted/propose.rs");
+
 /// Maximum time to wait for Raft to stop before the log is closed.
 const STOP_WAIT: Duration = Duration::from_secs(5);
 /// Maximum time for another member to become leader after a transfer.
@@ -219,16 +221,9 @@ impl RaftHandle {
             // Boxed, so that the future of other writes stays small.
             Box::pin(self.clock.propose(&self.raft, &self.store)).await;
         }
-        self.watch_hub.plant_early_event(&command);
-        #[cfg(debug_assertions)]
-        let store = self.store.clone();
-        let responder = CallbackResponder::new(move |result| {
-            #[cfg(debug_assertions)]
-            if let Some(lost) = super::planted_bugs::taken_for_applied(&store, result.as_ref()) {
-                return done(Ok(lost));
-            }
-            done(write_result(result));
-        });
+        planted!("event-before-commit" => self.watch_hub.publish_early(&command));
+        planted!("write-lost-on-transfer" => return self.propose_hiding_loss(command, done).await);
+        let responder = CallbackResponder::new(move |result| done(write_result(result)));
         // If Raft has stopped, it drops the responder, which then calls `done`.
         let _ = self.raft.client_write_ff(command, Some(responder)).await;
     }

@@ -52,10 +52,8 @@ impl LeaderContact {
     /// Returns the leader that this member has; `None` if it has none.
     pub(super) fn leader(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<NodeId> {
         let leader = metrics.current_leader?;
-        #[cfg(debug_assertions)]
-        if super::planted_bugs::keeps_deposed_leader() {
-            return Some(leader);
-        }
+        planted!("stale-read-deposed" => return Some(leader));
+        planted!("read-index-reused" => return Some(leader));
         let is_confirmed = if leader == metrics.id {
             self.has_quorum(metrics)
         } else {

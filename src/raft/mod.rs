@@ -15,8 +15,6 @@ mod log;
 mod membership;
 mod network;
 mod pending_commit;
-#[cfg(debug_assertions)]
-mod planted_bugs;
 mod read_index;
 mod remote_records;
 mod responder;
@@ -44,3 +42,5 @@ pub use openraft::ServerState;
 pub use settings::RaftSettings;
 pub use status::{MemberDisk, MemberInfo, RaftStatus};
 pub use types::{MemberAddrs, NodeId};
+
+planted!(mod "../../jepsen/planted/raft.rs");

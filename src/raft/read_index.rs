@@ -13,6 +13,8 @@ use super::leader_contact::LeaderContact;
 use super::state_machine::Raft;
 use super::types::ReadPoint;
 
+planted!(mod "../../jepsen/planted/read_index.rs");
+
 /// Maximum number of reads that wait for a round.
 const QUEUE: usize = 64 * 1024;
 
@@ -38,8 +40,7 @@ impl ReadIndex {
     pub(super) fn spawn(raft: Raft, contact: LeaderContact) -> Self {
         let (queue, mut waiting) = mpsc::channel::<Waiter>(QUEUE);
         let slots = Arc::new(Semaphore::new(ROUNDS_MAX));
-        #[cfg(debug_assertions)]
-        let last_round = super::planted_bugs::LastRound::default();
+        planted!("read-index-reused" => waiting = bugs::reuse_last_round(waiting));
         tokio::spawn(async move {
             while let Ok(slot) = slots.clone().acquire_owned().await {
                 let mut round = Vec::new();
@@ -47,11 +48,8 @@ impl ReadIndex {
                     return;
                 }
                 let (raft, contact) = (raft.clone(), contact.clone());
-                let confirmed = async move { confirm(&raft, &contact).await };
-                #[cfg(debug_assertions)]
-                let confirmed = last_round.clone().reuse(confirmed);
                 tokio::spawn(async move {
-                    let result = confirmed.await;
+                    let result = confirm(&raft, &contact).await;
                     drop(slot);
                     for waiter in round {
                         let _ = waiter.send(result.clone());
@@ -85,10 +83,7 @@ async fn wait_quorum_lost(contact: &LeaderContact) -> ReadError {
 }
 
 async fn confirm(raft: &Raft, contact: &LeaderContact) -> Result<ReadPoint, ReadError> {
-    #[cfg(debug_assertions)]
-    if let Some(point) = super::planted_bugs::unconfirmed(raft).await? {
-        return Ok(point);
-    }
+    planted!("stale-read-deposed" => if let Some(at) = bugs::unconfirmed(raft).await? { return Ok(at) });
     let mut attempt = 1;
     loop {
         let confirmed = tokio::select! {

@@ -183,12 +183,7 @@ async fn apply_batch(machine: &StateMachine, batch: Vec<Item>) -> io::Result<()>
         entries.push(entry_to_vlog(entry));
         responders.push(responder);
     }
-    #[cfg(debug_assertions)]
-    let early = if super::planted_bugs::is_enabled(super::planted_bugs::Bug::ApplyBeforeCommit) {
-        super::planted_bugs::already_applied(store, &mut entries)
-    } else {
-        Vec::new()
-    };
+    planted!("apply-before-commit" => super::bugs::respond_to_applied(store, &mut entries, &mut responders));
     // openraft saves the committed log id before it applies entries. It is absent only in tests without Raft.
     if let (Some(committed), Some(last)) = (store.log().committed(), entries.last()) {
         assert!(
@@ -204,8 +199,6 @@ async fn apply_batch(machine: &StateMachine, batch: Vec<Item>) -> io::Result<()>
         .map(|(entry, _)| entry.log_id.index)
         .collect();
     let results = apply_with_space(machine, entries, Arc::new(responds)).await?;
-    #[cfg(debug_assertions)]
-    let results = early.into_iter().chain(results);
     for (responder, result) in responders.into_iter().zip(results) {
         if let Some(responder) = responder {
             responder.send(result);

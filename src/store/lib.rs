@@ -4,6 +4,9 @@
 //! `store-<n+1>/`, and replacing the file CURRENT switches to it atomically: after a crash, one of the two stores is complete.
 #![forbid(unsafe_code)]
 
+#[macro_use(planted)]
+extern crate nezha_vlog;
+
 mod apply;
 pub mod command;
 pub mod data_dir;
@@ -14,7 +17,6 @@ pub mod gc;
 pub mod history;
 pub mod index;
 mod integrity;
-mod planted_bugs;
 mod read;
 mod snapshot;
 #[cfg(test)]
@@ -54,7 +56,6 @@ pub use snapshot::stager::{SnapshotKey, SnapshotStager, StagedSnapshot};
 
 use apply::barrier::ApplyBarrier;
 use gc::obsolete_files::ObsoleteFiles;
-use planted_bugs::{Bug, planted};
 use read::super_version::{ReadRemote, RemoteRecords};
 use snapshot::stager::AbandonedStores;
 
@@ -314,10 +315,7 @@ impl Store {
             purged.is_none_or(|purged| purged.index <= applied.index),
             "I8: cannot install a snapshot that ends at {applied}, the log is purged up to {purged:?}"
         );
-        if planted(Bug::InstallNotAtomic) {
-            let path = self.data.current_path();
-            self.data.fs().remove(&path).map_err(io_error("remove", &path))?;
-        }
+        planted!("install-not-atomic" => let _ = self.data.fs().remove(&self.data.current_path()));
         // Crash before the rename in `write_current`: the old store is live, and the next open deletes the new one. Crash after
         // it: the new store is live, and its `installed_at` allows a log that ends before `applied`.
         self.data.write_current(super_version.number)?;

@@ -10,7 +10,6 @@ mod cache;
 mod event;
 mod history;
 mod hub;
-mod planted_bugs;
 mod range_index;
 #[cfg(test)]
 mod watch_test;

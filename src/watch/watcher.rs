@@ -10,9 +10,10 @@ use super::WatchId;
 use super::event::{Event, EventReader, PIECE_BYTES, ReadError};
 use super::history::Page;
 use super::hub::{Hub, Unread, WatcherId, add_unread};
-use super::planted_bugs::{Bug, planted};
 use super::range_index::KeyRange;
 use crate::metrics::{WATCH_EVENTS, WATCH_STREAMS, WATCHES};
+
+planted!(mod "../../jepsen/planted/watch.rs");
 
 /// Number of events after which a watch releases the cache at the next revision, so that it does not delay apply.
 const EXAMINED_MAX: usize = 4096;
@@ -87,7 +88,6 @@ struct WatchState {
     watch: Watch,
     /// Gc has moved a value of its next events, so the cache is of no use for them.
     needs_history: bool,
-    was_cached: bool,
     /// Value of [`Watcher::rounds`] when the watch was added.
     added_in_round: u64,
 }
@@ -148,14 +148,11 @@ impl Watcher {
         if !is_compacted {
             watch.start_revision = watch.start_revision.max(FIRST_EVENT_REVISION);
         }
-        if planted(Bug::WatchMissesStart) {
-            watch.start_revision = watch.start_revision.max(state.revision + 1);
-        }
+        planted!("watch-misses-start" => watch.start_revision = watch.start_revision.max(state.revision + 1));
         self.hub.add(self.id, id, &watch.range, watch.start_revision);
         let state = WatchState {
             // All members refuse a compacted revision, even one that is still in their cache.
             needs_history: is_compacted,
-            was_cached: false,
             added_in_round: self.rounds,
             watch,
         };
@@ -196,9 +193,7 @@ impl Watcher {
         let state = self.watches.get(&id)?;
         let is_started =
             state.added_in_round < self.rounds && state.watch.start_revision <= self.published + 1;
-        if planted(Bug::ProgressOvertakesEvent) && is_started {
-            return Some(self.hub.readers.store.index().revision());
-        }
+        planted!("progress-overtakes-event" => return is_started.then(|| self.store_revision()));
         (is_started && !self.unread.contains_key(&id)).then_some(self.published)
     }
 
@@ -253,9 +248,7 @@ impl Watcher {
             let (Some(state), Some(unread)) = (self.watches.get_mut(id), self.unread.get_mut(id)) else {
                 continue;
             };
-            if std::mem::take(&mut state.was_cached) && planted(Bug::SlowWatchLosesEvent) {
-                *unread = unread.start() + 1..=*unread.end();
-            }
+            planted!("slow-watch-loses-event" => bugs::skip_revision(&state.watch, unread));
             state.needs_history = false;
             watches.push((state.watch.range.clone(), unread.clone()));
         }
@@ -284,7 +277,6 @@ impl Watcher {
                     .select(page.events_from(first), last.min(page.last_revision))
             }),
             None => {
-                state.was_cached = true;
                 let cache = self.hub.cache.read();
                 cache
                     .events_from(first)

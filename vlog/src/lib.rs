@@ -13,6 +13,10 @@
 #![deny(clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::indexing_slicing))]
 
+#[doc(hidden)]
+#[macro_use]
+pub mod planted;
+
 mod command;
 mod copy;
 mod entry;
@@ -30,7 +34,6 @@ mod log_id_list;
 mod log_inner;
 mod log_state;
 mod options;
-mod planted_bugs;
 mod read;
 mod record;
 pub mod recover;

@@ -7,7 +7,6 @@ use crc32fast::Hasher;
 use crate::copy::append;
 use crate::error::{DecodeError, Error};
 use crate::format::RECORD_HEADER_LEN;
-use crate::planted_bugs::{Bug, planted};
 
 const FLAG_DELETE: u8 = 1;
 
@@ -175,7 +174,7 @@ impl RecordHeader {
     /// Verifies the checksum of the whole record.
     pub(crate) fn verify(&self, record: &[u8]) -> Result<(), DecodeError> {
         let computed = crc32fast::hash(record.get(4..).unwrap_or_default());
-        if computed != self.crc && !planted(Bug::SkipCrc) {
+        if computed != self.crc && !planted!("skip-crc") {
             return Err(DecodeError::ChecksumMismatch {
                 what: "value record",
                 stored: self.crc,

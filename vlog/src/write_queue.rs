@@ -7,7 +7,8 @@ use crate::entry::Entry;
 use crate::error::Error;
 use crate::format::{FRAME_HEADER_LEN, FrameHeader, FrameKind};
 use crate::ids::{LogId, Seq, Vote};
-use crate::planted_bugs::{Bug, planted};
+
+planted!(mod "../../jepsen/planted/vote.rs");
 
 /// The entries in flight are divided into about this many groups: one is written while the previous one is replicated.
 const GROUPS_IN_FLIGHT: u64 = 2;
@@ -178,26 +179,8 @@ impl WriteQueue {
             self.totals -= totals;
             group.extend(self.submissions.pop_front());
         }
-        if planted(Bug::VoteUnordered) {
-            self.defer_votes(&mut group);
-        }
+        planted!("vote-unordered" => self.defer_votes(&mut group));
         group
-    }
-
-    /// The planted bug: moves votes to the next group, behind entries that were submitted after them.
-    fn defer_votes(&mut self, group: &mut Vec<Submission>) {
-        let (votes, others): (Vec<Submission>, Vec<Submission>) = std::mem::take(group)
-            .into_iter()
-            .partition(|submission| matches!(submission.write, LogWrite::Vote(_)));
-        if others.is_empty() {
-            *group = votes;
-        } else {
-            *group = others;
-            for vote in votes.into_iter().rev() {
-                self.totals += vote.write.totals();
-                self.submissions.push_front(vote);
-            }
-        }
     }
 
     pub(crate) fn take_all(&mut self) -> Vec<Submission> {

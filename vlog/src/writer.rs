@@ -13,7 +13,6 @@ use crate::ids::{SegmentId, Seq};
 use crate::log_inner::{LogInner, Wakeup};
 use crate::log_state::Poison;
 use crate::options::Options;
-use crate::planted_bugs::{Bug, planted};
 use crate::segment_content::SegmentContent;
 use crate::segment_files::{OffsetTable, create_segment};
 use crate::space_wait::SpaceWait;
@@ -179,9 +178,7 @@ impl Writer {
         };
         result.map_err(|e| self.write_error("write", &e))?;
         // Crash here: the group is torn or missing; recovery truncates it. No client has received a response. (I2)
-        if planted(Bug::AckBeforeFsync) {
-            run_callbacks(group, || Ok(()));
-        }
+        planted!("ack-before-fsync" => run_callbacks(group, || Ok(())));
         self.file.sync_data().map_err(|e| self.write_error("sync", &e))?;
         // Crash here: the group is durable but not acknowledged; recovery keeps it.
         self.end = end;

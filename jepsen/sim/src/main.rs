@@ -71,11 +71,15 @@ fn main() -> ExitCode {
     };
     let done = match (&args.seeds, args.shrink) {
         (Some(seeds), _) => range(seeds).and_then(|seeds| {
+            let bug = std::env::var("NEZHA_PLANTED_BUG").unwrap_or_default();
+            anyhow::ensure!(
+                bug.is_empty() || nezha_vlog::planted!(&bug),
+                "this build has no planted bugs"
+            );
             nezha_api::outln!("seeds {}..{}", seeds.start, seeds.end);
             let sum = many::all(seeds.clone(), args.jobs, load, args.until_found)?;
             let first = sum.failed.iter().map(|line| line.seed).min();
             if args.until_found {
-                let bug = std::env::var("NEZHA_PLANTED_BUG").unwrap_or_default();
                 match first {
                     Some(seed) => nezha_api::outln!("| {bug} | found | {} seeds |", seed + 1 - seeds.start),
                     None => nezha_api::outln!("| {bug} | not found | {} seeds |", seeds.end - seeds.start),

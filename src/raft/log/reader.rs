@@ -109,10 +109,7 @@ impl LogReader {
     ///
     /// Errors: the log writer stopped, or the first entry is missing, because apply must never skip one.
     async fn durable_entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
-        #[cfg(debug_assertions)]
-        if crate::raft::planted_bugs::is_enabled(crate::raft::planted_bugs::Bug::FlushWithoutLog) {
-            return crate::raft::planted_bugs::undurable_entries(&self.log, range);
-        }
+        planted!("flush-without-log" => return crate::raft::bugs::undurable_entries(&self.log, range));
         let first = range.start;
         let seq = self.log.seq_of(range.clone()).map_err(to_io)?;
         let mut durable = self.durable.clone();

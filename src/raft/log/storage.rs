@@ -133,15 +133,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             stages.durable(last_index, queued);
             callback.io_completed(result.map_err(to_io));
         });
-        #[cfg(debug_assertions)]
-        let early = entries.clone();
+        planted!("apply-before-commit" => crate::raft::bugs::apply_now(self.guard.as_deref(), &entries)?);
         self.log.append(entries, done).map_err(to_io)?;
-        #[cfg(debug_assertions)]
-        if let Some(store) = &self.guard
-            && crate::raft::planted_bugs::is_enabled(crate::raft::planted_bugs::Bug::ApplyBeforeCommit)
-        {
-            crate::raft::planted_bugs::apply_now(store, early)?;
-        }
         Ok(())
     }
 
@@ -166,15 +159,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         if let Some(store) = &self.guard {
             let flushed = store.index().flushed().map(|id| id.index);
-            #[cfg(debug_assertions)]
-            let flushed =
-                if crate::raft::planted_bugs::is_enabled(crate::raft::planted_bugs::Bug::PurgePastFlushed) {
-                    Some(log_id.index)
-                } else {
-                    flushed
-                };
             assert!(
-                flushed >= Some(log_id.index),
+                flushed >= Some(log_id.index) || planted!("purge-past-flushed"),
                 "I4: cannot purge up to {}, beyond the flushed applied index {flushed:?}",
                 log_id.index
             );

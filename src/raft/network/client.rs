@@ -514,11 +514,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let last_log_id = req.last_log_id();
-        #[cfg(debug_assertions)]
-        let last_log_id = last_log_id.filter(|_| {
-            !crate::raft::planted_bugs::is_enabled(crate::raft::planted_bugs::Bug::WriteLostOnTransfer)
-        });
+        let last_log_id = req.last_log_id().filter(|_| !planted!("write-lost-on-transfer"));
         let message = peer::TransferLeaderRequest {
             from_leader: Some(vote_to_peer(req.from_leader())),
             to: *req.to_node_id(),

@@ -31,10 +31,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let state = index.state();
         let meta = snapshot_meta(&state)?;
         let snapshot = SnapshotData::Metadata;
-        #[cfg(debug_assertions)]
-        if crate::raft::planted_bugs::is_enabled(crate::raft::planted_bugs::Bug::PurgePastFlushed) {
-            return Ok(Snapshot { meta, snapshot });
-        }
+        planted!("purge-past-flushed" => return Ok(Snapshot { meta, snapshot }));
         let flushing = index.clone();
         let flush = move || Ok(flushing.flush()?);
         retry_until_space(&self.store, "flush index", flush).await?;

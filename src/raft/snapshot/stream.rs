@@ -188,12 +188,7 @@ fn read_chunks(
     let last = match read.map_err(StoreError::from).flatten() {
         Err(error) => Err(io::Error::other(error)),
         Ok(ControlFlow::Break(())) => return,
-        #[cfg(debug_assertions)]
-        Ok(_)
-            if crate::raft::planted_bugs::is_enabled(crate::raft::planted_bugs::Bug::SnapshotMissesLast) =>
-        {
-            return;
-        }
+        Ok(_) if planted!("snapshot-misses-last") => return,
         Ok(_) if reader.items.is_empty() => return,
         Ok(_) => Ok(std::mem::take(&mut reader.items)),
     };

@@ -10,7 +10,6 @@ use super::alarm::check_alarms;
 use super::batch::Batch;
 use crate::history::{HistoryReader, PastChange};
 use crate::index::{Bucket, HistoryWrites, IndexError};
-use crate::planted_bugs::{Bug, planted};
 use crate::txn::{CommandError, Refusal, check_revision};
 
 /// Number of buckets in a history that has reached its limit.
@@ -211,9 +210,8 @@ impl Batch<'_> {
         for of @ (_, segment) in dropped {
             let before = committed.get(&of).map_or(0, |bytes| bytes.cast_signed());
             let added = writes.value_delta.insert(of, -before).unwrap_or(0);
-            if !planted(Bug::HistoryBytesKept) {
-                *self.live_delta.entry(segment).or_default() -= before + added;
-            }
+            planted!("history-bytes-kept" => continue);
+            *self.live_delta.entry(segment).or_default() -= before + added;
         }
         writes
     }

@@ -11,7 +11,6 @@ mod batch;
 mod change;
 mod history;
 mod lease;
-mod planted_bugs;
 mod relocate;
 mod txn;
 

@@ -10,7 +10,6 @@ use parking_lot::MutexGuard;
 use super::change::account;
 use crate::history::{HistoryReader, HistoryWriter};
 use crate::index::{Index, IndexEntry, ValueLocation, WriteSet};
-use crate::planted_bugs::{Bug, planted};
 use crate::{Store, StoreError, SuperVersion};
 
 /// A key whose value gc has copied.
@@ -83,7 +82,7 @@ fn relocate_batch(
     let mut entries = Vec::new();
     for (relocation, old) in relocations.iter().zip(index.multi_get(&keys)?) {
         let unchanged = |old: &IndexEntry| {
-            old.location == ValueLocation::At(relocation.from) || planted(Bug::RelocateWithoutCompare)
+            old.location == ValueLocation::At(relocation.from) || planted!("relocate-without-compare")
         };
         let Some(old) = old.filter(unchanged) else {
             continue;

@@ -11,14 +11,14 @@ use tokio::sync::oneshot;
 
 use super::alarm::check_alarms;
 use super::batch::Batch;
-use super::planted_bugs::choose_after_write;
 use crate::history::HistoryReader;
 use crate::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
-use crate::planted_bugs::{Bug, planted};
 use crate::txn::{
     Branch, CommandError, OperationResult, Overlay, Pair, RangeError, RangeMemory, RangeRead, RangeResult,
     Refusal, Step, TxnResult, TxnState, Visitor, check_revision, collect_range, key_range,
 };
+
+planted!(mod "../../../jepsen/planted/txn.rs");
 
 /// Limits of one delete: the keys of a lease or of a range are deleted at one revision, in one write of the index. They belong to
 /// the format of the log, because all replicas must refuse the same requests.
@@ -95,15 +95,10 @@ pub(super) struct TxnApplier<'b, 'a> {
 
 impl TxnApplier<'_, '_> {
     pub(super) fn apply(mut self, txn: &Txn) -> Result<TxnResult, CommandError> {
-        let first_put = self.records.iter().find(|record| !record.is_delete);
-        check_alarms(&self.batch.state, first_put.is_some())?;
-        let revision = self.batch.next_revision;
-        let branch = match first_put {
-            Some(put) if planted(Bug::TxnComparesOwnWrite) => {
-                choose_after_write(txn, self.batch, put.key.clone(), revision)?
-            }
-            _ => Branch::choose(txn, self.batch)?,
-        };
+        let has_put = self.records.iter().any(|record| !record.is_delete);
+        check_alarms(&self.batch.state, has_put)?;
+        planted!("txn-compares-own-write" => return self.apply_comparing_own_write(txn));
+        let branch = Branch::choose(txn, self.batch)?;
         self.check(&branch)?;
         Ok(self.run(&branch)?)
     }

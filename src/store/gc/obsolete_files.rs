@@ -11,7 +11,6 @@ use parking_lot::MutexGuard;
 
 use crate::error::StoreError;
 use crate::index::Index;
-use crate::planted_bugs::{Bug, planted};
 use crate::read::super_version::SuperVersion;
 use crate::{Store, remove_store};
 
@@ -87,7 +86,7 @@ impl Store {
         super_version: &SuperVersion,
         segments: BTreeSet<SegmentId>,
     ) -> Result<bool, StoreError> {
-        if !planted(Bug::UnlinkBeforeFlush) {
+        if !planted!("unlink-before-flush") {
             super_version.index.flush()?;
         }
         let live_bytes = super_version.index.live_bytes();
@@ -179,10 +178,11 @@ fn remove_purged(log: &Log, ids: &[SegmentId]) -> Result<(), nezha_vlog::Error> 
 }
 
 fn assert_unreferenced(index: &dyn Index, segments: &[SegmentId]) {
+    planted!("unlink-before-flush" => return);
     let (current, flushed) = (index.live_bytes(), index.flushed_live_bytes());
     for id in segments {
         assert!(
-            planted(Bug::UnlinkBeforeFlush) || !(current.contains_key(id) || flushed.contains_key(id)),
+            !(current.contains_key(id) || flushed.contains_key(id)),
             "I5: cannot delete {id}: it has {:?} live bytes, {:?} in the flushed index",
             current.get(id),
             flushed.get(id)
@@ -219,9 +219,7 @@ impl ObsoleteFiles {
     /// An older SuperVersion refers to all files that a newer one refers to, so a pinned one also keeps all after it.
     fn take_unpinned(&mut self, live: u64) -> (Vec<Replaced>, usize) {
         let is_pinned = |super_version: &Arc<SuperVersion>| {
-            if planted(Bug::UnlinkPinned) {
-                return false;
-            }
+            planted!("unlink-pinned" => return false);
             // The index of a replaced store must be closed before its files are deleted.
             let sharing = self
                 .replaced

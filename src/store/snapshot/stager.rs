@@ -16,7 +16,6 @@ use crate::data_dir::DataDir;
 use crate::error::StoreError;
 use crate::history::{HistoryWriter, PastChange};
 use crate::index::{AppliedState, Bucket, Engine, Index, IndexEntry, Lease, ValueLocation, WriteSet};
-use crate::planted_bugs::{Bug, planted};
 use crate::read::super_version::RemoteRecords;
 use crate::read::super_version::SuperVersion;
 use crate::{Store, StoreOptions, open_super_version};
@@ -184,9 +183,8 @@ impl SnapshotStager {
             .map(|(_, entry)| entry);
         self.state.history.buckets.last_mut().expect("added above").bytes += change.bytes();
         self.entries_bytes += size_of::<PastChange>() + change.key.len();
-        if !planted(Bug::SnapshotMissesHistory) {
-            self.history.push(bucket, change);
-        }
+        planted!("snapshot-misses-history" => return self.write_if_full());
+        self.history.push(bucket, change);
         self.write_if_full()
     }
 

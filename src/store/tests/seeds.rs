@@ -41,8 +41,10 @@ fn reason(output: &Output) -> String {
 }
 
 /// Runs `test` in a child process for each of [`SEEDS`]. It must fail with the planted `bug`, and pass without it.
+#[cfg(debug_assertions)]
 #[allow(clippy::print_stdout, reason = "the test runner captures the output")]
 pub(crate) fn is_caught(bug: &str, test: &str) {
+    use nezha_vlog::planted::list::UNKNOWN_BUG_EXIT_CODE;
     for seed in SEEDS {
         let without = run(test, seed, None);
         let text = String::from_utf8_lossy(&without.stdout);
@@ -51,6 +53,11 @@ pub(crate) fn is_caught(bug: &str, test: &str) {
             "seed {seed} without a bug: {text}"
         );
         let with = run(test, seed, Some(bug));
+        assert_ne!(
+            with.status.code(),
+            Some(UNKNOWN_BUG_EXIT_CODE),
+            "unknown bug {bug}"
+        );
         assert!(
             !with.status.success(),
             "seed {seed}: {test} does not notice {bug}"

@@ -9,7 +9,6 @@
 //!   So does a leader that regains its majority: no keep-alive was acknowledged without it.
 //! - After a pause of the process, every lease is extended by the pause: its keep-alives may still wait in the sockets.
 
-mod planted_bugs;
 mod timers;
 
 use std::pin::pin;
@@ -28,6 +27,8 @@ use nezha_store::index::Lease;
 use nezha_store::txn::Refusal;
 use nezha_store::{Store, command};
 use timers::{Timers, seconds_to_duration};
+
+planted!(mod "../../../jepsen/planted/lease.rs");
 
 /// Shortest TTL in seconds: shorter ones would end during an election.
 pub const TTL_MIN: i64 = 2;
@@ -69,9 +70,8 @@ impl LessorState {
     fn start_term(&mut self, term: u64) {
         if self.term < Some(term) {
             (self.term, self.is_loaded) = (Some(term), false);
-            if !planted_bugs::lease_local_clock() {
-                self.timers.clear();
-            }
+            planted!("lease-local-clock" => return);
+            self.timers.clear();
         }
     }
 
@@ -118,11 +118,8 @@ impl Lessor {
                 return;
             }
             if !metrics.is_leader() {
-                if planted_bugs::lease_local_clock() {
-                    self.measure_as_follower().await;
-                } else {
-                    self.state.lock().stop();
-                }
+                planted!("lease-local-clock" => self.measure_as_follower().await; continue);
+                self.state.lock().stop();
                 continue;
             }
             let is_loaded = {

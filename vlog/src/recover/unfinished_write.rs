@@ -9,7 +9,6 @@ use super::newest_segment::{CHUNK_LEN, NewestSegmentScan};
 use crate::error::{DecodeError, Error};
 use crate::format::{FOOTER_MAGIC, FooterSummary, GROUP_HEADER_LEN, GROUP_MAGIC, GroupHeader, SUMMARY_LEN};
 use crate::frame_reader::FrameError;
-use crate::planted_bugs::{Bug, planted};
 use crate::recovery_case::RecoveryCase;
 use crate::sectors::{SECTOR_LEN, ZeroSectors};
 
@@ -43,7 +42,7 @@ impl NewestSegmentScan<'_> {
     /// Whether a sector of the group is lost: it has more zero sectors than its header states.
     fn has_lost_sector(&self, group: &GroupHeader) -> Result<bool, Error> {
         let zero_sectors = self.zero_sectors(group.offset, group.end())?;
-        Ok(zero_sectors > group.zero_sectors || planted(Bug::CorruptAsTorn))
+        Ok(zero_sectors > group.zero_sectors || planted!("corrupt-as-torn"))
     }
 
     fn zero_sectors(&self, start: u64, end: u64) -> Result<u32, Error> {
@@ -85,7 +84,7 @@ impl NewestSegmentScan<'_> {
         match self.search_group(at)? {
             Tail::Group => Err(corrupt(RecoveryCase::DurableDataCorrupt)(reason)),
             Tail::Zeros => Ok(RecoveryCase::ZeroTail),
-            Tail::Other if self.is_header_torn(at)? || planted(Bug::CorruptAsTorn) => {
+            Tail::Other if self.is_header_torn(at)? || planted!("corrupt-as-torn") => {
                 Ok(RecoveryCase::GroupHeaderTorn)
             }
             Tail::Other => Err(corrupt(RecoveryCase::LastGroupCorrupt)(reason)),

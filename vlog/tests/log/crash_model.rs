@@ -62,6 +62,8 @@ fn histories_survive_crashes() {
 mod planted {
     use std::process::Command;
 
+    use nezha_vlog::planted::list::UNKNOWN_BUG_EXIT_CODE;
+
     /// Histories per batch. The bug has no effect in some of them.
     const BATCH: u64 = 25;
 
@@ -74,7 +76,9 @@ mod planted {
         child
             .env_remove("NEZHA_PLANTED_BUG")
             .envs(bug.map(|bug| ("NEZHA_PLANTED_BUG", bug)));
-        child.output().unwrap().status.success()
+        let status = child.output().unwrap().status;
+        assert_ne!(status.code(), Some(UNKNOWN_BUG_EXIT_CODE), "unknown bug");
+        status.success()
     }
 
     fn is_caught(bug: &str) {
@@ -85,6 +89,12 @@ mod planted {
                 "batch {batch} does not detect {bug}"
             );
         }
+    }
+
+    #[test]
+    #[should_panic(expected = "unknown bug")]
+    fn a_misspelled_bug_is_refused() {
+        is_caught("skip-crcs");
     }
 
     #[test]

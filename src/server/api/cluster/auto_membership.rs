@@ -17,7 +17,6 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout, timeout_at};
 use tonic::Status;
 
-use super::planted_bugs::{Bug, planted};
 use super::{ClusterHandler, check_node};
 use crate::config::Config;
 use crate::membership::bootstrap;
@@ -27,6 +26,8 @@ use crate::server::api::maintenance::MaintenanceHandler;
 use crate::server::api::member_client;
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::admission::{Admitted, Reply};
+
+planted!(mod "../../../../jepsen/planted/membership.rs");
 
 /// Interval at which the leader looks for learners to promote and for surplus members.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -104,13 +105,13 @@ impl AutoMembership {
         }
         self.check_ordinal(&node.name, &others).await.map_err(refused)?;
         self.check_no_identity(&request).await.map_err(refused)?;
-        if !planted(Bug::ReplaceTwoAtOnce) {
+        if !planted!("replace-two-at-once") {
             check_no_learner(&others).map_err(refused)?;
         }
         if let Some(lost) = lost.first() {
             check_address(lost, &node).map_err(refused)?;
             // No majority depends on a learner. If it had to wait for a lost voter, each would block the other.
-            if lost.voter && !planted(Bug::ReplaceTwoAtOnce) {
+            if lost.voter && !planted!("replace-two-at-once") {
                 self.check_other_voters(lost, &others).await.map_err(refused)?;
             }
             tracing::warn!(
@@ -320,14 +321,7 @@ impl AutoMembership {
             .filter(|m| size.scalable_ordinal(&m.node.name).is_some())
             .collect();
         scalable.sort_by_key(|member| size.scalable_ordinal(&member.node.name));
-        if planted(Bug::RemoveRestartingMember)
-            && let Some(last) = scalable
-                .last()
-                .filter(|last| last.voter && last.id != self.cluster.node.node_id)
-            && self.status(last).await.is_err()
-        {
-            return Ok(vec![last]);
-        }
+        planted!("remove-restarting-member" => if let Some(m) = self.down(&scalable).await { return Ok(m) });
         if !scalable.is_empty() {
             let desired = size.read().await?;
             scalable.retain(|member| size.is_surplus(&member.node.name, desired));

@@ -2,7 +2,6 @@
 
 mod auto_membership;
 mod leadership;
-mod planted_bugs;
 
 use std::sync::Arc;
 

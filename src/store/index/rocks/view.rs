@@ -11,7 +11,6 @@ use super::errors::{decode_error, engine_error};
 use crate::index::format;
 use crate::index::format::DecodeError;
 use crate::index::{AppliedState, IndexEntry, IndexError, IndexView, Lease, ScanRange};
-use crate::planted_bugs::{Bug, planted};
 
 /// After this many rows, about 1 MiB of the index, a scan stops filling the block cache, which reads of single keys need, and
 /// starts to read ahead.
@@ -134,9 +133,8 @@ impl IndexView for RocksView<'_> {
                 .map_or(0, |oldest| oldest.first);
             let mut options = ReadOptions::default();
             options.set_iterate_range(format::history_key(oldest, b"")..format::history_key(u64::MAX, b""));
-            if !planted(Bug::BucketDroppedUnderReader) {
-                options.set_snapshot(self.snapshot);
-            }
+            planted!("bucket-dropped-under-reader" => return self.db.raw_iterator_opt(options));
+            options.set_snapshot(self.snapshot);
             self.db.raw_iterator_opt(options)
         });
         let target = format::history_key(bucket, key);

@@ -7,9 +7,6 @@
 //! to half as much again that was read with it. A larger value has its own chunk, is counted in the budget of
 //! responses, and is never read ahead.
 
-#[cfg(debug_assertions)]
-mod planted_bugs;
-
 use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -35,6 +32,8 @@ use nezha_store::history::HistoryReader;
 use nezha_store::index::{IndexEntry, IndexError, ScanRange};
 use nezha_store::txn::check_revision;
 use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
+
+planted!(mod "../../../../../jepsen/planted/scan.rs");
 
 /// Added to the size of each row.
 const ROW_OVERHEAD_BYTES: u64 = 64;
@@ -197,10 +196,7 @@ impl RunningScan {
         super_version: &SuperVersion,
         range: &ScanRange,
     ) -> (Result<(), IndexError>, Option<Stop>) {
-        #[cfg(debug_assertions)]
-        if planted_bugs::scan_two_revisions() {
-            return self.visit_by_chunks(range);
-        }
+        planted!("scan-two-revisions" => return self.visit_by_chunks(range));
         let mut stop = None;
         let visited = super_version.index().with_view(|view| {
             let revision = match check_revision(self.revision, view.state()) {

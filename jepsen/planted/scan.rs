@@ -1,20 +1,13 @@
-//! Planted bug that the tests must find. Only compiled with debug assertions.
+//! `scan-two-revisions`, a part of `src/server/api/kv/scan/`.
 
 use std::ops::{Bound, ControlFlow};
-use std::sync::OnceLock;
 
 use super::{RunningScan, Stop};
 use nezha_store::ValueReader;
 use nezha_store::index::{IndexError, ScanItem, ScanRange};
 
-/// Whether `NEZHA_PLANTED_BUG` enables `scan-two-revisions`. Reads the environment only once.
-pub(super) fn scan_two_revisions() -> bool {
-    static CHOSEN: OnceLock<bool> = OnceLock::new();
-    *CHOSEN.get_or_init(|| std::env::var("NEZHA_PLANTED_BUG").as_deref() == Ok("scan-two-revisions"))
-}
-
 impl RunningScan {
-    /// `scan-two-revisions`: uses a new SuperVersion for each chunk, but the header of the first.
+    /// Uses a new SuperVersion for each chunk, but the header of the first.
     pub(super) fn visit_by_chunks(&mut self, range: &ScanRange) -> (Result<(), IndexError>, Option<Stop>) {
         let mut range = range.clone();
         let mut first = true;

@@ -1,0 +1,19 @@
+//! `lease-local-clock`, a part of `src/tasks/lease_expiry/`.
+
+use tokio::time::Instant;
+
+use super::{Lessor, seconds_to_duration};
+
+impl Lessor {
+    /// Measures the time of new leases while another member leads.
+    pub(super) async fn measure_as_follower(&self) {
+        let leases = self.read_leases().await.unwrap_or_default();
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        (state.term, state.is_loaded) = (None, false);
+        for (id, lease) in &leases {
+            let expires = now + seconds_to_duration(lease.ttl);
+            state.timers.insert(*id, lease, expires);
+        }
+    }
+}

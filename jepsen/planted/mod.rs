@@ -1,0 +1,104 @@
+//! The list of planted bugs. The environment variable `NEZHA_PLANTED_BUG` enables one by its name.
+//!
+//! A search for the name finds its line in the product. The other files of this folder have the logic that
+//! does not fit in this line. Each is compiled as a part of the module that it breaks, and only with debug
+//! assertions.
+
+use std::io::Write;
+use std::sync::LazyLock;
+
+// Never compiled here: `cargo fmt` does not find the files that a macro includes.
+#[cfg(false)]
+#[path = "."]
+mod formatted {
+    mod lease;
+    mod membership;
+    mod propose;
+    mod raft;
+    mod read_index;
+    mod scan;
+    mod txn;
+    mod vote;
+    mod watch;
+}
+
+const NAMES: &[&str] = &[
+    // The callbacks of the log run before the sync.
+    "ack-before-fsync",
+    // Later entries are written before a vote.
+    "vote-unordered",
+    // The checksum of a value record is not verified.
+    "skip-crc",
+    // Recovery truncates a corrupt last group like an unfinished write.
+    "corrupt-as-torn",
+    // Gc relocates a key even if a client has overwritten it.
+    "relocate-without-compare",
+    // The index is not flushed between relocating keys and deleting files.
+    "unlink-before-flush",
+    // Obsolete files are deleted while readers pin them.
+    "unlink-pinned",
+    // CURRENT is deleted before the new one is written.
+    "install-not-atomic",
+    // The comparisons of a transaction see its first write.
+    "txn-compares-own-write",
+    // An installed snapshot lacks the rows of the history.
+    "snapshot-misses-history",
+    // A view of the index does not keep the buckets of the history.
+    "bucket-dropped-under-reader",
+    // The values of a dropped bucket are not subtracted from the live bytes.
+    "history-bytes-kept",
+    // Entries are applied as soon as they are appended.
+    "apply-before-commit",
+    // Apply, and thereby the index flush, does not wait for the log's sync.
+    "flush-without-log",
+    // Building a snapshot does not flush the index, but allows a purge up to the snapshot.
+    "purge-past-flushed",
+    // A linearizable read does not confirm with a quorum that this node is still the leader.
+    "stale-read-deposed",
+    // A read that arrives during a round uses the result of the previous round instead of the next one.
+    "read-index-reused",
+    // The target of a leader transfer does not wait for the leader's log, and a write whose entry was
+    // replaced by another leader's entry is reported as applied.
+    "write-lost-on-transfer",
+    // The last chunk of a snapshot is not sent if it is incomplete.
+    "snapshot-misses-last",
+    // A scan uses a new SuperVersion for each chunk.
+    "scan-two-revisions",
+    // Each member measures the time of all leases from their grant on, and uses it when it becomes the
+    // leader. It then ignores the renewals by other leaders.
+    "lease-local-clock",
+    // A progress notification has the revision of the store, even if the watch has unread events.
+    "progress-overtakes-event",
+    // A watch skips one revision when it has fallen behind and continues in the history.
+    "slow-watch-loses-event",
+    // The leader publishes a put when it proposes the put.
+    "event-before-commit",
+    // A watch with a past start revision starts after the current one.
+    "watch-misses-start",
+    // The leader replaces a member without checking the other ones.
+    "replace-two-at-once",
+    // The leader treats a member that does not respond as surplus.
+    "remove-restarting-member",
+];
+
+/// Exit code of a process that was started with an unknown bug. It differs from that of a failed test, so
+/// that a misspelled bug does not count as found.
+pub const UNKNOWN_BUG_EXIT_CODE: i32 = 2;
+
+/// Whether the bug `name` is enabled. The first call reads the environment, and ends the process if the
+/// environment names an unknown bug.
+pub fn is_enabled(name: &str) -> bool {
+    static ENABLED: LazyLock<String> = LazyLock::new(|| {
+        let name = std::env::var("NEZHA_PLANTED_BUG").unwrap_or_default();
+        if !name.is_empty() && !NAMES.contains(&name.as_str()) {
+            let known = NAMES.join(", ");
+            let _ = writeln!(
+                std::io::stderr(),
+                "unknown planted bug {name:?}; known bugs: {known}"
+            );
+            std::process::exit(UNKNOWN_BUG_EXIT_CODE);
+        }
+        name
+    });
+    *ENABLED == name
+}

@@ -1,0 +1,88 @@
+//! The bugs that apply entries too early, a part of `src/raft/`.
+
+use std::io;
+
+use nezha_store::txn::{CommandResult, OperationResult, TxnResult};
+use nezha_store::{ApplyResult, Store, apply_entries};
+use nezha_vlog as vlog;
+use nezha_vlog::{Command, Payload, RecordRef, SegmentId, ValueRef};
+use openraft::storage::ApplyResponder;
+
+use super::codec::{entry_from_vlog, invalid_data, max_node_id};
+use super::types::{Entry, TypeConfig};
+
+/// Converts an entry that may not be durable yet for apply, with all values inline.
+fn with_inline_values(mut entry: vlog::Entry) -> vlog::Entry {
+    let inline = |record: vlog::Record| RecordRef {
+        key: record.key,
+        is_delete: record.is_delete,
+        value_ref: ValueRef {
+            segment: SegmentId::new(1),
+            offset: 0,
+            value_len: 0,
+        },
+        inline: Some(record.value),
+    };
+    if let Payload::Command(command) = &mut entry.payload {
+        *command = Command::WithoutValues {
+            request: command.request().to_vec().into(),
+            records: command.records().map(inline).collect(),
+        };
+    }
+    entry
+}
+
+/// `flush-without-log`: entries for apply, without waiting for the log.
+pub(crate) fn undurable_entries(log: &vlog::Log, range: std::ops::Range<u64>) -> io::Result<Vec<Entry>> {
+    let entries = log.entries(range, u64::MAX).map_err(invalid_data)?;
+    entries
+        .into_iter()
+        .map(with_inline_values)
+        .map(entry_from_vlog)
+        .collect()
+}
+
+/// `apply-before-commit`: applies entries that are being appended.
+pub(crate) fn apply_now(store: Option<&Store>, entries: &[vlog::Entry]) -> io::Result<()> {
+    let Some(store) = store else { return Ok(()) };
+    let index = store.index();
+    let applied = index.state().applied.map_or(0, |id| id.index);
+    let entries = entries
+        .iter()
+        .filter(|entry| entry.log_id.index > applied)
+        .cloned()
+        .map(with_inline_values)
+        .collect();
+    apply_entries(index.as_ref(), entries, &max_node_id)
+        .map(drop)
+        .map_err(invalid_data)
+}
+
+/// `apply-before-commit`: removes the entries that are already applied, and responds to their clients.
+pub(crate) fn respond_to_applied(
+    store: &Store,
+    entries: &mut Vec<vlog::Entry>,
+    responders: &mut Vec<Option<ApplyResponder<TypeConfig>>>,
+) {
+    let applied = store.index().state().applied.map_or(0, |id| id.index);
+    let split = entries.partition_point(|entry| entry.log_id.index <= applied);
+    for (entry, responder) in entries.drain(..split).zip(responders.drain(..split)) {
+        if let Some(responder) = responder {
+            responder.send(written_at(store.index().revision(), entry.log_id.index));
+        }
+    }
+}
+
+/// Returns the result of a successful put.
+pub(super) fn written_at(revision: u64, log_index: u64) -> ApplyResult {
+    let previous = None;
+    Ok(CommandResult {
+        revision,
+        log_index,
+        txn: TxnResult {
+            succeeded: true,
+            operations: vec![OperationResult::Put { revision, previous }],
+        },
+        super_version: None,
+    })
+}

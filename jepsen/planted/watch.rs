@@ -1,0 +1,56 @@
+//! The bugs of watches, a part of `src/watch/watcher.rs`.
+
+use std::ops::RangeInclusive;
+
+use nezha_store::Change;
+use nezha_store::index::{IndexEntry, ValueLocation};
+use nezha_vlog::Command;
+
+use crate::watch::event::Origin;
+use crate::watch::{Hub, Watch, Watcher};
+
+/// `slow-watch-loses-event`: skips the first unread revision, unless the watch is still at its start.
+pub(super) fn skip_revision(watch: &Watch, unread: &mut RangeInclusive<u64>) {
+    if *unread.start() > watch.start_revision {
+        *unread = unread.start() + 1..=*unread.end();
+    }
+}
+
+impl Watcher {
+    /// `progress-overtakes-event`: returns the revision of the store, which may be ahead of the events.
+    pub(super) fn store_revision(&self) -> u64 {
+        self.hub.readers.store.index().revision()
+    }
+}
+
+impl Hub {
+    /// `event-before-commit`: publishes a plain put that follows the last applied entry. The event is correct
+    /// if the put is committed.
+    pub(crate) fn publish_early(&self, command: &Command) {
+        let store = &self.readers.store;
+        if !command.request().is_empty() || store.log().last_log_id() != store.index().state().applied {
+            return;
+        }
+        let super_version = store.super_version();
+        let revision = super_version.index().revision() + 1;
+        let Some(put) = command.clone().seal(1).records().find(|record| !record.is_delete) else {
+            return;
+        };
+        let old = super_version.index().get(&put.key).ok().flatten();
+        let new = IndexEntry {
+            create_revision: old.as_ref().map_or(revision, |old| old.create_revision),
+            mod_revision: revision,
+            version: old.as_ref().map_or(1, |old| old.version + 1),
+            lease: 0,
+            log_index: 0,
+            location: ValueLocation::Inline(put.value),
+        };
+        let change = Change {
+            revision,
+            key: put.key,
+            old,
+            new: Some(new),
+        };
+        self.publish(vec![change], &Origin::of(&super_version), revision);
+    }
+}
