@@ -84,5 +84,6 @@ pub(super) fn written_at(revision: u64, log_index: u64) -> ApplyResult {
             operations: vec![OperationResult::Put { revision, previous }],
         },
         super_version: None,
+        view: None,
     })
 }

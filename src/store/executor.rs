@@ -118,17 +118,6 @@ impl Executor {
         }
     }
 
-    /// Runs `work`, which waits for nothing, on a new thread. A simulation runs it before this returns.
-    ///
-    /// Errors: the system has no thread.
-    pub fn spawn_short_thread(&self, name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-        if self.is_simulated() {
-            work();
-            return Ok(());
-        }
-        self.spawn_thread(name, work)
-    }
-
     /// Runs a loop on a new thread. `whole` is the complete loop; a simulation calls `step` instead, one round that
     /// never waits for work.
     ///

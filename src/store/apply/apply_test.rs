@@ -23,7 +23,7 @@ use super::*;
 use crate::data_dir::DataDir;
 use crate::index::{Engine, MapEngine, RocksEngine, RocksOptions, ScanItem, ScanRange};
 use crate::tests::store_test::{Node, options};
-use crate::txn::{OperationResult, RangeRead, TxnResult, prepare};
+use crate::txn::{OperationResult, RangeRead, prepare};
 
 fn put(key: &'static str, value: &'static str) -> Op {
     Op::RequestPut(PutRequest {
@@ -190,15 +190,16 @@ impl Machine {
 }
 
 /// Returns the keys of the range reads of a transaction.
-fn read_keys(txn: TxnResult) -> Vec<Vec<Bytes>> {
+fn read_keys(mut result: CommandResult) -> Vec<Vec<Bytes>> {
+    result.read_pending(&|| false).unwrap();
     let mut reads = Vec::new();
-    for operation in txn.operations {
-        let OperationResult::Range { read, .. } = operation else {
+    for operation in result.txn.operations {
+        let OperationResult::Range {
+            read: RangeRead::Done(selected),
+            ..
+        } = operation
+        else {
             continue;
-        };
-        let selected = match read {
-            RangeRead::Done(selected) => selected,
-            RangeRead::Pending(pending) => pending.blocking_recv().unwrap().unwrap(),
         };
         reads.push(selected.pairs.into_iter().map(|(key, _)| key).collect());
     }
@@ -275,7 +276,7 @@ fn reads_see_the_earlier_writes_of_their_transaction() {
         machine.append(Command::put(b"e", b"1"));
         let result = machine.apply().remove(0).unwrap();
         assert_eq!(result.revision, 3);
-        let reads = read_keys(result.txn);
+        let reads = read_keys(result);
         assert_eq!(
             reads,
             [

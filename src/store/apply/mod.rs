@@ -25,10 +25,7 @@ use parking_lot::MutexGuard;
 
 use super::command::feature_level;
 use super::index::{Index, IndexError};
-use super::txn::{
-    CommandError, CommandResult, Pair, RANGES_BYTES_MAX, RangeMemory, Refusal, TxnResult, Visitor,
-    collect_range, visit_range,
-};
+use super::txn::{CommandError, CommandResult, PinnedView, RangeRead, Refusal, TxnResult};
 use super::{Store, SuperVersion, command};
 
 pub use alarm::check_alarms;
@@ -36,7 +33,7 @@ use batch::Batch;
 pub use change::Change;
 pub(crate) use change::account;
 pub use relocate::Relocation;
-use txn::{PendingRange, TxnApplier};
+use txn::TxnApplier;
 
 /// Result of applying an entry, or why it has changed nothing.
 pub type ApplyResult = Result<CommandResult, Refusal>;
@@ -95,56 +92,34 @@ impl Store {
             });
             let end = alone.map_or(entries.len(), |alone| alone.max(1));
             let end = end.min(entries.partition_point(|entry| entry.log_id.index <= pause_at));
-            let read = |pending| self.read_pending(&super_version, pending);
             results.extend(apply_batch(
                 super_version.index(),
                 &entries[..end],
                 requests,
                 context,
-                read,
+                |result| pin_for_response(&super_version, result),
             )?);
             self.apply_barrier.release(self.applied_index());
         }
-        for result in results.iter_mut().flatten() {
-            result.super_version = result.txn.has_pairs().then(|| super_version.clone());
-        }
         Ok(results)
-    }
-
-    /// Reads ranges for the response to a transaction on another thread. Returns when their state is pinned.
-    fn read_pending(&self, super_version: &Arc<SuperVersion>, pending: Vec<PendingRange>) {
-        let (pinned, is_pinned) = std::sync::mpsc::channel::<()>();
-        let super_version = super_version.clone();
-        let read = move || {
-            let viewed = super_version.index().with_view(|view| {
-                drop(pinned);
-                let mut memory = RangeMemory::new(RANGES_BYTES_MAX);
-                for range in pending {
-                    let is_canceled = || range.result.is_closed();
-                    let visit = |visitor: &mut Visitor<'_>| {
-                        visit_range(&range.request, view, &range.overlay, &is_canceled, visitor)
-                    };
-                    let value = |(key, entry): &Pair| super_version.read(entry, key);
-                    let selected = collect_range(&range.request, &mut memory, visit, &value, &is_canceled);
-                    // The client may have disconnected.
-                    let _ = range.result.send(selected);
-                }
-            });
-            if let Err(error) = viewed {
-                tracing::error!(%error, "reading a range of a transaction failed");
-            }
-        };
-        // Without the thread, the results are dropped, and the client receives an error.
-        if let Err(error) = self.executor().spawn_short_thread("range-reader", read) {
-            tracing::error!(%error, "cannot start a thread to read a range of a transaction");
-        }
-        // Nothing is sent: the channel closes when the state is pinned.
-        let _ = is_pinned.recv();
     }
 
     pub(super) fn commits(&self) -> MutexGuard<'_, ()> {
         self.commits.lock()
     }
+}
+
+/// Pins the files and the state of the index that the response to a command still has to read.
+fn pin_for_response(super_version: &Arc<SuperVersion>, result: &mut CommandResult) -> Result<(), IndexError> {
+    if !result.txn.has_pairs() {
+        return Ok(());
+    }
+    result.super_version = Some(super_version.clone());
+    let reads = result.txn.range_reads();
+    if reads.iter().any(|read| matches!(read, RangeRead::Pending(_))) {
+        result.view = Some(PinnedView::of(super_version.clone())?);
+    }
+    Ok(())
 }
 
 /// Returns the request of each entry that has a command.
@@ -191,37 +166,32 @@ pub fn apply_entries(
         max_node_id,
         ..ApplyContext::default()
     };
-    apply_batch(index, &entries, &decode(&entries)?, &context, drop)
+    apply_batch(index, &entries, &decode(&entries)?, &context, |_| Ok(()))
 }
 
 /// Applies entries, and commits them in one write together with the applied log id. Each entry sees the effects of all earlier ones.
-/// After an error, nothing is committed.
+/// After an error, nothing is committed. `pin` receives each result before the commit.
 fn apply_batch(
     index: &dyn Index,
     entries: &[Entry],
     requests: &[Option<Cow<'_, Request>>],
     context: &ApplyContext<'_>,
-    read_pending: impl FnOnce(Vec<PendingRange>),
+    pin: impl Fn(&mut CommandResult) -> Result<(), IndexError>,
 ) -> Result<Vec<ApplyResult>, IndexError> {
     let keys = entries.iter().flat_map(records).map(|record| &record.key);
     let mut batch = Batch::load(index, keys, context.on_changes.is_some())?;
-    let (mut pending_ranges, mut change_lists) = (Vec::new(), Vec::new());
+    let mut change_lists = Vec::new();
     let mut results = Vec::with_capacity(entries.len());
     for (entry, request) in entries.iter().zip(requests) {
         batch.advance(entry.log_id)?;
-        let applied = apply_entry(
-            &mut batch,
-            entry,
-            request.as_deref(),
-            context,
-            &mut pending_ranges,
-        );
+        let applied = apply_entry(&mut batch, entry, request.as_deref(), context);
         results.push(match applied {
             Ok(txn) => Ok(CommandResult {
                 revision: batch.state.revision,
                 log_index: entry.log_id.index,
                 txn,
                 super_version: None,
+                view: None,
             }),
             Err(error) => Err(error.into_refusal()?),
         });
@@ -230,9 +200,7 @@ fn apply_batch(
         }
         batch.record_changes();
     }
-    if !pending_ranges.is_empty() {
-        read_pending(pending_ranges);
-    }
+    results.iter_mut().flatten().try_for_each(pin)?;
     index.commit(batch.into_write_set())?;
     if let Some(on_changes) = context.on_changes {
         change_lists.into_iter().for_each(on_changes);
@@ -245,7 +213,6 @@ fn apply_entry(
     entry: &Entry,
     request: Option<&Request>,
     context: &ApplyContext<'_>,
-    pending_ranges: &mut Vec<PendingRange>,
 ) -> Result<TxnResult, CommandError> {
     if let Payload::Membership(bytes) = &entry.payload {
         batch.state.max_node_id = batch.state.max_node_id.max((context.max_node_id)(bytes));
@@ -258,7 +225,6 @@ fn apply_entry(
                 batch,
                 records: records(entry),
                 responds: (context.responds)(entry.log_id.index),
-                pending_ranges,
             };
             return applier.apply(txn);
         }

@@ -7,15 +7,14 @@ use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
 use nezha_api::log::operation::Operation;
 use nezha_api::log::{Put, Txn};
 use nezha_vlog::RecordRef;
-use tokio::sync::oneshot;
 
 use super::alarm::check_alarms;
 use super::batch::Batch;
 use crate::history::HistoryReader;
 use crate::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
 use crate::txn::{
-    Branch, CommandError, OperationResult, Overlay, Pair, RangeError, RangeMemory, RangeRead, RangeResult,
-    Refusal, Step, TxnResult, TxnState, Visitor, check_revision, collect_range, key_range,
+    Branch, CommandError, OperationResult, Overlay, Pair, PendingRange, RangeMemory, RangeRead, Refusal,
+    Step, TxnResult, TxnState, Visitor, check_revision, collect_range, key_range,
 };
 
 planted!(mod "../../../jepsen/planted/txn.rs");
@@ -28,13 +27,6 @@ const DELETED_KEY_BYTES_MAX: u64 = 128 << 20;
 const PREVIOUS_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of keys that all range reads of a transaction must look up in its own writes: each read has a copy of them.
 const OVERLAY_KEYS_MAX: u64 = 1_000_000;
-
-/// A range to read at the state before the batch, as changed by `overlay`.
-pub struct PendingRange {
-    pub(super) request: RangeRequest,
-    pub(super) overlay: Overlay,
-    pub(super) result: oneshot::Sender<Result<RangeResult, RangeError>>,
-}
 
 /// Whether a transaction reads the index as it is before its batch. `responds`: whether this member needs the results of reads.
 pub(super) fn reads_committed_index(txn: &Txn, responds: &dyn Fn() -> bool) -> bool {
@@ -90,7 +82,6 @@ pub(super) struct TxnApplier<'b, 'a> {
     pub(super) records: &'b [RecordRef],
     /// Whether this member responds to the client.
     pub(super) responds: bool,
-    pub(super) pending_ranges: &'b mut Vec<PendingRange>,
 }
 
 impl TxnApplier<'_, '_> {
@@ -260,13 +251,8 @@ impl TxnApplier<'_, '_> {
                 let written = self.batch.written().filter(|(key, _)| bounds.contains(key));
                 written.map(|(key, entry)| (key.clone(), entry.clone())).collect()
             };
-            let (result, pending) = oneshot::channel();
-            self.pending_ranges.push(PendingRange {
-                request: range.clone(),
-                overlay,
-                result,
-            });
-            RangeRead::Pending(pending)
+            let request = range.clone();
+            RangeRead::Pending(Box::new(PendingRange { request, overlay }))
         };
         Ok(OperationResult::Range {
             revision: self.batch.state.revision,

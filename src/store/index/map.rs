@@ -229,10 +229,8 @@ impl Index for MapIndex {
         Ok(())
     }
 
-    fn view(&self, read: &mut dyn FnMut(&dyn IndexView)) -> Result<(), IndexError> {
-        let image = self.lock().current.clone();
-        read(&image);
-        Ok(())
+    fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
+        Ok(Box::new(self.lock().current.clone()))
     }
 
     fn flush(&self) -> Result<Option<LogId>, IndexError> {

@@ -387,7 +387,7 @@ pub enum IndexError {
 }
 
 /// A consistent state of an index. Blocking: every method except `state`.
-pub trait IndexView {
+pub trait IndexView: Send + Sync {
     /// Returns the applied state of the view.
     fn state(&self) -> &AppliedState;
 
@@ -489,8 +489,8 @@ pub trait Index: Send + Sync {
     /// commits only entries that are durable in the log (I3).
     fn commit(&self, set: WriteSet) -> Result<(), IndexError>;
 
-    /// Calls `read` once with a consistent state, which later commits do not change.
-    fn view(&self, read: &mut dyn FnMut(&dyn IndexView)) -> Result<(), IndexError>;
+    /// Returns a consistent state, which later commits do not change.
+    fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError>;
 
     /// Visits a consistent state of the index: `ScanItem::Applied` first, then rows until `visit` breaks or the range ends.
     fn scan(
@@ -498,13 +498,11 @@ pub trait Index: Send + Sync {
         range: &ScanRange,
         visit: &mut dyn FnMut(ScanItem) -> ControlFlow<()>,
     ) -> Result<(), IndexError> {
-        let mut scanned = Ok(());
-        self.view(&mut |view| {
-            if visit(ScanItem::Applied(view.state().clone())).is_continue() {
-                scanned = view.scan(range, &mut |key, entry| visit(ScanItem::Row { key, entry }));
-            }
-        })?;
-        scanned
+        let view = self.view()?;
+        if visit(ScanItem::Applied(view.state().clone())).is_break() {
+            return Ok(());
+        }
+        view.scan(range, &mut |key, entry| visit(ScanItem::Row { key, entry }))
     }
 
     /// Makes all previous commits durable, and returns their applied log id.
@@ -518,10 +516,8 @@ pub trait Index: Send + Sync {
 }
 
 impl dyn Index + '_ {
-    /// Like [`Index::view`], and returns the result of `read`.
+    /// Calls `read` with an [`Index::view`].
     pub fn with_view<T>(&self, read: impl FnOnce(&dyn IndexView) -> T) -> Result<T, IndexError> {
-        let (mut read, mut result) = (Some(read), None);
-        self.view(&mut |view| result = read.take().map(|read| read(view)))?;
-        Ok(result.expect("`view` calls its function once"))
+        Ok(read(&*self.view()?))
     }
 }

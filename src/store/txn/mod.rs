@@ -7,6 +7,7 @@
 
 mod compare;
 mod count;
+mod pending;
 mod prepare;
 mod range;
 mod read_only;
@@ -14,6 +15,7 @@ mod result;
 
 pub use compare::{Branch, Step, TxnState};
 pub use count::CountCache;
+pub use pending::{PendingRange, PinnedView};
 pub use prepare::{PreparedTxn, copied_keys, prepare, reads_values};
 pub use range::{
     Overlay, Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult, Visitor, collect_range,

@@ -81,6 +81,7 @@ fn read_view(
             operations,
         },
         super_version: Some(super_version.clone()),
+        view: None,
     }))
 }
 

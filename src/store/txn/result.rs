@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use nezha_api::etcd::AlarmType;
 use nezha_vlog::format::BODY_LEN_MAX;
-use tokio::sync::oneshot;
 
-use super::range::{Pair, RangeError, RangeResult};
+use super::pending::{PendingRange, PinnedView};
+use super::range::{Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult};
 use crate::index::{AppliedState, IndexError};
 use crate::{StoreError, SuperVersion};
 
@@ -21,6 +21,26 @@ pub struct CommandResult {
     pub txn: TxnResult,
     /// Keeps the files with the values of the returned pairs.
     pub super_version: Option<Arc<SuperVersion>>,
+    /// The state before the command, as long as a range is pending.
+    pub view: Option<PinnedView>,
+}
+
+impl CommandResult {
+    /// Reads the pending ranges, within [`RANGES_BYTES_MAX`] for all of them, and releases the view.
+    ///
+    /// Blocking: reads the index, until `is_canceled` returns true.
+    pub fn read_pending(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<(), RangeError> {
+        let Some(view) = self.view.take() else {
+            return Ok(());
+        };
+        let mut memory = RangeMemory::new(RANGES_BYTES_MAX);
+        for read in self.txn.range_reads() {
+            if let RangeRead::Pending(range) = read {
+                *read = RangeRead::Done(view.read(range, &mut memory, is_canceled)?);
+            }
+        }
+        Ok(())
+    }
 }
 
 impl fmt::Debug for CommandResult {
@@ -42,6 +62,19 @@ pub struct TxnResult {
 }
 
 impl TxnResult {
+    /// Returns the reads of all ranges in their order, including those of nested transactions.
+    pub(crate) fn range_reads(&mut self) -> Vec<&mut RangeRead> {
+        let mut reads = Vec::new();
+        for operation in &mut self.operations {
+            match operation {
+                OperationResult::Range { read, .. } => reads.push(read),
+                OperationResult::Txn(nested) => reads.append(&mut nested.range_reads()),
+                OperationResult::Put { .. } | OperationResult::DeleteRange { .. } => {}
+            }
+        }
+        reads
+    }
+
     /// Whether the response may contain keys.
     pub fn has_pairs(&self) -> bool {
         self.operations.iter().any(|operation| match operation {
@@ -83,14 +116,8 @@ pub enum OperationResult {
 pub enum RangeRead {
     /// The keys were read.
     Done(RangeResult),
-    /// Another thread reads the range.
-    Pending(oneshot::Receiver<Result<RangeResult, RangeError>>),
-}
-
-impl Default for RangeRead {
-    fn default() -> Self {
-        RangeRead::Done(RangeResult::default())
-    }
+    /// [`CommandResult::read_pending`] has not read them yet.
+    Pending(Box<PendingRange>),
 }
 
 /// Why a command has no result.

@@ -190,11 +190,10 @@ impl Lessor {
     /// Reads all leases of the index.
     async fn read_leases(&self) -> Option<Vec<(i64, Lease)>> {
         let store = self.store.clone();
-        let read = self.store.executor().spawn_blocking(move || {
-            let mut leases = Ok(Vec::new());
-            store.index().view(&mut |view| leases = view.leases())?;
-            leases
-        });
+        let read = self
+            .store
+            .executor()
+            .spawn_blocking(move || store.index().view()?.leases());
         match read.await {
             Ok(Ok(leases)) => return Some(leases),
             Ok(Err(error)) => tracing::error!(%error, "reading the leases failed, retrying"),

@@ -230,15 +230,14 @@ impl Index for ClassicIndex {
         Ok(())
     }
 
-    fn view(&self, read: &mut dyn FnMut(&dyn IndexView)) -> Result<(), IndexError> {
+    fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
         let snapshot = self.db.snapshot();
         let state = read_state(&self.dir, |key| snapshot.get(key))?;
-        read(&ClassicView {
+        Ok(Box::new(ClassicView {
             index: self,
             snapshot,
             state,
-        });
-        Ok(())
+        }))
     }
 
     /// With a WAL it is enough to sync that.

@@ -55,13 +55,7 @@ impl LeaseHandler {
         }
         let super_version = node.store.super_version();
         self.kv
-            .on_reader(call, move || {
-                let mut result = None;
-                super_version
-                    .index()
-                    .view(&mut |view| result = Some(read(view)))?;
-                result.expect("a view calls its reader")
-            })
+            .on_reader(call, move || super_version.index().with_view(read)?)
             .await?
             .map_err(|error: IndexError| node.store_error(&error.into()))
     }

@@ -25,6 +25,21 @@ struct ResponseSize {
 }
 
 impl ResponseSize {
+    fn add_txn(&mut self, txn: &TxnResult) {
+        for operation in &txn.operations {
+            match operation {
+                OperationResult::Put { previous, .. } => self.add(previous.as_slice(), false),
+                OperationResult::DeleteRange { previous, .. } => self.add(previous, false),
+                OperationResult::Range { keys_only, read, .. } => {
+                    if let RangeRead::Done(selected) = read {
+                        self.add(&selected.pairs, *keys_only);
+                    }
+                }
+                OperationResult::Txn(nested) => self.add_txn(nested),
+            }
+        }
+    }
+
     fn add(&mut self, pairs: &[Pair], keys_only: bool) {
         self.pairs += pairs.iter().map(pair_bytes).sum::<u64>();
         if !keys_only {
@@ -41,13 +56,15 @@ impl TxnHandler {
     /// bytes. `key_permit` is the reservation for its keys, if it has ranges.
     pub(super) async fn txn_response(
         self: &Arc<Self>,
-        mut result: CommandResult,
+        result: CommandResult,
         mut key_permit: Option<Permit>,
         call: &CallContext,
     ) -> Reply<TxnResponse> {
         let header = Some(self.node.etcd_header(result.revision));
         let (response, permit) = if result.txn.has_pairs() {
-            let size = self.complete(&mut result.txn).await?;
+            let result = self.read_pending(result, call).await?;
+            let mut size = ResponseSize::default();
+            size.add_txn(&result.txn);
             let (mut bytes, limit) = (size.values, self.read_bytes_max);
             if bytes > limit {
                 let text = format!(
@@ -79,32 +96,20 @@ impl TxnHandler {
         Ok(Admitted(TxnResponse { header, ..response }, permit))
     }
 
-    /// Waits for the ranges that another thread reads. Returns the size of the response.
-    async fn complete(&self, txn: &mut TxnResult) -> Result<ResponseSize, Status> {
-        let (mut size, mut txns) = (ResponseSize::default(), vec![txn]);
-        while let Some(txn) = txns.pop() {
-            for operation in &mut txn.operations {
-                match operation {
-                    OperationResult::Put { previous, .. } => size.add(previous.as_slice(), false),
-                    OperationResult::DeleteRange { previous, .. } => size.add(previous, false),
-                    OperationResult::Range { keys_only, read, .. } => {
-                        let selected = match std::mem::take(read) {
-                            RangeRead::Done(selected) => selected,
-                            RangeRead::Pending(pending) => {
-                                let selected = pending.await.map_err(|_| {
-                                    errors::internal(&self.node.name, "reading a range failed", true)
-                                })?;
-                                selected.map_err(|error| self.failure_status(Failure::Range(error)))?
-                            }
-                        };
-                        size.add(&selected.pairs, *keys_only);
-                        *read = RangeRead::Done(selected);
-                    }
-                    OperationResult::Txn(nested) => txns.push(nested),
-                }
-            }
+    /// Reads the ranges that apply has left pending, until the deadline or until the client disconnects.
+    async fn read_pending(
+        &self,
+        mut result: CommandResult,
+        call: &CallContext,
+    ) -> Result<CommandResult, Status> {
+        if result.view.is_none() {
+            return Ok(result);
         }
-        Ok(size)
+        let read = self.kv.on_cancelable_reader(call, move |is_canceled| {
+            result.read_pending(is_canceled).map(|()| result)
+        });
+        read.await?
+            .map_err(|error| self.failure_status(Failure::Range(error)))
     }
 
     /// Converts the result of a transaction. Blocking if it has pairs: reads their values.

@@ -107,6 +107,6 @@ fn a_read_at_a_revision_sees_the_entries_before_its_transaction() {
         });
         machine.append_txn(txn(vec![], vec![put("b", "1"), read], vec![]));
         let result = machine.last_result().unwrap();
-        assert_eq!(read_keys(result.txn), [["a"]]);
+        assert_eq!(read_keys(result), [["a"]]);
     });
 }

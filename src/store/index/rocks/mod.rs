@@ -9,7 +9,6 @@ mod view;
 
 pub use options::{RocksOptions, block_cache};
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
@@ -384,17 +383,16 @@ impl Index for RocksIndex {
         Ok(())
     }
 
-    fn view(&self, read: &mut dyn FnMut(&dyn IndexView)) -> Result<(), IndexError> {
+    fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
         let snapshot = self.db.snapshot();
         let state = read_state(&self.dir, |key| snapshot.get(key))?;
-        read(&RocksView {
+        Ok(Box::new(RocksView {
             db: &self.db,
             dir: &self.dir,
-            snapshot: &snapshot,
-            history_rows: RefCell::default(),
+            history_rows: Mutex::default(),
+            snapshot,
             state,
-        });
-        Ok(())
+        }))
     }
 
     fn flush(&self) -> Result<Option<LogId>, IndexError> {

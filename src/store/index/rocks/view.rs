@@ -1,10 +1,10 @@
 //! Reads of a RocksDB snapshot.
 
-use std::cell::RefCell;
 use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rocksdb::{DB, DBPinnableSlice, DBRawIterator, IteratorMode, ReadOptions};
 
 use super::errors::{decode_error, engine_error};
@@ -20,13 +20,13 @@ const LONG_SCAN_READAHEAD_BYTES: usize = 256 << 10;
 /// A key without its prefix, and its value.
 type RawPair = (Bytes, Box<[u8]>);
 
-/// A RocksDB snapshot. It borrows the index, because the crate rocksdb has no owned snapshots: a scan stays on one thread.
+/// A RocksDB snapshot.
 pub(super) struct RocksView<'a> {
     pub(super) dir: &'a Path,
     pub(super) db: &'a DB,
-    pub(super) snapshot: &'a rocksdb::Snapshot<'a>,
-    /// Created by the first seek in the history.
-    pub(super) history_rows: RefCell<Option<DBRawIterator<'a>>>,
+    /// Created by the first seek in the history. It reads `snapshot`, so it must be dropped first.
+    pub(super) history_rows: Mutex<Option<DBRawIterator<'a>>>,
+    pub(super) snapshot: rocksdb::Snapshot<'a>,
     pub(super) state: AppliedState,
 }
 
@@ -122,7 +122,7 @@ impl IndexView for RocksView<'_> {
         key: &[u8],
         reverse: bool,
     ) -> Result<Option<(Bytes, Bytes)>, IndexError> {
-        let mut rows = self.history_rows.borrow_mut();
+        let mut rows = self.history_rows.lock();
         let rows = rows.get_or_insert_with(|| {
             // Without bounds, a seek could step over many deleted rows.
             let oldest = self
@@ -134,7 +134,7 @@ impl IndexView for RocksView<'_> {
             let mut options = ReadOptions::default();
             options.set_iterate_range(format::history_key(oldest, b"")..format::history_key(u64::MAX, b""));
             planted!("bucket-dropped-under-reader" => return self.db.raw_iterator_opt(options));
-            options.set_snapshot(self.snapshot);
+            options.set_snapshot(&self.snapshot);
             self.db.raw_iterator_opt(options)
         });
         let target = format::history_key(bucket, key);

@@ -185,8 +185,8 @@ impl Index for StepIndex {
             .step(Action::Commit, target, || self.index.commit(set))
     }
 
-    fn view(&self, read: &mut dyn FnMut(&dyn IndexView)) -> Result<(), IndexError> {
-        self.index.view(read)
+    fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
+        self.index.view()
     }
 
     fn flush(&self) -> Result<Option<LogId>, IndexError> {
