@@ -6,13 +6,13 @@
 #[macro_use(planted)]
 extern crate nezha_vlog;
 
+mod commands;
 mod config;
-mod local;
 mod logging;
 mod membership;
 mod metrics;
 mod node;
-mod offline;
+mod node_state;
 #[cfg(all(test, debug_assertions))]
 mod planted_bugs_test;
 mod platform;
@@ -25,13 +25,13 @@ mod tasks;
 mod test_seeds;
 mod watch;
 
+pub use commands::local::{LocalOptions, run_local};
+pub use commands::offline::{DumpFormat, OfflineError, Recovered, check, dump, recover};
 pub use config::{Config, Options};
-pub use local::{LocalOptions, run_local};
 pub use logging::flush_and_exit;
 pub use membership::kubernetes::{SecretsOptions, fill_secrets};
 pub use node::exit;
 pub use node::{NodeParts, run_process};
-pub use offline::{DumpFormat, OfflineError, Recovered, check, dump, recover};
 
 /// Parts of the node for `benches/baselines` and `jepsen/sim`. This interface is not stable.
 pub mod internals {

@@ -201,5 +201,5 @@ fn fill_secrets(options: &SecretsOptions) -> i32 {
 
 fn refuse(error: &OfflineError) -> i32 {
     nezha_api::errln!("kvd: {error}");
-    exit::offline_exit_code(error)
+    error.exit_code()
 }

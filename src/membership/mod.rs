@@ -1,5 +1,7 @@
-//! Decides which nodes are members: forms and joins a cluster, and follows the desired number of members.
+//! Decides which nodes are members: forms and joins a cluster, and changes its members.
 
 pub mod bootstrap;
+pub mod changes;
 pub mod cluster_size;
 pub mod kubernetes;
+pub mod member_client;

@@ -8,7 +8,6 @@ use thiserror::Error;
 
 use crate::membership::bootstrap::BootstrapError;
 use crate::membership::kubernetes::KubernetesError;
-use crate::offline::OfflineError;
 use crate::raft::{AdminError, StartError};
 use nezha_store::data_dir::DataDirError;
 use nezha_store::index::IndexError;
@@ -160,7 +159,7 @@ fn next_step(error: &StoreError) -> String {
     }
 }
 
-fn data_dir_exit(error: &DataDirError) -> i32 {
+pub(crate) fn data_dir_exit(error: &DataDirError) -> i32 {
     match error {
         DataDirError::Locked { .. } => LOCKED,
         DataDirError::Corruption { .. } | DataDirError::UnknownVersion { .. } => DATA_REFUSED,
@@ -170,20 +169,6 @@ fn data_dir_exit(error: &DataDirError) -> i32 {
         | DataDirError::OtherCluster { .. } => WRONG_DIRECTORY,
         error if caused_by_no_space(error) => NO_SPACE,
         _ => OTHER,
-    }
-}
-
-/// Returns the exit code of `kvd check`, `kvd dump` and `kvd recover` for this error.
-pub fn offline_exit_code(error: &OfflineError) -> i32 {
-    match error {
-        OfflineError::DataDir(error) => data_dir_exit(error),
-        OfflineError::NoNode { .. } => WRONG_DIRECTORY,
-        OfflineError::Output(_)
-        | OfflineError::Log(nezha_vlog::Error::Io { .. })
-        | OfflineError::Values(nezha_gc::Error::Io { .. }) => OTHER,
-        OfflineError::Store(_) | OfflineError::Log(_) | OfflineError::Values(_) | OfflineError::Index(_) => {
-            DATA_REFUSED
-        }
     }
 }
 

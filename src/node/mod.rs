@@ -17,24 +17,23 @@ use nezha_api::client::Dialer;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::config::{Config, InitialClusterState, PortTls};
+use crate::config::{Config, PortTls};
 use crate::logging;
 use crate::membership::bootstrap;
 use crate::membership::bootstrap::BootstrapError;
 use crate::membership::bootstrap::announce::Announcer;
 use crate::membership::bootstrap::{NewNode, auto_join};
 use crate::membership::cluster_size::ClusterSize;
-use crate::membership::kubernetes;
+use crate::node_state::NodeState;
 use crate::platform::Platform;
 use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
 use crate::server;
 use crate::server::Services;
-use crate::server::{AddresseeCheck, DirContents, Leadership, NodeState, PeerPort, PeerRouter, Router};
+use crate::server::{AddresseeCheck, DirContents, PeerPort, PeerRouter, Router};
 use crate::space::WriteController;
+use crate::tasks::Tasks;
 use crate::tasks::certificate_expiry::Certificates;
-use crate::tasks::compactor::Compactor;
 use crate::tasks::gc::GcWorker;
-use crate::tasks::lease_expiry::Lessor;
 use nezha_store::Store;
 use nezha_store::data_dir::{DataDir, Identity};
 use nezha_store::index::NO_SPACE_LEFT;
@@ -121,7 +120,7 @@ async fn serve(config: Config, parts: NodeParts) -> Result<(), NodeError> {
 pub struct Node {
     state: Arc<NodeState>,
     services: Arc<Services>,
-    gc: Arc<GcWorker>,
+    tasks: Tasks,
     raft_ended: JoinHandle<String>,
     announcer: JoinHandle<BootstrapError>,
     /// Ports of `--listen-client` and `--listen-etcd`.
@@ -261,55 +260,27 @@ impl Node {
             store.disk_budget().clone(),
         ));
         let settings = gc_settings(&config);
-        let gc = GcWorker::spawn(store.clone(), raft.clone(), write_controller, settings);
-        let state = NodeState::new(&config, &identity, raft, store, certificates);
-        let state = Arc::new(state);
-        tokio::spawn({
-            let state = state.clone();
-            async move { state.certificates.watch().await }
-        });
-        let lessor = Lessor::new(state.raft.clone(), state.store.clone(), config.election_timeout);
-        let lessor = Arc::new(lessor);
-        tokio::spawn(lessor.clone().run());
-        let compactor = Compactor::new(
-            config.history,
-            state.raft.clone(),
-            state.store.clone(),
-            gc.write_controller().clone(),
-        );
-        tokio::spawn(compactor.run());
-        let services = Services::new(
-            &config,
-            &parts.version,
-            &state,
-            gc.clone(),
-            lessor,
-            size,
-            net.dialer.clone(),
-        );
+        let gc = GcWorker::new(store.clone(), raft.clone(), write_controller, settings);
+        // The readers of a simulation cannot wait for the network.
+        if !store.executor().is_simulated() {
+            raft.pass_on_corrupt_reads();
+        }
+        let state = Arc::new(NodeState::new(&config, &identity, raft, store));
+        let tasks = Tasks::new(&config, &state, gc, certificates, size, net.dialer.clone());
+        let services = Services::new(&config, &parts.version, &state, &tasks, net.dialer.clone());
         let services = Arc::new(services);
+        tasks.start(&config, &state, net.dialer, services.own_hash());
         router.open(&services);
+        // The node ends if one of these two ends.
         let raft_ended = tokio::spawn({
             let state = state.clone();
             async move { state.follow_raft().await }
         });
         let announcer = tokio::spawn(announcer.run(state.raft.clone(), others));
-        tokio::spawn(state.raft.clone().complete_upgrade());
-        tokio::spawn(become_ready(state.clone(), config.initial_cluster_state.clone()));
-        let leadership = Leadership::new(state.clone(), gc.write_controller().clone(), net.dialer.clone());
-        tokio::spawn(leadership.watch());
-        if config.auto_membership {
-            tokio::spawn(services.auto_membership.clone().run());
-        }
-        // A simulation has its own comparison of the replicas, and its readers cannot wait for the network.
-        if !parts.platform.executor.is_simulated() {
-            tokio::spawn(services.maintenance.clone().check_replicas(net.dialer));
-            state.raft.pass_on_corrupt_reads();
-        }
         Ok(Self {
             state,
             services,
-            gc,
+            tasks,
             raft_ended,
             announcer,
             clients,
@@ -335,7 +306,7 @@ impl Node {
     /// Keeps a surplus member running until the leader has removed it. Scaling stops all surplus members at once, and the others might not
     /// be a majority without them. Returns the error if the node fails for another reason.
     async fn wait_removed_if_surplus(&mut self) -> Option<NodeError> {
-        if !self.services.auto_membership.is_surplus().await {
+        if !self.tasks.auto_membership.is_surplus().await {
             return None;
         }
         tracing::info!("surplus member: waiting for its removal");
@@ -382,7 +353,7 @@ impl Node {
     pub async fn stop(self) -> Result<(), NodeError> {
         let state = &self.state;
         state.stop_admission();
-        self.gc.pause();
+        self.tasks.gc.pause();
         let began = Instant::now();
         // First, because the calls of all members wait for the new leader.
         let has_resigned = state.raft.resign(self.shutdown_timeout).await;
@@ -442,15 +413,4 @@ async fn create_cluster(
         raft.initialize(members).await?;
     }
     Ok(())
-}
-
-async fn become_ready(state: Arc<NodeState>, cluster_state: InitialClusterState) {
-    // Fails only if Raft has stopped, which `Node::ended` reports.
-    if state.raft.wait_ready().await.is_ok() {
-        state.set_ready();
-        tracing::info!("ready: replayed the Raft log");
-        if let InitialClusterState::ConfigMap(name) = cluster_state {
-            kubernetes::record_cluster(&name).await;
-        }
-    }
 }

@@ -23,7 +23,6 @@ mod snapshot;
 mod state_machine;
 mod status;
 mod types;
-mod upgrade;
 mod wait_for_space;
 mod write_stages;
 

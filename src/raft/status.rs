@@ -50,7 +50,7 @@ pub struct RaftStatus {
     /// Members, by id.
     pub members: Vec<MemberInfo>,
     /// Log id of this membership.
-    pub(super) membership_at: Option<LogId>,
+    pub membership_at: Option<LogId>,
     /// Whether this membership is a joint configuration, the first step of a promotion or removal.
     pub is_joint: bool,
     /// Error that stopped Raft, if any.
@@ -90,6 +90,11 @@ impl MetricsWatcher {
 }
 
 impl RaftHandle {
+    /// Requests the highest feature level that `member` supports. Returns 0 if it does not respond.
+    pub async fn feature_level_of(&self, member: &MemberInfo) -> u32 {
+        self.network.describe(member.id, &member.node).await.feature_level
+    }
+
     /// Waits until this member has applied the entry `log_index`. Errors: Raft has stopped.
     pub async fn wait_applied(&self, log_index: u64) -> Result<(), ReadError> {
         // The metrics of Raft follow the store with a delay.

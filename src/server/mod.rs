@@ -13,8 +13,6 @@ mod memory;
 mod port;
 
 pub use api::Services;
-pub use api::cluster::Leadership;
-pub use gate::node_state::NodeState;
 pub use port::listener::{METRICS_PORT, PortLimits, port_limits, raise_open_files_limit, serve};
 pub use port::peer_port::{DirContents, PeerPort};
 pub use port::router::{AddresseeCheck, PeerRouter, Router};

@@ -1,5 +1,6 @@
 //! Warns of certificates that expire soon: in the log, in a metric and in the status of this member.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nezha_transport::TlsAcceptor;
@@ -66,7 +67,7 @@ impl Certificates {
     }
 
     /// Updates the metric, and logs the warnings once per day. Runs until the node stops.
-    pub async fn watch(&self) {
+    pub async fn run(self: Arc<Self>) {
         let mut logged: Option<Instant> = None;
         while !self.0.is_empty() {
             let warnings = self.warnings().await;

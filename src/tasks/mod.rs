@@ -1,6 +1,99 @@
-//! The background loops of a node.
+//! The background loops of a node, one file or folder each. [`Tasks::start`] has the list.
 
+pub mod auto_membership;
 pub mod certificate_expiry;
-pub mod compactor;
+mod compactor;
 pub mod gc;
+mod leadership;
 pub mod lease_expiry;
+mod replica_check;
+mod upgrade;
+
+use std::sync::Arc;
+
+use nezha_api::client::Dialer;
+use tokio::spawn;
+
+use crate::config::{Config, InitialClusterState};
+use crate::membership::changes::MemberChanges;
+use crate::membership::cluster_size::ClusterSize;
+use crate::membership::kubernetes;
+use crate::node_state::NodeState;
+use auto_membership::AutoMembership;
+use certificate_expiry::Certificates;
+use compactor::Compactor;
+use gc::GcWorker;
+use leadership::Leadership;
+use lease_expiry::Lessor;
+use replica_check::ReplicaCheck;
+
+pub use replica_check::OwnHash;
+
+/// The state that background loops share with handlers.
+pub struct Tasks {
+    /// Garbage collection.
+    pub gc: Arc<GcWorker>,
+    /// The timers of the leases.
+    pub lessor: Arc<Lessor>,
+    /// The certificates of the ports.
+    pub certificates: Arc<Certificates>,
+    /// Changes of the members, on request or automatically.
+    pub member_changes: Arc<MemberChanges>,
+    /// The decisions of `--auto-membership`.
+    pub auto_membership: Arc<AutoMembership>,
+}
+
+impl Tasks {
+    /// Creates the state, and starts nothing. `dialer` connects to peer ports.
+    pub fn new(
+        config: &Config,
+        node: &Arc<NodeState>,
+        gc: Arc<GcWorker>,
+        certificates: Certificates,
+        size: Option<Arc<ClusterSize>>,
+        dialer: Dialer,
+    ) -> Self {
+        let lessor = Lessor::new(node.raft.clone(), node.store.clone(), config.election_timeout);
+        let member_changes = Arc::new(MemberChanges::new(node.clone()));
+        let auto_membership = AutoMembership::new(config, size, member_changes.clone(), node.clone(), dialer);
+        Self {
+            gc,
+            lessor: Arc::new(lessor),
+            certificates: Arc::new(certificates),
+            member_changes,
+            auto_membership: Arc::new(auto_membership),
+        }
+    }
+
+    /// Starts all loops. They run until the runtime ends.
+    pub fn start(&self, config: &Config, node: &Arc<NodeState>, dialer: Dialer, own_hash: OwnHash) {
+        let (raft, store, writes) = (&node.raft, &node.store, self.gc.write_controller());
+        spawn(self.gc.clone().run());
+        spawn(self.gc.clone().monitor_space());
+        spawn(self.gc.clone().monitor_followers());
+        spawn(self.certificates.clone().run());
+        spawn(self.lessor.clone().run());
+        spawn(Compactor::new(config.history, raft.clone(), store.clone(), writes.clone()).run());
+        spawn(upgrade::run(raft.clone(), node.node_id, store.clone()));
+        spawn(become_ready(node.clone(), config.initial_cluster_state.clone()));
+        spawn(Leadership::new(node.clone(), writes.clone(), dialer.clone()).run());
+        if config.auto_membership {
+            spawn(self.auto_membership.clone().run());
+        }
+        // A simulation has its own comparison of the replicas.
+        if !store.executor().is_simulated() {
+            spawn(ReplicaCheck::new(node.clone(), own_hash, dialer).run());
+        }
+    }
+}
+
+async fn become_ready(state: Arc<NodeState>, cluster_state: InitialClusterState) {
+    // Fails only if Raft has stopped, which `Node::ended` reports.
+    if state.raft.wait_ready().await.is_ok() {
+        state.set_ready();
+        tracing::info!("ready: replayed the Raft log");
+        if let InitialClusterState::ConfigMap(name) = cluster_state {
+            kubernetes::record_cluster(&name).await;
+        }
+    }
+}

@@ -1,6 +1,6 @@
 //! `--auto-membership` on a node that is not a member: it creates the cluster with the others, or asks the leader for a new id.
 //!
-//! The leader decides whether the node may join: see `server/api/cluster/auto_membership.rs`.
+//! The leader decides whether the node may join: see `tasks/auto_membership.rs`.
 
 use std::time::Duration;
 

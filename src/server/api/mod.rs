@@ -7,7 +7,6 @@ pub mod kv;
 pub mod lease;
 pub mod lock;
 pub mod maintenance;
-pub mod member_client;
 pub mod pipeline;
 pub mod refusal;
 pub mod txn;
@@ -19,13 +18,12 @@ use std::time::Duration;
 use nezha_api::client::Dialer;
 
 use crate::config::{Config, PortTls};
-use crate::membership::cluster_size::ClusterSize;
+use crate::node_state::NodeState;
 use crate::server::gate::Gate;
-use crate::server::gate::node_state::NodeState;
+use crate::server::gate::call_context::CallContext;
 use crate::server::memory::admission::Budget;
-use crate::tasks::gc::GcWorker;
-use crate::tasks::lease_expiry::Lessor;
-use cluster::{AutoMembership, ClusterHandler};
+use crate::tasks::{OwnHash, Tasks};
+use cluster::ClusterHandler;
 use etcd::{EtcdCluster, EtcdMaintenance};
 use kv::KvHandler;
 use lease::LeaseHandler;
@@ -43,9 +41,7 @@ pub struct Services {
     pub txn: Arc<TxnHandler>,
     pub leases: LeaseHandler,
     pub watches: Arc<WatchHandler>,
-    pub cluster: Arc<ClusterHandler>,
-    /// Automatic changes of the members.
-    pub auto_membership: Arc<AutoMembership>,
+    pub cluster: ClusterHandler,
     /// Status and maintenance of this member.
     pub maintenance: MaintenanceHandler,
     pub etcd_cluster: EtcdCluster,
@@ -66,37 +62,35 @@ impl Services {
         is_idle && forwarded.is_ok()
     }
 
+    /// Returns the function with which the background check of the replicas hashes this member.
+    pub fn own_hash(&self) -> OwnHash {
+        let hasher = self.maintenance.hasher.clone();
+        Box::new(move |request, timeout| {
+            let hasher = hasher.clone();
+            Box::pin(async move { hasher.hash(request, &CallContext::internal(timeout)).await })
+        })
+    }
+
     /// Creates the services of `node`. `version` is the version of the program. `dialer` connects to other members.
-    pub fn new(
-        config: &Config,
-        version: &str,
-        node: &Arc<NodeState>,
-        gc: Arc<GcWorker>,
-        lessor: Arc<Lessor>,
-        size: Option<Arc<ClusterSize>>,
-        dialer: Dialer,
-    ) -> Self {
+    pub fn new(config: &Config, version: &str, node: &Arc<NodeState>, tasks: &Tasks, dialer: Dialer) -> Self {
         let kv = Arc::new(KvHandler::new(
             config,
             node.clone(),
-            gc.write_controller().clone(),
+            tasks.gc.write_controller().clone(),
         ));
         let hasher = Hasher::new(node.clone(), config.admission_timeout);
         let txn = Arc::new(TxnHandler::new(config, kv.clone()));
-        let gate = Arc::new(Gate::new(node.clone(), dialer.clone(), txn.forwarded_responses()));
-        let maintenance = MaintenanceHandler::new(version, kv.clone(), gc, hasher, gate.clone());
+        let gate = Arc::new(Gate::new(node.clone(), dialer, txn.forwarded_responses()));
+        let maintenance = MaintenanceHandler::new(version, kv.clone(), tasks, hasher, gate.clone());
         let [client_tls, peer_tls] =
             [&config.client_tls, &config.peer_tls].map(|tls| *tls != PortTls::Disabled);
-        let cluster = Arc::new(ClusterHandler::new(node.clone()));
-        let auto_membership = AutoMembership::new(config, size, cluster.clone(), maintenance.clone(), dialer);
         Self {
             watches: Arc::new(WatchHandler::new(config, node.clone(), gate.clone())),
-            cluster,
-            auto_membership: Arc::new(auto_membership),
+            cluster: ClusterHandler::new(node.clone(), tasks),
             etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls),
             etcd_maintenance: EtcdMaintenance::new(kv.clone(), maintenance.clone()),
             maintenance,
-            leases: LeaseHandler::new(kv.clone(), lessor),
+            leases: LeaseHandler::new(kv.clone(), tasks.lessor.clone()),
             kv,
             txn,
             gate,

@@ -4,11 +4,9 @@ use nezha_api::errors::{self, Reason};
 use nezha_api::etcd::AlarmType;
 use tonic::Status;
 
-use nezha_store::txn::Refusal;
+use crate::node_state::CORRUPT_ALARM;
 
-/// Error message of writes while the alarm CORRUPT is active.
-pub const CORRUPT_ALARM: &str = "the alarm CORRUPT is active, so all writes are rejected; compare the members with `kvctl check \
-                                 replicas`, then run `etcdctl alarm disarm`";
+use nezha_store::txn::Refusal;
 
 /// Returns the error for a command that has changed nothing.
 pub fn refusal_status(refusal: Refusal) -> Status {

@@ -19,7 +19,7 @@ use tower::util::MapResponse;
 use super::call_context::{CallContext, LEADER_REVISION, Origin};
 use super::leader_connection::LeaderConnection;
 use super::methods::{Access, Method, Row};
-use super::node_state::NodeState;
+use crate::node_state::NodeState;
 use crate::server::memory::admission::{
     Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, PermitSlot, Reply, UNCOUNTED_BYTES_MAX,
 };

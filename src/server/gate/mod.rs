@@ -7,8 +7,6 @@ pub mod call_context;
 pub mod forward;
 pub mod leader_connection;
 pub mod methods;
-pub mod node_state;
-mod slow_requests;
 pub mod watch_connection;
 
 use std::sync::Arc;
@@ -20,11 +18,11 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::node_state::NodeState;
 use crate::server::memory::admission::{Budget, Reply};
 use call_context::CallContext;
 use forward::{Forwarder, StreamReply};
 use methods::{Access, Method};
-use node_state::NodeState;
 
 /// Maximum time for which a call of the etcd API waits until its member has started, and again until there is a leader. etcd waits
 /// too, so its clients do not repeat writes. Longer than a normal election, and shorter than Patroni's timeout of 1.7 s.
@@ -69,13 +67,13 @@ impl Gate {
             Access::Always => {}
             Access::Local => {
                 node.check_not_stopping()?;
-                node.check_leader(call)?;
+                node.check_leader(call.requires_leader)?;
             }
             Access::Watch => {
                 // First, because Go's client retries after this error, but not after NO_LEADER.
                 node.check_local_read()?;
                 node.check_not_minority()?;
-                node.check_leader(call)?;
+                node.check_leader(call.requires_leader)?;
             }
             Access::LeaderRead | Access::LeaderWrite => return self.find_leader(call),
         }

@@ -12,9 +12,9 @@ use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
+use crate::node_state::CORRUPT_ALARM;
 use crate::server::api::etcd;
 use crate::server::api::maintenance::{Affects, HealthCheck, MaintenanceHandler};
-use crate::server::api::refusal::CORRUPT_ALARM;
 
 /// Why all checks fail until [`HttpEndpoints::open`] is called.
 const STARTING: &str = "opening files and discovering the other members";

@@ -1,4 +1,4 @@
-//! Feature levels: which kinds of log entries this build supports. `raft/upgrade.rs` raises the level of a cluster.
+//! Feature levels: which kinds of log entries this build supports. `tasks/upgrade.rs` raises the level of a cluster.
 //!
 //! All replicas must apply an entry in the same way. So each new request, each new field of a request, and each change of their
 //! effect needs a new level: increment [`LEVEL_MAX`], and return the new level from [`needed_by`].

@@ -1,7 +1,7 @@
 //! Marks: the known defects of a store, which are its corrupt files and a difference from the other replicas.
 //!
 //! A mark is durable, and stays until its cause is gone: `store/gc/recheck.rs` clears corrupt files, and
-//! `server/api/maintenance/replica_check.rs` clears a difference. An installed snapshot is a new store without marks.
+//! `tasks/replica_check.rs` clears a difference. An installed snapshot is a new store without marks.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -61,7 +61,7 @@ impl LogGrowth {
 
 impl GcWorker {
     /// Runs until the runtime ends.
-    pub(super) async fn monitor_space(self: Arc<Self>) {
+    pub async fn monitor_space(self: Arc<Self>) {
         let (mut rate_controller, mut catch_up_controller) =
             (RateController::new(), CatchUpController::new());
         let mut groups = self.group_commits();
@@ -102,7 +102,7 @@ impl GcWorker {
 
     /// Limits the puts of a leader to the disk space of a majority. A put that no majority can store would block the log, and
     /// all deletes after it. Runs until the runtime ends.
-    pub(super) async fn monitor_followers(self: Arc<Self>) {
+    pub async fn monitor_followers(self: Arc<Self>) {
         let mut has_limit = false;
         loop {
             if !self.raft.metrics().role.is_leader() {

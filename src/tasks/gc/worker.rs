@@ -96,14 +96,14 @@ pub(super) struct Progress {
 }
 
 impl GcWorker {
-    /// Starts the tasks; they run until the runtime ends. They keep `write_controller` up to date.
-    pub fn spawn(
+    /// Creates the worker. Its loops keep `write_controller` up to date.
+    pub fn new(
         store: Arc<Store>,
         raft: RaftHandle,
         write_controller: Arc<WriteController>,
         settings: GcSettings,
     ) -> Arc<GcWorker> {
-        let worker = Arc::new(GcWorker {
+        Arc::new(GcWorker {
             store,
             raft,
             settings,
@@ -111,11 +111,7 @@ impl GcWorker {
             rate: AtomicU64::new(UNBOUNDED),
             state: Mutex::default(),
             wake: Notify::new(),
-        });
-        tokio::spawn(worker.clone().run());
-        tokio::spawn(worker.clone().monitor_space());
-        tokio::spawn(worker.clone().monitor_followers());
-        worker
+        })
     }
 
     /// Returns the controller that admits, delays or rejects writes.
@@ -143,7 +139,7 @@ impl GcWorker {
         self.wake.notify_one();
     }
 
-    async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         let recheck = Arc::default();
         loop {
             let _ = tokio::time::timeout(PLAN_INTERVAL, self.wake.notified()).await;

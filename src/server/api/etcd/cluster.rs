@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use nezha_api::etcd::{Member, MemberListRequest, MemberListResponse};
 
+use crate::node_state::NodeState;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::node_state::NodeState;
 use crate::server::memory::admission::{Admitted, Reply};
 
 /// Implements `Cluster`.

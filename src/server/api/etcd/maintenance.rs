@@ -14,12 +14,12 @@ use tonic::Code;
 
 use super::VERSION;
 use super::errors::error;
+use crate::node_state::NodeState;
 use crate::raft::{AdminError, ServerState};
 use crate::server::api::kv::KvHandler;
 use crate::server::api::maintenance::MaintenanceHandler;
 use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::node_state::NodeState;
 use crate::server::memory::admission::{Admitted, Reply};
 use nezha_store::command;
 

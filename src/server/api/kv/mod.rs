@@ -19,8 +19,8 @@ use tonic::Status;
 
 use super::refusal::refusal_status;
 use crate::config::Config;
+use crate::node_state::NodeState;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::node_state::NodeState;
 use crate::server::memory::admission::Budget;
 use crate::space::{WriteController, WriteStallCause};
 use nezha_store::txn::Refusal;

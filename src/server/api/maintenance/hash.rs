@@ -10,10 +10,10 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::node_state::NodeState;
 use crate::server::api::kv::validate;
 use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::node_state::NodeState;
 use nezha_store::{HashError, HashOptions};
 
 /// Maximum number of concurrent hashes. Each uses a SuperVersion, a thread and a value.

@@ -2,12 +2,10 @@
 
 mod hash;
 mod metrics;
-mod replica_check;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 
-use nezha_api::client::Dialer;
 use nezha_api::errors;
 use nezha_api::etcd::{AlarmMember, AlarmType};
 use nezha_api::peer::CheckLeaderRequest;
@@ -20,21 +18,20 @@ use nezha_api::v1::{
 use tokio::time::Instant;
 
 use crate::logging;
+use crate::node_state::NodeState;
 use crate::raft::{AdminError, RaftStatus, ServerState};
 use crate::server::api::kv::KvHandler;
-use crate::server::api::refusal::CORRUPT_ALARM;
 use crate::server::gate::Gate;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::CHECK_LEADER;
-use crate::server::gate::node_state::NodeState;
 use crate::server::memory::admission::{Admitted, Reply};
 use crate::space::{Space, WriteStalls};
-use crate::tasks::gc;
+use crate::tasks::certificate_expiry::Certificates;
 use crate::tasks::gc::GcWorker;
+use crate::tasks::{Tasks, gc};
 use nezha_store::KEY_BYTES_MAX;
 
 pub use hash::Hasher;
-use replica_check::ReplicaCheck;
 
 /// Timeout of the check whether the cluster serves reads and writes.
 const SERVICE_WAIT: Duration = Duration::from_secs(2);
@@ -49,6 +46,7 @@ pub struct MaintenanceHandler {
     node: Arc<NodeState>,
     kv: Arc<KvHandler>,
     gc: Arc<GcWorker>,
+    certificates: Arc<Certificates>,
     gate: Arc<Gate>,
     pub hasher: Hasher,
     /// Version of the program.
@@ -58,27 +56,17 @@ pub struct MaintenanceHandler {
 
 impl MaintenanceHandler {
     /// Creates the service for the node of `kv`. The uptime starts now.
-    pub fn new(
-        version: &str,
-        kv: Arc<KvHandler>,
-        gc: Arc<GcWorker>,
-        hasher: Hasher,
-        gate: Arc<Gate>,
-    ) -> Self {
+    pub fn new(version: &str, kv: Arc<KvHandler>, tasks: &Tasks, hasher: Hasher, gate: Arc<Gate>) -> Self {
         Self {
             node: kv.node.clone(),
             kv,
-            gc,
+            gc: tasks.gc.clone(),
+            certificates: tasks.certificates.clone(),
             hasher,
             gate,
             version: version.into(),
             started: StdInstant::now(),
         }
-    }
-
-    /// Compares this member with the others until the node stops. `dialer` connects to peer ports.
-    pub async fn check_replicas(self, dialer: Dialer) {
-        ReplicaCheck::new(self.node, self.hasher, dialer).run().await;
     }
 
     /// Checks whether this member serves requests. Takes at most two seconds.
@@ -101,7 +89,7 @@ impl MaintenanceHandler {
         } else {
             "still replaying the Raft log"
         };
-        let corruption = self.corruption().unwrap_or_default();
+        let corruption = self.node.corruption().unwrap_or_default();
         let write_error = self.kv.write_error();
         let write_error = write_error.map_or_else(String::new, |status| status.message().to_owned());
         vec![
@@ -109,24 +97,6 @@ impl MaintenanceHandler {
             HealthCheck::new("data_corruption", Affects::Reads, corruption.to_owned()),
             HealthCheck::new("write", Affects::Writes, write_error),
         ]
-    }
-
-    /// Describes the corruption that this member has found. Monitoring needs no client certificate, so the text contains neither keys
-    /// nor files.
-    pub fn corruption(&self) -> Option<&'static str> {
-        let marks = self.node.store.marks();
-        if marks.is_minority() {
-            Some("keys differ from those of the majority, see `kvctl status`")
-        } else if marks.difference().is_some() {
-            Some(
-                "the members have different keys, and no majority shows which are correct, see `kvctl status`",
-            )
-        } else if marks.is_corrupt() {
-            Some("a file has corrupt records, see `kvctl status`")
-        } else {
-            let state = self.node.store.index().state();
-            state.has_alarm(AlarmType::Corrupt).then_some(CORRUPT_ALARM)
-        }
     }
 
     /// Adds an alarm for each problem that this member has now. These alarms are not replicated.
@@ -391,7 +361,7 @@ impl MaintenanceHandler {
             index_misses: cache.misses,
             disk_full: node.store.log().disk_full().unwrap_or_default(),
             unreachable_members: unreachable.collect(),
-            warnings: node.certificates.warnings().await,
+            warnings: self.certificates.warnings().await,
         }))
     }
 

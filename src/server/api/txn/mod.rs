@@ -24,9 +24,9 @@ use tonic::Status;
 use super::kv::KvHandler;
 use super::refusal::refusal_status;
 use crate::config::Config;
+use crate::node_state::NodeState;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{Access, TXN};
-use crate::server::gate::node_state::NodeState;
 use crate::server::memory::admission::{Admitted, Budget, Permit, Reply, UNCOUNTED_BYTES_MAX};
 use nezha_store::txn;
 use nezha_store::txn::{

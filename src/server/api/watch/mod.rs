@@ -16,10 +16,10 @@ use tonic::{Status, Streaming};
 
 use super::etcd;
 use crate::config::Config;
+use crate::node_state::NodeState;
 use crate::server::gate::Gate;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::WATCH;
-use crate::server::gate::node_state::NodeState;
 use crate::server::gate::watch_connection::WatchConnection;
 use crate::server::memory::response_writer::ResponseWriter;
 use crate::watch::Watcher;
@@ -111,7 +111,7 @@ impl WatchHandler {
     pub async fn interrupted(&self, call: &CallContext) -> Status {
         tokio::select! {
             biased;
-            status = self.node.interrupted(call) => status,
+            status = self.node.interrupted(call.requires_leader) => status,
             () = self.node.store.wait_minority() => errors::in_minority(&self.node.name),
         }
     }

@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::slow_responses::SlowResponses;
 use crate::config::Config;
-use crate::server::gate::node_state::{NodeState, REVISION_WAIT};
+use crate::node_state::{NodeState, REVISION_WAIT};
 use crate::server::memory::admission::{Budget, Permit};
 use crate::server::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::watch::{EncodedEvent, EventReader, KeyRange, ReadError, Update, Watch, WatchId, Watcher};

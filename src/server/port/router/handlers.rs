@@ -71,7 +71,7 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Handle
         MEMBER_UPDATE => cluster.member_update,
         MEMBER_REMOVE => cluster.member_remove,
         LEADER_TRANSFER => cluster.leader_transfer,
-        JOIN => auto_membership.join,
+        JOIN => cluster.join,
         ETCD_MEMBER_LIST => etcd_cluster.member_list,
         STATUS => maintenance.status,
         GC_STATUS => maintenance.gc_status,

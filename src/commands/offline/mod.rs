@@ -15,6 +15,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::node::exit;
 use nezha_gc::ValueSegments;
 
 use nezha_store::StoreError;
@@ -56,6 +57,20 @@ pub enum OfflineError {
     /// The output could not be written.
     #[error("writing the output failed: {0}")]
     Output(#[from] io::Error),
+}
+
+impl OfflineError {
+    /// Returns the exit code of `kvd check`, `kvd dump` and `kvd recover` for this error.
+    pub fn exit_code(&self) -> i32 {
+        match self {
+            Self::DataDir(error) => exit::data_dir_exit(error),
+            Self::NoNode { .. } => exit::WRONG_DIRECTORY,
+            Self::Output(_)
+            | Self::Log(nezha_vlog::Error::Io { .. })
+            | Self::Values(nezha_gc::Error::Io { .. }) => exit::OTHER,
+            Self::Store(_) | Self::Log(_) | Self::Values(_) | Self::Index(_) => exit::DATA_REFUSED,
+        }
+    }
 }
 
 /// The files of a stopped node, locked and opened for reading.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use nezha_api::client::Dialer;
 use nezha_api::errors::{ApiError, Reason};
 use nezha_api::replicas::majority_hash;
@@ -16,10 +16,8 @@ use nezha_api::v1::{Agreement, HashRequest, HashResponse};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use crate::server::api::maintenance::Hasher;
-use crate::server::api::member_client;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::node_state::NodeState;
+use crate::membership::member_client;
+use crate::node_state::NodeState;
 use nezha_store::Difference;
 
 /// Mean delay between two ranges. It varies, so that the members do not compete for the slots of their hashers.
@@ -39,10 +37,14 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Hashes a range of this member within a timeout, as the call `Hash` does.
+pub type OwnHash =
+    Box<dyn Fn(HashRequest, Duration) -> BoxFuture<'static, Result<HashResponse, Status>> + Send + Sync>;
+
 /// Compares this member with the others, and marks it if it differs.
 pub struct ReplicaCheck {
     node: Arc<NodeState>,
-    hasher: Hasher,
+    own_hash: OwnHash,
     dialer: Dialer,
     pass: Pass,
     /// Distance from the committed log index to the one at which the members are compared.
@@ -157,10 +159,10 @@ impl Comparison {
 
 impl ReplicaCheck {
     /// Creates the check for `node`. `dialer` connects to peer ports.
-    pub(super) fn new(node: Arc<NodeState>, hasher: Hasher, dialer: Dialer) -> Self {
+    pub fn new(node: Arc<NodeState>, own_hash: OwnHash, dialer: Dialer) -> Self {
         Self {
             node,
-            hasher,
+            own_hash,
             dialer,
             pass: Pass::default(),
             ahead: 0,
@@ -252,8 +254,7 @@ impl ReplicaCheck {
             let request = request.clone();
             async move { timeout(HASH_TIMEOUT, client?.hash(request)).await.ok() }
         });
-        let call = CallContext::internal(HASH_TIMEOUT);
-        let (ours, theirs) = tokio::join!(self.hasher.hash(request.clone(), &call), join_all(theirs));
+        let (ours, theirs) = tokio::join!((self.own_hash)(request.clone(), HASH_TIMEOUT), join_all(theirs));
         let has_passed = |status: &Status| ApiError::from_status(status).reason == Some(Reason::InvalidState);
         let is_too_early = theirs
             .iter()

@@ -1,5 +1,7 @@
 //! State of this node that all services share: identity, leader, readiness.
 
+mod slow_requests;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,11 +14,9 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::call_context::CallContext;
 use crate::config::Config;
 use crate::metrics::LEADER_CHANGES;
 use crate::raft::{MemberAddrs, NodeId, RaftHandle, RaftStatus, ReadError};
-use crate::tasks::certificate_expiry::Certificates;
 use nezha_store::data_dir::Identity;
 use nezha_store::index::IndexError;
 use nezha_store::{Store, StoreError};
@@ -31,6 +31,10 @@ const LEADERLESS_TIMEOUTS: u32 = 2;
 /// Maximum time for which a stale read or a progress notification waits for a revision that this member has returned.
 pub const REVISION_WAIT: Duration = Duration::from_secs(1);
 
+/// Error message of writes while the alarm CORRUPT is active.
+pub const CORRUPT_ALARM: &str = "the alarm CORRUPT is active, so all writes are rejected; compare the members with `kvctl check \
+                                 replicas`, then run `etcdctl alarm disarm`";
+
 /// Identity, leader and readiness of this node.
 pub struct NodeState {
     /// Name of this node.
@@ -42,8 +46,6 @@ pub struct NodeState {
     /// Log, values and index.
     pub store: Arc<Store>,
     cluster_id: u64,
-    /// Certificates of the ports.
-    pub certificates: Certificates,
     leader: ArcSwap<LeaderInfo>,
     /// Whether this node has had no leader for [`LEADERLESS_TIMEOUTS`].
     is_leaderless: watch::Sender<bool>,
@@ -54,7 +56,7 @@ pub struct NodeState {
     /// Highest revision that the leader had after a call that this node has forwarded.
     leader_revision: AtomicU64,
     /// Duration from which a request is logged.
-    pub slow_request: Duration,
+    slow_request: Duration,
 }
 
 /// The leader, as far as this node knows.
@@ -93,13 +95,7 @@ fn other_leader(me: NodeId, leader: Option<(NodeId, MemberAddrs)>) -> Option<Lea
 
 impl NodeState {
     /// Creates the state of the node with `raft` and `store`.
-    pub fn new(
-        config: &Config,
-        identity: &Identity,
-        raft: RaftHandle,
-        store: Arc<Store>,
-        certificates: Certificates,
-    ) -> Self {
+    pub fn new(config: &Config, identity: &Identity, raft: RaftHandle, store: Arc<Store>) -> Self {
         Self {
             name: config.name.clone(),
             cluster_id: identity.cluster_id,
@@ -107,7 +103,6 @@ impl NodeState {
             leader: ArcSwap::from_pointee(LeaderInfo::from(&raft.metrics())),
             raft,
             store,
-            certificates,
             is_leaderless: watch::Sender::new(false),
             election_timeout: config.election_timeout,
             stopping: AtomicBool::new(false),
@@ -126,7 +121,7 @@ impl NodeState {
 
     /// Waits until a stream or a waiting call must end, and returns its error: this node is stopping, or has lost the leader that
     /// the call requires.
-    pub async fn interrupted(&self, call: &CallContext) -> Status {
+    pub async fn interrupted(&self, requires_leader: bool) -> Status {
         let stopped = self.stopped.notified();
         if let Err(status) = self.check_not_stopping() {
             return status;
@@ -135,13 +130,13 @@ impl NodeState {
         tokio::select! {
             biased;
             () = stopped => errors::stopping(&self.name),
-            () = leaderless, if call.requires_leader => self.not_leader(),
+            () = leaderless, if requires_leader => self.not_leader(),
         }
     }
 
-    /// Checks that this node has a leader or is about to have one, if `call` requires that. Errors: NO_LEADER.
-    pub fn check_leader(&self, call: &CallContext) -> Result<(), Status> {
-        if call.requires_leader && self.leader.load().leader.is_none() && !self.raft.is_leader_changing() {
+    /// Checks that this node has a leader or is about to have one, if a call requires that. Errors: NO_LEADER.
+    pub fn check_leader(&self, requires_leader: bool) -> Result<(), Status> {
+        if requires_leader && self.leader.load().leader.is_none() && !self.raft.is_leader_changing() {
             return Err(self.not_leader());
         }
         Ok(())
@@ -218,6 +213,24 @@ impl NodeState {
             Ok(())
         } else {
             Err(errors::not_ready(&self.name, "still replaying the Raft log"))
+        }
+    }
+
+    /// Describes the corruption that this member has found. Monitoring needs no client certificate, so the text contains neither keys
+    /// nor files.
+    pub fn corruption(&self) -> Option<&'static str> {
+        let marks = self.store.marks();
+        if marks.is_minority() {
+            Some("keys differ from those of the majority, see `kvctl status`")
+        } else if marks.difference().is_some() {
+            Some(
+                "the members have different keys, and no majority shows which are correct, see `kvctl status`",
+            )
+        } else if marks.is_corrupt() {
+            Some("a file has corrupt records, see `kvctl status`")
+        } else {
+            let state = self.store.index().state();
+            state.has_alarm(etcd::AlarmType::Corrupt).then_some(CORRUPT_ALARM)
         }
     }
 

@@ -14,25 +14,25 @@ use nezha_api::errors;
 use nezha_api::peer::{IdentifyRequest, JoinRequest, JoinResponse};
 use nezha_api::v1::{StatusRequest, StatusResponse};
 use tokio::sync::{Mutex, MutexGuard};
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
-use super::{ClusterHandler, check_node};
 use crate::config::Config;
 use crate::membership::bootstrap;
+use crate::membership::changes::{MemberChanges, check_node};
 use crate::membership::cluster_size::ClusterSize;
+use crate::membership::member_client;
+use crate::node_state::NodeState;
 use crate::raft::{MemberAddrs, MemberInfo, RaftHandle, ServerState};
-use crate::server::api::maintenance::MaintenanceHandler;
-use crate::server::api::member_client;
-use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::{Admitted, Reply};
 
-planted!(mod "../../../../jepsen/planted/membership.rs");
+planted!(mod "../../jepsen/planted/membership.rs");
 
 /// Interval at which the leader looks for learners to promote and for surplus members.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Delay after a change has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Timeout of a change that this task makes.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A member is alive if it returns its status within this time.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -42,28 +42,28 @@ pub struct AutoMembership {
     /// Hash of `--initial-cluster` and `--cluster-token` of this member.
     config_hash: Option<u32>,
     size: Option<Arc<ClusterSize>>,
-    cluster: Arc<ClusterHandler>,
-    maintenance: MaintenanceHandler,
+    changes: Arc<MemberChanges>,
+    node: Arc<NodeState>,
     dialer: Dialer,
     /// Held from the checks of a change until its end.
     changing: Mutex<()>,
 }
 
 impl AutoMembership {
-    /// Changes the membership through `cluster`. `dialer` connects to peer ports.
-    pub(in crate::server) fn new(
+    /// Changes the membership through `changes`. `dialer` connects to peer ports.
+    pub fn new(
         config: &Config,
         size: Option<Arc<ClusterSize>>,
-        cluster: Arc<ClusterHandler>,
-        maintenance: MaintenanceHandler,
+        changes: Arc<MemberChanges>,
+        node: Arc<NodeState>,
         dialer: Dialer,
     ) -> Self {
         Self {
             is_enabled: config.auto_membership,
             config_hash: bootstrap::configured_hash(config),
             size,
-            cluster,
-            maintenance,
+            changes,
+            node,
             dialer,
             changing: Mutex::default(),
         }
@@ -72,11 +72,7 @@ impl AutoMembership {
     /// Adds a node without data as a learner with a new id. First removes the member with the same name, if there is one.
     ///
     /// Errors: INVALID_STATE with the reason if the node must wait.
-    pub(in crate::server) async fn join(
-        &self,
-        request: JoinRequest,
-        call: CallContext,
-    ) -> Reply<JoinResponse> {
+    pub async fn join(&self, request: JoinRequest, deadline: Instant) -> Result<JoinResponse, Status> {
         let node = MemberAddrs {
             name: request.name.clone(),
             peer_addr: request.peer_addr.clone(),
@@ -85,23 +81,20 @@ impl AutoMembership {
         let refused = |reason: String| errors::invalid_state(&node.name, &reason, None);
         self.check_cluster(&request).map_err(refused)?;
         // The node would delete its old data, which may be the correct copy.
-        if let Some(difference) = self.cluster.node.store.marks().difference() {
-            let leader = &self.cluster.node.name;
+        if let Some(difference) = self.node.store.marks().difference() {
+            let leader = &self.node.name;
             return Err(refused(format!(
                 "no node joins while the leader {leader} reports: {}",
                 difference.description
             )));
         }
-        let _changing = self.lock(&call).await?;
-        let members = self.cluster.agreed_members(&call).await?;
+        let _changing = self.lock(deadline).await?;
+        let members = self.changes.agreed_members(deadline).await?;
         let (lost, others): (Vec<_>, Vec<_>) = members.iter().partition(|m| m.node.name == node.name);
         check_node(others.iter().copied(), &node)?;
         // After `kvd recover`, the leader must first record its own addresses.
         if others.iter().any(|other| other.node.peer_addr.is_empty()) {
-            return Err(errors::not_ready(
-                &self.cluster.node.name,
-                "recording its addresses",
-            ));
+            return Err(errors::not_ready(&self.node.name, "recording its addresses"));
         }
         self.check_ordinal(&node.name, &others).await.map_err(refused)?;
         self.check_no_identity(&request).await.map_err(refused)?;
@@ -119,24 +112,24 @@ impl AutoMembership {
                 name = node.name,
                 "replacing a member that lost its data"
             );
-            self.cluster.remove(lost, &call).await?;
+            self.changes.remove(lost, deadline).await?;
         }
-        let added = self.cluster.add(node, &call).await?;
-        Ok(Admitted::from(JoinResponse {
-            cluster_id: self.cluster.node.local_header().cluster_id,
+        let added = self.changes.add(node, deadline).await?;
+        Ok(JoinResponse {
+            cluster_id: self.node.local_header().cluster_id,
             node_id: added.id,
             other_peer_addrs: others.iter().map(|other| other.node.peer_addr.clone()).collect(),
-        }))
+        })
     }
 
-    async fn lock(&self, call: &CallContext) -> Result<MutexGuard<'_, ()>, Status> {
-        let locked = timeout_at(call.deadline, self.changing.lock()).await;
-        locked.map_err(|_| errors::timed_out(&self.cluster.node.name, "another membership change"))
+    async fn lock(&self, deadline: Instant) -> Result<MutexGuard<'_, ()>, Status> {
+        let locked = timeout_at(deadline, self.changing.lock()).await;
+        locked.map_err(|_| errors::timed_out(&self.node.name, "another membership change"))
     }
 
     fn check_cluster(&self, request: &JoinRequest) -> Result<(), String> {
-        let leader = &self.cluster.node.name;
-        let cluster_id = self.cluster.node.local_header().cluster_id;
+        let leader = &self.node.name;
+        let cluster_id = self.node.local_header().cluster_id;
         let has_same_config = |ours| [0, ours].contains(&request.config_hash);
         if !self.is_enabled {
             Err(format!(
@@ -200,15 +193,13 @@ impl AutoMembership {
     /// Checks that the other voters can replace `lost` safely: they are a majority, and all are alive and without corruption.
     async fn check_other_voters(&self, lost: &MemberInfo, others: &[&MemberInfo]) -> Result<(), String> {
         check_majority(others)?;
-        if let Some(corruption) = self.maintenance.corruption() {
+        if let Some(corruption) = self.node.corruption() {
             return Err(format!(
                 "the leader {} reports corruption: {corruption}",
-                self.cluster.node.name
+                self.node.name
             ));
         }
-        let followers = others
-            .iter()
-            .filter(|other| other.id != self.cluster.node.node_id);
+        let followers = others.iter().filter(|other| other.id != self.node.node_id);
         let checks = followers.map(async |follower| {
             let name = &follower.node.name;
             let status = self.status(follower).await.map_err(|reason| {
@@ -232,7 +223,7 @@ impl AutoMembership {
     /// Returns the status of another member. Errors: it does not respond with its id, or still replays its log.
     async fn status(&self, member: &MemberInfo) -> Result<StatusResponse, String> {
         let request = async {
-            let mut client = member_client::connect(&self.dialer, &self.cluster.node.raft, member).await?;
+            let mut client = member_client::connect(&self.dialer, &self.node.raft, member).await?;
             let response = client.status(StatusRequest::default()).await;
             response.map_err(|status| status.message().to_owned())
         };
@@ -246,7 +237,7 @@ impl AutoMembership {
 
     /// Returns whether this node is a surplus member. Waits at most three seconds; false if the size is unknown.
     pub async fn is_surplus(&self) -> bool {
-        let name = &self.cluster.node.name;
+        let name = &self.node.name;
         match &self.size {
             Some(size) if size.scalable_ordinal(name).is_some() => size
                 .read()
@@ -258,8 +249,8 @@ impl AutoMembership {
 
     /// Promotes learners and removes surplus members while this node is the leader. Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
-        while self.cluster.node.check_not_stopping().is_ok() {
-            let is_leader = self.cluster.node.raft.metrics().role == ServerState::Leader;
+        while self.node.check_not_stopping().is_ok() {
+            let is_leader = self.node.raft.metrics().role == ServerState::Leader;
             if is_leader && let Err(status) = self.step().await {
                 tracing::warn!(
                     error = status.message(),
@@ -273,13 +264,13 @@ impl AutoMembership {
 
     /// Makes the next change, if one is due.
     async fn step(&self) -> Result<(), Status> {
-        let call = CallContext::internal(Duration::ZERO);
-        let _changing = self.lock(&call).await?;
-        let raft = &self.cluster.node.raft;
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        let _changing = self.lock(deadline).await?;
+        let raft = &self.node.raft;
         let metrics = raft.metrics();
         if metrics.is_joint {
             let complete = |raft: RaftHandle| async move { raft.complete_change().await.map(drop) };
-            return self.cluster.change(&call, "cluster", complete).await;
+            return self.changes.change(deadline, "cluster", complete).await;
         }
         // Promotions come first: the size may be unknown, and a removal may need the new voter.
         for learner in metrics.members.iter().filter(|member| !member.voter) {
@@ -289,24 +280,21 @@ impl AutoMembership {
                     .await
                     .is_ok_and(|status| is_unmarked(&status))
             {
-                return self.cluster.promote(learner, &call).await;
+                return self.changes.promote(learner, deadline).await;
             }
         }
         let surplus = self
             .surplus(&metrics.members)
             .await
             .map_err(Status::unavailable)?;
-        if surplus
-            .iter()
-            .any(|member| member.id == self.cluster.node.node_id)
-        {
+        if surplus.iter().any(|member| member.id == self.node.node_id) {
             return self.transfer_leadership(&metrics.members, &surplus).await;
         }
         // A member that is down is removed first, because the majority may depend on the other surplus members until then.
         let statuses = join_all(surplus.iter().map(|member| self.status(member))).await;
         let down = statuses.iter().rposition(Result::is_err);
         match down.map(|at| &surplus[at]).or(surplus.last()) {
-            Some(member) => self.cluster.remove(member, &call).await,
+            Some(member) => self.changes.remove(member, deadline).await,
             None => Ok(()),
         }
     }
@@ -340,8 +328,8 @@ impl AutoMembership {
         voters.sort_by_key(|voter| Reverse(voter.matched));
         let mut result = Err(Status::failed_precondition("all voters are surplus"));
         for voter in voters {
-            let transferred = self.cluster.node.raft.transfer_leader(Some(voter.id)).await;
-            result = transferred.map_err(|error| self.cluster.failure_status(&voter.node.name, error));
+            let transferred = self.node.raft.transfer_leader(Some(voter.id)).await;
+            result = transferred.map_err(|error| self.changes.failure_status(&voter.node.name, error));
             if result.is_ok() {
                 tracing::info!(
                     to = voter.node.name,
@@ -396,7 +384,7 @@ fn check_majority(others: &[&MemberInfo]) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::api::cluster::tests::member;
+    use crate::membership::changes::tests::member;
 
     #[test]
     fn the_other_voters_must_be_a_majority_of_the_old_voters() {

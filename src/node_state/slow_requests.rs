@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 
-use super::node_state::NodeState;
+use super::NodeState;
 
 fn millis(from: Instant, to: Instant) -> f64 {
     let micros = to.saturating_duration_since(from).as_micros();

@@ -12,9 +12,9 @@ use nezha_api::v1::{GcSpace, GcStatusRequest, StatusRequest};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
+use crate::membership::member_client;
+use crate::node_state::NodeState;
 use crate::raft::MemberInfo;
-use crate::server::api::member_client;
-use crate::server::gate::node_state::NodeState;
 use crate::space::WriteController;
 
 /// Interval between checks of this node.
@@ -54,7 +54,7 @@ impl Leadership {
     }
 
     /// Runs until the node stops.
-    pub async fn watch(self) {
+    pub async fn run(self) {
         let mut full_since = None;
         loop {
             sleep(INTERVAL).await;

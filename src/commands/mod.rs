@@ -1,0 +1,4 @@
+//! The commands of `kvd` that run no node.
+
+pub mod local;
+pub mod offline;

@@ -1,0 +1,223 @@
+//! Adds, promotes and removes members on the leader, for `kvctl member` and for `--auto-membership`.
+
+use std::sync::Arc;
+
+use nezha_api::errors;
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::config::{addr_problem, name_problem};
+use crate::node_state::NodeState;
+use crate::raft::{AdminError, MemberAddrs, MemberInfo, RaftHandle};
+
+/// Checks that name and addresses are valid and not used by another member.
+pub fn check_node<'m>(
+    others: impl IntoIterator<Item = &'m MemberInfo>,
+    new: &MemberAddrs,
+) -> Result<(), Status> {
+    if let Some(problem) = name_problem(&new.name) {
+        return Err(errors::invalid_request("name", &problem));
+    }
+    for (field, addr) in [
+        ("peer_endpoint", &new.peer_addr),
+        ("client_endpoint", &new.client_addr),
+    ] {
+        if let Some(problem) = addr_problem(addr, false) {
+            return Err(errors::invalid_request(field, &format!("'{addr}': {problem}")));
+        }
+    }
+    if new.peer_addr == new.client_addr {
+        let problem = format!(
+            "'{}' is also the peer address; a member needs two separate ports",
+            new.client_addr
+        );
+        return Err(errors::invalid_request("client_endpoint", &problem));
+    }
+    for member in others {
+        let MemberAddrs {
+            name,
+            peer_addr,
+            client_addr,
+        } = &member.node;
+        let clash = [
+            ("name", name, &new.name),
+            ("peer address", peer_addr, &new.peer_addr),
+            ("client address", client_addr, &new.client_addr),
+        ];
+        if let Some((what, taken, _)) = clash.into_iter().find(|(_, taken, wanted)| taken == wanted) {
+            return Err(errors::member_exists(
+                taken,
+                &format!("it is the {what} of member {} ({name})", member.id),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Changes the members. Each method waits at most until its deadline, and returns errors for clients.
+pub struct MemberChanges {
+    node: Arc<NodeState>,
+    /// Serializes adding members, so that two calls do not assign the same id.
+    adding: tokio::sync::Mutex<()>,
+}
+
+impl MemberChanges {
+    /// Makes changes while `node` is the leader.
+    pub fn new(node: Arc<NodeState>) -> Self {
+        Self {
+            node,
+            adding: Default::default(),
+        }
+    }
+
+    /// Converts an error of Raft. `subject` names the member that was to be changed.
+    pub fn failure_status(&self, subject: &str, error: AdminError) -> Status {
+        match error {
+            AdminError::NotLeader { leader } => self.node.redirect(leader),
+            AdminError::Refused { reason, lag } => errors::invalid_state(subject, &reason, lag),
+            AdminError::Unknown { reason } => errors::outcome_unknown(&self.node.name, &reason),
+        }
+    }
+
+    /// Runs a change, and waits for it until `deadline`. The change continues after the deadline.
+    pub async fn change<T: Send + 'static, F>(
+        &self,
+        deadline: Instant,
+        subject: &str,
+        work: impl FnOnce(RaftHandle) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, AdminError>> + Send + 'static,
+    {
+        let task = tokio::spawn(work(self.node.raft.clone()));
+        match tokio::time::timeout_at(deadline, task).await {
+            Ok(Ok(result)) => result.map_err(|error| self.failure_status(subject, error)),
+            Ok(Err(e)) => Err(errors::internal(
+                &self.node.name,
+                &format!("the task of the change failed: {e}"),
+                true,
+            )),
+            Err(_) => Err(errors::outcome_unknown(
+                &self.node.name,
+                "the deadline expired during the change",
+            )),
+        }
+    }
+
+    /// Returns the committed members, at or after the call. The local membership may be outdated or uncommitted, and
+    /// must not be returned to clients as certain.
+    pub async fn agreed_members(&self, deadline: Instant) -> Result<Vec<MemberInfo>, Status> {
+        self.node.read_point(false, deadline).await?;
+        let settled = self.node.raft.committed_members();
+        match tokio::time::timeout_at(deadline, settled).await {
+            Ok(members) => members.map_err(|_| errors::stopping(&self.node.name)),
+            Err(_) => Err(errors::timed_out(
+                &self.node.name,
+                "the last change of members to be committed",
+            )),
+        }
+    }
+
+    /// Adds a learner with a new id.
+    pub async fn add(&self, node: MemberAddrs, deadline: Instant) -> Result<MemberInfo, Status> {
+        let Ok(_adding) = tokio::time::timeout_at(deadline, self.adding.lock()).await else {
+            return Err(errors::timed_out(&self.node.name, "another member to be added"));
+        };
+        // The id must be above all ids that were ever used. After the read barrier, this node has applied all of them.
+        let members = self.agreed_members(deadline).await?;
+        check_node(&members, &node)?;
+        let highest = members.iter().map(|m| m.id).max().unwrap_or(0);
+        let id = self.node.store.index().state().max_node_id.max(highest) + 1;
+        let added = node.clone();
+        self.change(deadline, &node.name, move |raft| async move {
+            raft.add_learner(id, added).await
+        })
+        .await?;
+        tracing::info!(id, member = %node, "member added as learner");
+        Ok(MemberInfo {
+            id,
+            node,
+            voter: false,
+            matched: None,
+        })
+    }
+
+    /// Promotes a learner to a voter.
+    pub async fn promote(&self, member: &MemberInfo, deadline: Instant) -> Result<(), Status> {
+        let id = member.id;
+        self.change(deadline, &member.node.name, move |raft| async move {
+            raft.promote(id).await
+        })
+        .await?;
+        tracing::info!(id, name = member.node.name, "member promoted to voter");
+        Ok(())
+    }
+
+    /// Removes a member.
+    pub async fn remove(&self, member: &MemberInfo, deadline: Instant) -> Result<(), Status> {
+        let id = member.id;
+        self.change(deadline, &member.node.name, move |raft| async move {
+            raft.remove(id).await
+        })
+        .await?;
+        tracing::info!(id, name = member.node.name, "member removed");
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use nezha_api::errors::{ApiError, Reason};
+
+    use super::*;
+
+    pub fn member(id: u64, voter: bool) -> MemberInfo {
+        let node = MemberAddrs {
+            name: format!("n{id}"),
+            peer_addr: format!("h{id}:7380"),
+            client_addr: format!("h{id}:7379"),
+        };
+        MemberInfo {
+            id,
+            node,
+            voter,
+            matched: None,
+        }
+    }
+
+    pub fn reason(status: &Status) -> Option<Reason> {
+        ApiError::from_status(status).reason
+    }
+
+    #[test]
+    fn a_new_member_must_differ_from_all_others() {
+        let members = [member(1, true)];
+        let new = |name: &str, peer: &str, client: &str| MemberAddrs {
+            name: name.into(),
+            peer_addr: peer.into(),
+            client_addr: client.into(),
+        };
+        assert!(check_node(&members, &new("n4", "h4:7380", "h4:7379")).is_ok());
+        for clash in [
+            new("n1", "h4:1", "h4:2"),
+            new("n4", "h1:7380", "h4:2"),
+            new("n4", "h4:1", "h1:7379"),
+        ] {
+            assert_eq!(
+                reason(&check_node(&members, &clash).unwrap_err()),
+                Some(Reason::MemberExists)
+            );
+        }
+        for bad in [
+            new("", "h4:1", "h4:2"),
+            new("n4", "h4", "h4:2"),
+            new("n4", "h4:1", "h4:0"),
+            new("n4", "h4:1", "h4:1"),
+        ] {
+            assert_eq!(
+                reason(&check_node(&members, &bad).unwrap_err()),
+                Some(Reason::InvalidRequest)
+            );
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! `ClusterService`: changes and lists the members, and transfers leadership.
+
+use std::sync::Arc;
+
+use nezha_api::errors;
+use nezha_api::peer::{JoinRequest, JoinResponse};
+use nezha_api::v1::{
+    LeaderTransferRequest, LeaderTransferResponse, Member, MemberAddRequest, MemberAddResponse,
+    MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest,
+    MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
+};
+use tonic::Status;
+
+use crate::membership::changes::{MemberChanges, check_node};
+use crate::node_state::NodeState;
+use crate::raft::{MemberAddrs, MemberInfo, NodeId, RaftStatus};
+use crate::server::gate::call_context::CallContext;
+use crate::server::memory::admission::{Admitted, Reply};
+use crate::tasks::Tasks;
+use crate::tasks::auto_membership::AutoMembership;
+
+/// Implements `ClusterService`, used by `kvctl member` and `kvctl leader`, and `JoinService`.
+pub struct ClusterHandler {
+    node: Arc<NodeState>,
+    changes: Arc<MemberChanges>,
+    auto_membership: Arc<AutoMembership>,
+}
+
+fn to_proto(member: &MemberInfo, leader: Option<NodeId>) -> Member {
+    Member {
+        id: member.id,
+        name: member.node.name.clone(),
+        peer_endpoint: member.node.peer_addr.clone(),
+        client_endpoint: member.node.client_addr.clone(),
+        voter: member.voter,
+        leader: leader == Some(member.id),
+        matched_index: member.matched.unwrap_or(0),
+    }
+}
+
+/// Finds a member by id, or by name if the id is 0.
+fn find<'m>(members: &'m [MemberInfo], id: u64, name: &str) -> Result<&'m MemberInfo, Status> {
+    if id == 0 && name.is_empty() {
+        return Err(errors::invalid_request("name", "neither id nor name is set"));
+    }
+    let found = members
+        .iter()
+        .find(|m| if id == 0 { m.node.name == name } else { m.id == id });
+    found.ok_or_else(|| {
+        let known: Vec<&str> = members.iter().map(|m| m.node.name.as_str()).collect();
+        let who = if id == 0 { name.to_owned() } else { id.to_string() };
+        errors::member_not_found(&who, &known)
+    })
+}
+
+/// Checks that at least one voter remains.
+fn check_remove(members: &[MemberInfo], member: &MemberInfo) -> Result<(), Status> {
+    let others = members.iter().filter(|m| m.voter && m.id != member.id).count();
+    if member.voter && others == 0 {
+        let text = "it is the only voter; promote another member first";
+        return Err(errors::invalid_state(&member.node.name, text, None));
+    }
+    Ok(())
+}
+
+impl ClusterHandler {
+    /// Serves `node`.
+    pub fn new(node: Arc<NodeState>, tasks: &Tasks) -> Self {
+        Self {
+            node,
+            changes: tasks.member_changes.clone(),
+            auto_membership: tasks.auto_membership.clone(),
+        }
+    }
+
+    fn header(&self) -> Option<ResponseHeader> {
+        Some(self.node.local_header())
+    }
+
+    fn list(&self, members: &[MemberInfo], leader: Option<NodeId>) -> Admitted<MemberListResponse> {
+        Admitted::from(MemberListResponse {
+            header: self.header(),
+            members: members.iter().map(|member| to_proto(member, leader)).collect(),
+        })
+    }
+
+    /// Returns the members.
+    pub async fn member_list(
+        &self,
+        request: MemberListRequest,
+        call: CallContext,
+    ) -> Reply<MemberListResponse> {
+        if request.local {
+            let RaftStatus { members, leader, .. } = self.node.raft.metrics();
+            return Ok(self.list(&members, leader.map(|(id, _)| id)));
+        }
+        let members = self.changes.agreed_members(call.deadline).await?;
+        Ok(self.list(&members, Some(self.node.node_id)))
+    }
+
+    /// Adds a learner with a new id.
+    pub async fn member_add(&self, request: MemberAddRequest, call: CallContext) -> Reply<MemberAddResponse> {
+        let node = MemberAddrs {
+            name: request.name,
+            peer_addr: request.peer_endpoint,
+            client_addr: request.client_endpoint,
+        };
+        let added = self.changes.add(node, call.deadline).await?;
+        Ok(Admitted::from(MemberAddResponse {
+            header: self.header(),
+            member: Some(to_proto(&added, None)),
+        }))
+    }
+
+    /// Adds a node that asks to join: see [`AutoMembership::join`].
+    pub async fn join(&self, request: JoinRequest, call: CallContext) -> Reply<JoinResponse> {
+        Ok(self.auto_membership.join(request, call.deadline).await?.into())
+    }
+
+    /// Promotes a learner to a voter.
+    pub async fn member_promote(
+        &self,
+        request: MemberPromoteRequest,
+        call: CallContext,
+    ) -> Reply<MemberPromoteResponse> {
+        let members = self.changes.agreed_members(call.deadline).await?;
+        // Also for a voter: promoting it again changes nothing.
+        self.changes
+            .promote(find(&members, request.id, &request.name)?, call.deadline)
+            .await?;
+        Ok(Admitted::from(MemberPromoteResponse {
+            header: self.header(),
+        }))
+    }
+
+    /// Changes the addresses of a member.
+    pub async fn member_update(
+        &self,
+        request: MemberUpdateRequest,
+        call: CallContext,
+    ) -> Reply<MemberUpdateResponse> {
+        let members = self.changes.agreed_members(call.deadline).await?;
+        let mut member = find(&members, request.id, &request.name)?.clone();
+        let id = member.id;
+        let is_moved = !request.peer_endpoint.is_empty();
+        for (addr, wanted) in [
+            (&mut member.node.peer_addr, request.peer_endpoint),
+            (&mut member.node.client_addr, request.client_endpoint),
+        ] {
+            if !wanted.is_empty() {
+                *addr = wanted;
+            }
+        }
+        check_node(members.iter().filter(|other| other.id != id), &member.node)?;
+        let node = member.node.clone();
+        // A wrong address would disconnect the member, and possibly lose the majority.
+        if is_moved && !self.node.raft.is_reachable_at(id, &node.peer_addr).await {
+            let reason = format!(
+                "no response at {}; start the member there first, or correct the address",
+                node.peer_addr
+            );
+            return Err(errors::invalid_state(&node.name, &reason, None));
+        }
+        self.changes
+            .change(call.deadline, &member.node.name, move |raft| async move {
+                raft.update_member(id, node).await
+            })
+            .await?;
+        tracing::info!(id, member = %member.node, "member updated");
+        Ok(Admitted::from(MemberUpdateResponse {
+            header: self.header(),
+            member: Some(to_proto(&member, Some(self.node.node_id))),
+        }))
+    }
+
+    /// Removes a member.
+    pub async fn member_remove(
+        &self,
+        request: MemberRemoveRequest,
+        call: CallContext,
+    ) -> Reply<MemberRemoveResponse> {
+        let members = self.changes.agreed_members(call.deadline).await?;
+        let member = find(&members, request.id, &request.name)?;
+        check_remove(&members, member)?;
+        self.changes.remove(member, call.deadline).await?;
+        Ok(Admitted::from(MemberRemoveResponse {
+            header: self.header(),
+        }))
+    }
+
+    /// Transfers leadership to a voter.
+    pub async fn leader_transfer(
+        &self,
+        request: LeaderTransferRequest,
+        call: CallContext,
+    ) -> Reply<LeaderTransferResponse> {
+        let metrics = self.node.raft.metrics();
+        let target = match (request.id, request.name.as_str()) {
+            (0, "") => None,
+            (id, name) => Some(find(&metrics.members, id, name)?),
+        };
+        let subject = target
+            .map_or("leader", |member| member.node.name.as_str())
+            .to_owned();
+        let id = target.map(|member| member.id);
+        let leader_id = self
+            .changes
+            .change(call.deadline, &subject, move |raft| async move {
+                raft.transfer_leader(id).await
+            })
+            .await?;
+        Ok(Admitted::from(LeaderTransferResponse {
+            header: self.header(),
+            leader_id,
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nezha_api::errors::Reason;
+
+    use super::*;
+    use crate::membership::changes::tests::{member, reason};
+
+    #[test]
+    fn an_unknown_member_is_rejected_with_the_known_names() {
+        let members = [member(1, true), member(2, true)];
+        assert_eq!(find(&members, 2, "").unwrap().node.name, "n2");
+        assert_eq!(find(&members, 0, "n1").unwrap().id, 1);
+        let status = find(&members, 0, "n9").unwrap_err();
+        assert_eq!(reason(&status), Some(Reason::MemberNotFound));
+        assert!(status.message().contains("n1, n2"), "{}", status.message());
+        assert_eq!(
+            reason(&find(&members, 0, "").unwrap_err()),
+            Some(Reason::InvalidRequest)
+        );
+    }
+
+    #[test]
+    fn the_last_voter_stays() {
+        let members = [member(1, true), member(2, false)];
+        let status = check_remove(&members, &members[0]).unwrap_err();
+        assert_eq!(reason(&status), Some(Reason::InvalidState));
+        assert!(check_remove(&members, &members[1]).is_ok());
+    }
+}
