@@ -1,6 +1,6 @@
 # The most important targets: `make run` starts a local three-node cluster, and `make test` runs all tests.
 #
-# Released and benchmarked programs use cargo's release profile, all others the dev profile. Every build selects the whole
+# Cargo.toml describes the profiles. Every build selects the whole
 # workspace, so that the features of a dependency never change and cargo compiles it only once.
 
 SHELL := /bin/bash
@@ -30,13 +30,14 @@ TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(STRICT),--strict)
 # The programs that deploy/setup/deps.sh has installed for a user without root.
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
-.PHONY: help run up down test test-all verify fix build tools jepsen jepsen-bugs sim sim-bugs bench paper scale report \
+.PHONY: help run up down check test test-all verify fix build tools jepsen jepsen-bugs sim sim-bugs bench paper scale report \
     deps-build deps-test deps-bench
 
 help:
 	@echo "make run          build and run a three-node cluster on 127.0.0.1 (DATA_DIR, CLIENT_PORT, PEER_PORT)"
 	@echo "make up           build the image and run a three-node cluster in containers (docs/quickstart.md)"
 	@echo "make down         remove the containers and keep their data"
+	@echo "make check        run lints and unit tests; needs neither root nor Docker"
 	@echo "make test         run all tests that this machine allows, long ones in part; ONLY=process,unit selects sections"
 	@echo "make test-all     the same, with the long tests completely (about two hours)"
 	@echo "make verify       check formatting, lints, licences and crate dependencies; changes no source file"
@@ -58,6 +59,9 @@ up:
 
 down:
 	deploy/compose.sh --profile spare --profile ycsb --profile tools --profile monitoring down
+
+check: deps-build
+	tests/run.py --only verify,unit
 
 test: deps-test
 	$(TEST)

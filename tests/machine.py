@@ -92,7 +92,7 @@ POSTGRESQL = Need(
     "tests/postgresql/isolate.sh true; ls target/patroni/installed-*",
 )
 KUBERNETES = Need(
-    "micromamba, which installs Kubernetes, or KUBERNETES_DIR (docs/testing.md)",
+    "micromamba, which installs Kubernetes, or KUBERNETES_DIR (docs/internals/testing.md)",
     "target/kubernetes/bin/kube-apiserver --version",
 )
 NODE = Need(

@@ -385,7 +385,7 @@ def list_left_out(sections):
 def main():
     options = parse()
     lanes = [[section for section in lane if section.name in options.only] for lane in LANES]
-    builds = [[build] for build in BUILDS if options.only != ["verify"]]
+    builds = [[build] for build in BUILDS if any(build in section.after for lane in lanes for section in lane)]
     for name in list(filter(USER_SETTINGS.fullmatch, os.environ)):
         del os.environ[name]
     # After `su`, PATH lacks the programs for root.
