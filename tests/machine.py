@@ -118,10 +118,12 @@ def needs_of_rust_modules(folder):
     A module has the requirements of its calls, and those of the modules that it uses. New tests therefore need no list.
     """
     folders = [ROOT / name for name in RUST_FOLDERS if (ROOT / name).is_relative_to(folder)]
-    sources = {file.stem: file.read_text() for each in folders for file in each.glob("*.rs")}
+    files = [file for each in folders for file in each.rglob("*.rs")]
+    files = [file for file in files if file.parent.name != "harness"]
+    sources = {file.parent.name if file.stem == "mod" else file.stem: file.read_text() for file in files}
 
     def needs(module, seen):
-        used = (set(re.findall(r"\bcrate::(\w+)", sources[module])) & sources.keys()) - seen
+        used = (set(re.findall(r"\bcrate::(?!harness)\w+::(\w+)", sources[module])) & sources.keys()) - seen
         own = {need for need, call in RUST_CALLS.items() if re.search(call, sources[module])}
         return own.union(*(needs(other, seen | used) for other in used))
 

@@ -14,56 +14,84 @@
 
 mod harness;
 
-mod addresses;
-mod alarms;
-mod api;
-mod auto_membership;
-mod bad_input;
-mod cli;
-mod clocks;
-mod corrupt_replica;
-mod corruption;
-mod etcd;
-mod flush_order;
-mod followers;
-mod formation;
-mod forwarding;
-mod gc;
-mod gc_raft;
-mod history;
-mod history_space;
-mod idle;
-mod interrupted_removal;
-mod kills;
-mod large_ranges;
-mod large_values;
-mod last_write;
-mod local;
-mod marks;
-mod members;
-mod monitoring;
-mod older_copy;
-mod partition;
-mod permissions;
-mod pipeline;
 mod planted_bugs;
-mod power_cut;
-mod range_memory;
-mod reads;
-mod recover;
-mod refusals;
-mod refused_writes;
-mod replicas;
-mod scans;
-mod slow_clients;
-mod slow_network;
-mod snapshots;
-mod space;
-mod stops;
-mod sync_failure;
-mod sync_trace;
-mod tls;
-mod uncommitted;
-mod upgrade;
-mod watch_clients;
-mod watches;
+
+/// The calls of both APIs, at the leader and at followers.
+mod api {
+    mod alarms;
+    mod calls;
+    mod clocks;
+    mod etcd;
+    mod followers;
+    mod forwarding;
+    pub(crate) mod history;
+    mod pipeline;
+    mod reads;
+    mod scans;
+    mod watch_clients;
+    pub(crate) mod watches;
+}
+
+/// Gc, limits on disk space, and full disks.
+mod disk_space {
+    mod gc;
+    mod gc_raft;
+    mod history_space;
+    mod refused_writes;
+    pub(crate) mod space;
+}
+
+/// Acknowledged writes survive kills, power cuts and failed syncs.
+mod durability {
+    pub(crate) mod flush_order;
+    mod kills;
+    mod power_cut;
+    mod stops;
+    mod sync_failure;
+    pub(crate) mod sync_trace;
+    pub(crate) mod uncommitted;
+}
+
+/// Corrupt files, replicas that differ, and recovery.
+mod integrity {
+    mod corrupt_replica;
+    pub(crate) mod corruption;
+    mod last_write;
+    mod marks;
+    pub(crate) mod older_copy;
+    mod recover;
+    pub(crate) mod replicas;
+}
+
+/// Memory, CPU time, invalid input and slow connections.
+mod limits {
+    mod bad_input;
+    mod idle;
+    mod large_ranges;
+    mod large_values;
+    mod range_memory;
+    mod slow_clients;
+    mod slow_network;
+}
+
+/// Members join, leave, fall behind and catch up.
+mod membership {
+    mod addresses;
+    pub(crate) mod auto_membership;
+    mod formation;
+    mod interrupted_removal;
+    mod members;
+    mod partition;
+    mod snapshots;
+    mod upgrade;
+}
+
+/// Start, command line, monitoring and security.
+mod operations {
+    mod cli;
+    mod local;
+    pub(crate) mod monitoring;
+    mod permissions;
+    mod refusals;
+    mod tls;
+}

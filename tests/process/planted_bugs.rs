@@ -3,15 +3,15 @@
 //! three seeds, and once with the same binary without a bug. The crash tests of the log (crate nezha-vlog) cover
 //! `vote-unordered`. The scenarios of `auto_membership.rs` have no seed, and run without a bug there.
 
-use crate::auto_membership::{self, FIVE, FOUR};
-use crate::corruption::{self, Conduct};
-use crate::flush_order::fault_after_cut;
+use crate::durability::flush_order::fault_after_cut;
+use crate::durability::sync_trace::early_acknowledgements;
+use crate::durability::uncommitted::visible_uncommitted;
 use crate::harness::cluster::Cluster;
 use crate::harness::membership::describe;
 use crate::harness::process::planted_kvd;
 use crate::harness::{block_on, random};
-use crate::sync_trace::early_acknowledgements;
-use crate::uncommitted::visible_uncommitted;
+use crate::integrity::corruption::{self, Conduct};
+use crate::membership::auto_membership::{self, FIVE, FOUR};
 
 const SEEDS: [u64; 3] = [101, 102, 103];
 

@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 
+use crate::api::history::{history, kvctl, wait_history};
 use crate::harness::block_on;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::process::run;
-use crate::history::{history, kvctl, wait_history};
 
 /// Error of a wrong clock in seconds. The certificates of the tests are valid for longer.
 const ERROR: i64 = 100 * 24 * 3600;

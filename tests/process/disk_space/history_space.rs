@@ -151,7 +151,7 @@ fn the_history_survives_a_short_lack_of_space_on_one_follower() {
         disks[1].free().unwrap();
         let ballast = disks
             .each_ref()
-            .map(|disk| crate::space::fill(disk.path(), 5 << 20));
+            .map(|disk| crate::disk_space::space::fill(disk.path(), 5 << 20));
         wait_limit(&conn, 1 << 20).await;
         ballast
             .iter()

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use crate::corruption::{find, log_files};
 use crate::harness::block_on;
 use crate::harness::cluster::Cluster;
+use crate::integrity::corruption::{find, log_files};
 
 const DATA_CORRUPT: i32 = 12;
 

@@ -10,13 +10,13 @@ use nezha_jepsen::cluster::disk::LoopDisk;
 use nezha_jepsen::cluster::trace::Tracer;
 use rustix::process::Signal;
 
-use crate::corruption::log_files;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::ledger::Ledger;
 use crate::harness::load::Load;
 use crate::harness::process::kvd;
 use crate::harness::verify::faults_of;
 use crate::harness::{block_on, random};
+use crate::integrity::corruption::log_files;
 
 /// Timeout of the flush.
 const FLUSH_PATIENCE: Duration = Duration::from_secs(6);

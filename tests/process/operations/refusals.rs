@@ -139,7 +139,9 @@ fn an_unknown_format_version() {
     let mut cluster = Cluster::serving(1);
     block_on(async { cluster.nodes[0].conn().put_surely("refusals/version", "x").await });
     cluster.stop_all();
-    let newest = crate::corruption::log_files(&cluster.nodes[0].dir).pop().unwrap();
+    let newest = crate::integrity::corruption::log_files(&cluster.nodes[0].dir)
+        .pop()
+        .unwrap();
     let kept = std::fs::read(&newest).unwrap();
     // A later, well-formed version: the first 16 bytes have the same meaning in every version.
     let mut head: [u8; 16] = kept[..16].try_into().unwrap();

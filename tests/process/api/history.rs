@@ -11,7 +11,7 @@ use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
 use crate::harness::collection::{collect, fill, fill_value, logged, with_small_segments};
 use crate::harness::process::{kvd, program, run};
 use crate::harness::{block_on, eventually, random};
-use crate::replicas::check_replicas;
+use crate::integrity::replicas::check_replicas;
 
 /// Returns stdout if kvctl exits with 0, and otherwise stderr.
 pub fn kvctl(node: &Node, args: &[&str], expected: i32) -> String {

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 
 use nezha_api::v1::StatusResponse;
 
-use crate::corruption::{Spot, find, log_files};
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::collection;
 use crate::harness::random::{seed, value_of};
 use crate::harness::{block_on, eventually};
-use crate::replicas::check_replicas;
+use crate::integrity::corruption::{Spot, find, log_files};
+use crate::integrity::replicas::check_replicas;
 
 const KEYS: usize = 200;
 const VALUE_BYTES: usize = 20_000;

@@ -14,10 +14,10 @@ use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
-use crate::corruption::log_files;
 use crate::harness::cluster::{Cluster, Node};
 use crate::harness::process::{program, run};
 use crate::harness::{block_on, eventually};
+use crate::integrity::corruption::log_files;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Status of `grpc.health.v1`.

@@ -11,7 +11,7 @@ use crate::harness::client::Conn;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::process::{kvd, run};
 use crate::harness::{block_on, eventually};
-use crate::older_copy::copy;
+use crate::integrity::older_copy::copy;
 
 fn recover(dir: &std::path::Path) -> (i32, String) {
     let (code, out, err) = run(

@@ -7,13 +7,13 @@ use nezha_api::etcd::{CompactionRequest, RangeRequest, WatchCreateRequest};
 use nezha_api::v1::{Consistency, ScanRequest, StatusResponse};
 use tonic::Code;
 
-use crate::corruption::{self, find, log_files};
+use crate::api::watches::WatchStream;
 use crate::harness::client::assert_refused;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::process::{planted_kvd, program, run};
 use crate::harness::random::seed;
 use crate::harness::{block_on, eventually};
-use crate::watches::WatchStream;
+use crate::integrity::corruption::{self, find, log_files};
 
 /// Starts a member with the key `k`. Its snapshots lack this key.
 async fn start_with_planted_bug() -> Cluster {

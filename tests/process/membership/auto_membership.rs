@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use nezha_jepsen::cluster::disk::TinyDisk;
 use rustix::process::Signal;
 
-use crate::corruption;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::ledger::Ledger;
 use crate::harness::load::Load;
@@ -19,7 +18,8 @@ use crate::harness::membership::{
 use crate::harness::process::{kvd, run};
 use crate::harness::verify::assert_holds_on_every_node;
 use crate::harness::{block_on, eventually, random};
-use crate::monitoring::http;
+use crate::integrity::corruption;
+use crate::operations::monitoring::http;
 
 /// Exit code of a removed member.
 const REMOVED: i32 = 13;

@@ -22,11 +22,11 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use tower::ServiceExt;
 
-use crate::corruption::{find, log_files};
 use crate::harness::block_on;
 use crate::harness::client::Conn;
 use crate::harness::cluster::Cluster;
 use crate::harness::random::value_of;
+use crate::integrity::corruption::{find, log_files};
 
 fn client(conn: &Conn) -> KvClient<Channel> {
     KvClient::new(conn.channel()).max_decoding_message_size(usize::MAX)

@@ -22,9 +22,9 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Request;
 
-use crate::corruption::log_files;
 use crate::harness::cluster::{Cluster, Node};
 use crate::harness::{block_on, eventually};
+use crate::integrity::corruption::log_files;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Time after which a stale read returns what its member has.

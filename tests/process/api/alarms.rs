@@ -10,7 +10,7 @@ use tonic::Code;
 use crate::harness::client::assert_refused;
 use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
 use crate::harness::{block_on, eventually};
-use crate::monitoring::http;
+use crate::operations::monitoring::http;
 
 /// Returns the types of the alarms in the response.
 async fn alarm(node: &Node, action: AlarmAction, alarm: AlarmType) -> Vec<AlarmType> {
