@@ -1,4 +1,4 @@
-//! `vote-unordered`, a part of `vlog/src/write_queue.rs`.
+//! `vote-unordered`, a part of `vlog/src/write/write_queue.rs`.
 
 use super::{LogWrite, Submission, WriteQueue};
 

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::ids::SegmentId;
-use crate::recovery_case::RecoveryCase;
+use crate::recover::recovery_case::RecoveryCase;
 
 /// Why bytes could not be decoded, or are not the bytes that were expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

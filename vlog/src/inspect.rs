@@ -6,18 +6,18 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::entry::record::{Record, decode_record};
 use crate::error::{DecodeError, Error};
 use crate::format::{
     FooterSummary, FrameHeader, GROUP_HEADER_LEN, GroupHeader, SEGMENT_HEADER_LEN, SUMMARY_LEN,
     SegmentHeader, VERSION, segment_path,
 };
-use crate::frame_reader::{Frame, FrameError, FrameReader};
 use crate::fs::{File, Fs};
 use crate::ids::{LogId, SegmentId, ValueRef};
-use crate::record::{Record, decode_record};
+use crate::log::segment_content::SegmentContent;
+use crate::read::frame_reader::{Frame, FrameError, FrameReader};
+use crate::recover::recovery_case::RecoveryCase;
 use crate::recover::{self, RecoveryReport};
-use crate::recovery_case::RecoveryCase;
-use crate::segment_content::SegmentContent;
 
 /// An item of the log, in the order of the files.
 #[derive(Clone, Debug, PartialEq, Eq)]

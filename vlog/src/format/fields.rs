@@ -4,8 +4,8 @@ use bytes::{Buf, BufMut};
 
 use super::INDEX_MAX;
 use crate::error::DecodeError;
-use crate::hard_state::HardState;
 use crate::ids::{LogId, Vote};
+use crate::log::hard_state::HardState;
 
 /// Reads little-endian fields from the front of a slice. Every read checks the remaining length.
 pub(super) struct Fields<'a> {

@@ -5,8 +5,8 @@ use bytes::BufMut;
 use super::fields::{Fields, check_crc, expect_equal, forbid, put_hard_state, put_log_id, salted_crc};
 use super::{END_MAGIC, FOOTER_HEADER_LEN, FOOTER_MAGIC, LEADER_START_LEN, SUMMARY_LEN};
 use crate::error::DecodeError;
-use crate::hard_state::HardState;
 use crate::ids::{LogId, SegmentId};
+use crate::log::hard_state::HardState;
 
 /// The footer of a sealed segment: offset table, leader starts and summary.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,8 +5,8 @@ use bytes::BufMut;
 use super::fields::{Fields, check_crc, expect_equal, forbid, put_hard_state};
 use super::{SEGMENT_HEADER_LEN, SEGMENT_MAGIC, VERSION};
 use crate::error::DecodeError;
-use crate::hard_state::HardState;
 use crate::ids::SegmentId;
+use crate::log::hard_state::HardState;
 
 /// The header of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use crate::error::{DecodeError, Error};
 use crate::format::{FooterSummary, SEGMENT_HEADER_LEN, SUMMARY_LEN, SegmentHeader, VERSION, segment_path};
 use crate::fs::{File, Fs};
-use crate::hard_state::HardState;
 use crate::ids::SegmentId;
-use crate::log_id_list::LogIdList;
-use crate::log_state::LogState;
-use crate::recovery_case::RecoveryCase;
-use crate::segment_content::{SegmentContent, SegmentInfo};
-use crate::segment_ranges::{SegmentRange, SegmentRanges};
+use crate::log::hard_state::HardState;
+use crate::log::log_id_list::LogIdList;
+use crate::log::log_state::LogState;
+use crate::log::segment_content::{SegmentContent, SegmentInfo};
+use crate::log::segment_ranges::{SegmentRange, SegmentRanges};
+use crate::recover::recovery_case::RecoveryCase;
 
 /// The log up to some segment.
 pub(super) struct LogBuilder {

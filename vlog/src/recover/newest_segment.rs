@@ -6,12 +6,12 @@ use std::sync::Arc;
 use super::log_builder::{LogBuilder, recovery_failed};
 use crate::error::Error;
 use crate::format::{GROUP_HEADER_LEN, GroupHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
-use crate::frame_reader::{Frame, FrameError, FrameReader};
 use crate::fs::{File, Fs};
 use crate::ids::SegmentId;
-use crate::recovery_case::RecoveryCase;
-use crate::segment_content::SegmentContent;
-use crate::segment_files::create_segment;
+use crate::log::segment_content::SegmentContent;
+use crate::log::segment_files::create_segment;
+use crate::read::frame_reader::{Frame, FrameError, FrameReader};
+use crate::recover::recovery_case::RecoveryCase;
 
 /// Bytes per read where a long part of the file is read or rewritten.
 pub(super) const CHUNK_LEN: u64 = 1 << 20;

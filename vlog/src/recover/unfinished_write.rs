@@ -7,10 +7,10 @@
 use super::log_builder::recovery_failed;
 use super::newest_segment::{CHUNK_LEN, NewestSegmentScan};
 use crate::error::{DecodeError, Error};
+use crate::format::sectors::{SECTOR_LEN, ZeroSectors};
 use crate::format::{FOOTER_MAGIC, FooterSummary, GROUP_HEADER_LEN, GROUP_MAGIC, GroupHeader, SUMMARY_LEN};
-use crate::frame_reader::FrameError;
-use crate::recovery_case::RecoveryCase;
-use crate::sectors::{SECTOR_LEN, ZeroSectors};
+use crate::read::frame_reader::FrameError;
+use crate::recover::recovery_case::RecoveryCase;
 
 /// What follows an invalid group header.
 #[derive(Debug, PartialEq, Eq)]

@@ -19,7 +19,7 @@ fn planted(file: &str, text: &str, allow_list: &str) -> Vec<String> {
             "struct Store { #[arg(long)] data_dir: u8 } impl Store { fn get() {} }",
         ),
         ("src/put.rs", "fn put() {} // OldStore"),
-        ("vlog/src/format.rs", "const VERSION: u32 = 3;"),
+        ("vlog/src/format/mod.rs", "const VERSION: u32 = 3;"),
         (file, text),
     ]);
     violations(&tree, allow_list)

@@ -42,6 +42,7 @@
 
 mod log_builder;
 mod newest_segment;
+pub(crate) mod recovery_case;
 mod unfinished_write;
 
 use std::path::Path;
@@ -51,9 +52,9 @@ use crate::error::Error;
 use crate::format::parse_segment_name;
 use crate::fs::{File, Fs};
 use crate::ids::{LogId, SegmentId, Vote};
-use crate::log_state::LogState;
-use crate::recovery_case::RecoveryCase;
-use crate::segment_content::SegmentInfo;
+use crate::log::log_state::LogState;
+use crate::log::segment_content::SegmentInfo;
+use crate::recover::recovery_case::RecoveryCase;
 use log_builder::LogBuilder;
 use newest_segment::NewestSegment;
 

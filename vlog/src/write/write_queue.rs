@@ -8,7 +8,7 @@ use crate::error::Error;
 use crate::format::{FRAME_HEADER_LEN, FrameHeader, FrameKind};
 use crate::ids::{LogId, Seq, Vote};
 
-planted!(mod "../../jepsen/planted/vote.rs");
+planted!(mod "../../../jepsen/planted/vote.rs");
 
 /// The entries in flight are divided into about this many groups: one is written while the previous one is replicated.
 const GROUPS_IN_FLIGHT: u64 = 2;

@@ -6,10 +6,10 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 use crc32fast::Hasher;
 
+use crate::entry::record::{self, Record, RecordHeader};
 use crate::error::{DecodeError, Error};
 use crate::format::{BODY_LEN_MAX, COMMAND_HEADER_LEN, FRAME_HEADER_LEN, RECORD_HEADER_LEN};
 use crate::ids::{SegmentId, ValueRef};
-use crate::record::{self, Record, RecordHeader};
 
 /// A change of the state machine: a put or a delete of one key, or a request with the values that it may write. The log does not
 /// interpret the request.
@@ -365,7 +365,7 @@ pub(crate) fn decode_command<S: CommandSource>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::decode_record;
+    use crate::entry::record::decode_record;
 
     #[test]
     fn a_sealed_command_decodes_to_the_same_record() {

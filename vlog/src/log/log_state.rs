@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::io;
 
 use crate::entry::Entry;
-use crate::entry_cache::{EntryCache, FrameRef};
 use crate::error::Error;
-use crate::hard_state::HardState;
 use crate::ids::{LogId, SegmentId, Seq, Vote};
-use crate::log_id_list::LogIdList;
-use crate::segment_content::{SegmentContent, SegmentInfo};
-use crate::segment_ranges::{SegmentRange, SegmentRanges};
-use crate::write_queue::{LogWrite, Submission, SyncCallback, WriteQueue};
+use crate::log::entry_cache::{EntryCache, FrameRef};
+use crate::log::hard_state::HardState;
+use crate::log::log_id_list::LogIdList;
+use crate::log::segment_content::{SegmentContent, SegmentInfo};
+use crate::log::segment_ranges::{SegmentRange, SegmentRanges};
+use crate::write::write_queue::{LogWrite, Submission, SyncCallback, WriteQueue};
 
 /// The failed write or sync after which the log accepts no more writes.
 #[derive(Clone, Debug)]

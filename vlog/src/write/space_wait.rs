@@ -3,9 +3,9 @@
 use std::fmt;
 
 use crate::entry::Entry;
-use crate::log_inner::LogInner;
-use crate::log_state::Poison;
-use crate::write_queue::{LogWrite, Submission};
+use crate::log::log_inner::LogInner;
+use crate::log::log_state::Poison;
+use crate::write::write_queue::{LogWrite, Submission};
 
 const REFUSED: &str = ", although the file system has free space: the device below it (such as a thin volume), a disk quota or \
                        the number of inodes has reached its limit";

@@ -1,23 +1,32 @@
 //! The handle of the log: submits writes, and answers questions about the log's state. Reads are in `read.rs`.
 
+pub(crate) mod entry_cache;
+pub(crate) mod hard_state;
+pub(crate) mod log_id_list;
+pub(crate) mod log_inner;
+pub(crate) mod log_state;
+pub(crate) mod segment_content;
+pub(crate) mod segment_files;
+pub(crate) mod segment_ranges;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::command::Command;
+use crate::entry::command::Command;
 use crate::entry::{Entry, Payload};
 use crate::error::{DecodeError, Error};
 use crate::format::{APPEND_LEN_MAX, BODY_LEN_MAX, FRAME_HEADER_LEN, INDEX_MAX, segment_path};
 use crate::fs::Fs;
 use crate::ids::{LogId, SegmentId, Seq, Vote};
-use crate::log_inner::LogInner;
+use crate::log::log_inner::LogInner;
+use crate::log::segment_content::SegmentInfo;
+use crate::log::segment_files::SegmentFiles;
 use crate::options::Options;
 use crate::recover::{self, RecoveryReport};
-use crate::segment_content::SegmentInfo;
-use crate::segment_files::SegmentFiles;
-use crate::write_queue::SyncCallback;
-use crate::writer::Writer;
+use crate::write::write_queue::SyncCallback;
+use crate::write::writer::Writer;
 
 /// Handle of the segmented Raft log. Clones share one log, which is closed when the last of them is dropped.
 ///

@@ -1,19 +1,23 @@
 //! Reads entries and values of the log.
 
+pub(crate) mod frame_reader;
+pub(crate) mod segment_bytes;
+pub(crate) mod segment_keys;
+
 use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::entry::record::{record_len, verify_record};
 use crate::entry::{Entry, Payload};
-use crate::entry_cache::FrameRef;
 use crate::error::{DecodeError, Error};
 use crate::format::{FRAME_HEADER_LEN, segment_path};
-use crate::frame_reader::{FrameError, FrameReader};
 use crate::ids::{LogId, SegmentId, ValueRef};
 use crate::log::Log;
-use crate::record::{record_len, verify_record};
-use crate::segment_bytes::SegmentBytes;
-use crate::segment_ranges::SegmentRange;
+use crate::log::entry_cache::FrameRef;
+use crate::log::segment_ranges::SegmentRange;
+use crate::read::frame_reader::{FrameError, FrameReader};
+use crate::read::segment_bytes::SegmentBytes;
 
 /// Entries located while the log's state is locked once. Limits how long the lock is held.
 const CHUNK_ENTRIES: u64 = 2048;

@@ -1,10 +1,13 @@
 //! Log entries.
 
+pub(crate) mod command;
+pub(crate) mod record;
+
 use std::convert::Infallible;
 
 use bytes::Bytes;
 
-use crate::command::{Command, RecordLayout};
+use crate::entry::command::{Command, RecordLayout};
 use crate::format::{FRAME_HEADER_LEN, FrameKind};
 use crate::ids::{LogId, SegmentId};
 

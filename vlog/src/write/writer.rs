@@ -4,19 +4,19 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::entry_cache::FrameRef;
 use crate::error::Error;
 use crate::format::{FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
 use crate::fs::{File, Preallocation};
-use crate::group_builder::GroupBuilder;
 use crate::ids::{SegmentId, Seq};
-use crate::log_inner::{LogInner, Wakeup};
-use crate::log_state::Poison;
+use crate::log::entry_cache::FrameRef;
+use crate::log::log_inner::{LogInner, Wakeup};
+use crate::log::log_state::Poison;
+use crate::log::segment_content::SegmentContent;
+use crate::log::segment_files::{OffsetTable, create_segment};
 use crate::options::Options;
-use crate::segment_content::SegmentContent;
-use crate::segment_files::{OffsetTable, create_segment};
-use crate::space_wait::SpaceWait;
-use crate::write_queue::{LogWrite, Submission, run_callbacks};
+use crate::write::group_builder::GroupBuilder;
+use crate::write::space_wait::SpaceWait;
+use crate::write::write_queue::{LogWrite, Submission, run_callbacks};
 
 /// Writes what is submitted to a [`crate::Log`]. Each log has exactly one writer.
 ///

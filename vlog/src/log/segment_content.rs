@@ -2,9 +2,9 @@
 
 use crate::error::DecodeError;
 use crate::format::{Footer, FrameHeader, FrameKind, SegmentHeader};
-use crate::hard_state::HardState;
 use crate::ids::{LogId, SegmentId, Vote};
-use crate::log_id_list::LogIdList;
+use crate::log::hard_state::HardState;
+use crate::log::log_id_list::LogIdList;
 
 /// A log segment, as far as it is durable.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::command::{Command, CommandLayout, CommandSource, RecordLayout, decode_command};
+use crate::entry::command::{Command, CommandLayout, CommandSource, RecordLayout, decode_command};
 use crate::entry::{Entry, Payload};
 use crate::error::{DecodeError, Error};
 use crate::format::{

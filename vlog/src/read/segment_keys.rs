@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use crate::error::Error;
 use crate::format::SEGMENT_HEADER_LEN;
-use crate::frame_reader::{FrameError, FrameReader};
 use crate::ids::SegmentId;
 use crate::log::Log;
+use crate::read::frame_reader::{FrameError, FrameReader};
 
 /// Reads the keys of all value records in a sealed segment, one group at a time. The segment stays readable after it is deleted.
 #[derive(Debug)]

@@ -92,6 +92,7 @@ mod fields;
 mod footer;
 mod frame_header;
 mod group_header;
+pub(crate) mod sectors;
 mod segment_header;
 
 use std::ffi::OsStr;

@@ -6,9 +6,9 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes};
 
 use crate::entry::{Entry, Payload};
+use crate::format::sectors::ZeroSectors;
 use crate::format::{FrameHeader, FrameKind, GROUP_HEADER_LEN, GROUP_MAGIC, GROUP_TRAILER, GroupHeader};
 use crate::ids::SegmentId;
-use crate::sectors::ZeroSectors;
 
 /// Bodies up to this length are copied into the buffer: cheaper than another slice in the system call.
 const COPY_MAX: usize = 4 << 10;

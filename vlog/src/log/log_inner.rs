@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use crate::error::Error;
 use crate::ids::Seq;
-use crate::log_state::{LogState, Poison};
+use crate::log::log_state::{LogState, Poison};
+use crate::log::segment_files::SegmentFiles;
 use crate::options::Options;
-use crate::segment_files::SegmentFiles;
-use crate::write_queue::{Submission, run_callbacks};
+use crate::write::write_queue::{Submission, run_callbacks};
 
 /// Why [`LogInner::wait_for_group`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
