@@ -3,7 +3,7 @@
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::timeline::{Effect, Loose, Seen, Timeline};
-use super::{transactions, watches};
+use crate::checks::{transactions, watches};
 use crate::history::{Call, History, Operation, Outcome, Response, Stamp, Watch};
 
 /// Facts about a history.

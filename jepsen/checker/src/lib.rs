@@ -14,30 +14,22 @@
 //! An operation with an unknown outcome may take effect at any time after its invocation, or never. All checkers allow both.
 #![forbid(unsafe_code)]
 
-mod corruption;
+mod checks;
 mod cover;
 mod display;
-mod durability;
 mod facts;
 pub mod history;
-mod keys;
-mod leases;
 mod models;
-mod revisions;
-mod scans;
-mod sets;
 mod shrink;
 mod timeline;
-mod transactions;
-mod watches;
 mod wgl;
-mod witness;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::history::{Call, History, Operation, Outcome};
-pub use corruption::CORRUPTING_FAULTS;
+pub use checks::corruption::CORRUPTING_FAULTS;
+use checks::{corruption, durability, keys, leases, revisions, scans, sets, transactions, watches, witness};
 use facts::Facts;
 
 /// Limits of a check.

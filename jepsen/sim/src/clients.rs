@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
-use crate::host::{Host, client_addr};
-use crate::net::dialer;
-use crate::{many_leases, revisions};
+use crate::checks::{many_leases, revisions};
+use crate::env::host::{Host, client_addr};
+use crate::env::net::dialer;
 
 /// Interval at which the signals are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

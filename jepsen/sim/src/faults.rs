@@ -6,8 +6,8 @@ use std::time::Duration;
 use nezha_vlog::fs::InjectedError;
 use rand::RngExt;
 
-use crate::host::{Bootstrap, CrashKind, client_addr};
-use crate::net;
+use crate::env::host::{Bootstrap, CrashKind, client_addr};
+use crate::env::net;
 use crate::operator::Request;
 use crate::plan::{self, Fault, Target};
 use crate::runner::{Runner, Scheduled};

@@ -4,20 +4,14 @@
 //! An ordered map ([`nezha_store::index::MapEngine`]) replaces RocksDB, because RocksDB uses its own threads and files.
 #![forbid(unsafe_code)]
 
+mod checks;
 mod clients;
-mod executor;
+mod env;
 mod faults;
-mod host;
-mod invariants;
 pub mod many;
-mod many_leases;
-mod model;
-mod net;
 mod operator;
 mod ordinary_day;
-mod past;
 pub mod plan;
-mod revisions;
 pub mod run;
 mod runner;
 

@@ -10,8 +10,8 @@ use nezha_api::{Client, ClientOptions};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
-use crate::host::{client_addr, peer_addr};
-use crate::net::dialer;
+use crate::env::host::{client_addr, peer_addr};
+use crate::env::net::dialer;
 use crate::plan::AdminCall;
 
 /// Attempts of a membership change, and the pause between them.

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::many_leases::TTL;
+use crate::checks::many_leases::TTL;
 use crate::plan::{AdminCall, Fault, PlannedFault, Target, millis};
 use crate::runner::Runner;
 

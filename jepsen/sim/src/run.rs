@@ -15,9 +15,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sha2::{Digest, Sha256};
 
+use crate::checks::invariants::{Invariants, Subject};
 use crate::clients::{Clients, Signals};
-use crate::host::{Bootstrap, Host, client_addr};
-use crate::invariants::{Invariants, Subject};
+use crate::env::host::{Bootstrap, Host, client_addr};
 use crate::operator::{self, OperatorQueue};
 use crate::ordinary_day;
 use crate::plan::{self, Schedule};

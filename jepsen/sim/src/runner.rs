@@ -13,9 +13,9 @@ use rand::rngs::StdRng;
 use sha2::{Digest, Sha256};
 use turmoil::Sim;
 
-use crate::host::{Bootstrap, CrashKind, Host, PowerCutPoint, ProcessExit, Running};
-use crate::invariants::{Invariants, Subject};
-use crate::net;
+use crate::checks::invariants::{Invariants, Subject};
+use crate::env::host::{Bootstrap, CrashKind, Host, PowerCutPoint, ProcessExit, Running};
+use crate::env::net;
 use crate::operator::OperatorQueue;
 use crate::plan::{self, PlannedFault, Schedule};
 

@@ -8,8 +8,8 @@ use rand::Rng;
 use rustix::process::Signal;
 
 use super::disk::FailingDisk;
-use super::rot;
-use super::throttle::Throttle;
+use super::disk::rot;
+use super::disk::throttle::Throttle;
 use super::trace::Tracer;
 use super::{Cluster, Disk, ProcessExit};
 

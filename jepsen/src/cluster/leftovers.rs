@@ -6,7 +6,7 @@ use std::sync::Once;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::command::run;
-use super::throttle;
+use super::disk::throttle;
 
 /// Prefix of all names.
 const PREFIX: &str = "nzj";

@@ -12,13 +12,8 @@ pub mod disk;
 mod faults;
 mod leftovers;
 pub mod membership;
-mod namespace;
 pub mod net;
 pub mod process;
-mod proxy;
-mod rot;
-mod rules;
-mod throttle;
 pub mod tls;
 pub mod trace;
 
@@ -29,12 +24,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 
+use disk::throttle::Throttle;
 use disk::{FailingDisk, LoopDisk};
 pub use membership::Refused;
 pub use net::Network;
+pub use net::rules::Side;
 use process::Process;
-pub use rules::Side;
-use throttle::Throttle;
 use trace::Tracer;
 
 /// Port that members serve clients on.

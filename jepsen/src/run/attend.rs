@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use super::finals::{self, Extent};
 use super::load::{Load, Plan, collector};
 use crate::cluster::tls;
-use crate::workload::connection::Connection;
+use crate::workload::client::connection::Connection;
 use crate::workload::probe::Probe;
 use crate::workload::{self, Client, Parts, Recorder, Workload};
 use nezha_checker::history::{Call, History, Outcome};

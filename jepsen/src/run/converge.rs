@@ -7,7 +7,7 @@ use tokio::runtime::Handle;
 
 use crate::cluster::tls;
 use crate::nemesis::{Api, Executor, TargetCluster};
-use crate::workload::connection::Connection;
+use crate::workload::client::connection::Connection;
 
 /// Time limit until every member serves requests after the repair. The goals are 5 s until a leader is elected and 10 s
 /// until all members serve.

@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use tokio::time::Instant;
 
 use super::load::collector;
-use crate::workload::connection::Connection;
+use crate::workload::client::connection::Connection;
 use crate::workload::{Client, FinalRead, Parts, Recorder, Workload, key_range, txn};
 use nezha_checker::history::{History, Outcome};
 

@@ -11,7 +11,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::workload::connection::{Connection, Style};
+use crate::workload::client::connection::{Connection, Style};
 use crate::workload::{Client, Collector, Parts, Recorder, Workload, assign};
 
 /// Time limit until all clients have stopped: longer than any call.

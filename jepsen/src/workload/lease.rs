@@ -8,7 +8,7 @@ use rand::RngExt;
 use tokio::time::Instant;
 
 use super::client::Client;
-use super::connection::{Connection, Failed};
+use super::client::connection::{Connection, Failed};
 use super::{FinalRead, Workload, value};
 
 /// TTLs in seconds, from the shortest one that the server grants.

@@ -4,14 +4,11 @@
 //! and a line in [`all`].
 
 mod churn;
-pub mod classify;
-mod client;
-pub mod connection;
+pub mod client;
 mod counter;
 mod large;
 mod lease;
 pub mod probe;
-mod recorder;
 mod register;
 mod rotation;
 mod scan;
@@ -26,9 +23,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use nezha_checker::history::TxnKey;
 
+pub use client::recorder::{Counts, Recorder};
 pub use client::{Client, Collector, Parts};
 pub use lease::Lease;
-pub use recorder::{Counts, Recorder};
 pub use scan::Scan;
 pub use watcher::Watcher;
 

@@ -18,7 +18,7 @@ use rand::seq::IndexedRandom;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::connection::{Connection, ScanResponse};
+use super::client::connection::{Connection, ScanResponse};
 use super::{Recorder, key_range, txn};
 
 /// Pause between the read of a revision and the watch, in milliseconds: long enough for some writes.

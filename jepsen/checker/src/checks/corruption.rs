@@ -1,14 +1,14 @@
 //! Reported corruption: a violation, unless an injected fault explains it.
 
-use super::{Findings, Options};
 use crate::history::{Canceled, Fault, History, Outcome};
+use crate::{Findings, Options};
 
 /// Part of the error message of kvd for corrupt data.
 const CORRUPT: &str = " is corrupt at offset ";
 /// Faults that may corrupt data.
 pub const CORRUPTING_FAULTS: [&str; 2] = ["bit-rot", "fsync-errors"];
 
-pub(super) fn check(history: &History, options: &Options) -> Findings {
+pub(crate) fn check(history: &History, options: &Options) -> Findings {
     let mut findings = Findings::new("corruption", options);
     let mut check_error = |why: &str, ended: Option<u64>, position: Option<usize>| {
         let explains = |fault: &Fault| {

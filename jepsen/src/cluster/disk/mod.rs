@@ -2,6 +2,9 @@
 //!
 //! A copy of the image contains all durable data, but nothing from the page cache.
 
+pub(crate) mod rot;
+pub(crate) mod throttle;
+
 use std::fs::OpenOptions;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -357,5 +360,4 @@ fn copy_data(from: &LoopDisk, to: &LoopDisk) -> Result<()> {
 }
 
 #[cfg(test)]
-#[path = "disk_test.rs"]
 mod disk_test;

@@ -16,9 +16,9 @@ use nezha_vlog::{Log, LogId, Payload, format};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::host::{CACHE_BYTES, Running};
-use crate::model::{Model, Row};
-use crate::past;
+use crate::checks::model::{Model, Row};
+use crate::checks::past;
+use crate::env::host::{CACHE_BYTES, Running};
 
 /// Bytes that the entry cache may hold above its limit because they are not durable yet: writes of the clients, or a few
 /// messages to a member that catches up.

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::cover::Scan;
-use super::facts::{Facts, changed_nothing, found, response, written};
-use super::timeline::Timeline;
-use super::{Findings, Options};
+use crate::cover::Scan;
+use crate::facts::{Facts, changed_nothing, found, response, written};
 use crate::history::{Call, Operation, Outcome, Response};
+use crate::timeline::Timeline;
+use crate::{Findings, Options};
 
 /// Possible final values of a key.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ struct Last<'a> {
     acknowledged: Option<usize>,
 }
 
-pub(super) fn check(facts: &Facts<'_>, options: &Options, counts: &mut BTreeMap<String, u64>) -> Findings {
+pub(crate) fn check(facts: &Facts<'_>, options: &Options, counts: &mut BTreeMap<String, u64>) -> Findings {
     let mut findings = Findings::new("durability", options);
     let operations = facts.operations;
     let changes = operations.iter().filter(|operation| operation.call.mutates());

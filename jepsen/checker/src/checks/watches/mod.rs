@@ -20,12 +20,12 @@ mod tests;
 
 use rustc_hash::FxHashSet;
 
-use super::facts::Facts;
-use super::{Findings, Options, Report};
+use crate::facts::Facts;
 use crate::history::{Canceled, Event, Stamp, Update, Watch};
+use crate::{Findings, Options, Report};
 use changes::{Changes, describe};
 
-pub(super) use changes::resolve;
+pub(crate) use changes::resolve;
 
 /// The first violation of a watch, and the write that shows it.
 struct Violation {
@@ -38,7 +38,7 @@ fn violation(guarantee: &str, text: String, operation: Option<usize>) -> Result<
     Err(Violation { text, operation })
 }
 
-pub(super) fn check<'a>(facts: &Facts<'a>, watches: &'a [Watch], options: &Options) -> Findings {
+pub(crate) fn check<'a>(facts: &Facts<'a>, watches: &'a [Watch], options: &Options) -> Findings {
     let mut findings = Findings::new("watches", options);
     let mut changes = Changes::of(facts);
     // All watches contribute their changes first: one watch may have missed a change that only a later one has received.
@@ -52,7 +52,7 @@ pub(super) fn check<'a>(facts: &Facts<'a>, watches: &'a [Watch], options: &Optio
 }
 
 /// Counts what the watches have received.
-pub(super) fn tally(watches: &[Watch], report: &mut Report) {
+pub(crate) fn tally(watches: &[Watch], report: &mut Report) {
     report.count("watches", watches.len());
     for watch in watches {
         let progress = watch.updates.iter().filter(|update| update.events.is_empty());

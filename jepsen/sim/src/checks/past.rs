@@ -10,7 +10,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 
-use crate::model::{Model, Row};
+use crate::checks::model::{Model, Row};
 
 /// Keys whose values one check reads.
 const READ_KEYS: usize = 8;

@@ -6,11 +6,11 @@
 
 use rustc_hash::FxHashMap;
 
-use super::cover::{self, Scan};
-use super::facts::{Facts, before, response, written};
-use super::timeline::{RevisionRange, Seen, Timeline};
-use super::{Findings, Options};
+use crate::cover::{self, Scan};
+use crate::facts::{Facts, before, response, written};
 use crate::history::{Call, Expected, Operation, Outcome, Response};
+use crate::timeline::{RevisionRange, Seen, Timeline};
+use crate::{Findings, Options};
 
 /// The highest revision so far, and the operation that proves it.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,7 +19,7 @@ struct Reached {
     by: Option<usize>,
 }
 
-pub(super) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
+pub(crate) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
     let mut pass = Pass {
         facts,
         findings: Findings::new("witness", options),
@@ -252,7 +252,7 @@ impl<'a> Pass<'a> {
 }
 
 /// Explains why a key cannot have had the observed state. Returns the text and the operations that prove it.
-pub(super) fn explain(
+pub(crate) fn explain(
     facts: &Facts<'_>,
     line: &Timeline<'_>,
     seen: Seen<'_>,

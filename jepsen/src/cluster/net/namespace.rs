@@ -7,12 +7,12 @@ use anyhow::{Context, Result};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// Path of the namespace with this name.
-pub(super) fn path(name: &str) -> String {
+pub(crate) fn path(name: &str) -> String {
     format!("/run/netns/{name}")
 }
 
 /// Moves the calling thread into the network namespace at this path.
-pub(super) fn enter(path: &str) -> Result<()> {
+pub(crate) fn enter(path: &str) -> Result<()> {
     let handle = OpenOptions::new()
         .read(true)
         .open(path)
@@ -22,7 +22,7 @@ pub(super) fn enter(path: &str) -> Result<()> {
 }
 
 /// Runs `body` on a new thread in the namespace at this path.
-pub(super) fn inside<T: Send>(path: &str, body: impl FnOnce() -> T + Send) -> Result<T> {
+pub(crate) fn inside<T: Send>(path: &str, body: impl FnOnce() -> T + Send) -> Result<T> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             enter(path)?;

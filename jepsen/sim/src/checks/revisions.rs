@@ -22,8 +22,8 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use crate::clients::Signals;
-use crate::host::Host;
-use crate::net::channel_to_machine;
+use crate::env::host::Host;
+use crate::env::net::channel_to_machine;
 
 /// No workload writes this key, so its deletes change nothing that the checkers would have to know.
 const KEY: &str = "absent";

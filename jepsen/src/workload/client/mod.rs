@@ -1,3 +1,9 @@
+//! A client of the workloads: sends, classifies and records each operation.
+
+pub mod classify;
+pub mod connection;
+pub(crate) mod recorder;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,8 +14,8 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
-use super::connection::{Connection, Failed, WriteResponse};
-use super::{Recorder, classify, value};
+use super::{Recorder, value};
+use connection::{Connection, Failed, WriteResponse};
 use nezha_checker::history::{Call, Expected, Found, Outcome, Response, Row, Stamp};
 
 /// Longest pause after a failed operation, so that an outage does not fill the history with errors.
@@ -279,7 +285,7 @@ impl Client {
         let _ = client.gc_run(endpoint).await;
     }
 
-    async fn done(&mut self, running: super::recorder::RunningOperation, outcome: Outcome) -> Outcome {
+    async fn done(&mut self, running: recorder::RunningOperation, outcome: Outcome) -> Outcome {
         self.recorder.end(running, outcome.clone());
         if matches!(outcome, Outcome::Unknown { .. }) {
             self.process = self.recorder.new_process();

@@ -3,11 +3,11 @@
 
 use rustc_hash::FxHashMap;
 
-use super::facts::response;
-use super::{Findings, Options};
+use crate::facts::response;
 use crate::history::{Call, Operation, Response};
+use crate::{Findings, Options};
 
-pub(super) fn check(operations: &[Operation], options: &Options) -> Findings {
+pub(crate) fn check(operations: &[Operation], options: &Options) -> Findings {
     let mut findings = Findings::new("leases", options);
     // Time until which each key must exist, and the operation that proves it.
     let mut exists_until: FxHashMap<&str, (u64, usize)> = FxHashMap::default();

@@ -1,13 +1,13 @@
 //! Scan check without the reported revision: there must be one revision at which all rows existed and all other keys of the
 //! range were absent. It must not be older than an earlier response, or newer than a write that started after the scan.
 
-use super::cover::{self, Scan};
-use super::facts::{Facts, written};
-use super::timeline::{RevisionRange, Seen, Timeline};
 use super::witness::explain;
-use super::{Findings, Options};
+use crate::cover::{self, Scan};
+use crate::facts::{Facts, written};
+use crate::timeline::{RevisionRange, Seen, Timeline};
+use crate::{Findings, Options};
 
-pub(super) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
+pub(crate) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
     let mut findings = Findings::new("scans", options);
     let ceiling = Ceiling::of(facts);
     for (position, operation) in facts.operations.iter().enumerate() {

@@ -3,12 +3,12 @@
 
 use rustc_hash::FxHashMap;
 
-use super::facts::{Facts, Floor, proven, response};
-use super::timeline::{Seen, Timeline};
-use super::{Findings, Options};
+use crate::facts::{Facts, Floor, proven, response};
 use crate::history::{Response, Stamp};
+use crate::timeline::{Seen, Timeline};
+use crate::{Findings, Options};
 
-pub(super) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
+pub(crate) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
     let mut findings = Findings::new("revisions", options);
     claims(facts, &mut findings);
     let mut owners: FxHashMap<u64, &str> = FxHashMap::default();

@@ -1,10 +1,10 @@
 //! Set check: once a key that is written only once was acknowledged or seen, each later scan of its range must contain it.
 
-use super::cover::Scan;
-use super::facts::{Facts, response};
-use super::timeline::Timeline;
-use super::{Findings, Options};
+use crate::cover::Scan;
+use crate::facts::{Facts, response};
 use crate::history::{Call, Expected, Operation, Outcome, Response};
+use crate::timeline::Timeline;
+use crate::{Findings, Options};
 
 /// Observations of an element.
 #[derive(Clone, Copy, Debug)]
@@ -18,7 +18,7 @@ struct Element {
     missed: Option<usize>,
 }
 
-pub(super) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
+pub(crate) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
     let mut findings = Findings::new("sets", options);
     let operations = facts.operations;
     let scans: Vec<(usize, Scan<'_>)> = operations

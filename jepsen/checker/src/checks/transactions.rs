@@ -7,9 +7,9 @@
 
 use rustc_hash::FxHashMap;
 
-use super::facts::{Facts, response, written};
-use super::{Findings, Options};
+use crate::facts::{Facts, response, written};
 use crate::history::{Call, Found, Operation, Response, TxnKey};
+use crate::{Findings, Options};
 
 /// The last write of a key.
 #[derive(Clone, Copy, Debug)]
@@ -20,7 +20,7 @@ struct Last<'a> {
 }
 
 /// Returns the revisions of transactions without a response whose writes were read.
-pub(super) fn resolve(operations: &[Operation]) -> FxHashMap<usize, u64> {
+pub(crate) fn resolve(operations: &[Operation]) -> FxHashMap<usize, u64> {
     let mut writers: FxHashMap<&str, usize> = FxHashMap::default();
     for (position, operation) in operations.iter().enumerate() {
         if let Call::Txn { keys } = &operation.call
@@ -44,7 +44,7 @@ pub(super) fn resolve(operations: &[Operation]) -> FxHashMap<usize, u64> {
     resolved
 }
 
-pub(super) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
+pub(crate) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
     let mut findings = Findings::new("transactions", options);
     let mut state: FxHashMap<&str, Last<'_>> = FxHashMap::default();
     for (revision, is_unchanged, position) in by_revision(facts) {

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::host::client_addr;
+use crate::env::host::client_addr;
 
 /// Connections that were made and not yet accepted.
 const BACKLOG: usize = 64;

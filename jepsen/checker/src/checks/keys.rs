@@ -9,16 +9,16 @@ use std::time::Instant;
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::cover::Scan;
-use super::facts::{Facts, response, written};
-use super::models::{Register, RegisterOp, Text, TextOp, UNSEEN, ValueId, When};
-use super::shrink::shrink;
-use super::timeline::Timeline;
-use super::wgl::{Budget, Model, Search, Span, search};
-use super::{Findings, Options, Report};
+use crate::cover::Scan;
+use crate::facts::{Facts, response, written};
 use crate::history::{Call, Expected, Operation, Outcome, Response, Stamp};
+use crate::models::{Register, RegisterOp, Text, TextOp, UNSEEN, ValueId, When};
+use crate::shrink::shrink;
+use crate::timeline::Timeline;
+use crate::wgl::{Budget, Model, Search, Span, search};
+use crate::{Findings, Options, Report};
 
-pub(super) fn check(facts: &Facts<'_>, options: &Options, until: Instant, report: &mut Report) {
+pub(crate) fn check(facts: &Facts<'_>, options: &Options, until: Instant, report: &mut Report) {
     let mut findings = Findings::new("keys", options);
     let is_text = facts
         .operations

@@ -17,9 +17,10 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 
-use crate::executor::Executor;
+use super::net;
+use crate::env::executor::Executor;
+use crate::ordinary_day;
 use crate::plan::Schedule;
-use crate::{net, ordinary_day};
 
 /// Client port of every machine.
 pub const CLIENT_PORT: u16 = 7379;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::Channel;
 
 use crate::clients::Signals;
-use crate::net::channel_to_machine;
+use crate::env::net::channel_to_machine;
 
 /// With one round trip between the members for each renewal, a round would take twice the TTL.
 const LEASES: i64 = 2_000;

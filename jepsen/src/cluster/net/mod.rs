@@ -1,6 +1,10 @@
 //! A private network: one network namespace per member, and a hub namespace for clients and proxies, connected by a bridge.
 //! It has no route to other networks.
 
+pub(crate) mod namespace;
+pub(crate) mod proxy;
+pub(crate) mod rules;
+
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -9,9 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::command::{run, run_with_input};
 use super::leftovers;
-use super::namespace;
-use super::proxy::{LinkFaults, Proxies};
-use super::rules::{self, Filter, Filters, MEMBERS_MAX, Side};
+use proxy::{LinkFaults, Proxies};
+use rules::{Filter, Filters, MEMBERS_MAX, Side};
 
 static NETWORKS: AtomicU32 = AtomicU32::new(0);
 
@@ -312,5 +315,4 @@ impl Drop for Network {
 }
 
 #[cfg(test)]
-#[path = "net_test.rs"]
 mod net_test;

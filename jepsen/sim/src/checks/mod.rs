@@ -1,0 +1,7 @@
+//! Checks that run while the cluster runs, and the model of the expected state.
+
+pub(crate) mod invariants;
+pub(crate) mod many_leases;
+pub(crate) mod model;
+pub(crate) mod past;
+pub(crate) mod revisions;

@@ -1,0 +1,5 @@
+//! The simulated environment of a node: its machine, its threads and the network.
+
+pub(crate) mod executor;
+pub(crate) mod host;
+pub(crate) mod net;
