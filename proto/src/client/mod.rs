@@ -9,41 +9,32 @@
 //!   it again. After `kvd recover`, which gives the cluster a new id, create a new client.
 //! - Errors state the cause for each endpoint.
 
+mod api;
 mod call;
-mod cluster;
 mod connection;
 mod dial;
 mod endpoint;
 mod error;
-mod etcd;
-mod gc;
-mod hash;
-mod history;
-mod kv;
-mod lease;
 mod member_channel;
 mod options;
 mod pipeline;
 mod pool;
 mod rpc;
-mod scan;
-mod txn;
-mod watch;
 
 use std::sync::Arc;
 
+pub use api::cluster::MemberRef;
+pub use api::kv::{Condition, DeleteResult, GetResult, PutResult, VersionedValue};
+pub use api::scan::Scan;
+pub use api::txn::prefix_range;
+pub use api::watch::{Watch, WatchUpdate};
 pub use call::describe_status;
-pub use cluster::MemberRef;
 pub use dial::{Dial, Dialer};
 pub use endpoint::strip_scheme;
 pub use error::{ClientError, EndpointFailure, FailureKind, ScanPosition};
-pub use kv::{Condition, DeleteResult, GetResult, PutResult, VersionedValue};
 pub use member_channel::{CLUSTER_ID_HEADER, FROM_HEADER, MemberChannel, TO_HEADER, header_number};
 pub use nezha_transport::{ConnectorOptions, TlsConnector, TlsError};
 pub use options::ClientOptions;
-pub use scan::Scan;
-pub use txn::prefix_range;
-pub use watch::{Watch, WatchUpdate};
 
 use parking_lot::Mutex;
 use pool::Pool;

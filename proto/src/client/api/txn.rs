@@ -2,9 +2,9 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use super::call::CallKind;
-use super::member_channel::MemberChannel;
-use super::{Client, ClientError, rpc};
+use crate::client::call::CallKind;
+use crate::client::member_channel::MemberChannel;
+use crate::client::{Client, ClientError, rpc};
 use crate::etcd::request_op::Request as Operation;
 use crate::etcd::{
     DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
@@ -56,7 +56,7 @@ impl Client {
     }
 
     /// As [`Client::call`], for the messages of etcd, whose headers do not name the leader.
-    pub(super) async fn call_unary<Q: Message + Clone, T, F>(
+    pub(crate) async fn call_unary<Q: Message + Clone, T, F>(
         &self,
         kind: CallKind,
         message: Q,

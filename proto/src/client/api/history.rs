@@ -1,7 +1,7 @@
 use bytes::Bytes;
 
-use super::call::CallKind;
-use super::{Client, ClientError};
+use crate::client::call::CallKind;
+use crate::client::{Client, ClientError};
 use crate::etcd::{CompactionRequest, CompactionResponse};
 use crate::v1::history_service_client::HistoryServiceClient;
 use crate::v1::{BumpRevisionRequest, RevisionAtRequest, VersionsRequest, VersionsResponse};

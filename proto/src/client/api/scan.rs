@@ -5,11 +5,11 @@ use futures::Stream;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use super::call::{describe_status, full_jitter, is_transport_error};
-use super::connection::Connection;
-use super::endpoint::Endpoint;
 use super::kv::read_kind;
-use super::{Client, ClientError, EndpointFailure, FailureKind, ScanPosition, rpc};
+use crate::client::call::{describe_status, full_jitter, is_transport_error};
+use crate::client::connection::Connection;
+use crate::client::endpoint::Endpoint;
+use crate::client::{Client, ClientError, EndpointFailure, FailureKind, ScanPosition, rpc};
 use crate::errors::{ApiError, Reason};
 use crate::v1::{Consistency, ResponseHeader, Row, ScanRequest, ScanResponse};
 

@@ -1,6 +1,6 @@
-use super::call::CallKind;
-use super::{Client, ClientError};
 use crate::MESSAGE_BYTES_MAX;
+use crate::client::call::CallKind;
+use crate::client::{Client, ClientError};
 use crate::etcd::kv_client::KvClient;
 use crate::etcd::lease_client::LeaseClient;
 use crate::etcd::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse};

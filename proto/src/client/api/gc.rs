@@ -1,5 +1,5 @@
-use super::call::CallKind;
-use super::{Client, ClientError, rpc};
+use crate::client::call::CallKind;
+use crate::client::{Client, ClientError, rpc};
 use crate::v1::{self, GcStatusResponse, ResponseHeader};
 
 /// Garbage collection of one member. These calls are not retried.

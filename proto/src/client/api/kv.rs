@@ -1,7 +1,7 @@
 use bytes::Bytes;
 
-use super::call::{CallKind, HasHeader};
-use super::{Client, ClientError, rpc};
+use crate::client::call::{CallKind, HasHeader};
+use crate::client::{Client, ClientError, rpc};
 use crate::v1::{self, Consistency, KeyMetadata, ResponseHeader, precondition};
 
 /// Condition of a write.

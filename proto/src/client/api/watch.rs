@@ -7,10 +7,10 @@ use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::call::{CallKind, describe_status, full_jitter};
-use super::endpoint::Endpoint;
-use super::member_channel::MemberChannel;
-use super::{Client, ClientError, EndpointFailure, FailureKind, rpc};
+use crate::client::call::{CallKind, describe_status, full_jitter};
+use crate::client::endpoint::Endpoint;
+use crate::client::member_channel::MemberChannel;
+use crate::client::{Client, ClientError, EndpointFailure, FailureKind, rpc};
 use crate::errors::{self, ApiError, Reason};
 use crate::etcd::watch_request::RequestUnion;
 use crate::etcd::{Event, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
@@ -21,7 +21,7 @@ const ALL_WATCHES: i64 = -1;
 /// A running watch: each change of its keys once, in the order of the revisions.
 ///
 /// If the connection fails, or the member stops or loses its leader, the watch resumes at the next revision on any member. The pings
-/// of the connection detect a member that hangs; see [`Dialer::with_ping_interval`](super::Dialer::with_ping_interval).
+/// of the connection detect a member that hangs; see [`Dialer::with_ping_interval`](crate::client::Dialer::with_ping_interval).
 ///
 /// Flow control blocks the server while the caller does not read updates. Dropping the watch cancels it.
 pub struct Watch {
@@ -58,7 +58,7 @@ struct WatchStream {
 }
 
 impl Client {
-    /// Creates a watch; see [`prefix_range`](super::prefix_range). [`Watch::next`] sends the request. The client sets `fragment` and
+    /// Creates a watch; see [`prefix_range`](crate::client::prefix_range). [`Watch::next`] sends the request. The client sets `fragment` and
     /// `progress_notify`.
     pub fn watch(&self, request: WatchCreateRequest) -> Watch {
         Watch {
@@ -80,7 +80,7 @@ impl Watch {
     /// Waits for the next update. If `start_revision` is 0, the first update has no events, and has the revision after which the watch
     /// starts. Cancel-safe.
     ///
-    /// Errors: [`ClientError::Unavailable`] if no member serves the watch within [`ClientOptions::timeout`](super::ClientOptions);
+    /// Errors: [`ClientError::Unavailable`] if no member serves the watch within [`ClientOptions::timeout`](crate::client::ClientOptions);
     /// `REVISION_COMPACTED` if the history lacks the next revision; `INVALID_REQUEST`. After an error, the next call tries again at the same
     /// revision.
     pub async fn next(&mut self) -> Result<WatchUpdate, ClientError> {

@@ -1,0 +1,12 @@
+//! The public methods of the client, one file for each subject.
+
+pub(crate) mod cluster;
+pub(crate) mod etcd;
+pub(crate) mod gc;
+pub(crate) mod hash;
+pub(crate) mod history;
+pub(crate) mod kv;
+pub(crate) mod lease;
+pub(crate) mod scan;
+pub(crate) mod txn;
+pub(crate) mod watch;
