@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use crate::cmd;
+use crate::cmd::{self, admin, data};
 use crate::encoding::Encoding;
 use crate::tls::TlsArgs;
 
@@ -133,48 +133,48 @@ impl From<Consistency> for nezha_api::v1::Consistency {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Write a key
-    Put(cmd::put::PutArgs),
+    Put(data::put::PutArgs),
     /// Read a key
-    Get(cmd::get::GetArgs),
+    Get(data::get::GetArgs),
     /// Delete a key, a prefix or a range, and print the number of deleted keys
-    Del(cmd::del::DelArgs),
+    Del(data::del::DelArgs),
     /// List keys and values in key order
-    Scan(cmd::scan::ScanArgs),
+    Scan(data::scan::ScanArgs),
     /// Print each change of the keys with a prefix, or run a command for it
-    Watch(cmd::watch::WatchArgs),
+    Watch(data::watch::WatchArgs),
     /// List the past versions of a key
-    History(cmd::history::HistoryArgs),
+    History(data::history::HistoryArgs),
     /// Drop the history before a revision
-    Compact(cmd::compact::CompactArgs),
+    Compact(data::compact::CompactArgs),
     /// Copy all keys and their leases from etcd into an empty cluster
-    Import(cmd::import::ImportArgs),
+    Import(data::import::ImportArgs),
     /// Compare keys, and run one of two lists of requests atomically
-    Txn(cmd::txn::TxnArgs),
+    Txn(data::txn::TxnArgs),
     /// Grant, renew, list and revoke leases, which delete their keys when they end
     #[command(subcommand)]
-    Lease(cmd::lease::LeaseCommand),
+    Lease(data::lease::LeaseCommand),
     /// Run a command while holding a lock
-    Lock(cmd::lock::LockArgs),
+    Lock(data::lock::LockArgs),
     /// Check whether each endpoint serves linearizable reads and writes
-    Health(cmd::health::HealthArgs),
+    Health(admin::health::HealthArgs),
     /// Show the health of the cluster and each member
-    Status(cmd::status::StatusArgs),
+    Status(admin::status::StatusArgs),
     /// List, add, promote, update and remove members
     #[command(subcommand)]
-    Member(cmd::member::MemberCommand),
+    Member(admin::member::MemberCommand),
     /// Show the leader or transfer leadership
     #[command(subcommand)]
-    Leader(cmd::leader::LeaderCommand),
+    Leader(admin::leader::LeaderCommand),
     /// Show or change the log level of each endpoint
-    LogLevel(cmd::log_level::LogLevelArgs),
+    LogLevel(admin::log_level::LogLevelArgs),
     /// Purge the Raft log of each endpoint
-    Purge(cmd::purge::PurgeArgs),
+    Purge(admin::purge::PurgeArgs),
     /// Show and control garbage collection on each endpoint
     #[command(subcommand)]
-    Gc(cmd::gc::GcCommand),
+    Gc(admin::gc::GcCommand),
     /// Check the consistency of the data
     #[command(subcommand)]
-    Check(cmd::check::CheckCommand),
+    Check(admin::check::CheckCommand),
     /// Benchmark the cluster, etcd or a disk
     #[command(after_help = cmd::bench::EXAMPLES)]
     Bench(nezha_ycsb::BenchArgs),

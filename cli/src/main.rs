@@ -20,6 +20,7 @@ use nezha_api::ClientError;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use args::{Cli, Command};
+use cmd::{admin, data};
 use context::{Context, Progress};
 use error::{CliError, Exit};
 
@@ -97,25 +98,25 @@ async fn run(cli: Cli, endpoints_from: &str, progress: Progress) -> Result<ExitC
 
 async fn run_command(context: &Context, command: Command) -> Result<ExitCode, CliError> {
     let result = match command {
-        Command::Watch(args) => return cmd::watch::run(context, args).await,
-        Command::Lock(args) => return cmd::lock::run(context, args).await,
-        Command::Put(args) => cmd::put::run(context, args).await,
-        Command::Get(args) => cmd::get::run(context, args).await,
-        Command::Del(args) => cmd::del::run(context, args).await,
-        Command::Scan(args) => cmd::scan::run(context, args).await,
-        Command::History(args) => cmd::history::run(context, args).await,
-        Command::Compact(args) => cmd::compact::run(context, args).await,
-        Command::Import(args) => cmd::import::run(context, args).await,
-        Command::Txn(args) => cmd::txn::run(context, args).await,
-        Command::Lease(command) => cmd::lease::run(context, command).await,
-        Command::Health(args) => cmd::health::run(context, args).await,
-        Command::Status(args) => cmd::status::run(context, args).await,
-        Command::Member(command) => cmd::member::run(context, command).await,
-        Command::Leader(command) => cmd::leader::run(context, command).await,
-        Command::LogLevel(args) => cmd::log_level::run(context, args).await,
-        Command::Purge(args) => cmd::purge::run(context, args).await,
-        Command::Gc(command) => cmd::gc::run(context, command).await,
-        Command::Check(command) => cmd::check::run(context, command).await,
+        Command::Watch(args) => return data::watch::run(context, args).await,
+        Command::Lock(args) => return data::lock::run(context, args).await,
+        Command::Put(args) => data::put::run(context, args).await,
+        Command::Get(args) => data::get::run(context, args).await,
+        Command::Del(args) => data::del::run(context, args).await,
+        Command::Scan(args) => data::scan::run(context, args).await,
+        Command::History(args) => data::history::run(context, args).await,
+        Command::Compact(args) => data::compact::run(context, args).await,
+        Command::Import(args) => data::import::run(context, args).await,
+        Command::Txn(args) => data::txn::run(context, args).await,
+        Command::Lease(command) => data::lease::run(context, command).await,
+        Command::Health(args) => admin::health::run(context, args).await,
+        Command::Status(args) => admin::status::run(context, args).await,
+        Command::Member(command) => admin::member::run(context, command).await,
+        Command::Leader(command) => admin::leader::run(context, command).await,
+        Command::LogLevel(args) => admin::log_level::run(context, args).await,
+        Command::Purge(args) => admin::purge::run(context, args).await,
+        Command::Gc(command) => admin::gc::run(context, command).await,
+        Command::Check(command) => admin::check::run(context, command).await,
         Command::Bench(args) => cmd::bench::run(context, args).await,
     };
     result.map(|()| ExitCode::from(Exit::Ok as u8))

@@ -4,8 +4,8 @@ use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-use crate::cmd::del::{delete_request, select};
-use crate::cmd::lease::parse_id;
+use crate::cmd::data::del::{delete_request, select};
+use crate::cmd::data::lease::parse_id;
 use crate::encoding::unescape;
 
 /// Parses a transaction. An error states the line, the column, and what was expected there.

@@ -5,8 +5,8 @@ use nezha_api::etcd::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use serde::Deserialize;
 
 use super::text::{operand, operator, target};
-use crate::cmd::del::{delete_request, select};
-use crate::cmd::lease::parse_id;
+use crate::cmd::data::del::{delete_request, select};
+use crate::cmd::data::lease::parse_id;
 use crate::encoding::Encoding;
 
 #[derive(Default, Deserialize)]

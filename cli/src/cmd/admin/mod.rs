@@ -1,0 +1,11 @@
+//! Commands that inspect and manage the cluster.
+
+pub mod check;
+pub(crate) mod each_endpoint;
+pub mod gc;
+pub mod health;
+pub mod leader;
+pub mod log_level;
+pub mod member;
+pub mod purge;
+pub mod status;

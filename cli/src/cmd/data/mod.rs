@@ -1,0 +1,13 @@
+//! Commands that read and write keys, leases and the history.
+
+pub mod compact;
+pub mod del;
+pub mod get;
+pub mod history;
+pub mod import;
+pub mod lease;
+pub mod lock;
+pub mod put;
+pub mod scan;
+pub mod txn;
+pub mod watch;
