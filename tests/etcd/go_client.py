@@ -21,15 +21,15 @@ ARGUMENTS = [
 
 
 def build(name):
-    """Compiles the Go program in a directory next to this script. Returns its path."""
-    program = ROOT / "target/test" / name
-    subprocess.run(["go", "build", "-o", program, ROOT / "tests/etcd" / name / "main.go"], env=os.environ | GO, check=True)
+    """Compiles the Go program in a folder of go/. Returns its path."""
+    program = ROOT / f"target/test/go_{name}"
+    subprocess.run(["go", "build", "-o", program, ROOT / "tests/etcd/go" / name / "main.go"], env=os.environ | GO, check=True)
     return program
 
 
 def run_watches(cluster):
     """Runs go_watches, and kills and starts the members that it names. Returns whether it failed."""
-    program, endpoints, leader = build("go_watches"), cluster.endpoints(), cluster.leader()
+    program, endpoints, leader = build("watches"), cluster.endpoints(), cluster.leader()
     command = [program, *endpoints[leader:], *endpoints[:leader]]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         for action, endpoint in map(str.split, process.stdout):
@@ -48,7 +48,7 @@ def main():
     parser.add_argument("--kvd", default=ROOT / "target/release/kvd", help="program of Nezha [default: %(default)s]")
     parser.add_argument("--against-etcd", action="store_true", help="use etcd instead of Nezha, to test this script")
     options = parser.parse_args()
-    program = build("go_client")
+    program = build("client")
     etcd = (Etcd, find_etcd())
     tested = etcd if options.against_etcd else (Nezha, options.kvd)
     failed = 0

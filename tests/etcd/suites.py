@@ -88,7 +88,7 @@ def directory_of_programs(kvd):
     with tempfile.TemporaryDirectory(dir=servers.MEMORY) as directory:
         os.symlink(servers.find_etcd().with_name("etcdctl"), f"{directory}/etcdctl")
         etcd = pathlib.Path(directory, "etcd")
-        etcd.write_text(f'#!/bin/sh\nexec {sys.executable} -B {HERE}/kvd_with_etcd_flags.py {kvd} "$@"\n')
+        etcd.write_text(f'#!/bin/sh\nexec {sys.executable} -B {HERE}/suites/kvd_with_etcd_flags.py {kvd} "$@"\n')
         etcd.chmod(0o755)
         yield directory
 
