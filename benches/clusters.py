@@ -332,7 +332,7 @@ class Nezha(Cluster):
 
 
 class Baseline(Nezha):
-    """Nezha with another storage engine. Its name is baseline:SYSTEM:SETTINGS or baseline:SYSTEM:SETTINGS:no-fsync."""
+    """Nezha with another storage engine. Its name is baseline:SYSTEM:SETTINGS."""
 
     def __init__(self, store, *arguments):
         super().__init__(*arguments)
@@ -340,8 +340,6 @@ class Baseline(Nezha):
         match store.split(":"):
             case ["baseline", system, settings]:
                 self.choice = [f"--system={system}", f"--settings={settings}"]
-            case ["baseline", system, settings, "no-fsync"]:
-                self.choice = [f"--system={system}", f"--settings={settings}", "--no-fsync"]
             case _:
                 raise Failed(f"unknown store {store}: use baseline:SYSTEM:SETTINGS, such as baseline:original:tuned")
 

@@ -55,11 +55,11 @@ class CompareTest(unittest.TestCase):
 
     def test_stores_are_started_by_their_names(self):
         with tempfile.TemporaryDirectory() as folder:
-            cluster = clusters.create("baseline:pasv:paper:no-fsync", "/b/baseline", None, folder)
-            self.assertEqual((cluster.store, cluster.driver), ("baseline:pasv:paper:no-fsync", "nezha"))
+            cluster = clusters.create("baseline:pasv:paper", "/b/baseline", None, folder)
+            self.assertEqual((cluster.store, cluster.driver), ("baseline:pasv:paper", "nezha"))
             command = cluster.command(2)
             self.assertEqual(command[:2], ["/b/baseline", "--name=n3"])
-            self.assertEqual(command[-3:], ["--system=pasv", "--settings=paper", "--no-fsync"])
+            self.assertEqual(command[-2:], ["--system=pasv", "--settings=paper"])
             self.assertEqual(clusters.create("etcd", "/b/etcd", None, folder).driver, "etcd")
             for unknown in ["", "nezhA", "baseline:pasv", "baseline:pasv:paper:fsync"]:
                 with self.assertRaises(clusters.Failed):

@@ -1,6 +1,6 @@
 //! Goal: a baseline cluster of three processes serves requests, loses no data if a process is killed, and reports its settings.
 //! Method: the binary `baseline` and `kvctl bench`, which verifies the values that it reads, as in `benches/clusters.py`. One
-//! system with syncs and one without; the tests of the library cover the stores.
+//! system with RocksDB's WAL and one without; the tests of the library cover the stores.
 #![allow(
     clippy::unwrap_used,
     reason = "the lint's exception for tests does not reach helpers; a failed unwrap is a failed test"
@@ -149,7 +149,7 @@ fn serves_and_survives(number: u32, choice: &str, version: &str) {
 }
 
 #[test]
-fn store_with_syncs_survives_kills() {
+fn store_with_wal_survives_kills() {
     serves_and_survives(
         0,
         "--system original --settings tuned",
@@ -158,21 +158,6 @@ fn store_with_syncs_survives_kills() {
 }
 
 #[test]
-fn store_without_syncs_survives_kills_and_reports_no_fsync() {
-    serves_and_survives(
-        1,
-        "--system pasv --settings paper --no-fsync",
-        " baseline pasv paper NO FSYNC",
-    );
-}
-
-#[test]
-fn contradictory_options_are_rejected() {
-    let refused = Command::new(env!("CARGO_BIN_EXE_baseline"))
-        .args(["--system", "original-synced", "--settings", "tuned", "--no-fsync"])
-        .output()
-        .unwrap();
-    assert_eq!(refused.status.code(), Some(2));
-    let error = String::from_utf8_lossy(&refused.stderr);
-    assert!(error.contains("--system original-synced"), "{error}");
+fn store_without_wal_survives_kills() {
+    serves_and_survives(1, "--system pasv --settings paper", " baseline pasv paper");
 }

@@ -36,19 +36,17 @@ pub(super) enum Wal {
 pub(super) struct ClassicEngine {
     options: rocksdb::Options,
     wal: Wal,
-    fsync: bool,
 }
 
 impl ClassicEngine {
-    /// `fsync`: whether the WAL is ever synced.
-    pub(super) fn new(options: rocksdb::Options, wal: Wal, fsync: bool) -> ClassicEngine {
-        ClassicEngine { options, wal, fsync }
+    pub(super) fn new(options: rocksdb::Options, wal: Wal) -> ClassicEngine {
+        ClassicEngine { options, wal }
     }
 }
 
 impl Engine for ClassicEngine {
     fn open(&self, dir: &Path) -> Result<Arc<dyn Index>, IndexError> {
-        let index = ClassicIndex::open(dir, &self.options, self.wal, self.fsync)?;
+        let index = ClassicIndex::open(dir, &self.options, self.wal)?;
         Ok(Arc::new(index))
     }
 
@@ -64,7 +62,6 @@ struct ClassicIndex {
     db: DB,
     dir: PathBuf,
     wal: Wal,
-    fsync: bool,
     inner: Mutex<Inner>,
     /// Reads from memory only.
     in_memory: ReadOptions,
@@ -76,12 +73,7 @@ struct Inner {
 }
 
 impl ClassicIndex {
-    fn open(
-        dir: &Path,
-        options: &rocksdb::Options,
-        wal: Wal,
-        fsync: bool,
-    ) -> Result<ClassicIndex, IndexError> {
+    fn open(dir: &Path, options: &rocksdb::Options, wal: Wal) -> Result<ClassicIndex, IndexError> {
         let family = ColumnFamilyDescriptor::new(FAMILY, options.clone());
         let db = DB::open_cf_descriptors(options, dir, [family]).map_err(|e| failure("open", dir, &e))?;
         let is_new = check_format(&db, dir)?;
@@ -92,7 +84,6 @@ impl ClassicIndex {
             db,
             dir: dir.to_path_buf(),
             wal,
-            fsync,
             inner: Mutex::new(Inner {
                 // RocksDB flushes the replayed WAL before `open` returns.
                 flushed: state.applied,
@@ -249,8 +240,8 @@ impl Index for ClassicIndex {
                 options.set_wait(true);
                 self.db.flush_opt(&options)
             }
-            Wal::Unsynced if self.fsync => self.db.flush_wal(true),
-            Wal::Unsynced | Wal::Synced => Ok(()),
+            Wal::Unsynced => self.db.flush_wal(true),
+            Wal::Synced => Ok(()),
         };
         done.map_err(|e| failure("flush", &self.dir, &e))?;
         let mut inner = self.lock();

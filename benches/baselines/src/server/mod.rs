@@ -5,7 +5,6 @@
 
 mod classic;
 mod format;
-mod nosync;
 #[cfg(test)]
 mod server_test;
 mod settings;
@@ -18,7 +17,6 @@ use nezha::internals::{GcMode, HistoryMode};
 use nezha::{NodeParts, Options};
 use nezha_store::index::{Engine, RocksEngine};
 
-pub use nosync::NoSyncFs;
 pub use settings::Settings;
 
 use classic::{ClassicEngine, Wal};
@@ -81,34 +79,17 @@ macro_rules! display_as_on_the_command_line {
 
 display_as_on_the_command_line!(Storage, Settings);
 
-/// A system to compare with: storage engine, settings, and whether it syncs.
+/// A system to compare with: a storage engine with its settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Baseline {
     storage: Storage,
     settings: Settings,
-    fsync: bool,
-}
-
-/// The options `--system` and `--no-fsync` contradict each other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("--system {storage} cannot be combined with --no-fsync; use --system original")]
-pub struct Contradiction {
-    storage: Storage,
 }
 
 impl Baseline {
     /// Creates a baseline.
-    ///
-    /// Errors: without `fsync`, `original-synced` would be `original`.
-    pub fn new(storage: Storage, settings: Settings, fsync: bool) -> Result<Baseline, Contradiction> {
-        match (storage.wal(), fsync) {
-            (Some(Wal::Synced), false) => Err(Contradiction { storage }),
-            _ => Ok(Baseline {
-                storage,
-                settings,
-                fsync,
-            }),
-        }
+    pub fn new(storage: Storage, settings: Settings) -> Baseline {
+        Baseline { storage, settings }
     }
 
     /// Returns the parts of a node of this system, with a block cache of `cache_bytes`.
@@ -117,9 +98,6 @@ impl Baseline {
             version: self.to_string(),
             ..NodeParts::new(cache_bytes)
         };
-        if !self.fsync {
-            parts.fs = Arc::new(NoSyncFs::default());
-        }
         match self.storage.wal() {
             Some(wal) => {
                 parts.engine = self.classic(wal, cache_bytes);
@@ -133,7 +111,7 @@ impl Baseline {
     fn classic(self, wal: Wal, cache_bytes: u64) -> Arc<dyn Engine> {
         let blobs = self.storage == Storage::Dwisckey;
         let options = settings::classic(self.settings, blobs, cache_bytes);
-        Arc::new(ClassicEngine::new(options, wal, self.fsync))
+        Arc::new(ClassicEngine::new(options, wal))
     }
 
     /// Adjusts the defaults of gc and of the space bound to this system. No system has a history, because classic stores cannot.
@@ -146,11 +124,6 @@ impl Baseline {
             options.space_floor_bytes.get_or_insert(CLASSIC_SPACE_FLOOR_BYTES);
         }
     }
-
-    /// Whether acknowledged writes survive a power failure.
-    pub fn fsync(self) -> bool {
-        self.fsync
-    }
 }
 
 /// The version that the nodes report.
@@ -162,12 +135,7 @@ impl fmt::Display for Baseline {
             env!("CARGO_PKG_VERSION"),
             self.storage,
             self.settings
-        )?;
-        if self.fsync {
-            Ok(())
-        } else {
-            f.write_str(" NO FSYNC")
-        }
+        )
     }
 }
 
@@ -176,22 +144,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_version_names_system_settings_and_missing_syncs() {
-        let tuned = Baseline::new(Storage::OriginalSynced, Settings::Tuned, true).unwrap();
+    fn the_version_names_system_and_settings() {
+        let tuned = Baseline::new(Storage::OriginalSynced, Settings::Tuned);
         assert!(tuned.to_string().ends_with(" baseline original-synced tuned"));
-        let unsafe_one = Baseline::new(Storage::Nezha, Settings::Paper, false).unwrap();
-        assert!(unsafe_one.to_string().ends_with(" baseline nezha paper NO FSYNC"));
-        assert_eq!(unsafe_one.parts(0).version, unsafe_one.to_string());
-        assert!(Baseline::new(Storage::OriginalSynced, Settings::Tuned, false).is_err());
+        assert_eq!(tuned.parts(0).version, tuned.to_string());
     }
 
     #[test]
     fn only_defaults_are_adjusted() {
         let adjusted = |storage, options: Options| {
             let mut options = options;
-            Baseline::new(storage, Settings::Tuned, true)
-                .unwrap()
-                .adjust(&mut options);
+            Baseline::new(storage, Settings::Tuned).adjust(&mut options);
             options
         };
         let mut without_history = Options::default();

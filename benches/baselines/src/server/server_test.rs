@@ -27,13 +27,7 @@ type Model = BTreeMap<Bytes, Bytes>;
 
 fn every() -> impl Iterator<Item = Baseline> {
     Storage::ALL.into_iter().flat_map(|storage| {
-        [Settings::Paper, Settings::Tuned]
-            .into_iter()
-            .flat_map(move |settings| {
-                [true, false]
-                    .into_iter()
-                    .filter_map(move |fsync| Baseline::new(storage, settings, fsync).ok())
-            })
+        [Settings::Paper, Settings::Tuned].map(|settings| Baseline::new(storage, settings))
     })
 }
 
@@ -232,8 +226,7 @@ fn the_log_of_a_classic_store_goes() {
 
 #[test]
 fn a_directory_of_another_kind_of_store_is_refused() {
-    let kinds = [Storage::Original, Storage::Nezha]
-        .map(|storage| Baseline::new(storage, Settings::Tuned, true).unwrap());
+    let kinds = [Storage::Original, Storage::Nezha].map(|storage| Baseline::new(storage, Settings::Tuned));
     for (own, other) in [(kinds[0], kinds[1]), (kinds[1], kinds[0])] {
         let root = tempfile::tempdir().unwrap();
         let mut node = open(own, root.path());
