@@ -125,8 +125,5 @@ def of_the_goals(figures):
     rows = [goal.cells() for goal in goals(figures)]
     if all(row[-1] == NOT_MEASURED for row in rows):
         return None
-    note = (
-        "Median and extremes of the ratios of single repetitions. compare.py and collection.py measure restart, failover, "
-        "snapshots, memory, and latency during gc."
-    )
+    note = "Median and extremes of the ratios of single repetitions."
     return Table("Goals", note, ["goal", "bound", "measured", "verdict"], rows)

@@ -224,25 +224,6 @@ def probe_disk(bench, work, size, seconds, *options):
     return bench.json([*arguments, *options], [], 120)
 
 
-def disk_turn(run, size, repetition):
-    try:
-        result = probe_disk(run.bench, run.work, max(size, 1), run.options.disk_seconds)
-    except Failed as failure:
-        say(f"disk probe: {failure}")
-        return None
-    run.record(store="disk", op="disk", size=size, repetition=repetition, result=result)
-    return result["mb_per_second"]
-
-
-def add_common(sub, default):
-    """Adds the common options of all modes of a comparison."""
-    add = sub.add_argument
-    add("--repetitions", type=int, default=default["repetitions"], help="repetitions of each cell of the table (%(default)s)")
-    add("--seconds", type=float, default=default["seconds"], help="measured time of each turn (%(default)s)")
-    add("--output", help="file for JSON lines (default: MODE-DATE.jsonl in --work-dir)")
-    add_stage(sub, default)
-
-
 def add_stage(sub, default):
     """Adds the options of all scripts that run clusters."""
     add = sub.add_argument

@@ -13,13 +13,13 @@ import os
 import pathlib
 import subprocess
 import sys
+import threading
 import time
 
 import common
 import suite
 import tables
 from clusters import NODES, Failed, Nezha, say
-from collection import Watch
 from common import parse_size, probe_disk, size_name
 from figures import Figures
 from memory_limit import MemoryLimit
@@ -149,7 +149,7 @@ class Suite(common.Stage):
         keys = suite.keys_of(self.options, turn)
         measured = self.loaded(cluster, turn.size, keys)
         before = cluster.written()
-        with Watch(cluster) if isinstance(cluster, Nezha) else contextlib.nullcontext() as watch:
+        with GcSampler(cluster) if isinstance(cluster, Nezha) else contextlib.nullcontext() as watch:
             result = self.load(
                 cluster, "overwrite", turn.size, self.options.clients, keys, seconds * OVER_TIME, table=READ_KEYS
             )
@@ -181,6 +181,31 @@ class Suite(common.Stage):
                 # The share of the disk does not need this result.
                 say(f"echo: {str(failure).splitlines()[0]}")
         return measured
+
+
+class GcSampler:
+    """Samples the gc status of every node once a second."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.samples = []
+        self.stop = threading.Event()
+        self.thread = threading.Thread(target=self.work, daemon=True)
+
+    def work(self):
+        while not self.stop.wait(1):
+            try:
+                self.samples.append((time.time(), self.cluster.gc_status()))
+            except (Failed, subprocess.TimeoutExpired, ValueError) as failure:
+                say(f"gc status: {failure}")
+
+    def __enter__(self):
+        self.thread.start()
+        return self
+
+    def __exit__(self, *_):
+        self.stop.set()
+        self.thread.join()
 
 
 def figures_of(result):

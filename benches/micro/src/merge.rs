@@ -1,6 +1,6 @@
 //! Benchmarks of the gc crate: planning a job, and copying its live records in key order.
 //!
-//! A job of a node also reads and updates the index; `benches/collection.py` measures whole nodes.
+//! A job of a node also reads and updates the index; `make paper` measures whole nodes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
