@@ -12,10 +12,10 @@ DATA_DIR ?= $(CURDIR)/target/local-cluster
 CLIENT_PORT ?= 7379
 PEER_PORT ?= 7479
 
-# Options of benches/paper.py, for example BENCH_OPTIONS="--minutes 60".
+# Options of benches/suite/paper.py, for example BENCH_OPTIONS="--minutes 60".
 BENCH_OPTIONS ?=
 BENCH_DIR := $(CURDIR)/target/bench
-# Options of benches/scale.py, for example SCALE_OPTIONS="--keys 200000,3000000".
+# Options of benches/suite/scale.py, for example SCALE_OPTIONS="--keys 200000,3000000".
 SCALE_OPTIONS ?=
 
 # Image that `make up` builds and deploy/compose.yaml runs.
@@ -104,16 +104,16 @@ sim-bugs: deps-build
 # Continues an interrupted run. To start again, remove target/bench/bench.jsonl or paper.jsonl.
 bench paper: deps-build deps-bench
 	cargo build --release $(CARGO_SELECT) --bins
-	benches/paper.py $@ --output "$(BENCH_DIR)/$@.jsonl" $(BENCH_OPTIONS)
+	benches/suite/paper.py $@ --output "$(BENCH_DIR)/$@.jsonl" $(BENCH_OPTIONS)
 	$(MAKE) report
 
 # Continues an interrupted run. To start again, remove target/bench/scale.jsonl.
 scale: deps-build deps-bench build
-	deploy/setup/python.sh benches/scale.py $(SCALE_OPTIONS)
+	deploy/setup/python.sh benches/suite/scale.py $(SCALE_OPTIONS)
 
 report: deps-bench
 	for results in bench paper; do \
-	    if [ -e "$(BENCH_DIR)/$$results.jsonl" ]; then deploy/setup/python.sh benches/report.py "$(BENCH_DIR)/$$results.jsonl"; fi; \
+	    if [ -e "$(BENCH_DIR)/$$results.jsonl" ]; then deploy/setup/python.sh benches/suite/write_report.py "$(BENCH_DIR)/$$results.jsonl"; fi; \
 	done
 
 deps-build:

@@ -149,6 +149,8 @@ PROCESS = [("cli", "commands"), ("benches/baselines", "cluster"), MECHANISMS, ("
 ARCHITECTURE = ("tests/architecture", "nezha_architecture")
 # Test programs that `unit` does not run, because other sections run them.
 ELSEWHERE = [*PROCESS, ARCHITECTURE, ("jepsen/sim", "replay")]
+# Folders with Python tests that start no server.
+PYTHON_TESTS = ["benches/suite", "jepsen/report", "tests"]
 # Requirements of sections.
 HARNESS = [machine.NAMESPACES, machine.MOUNTS, machine.TRACING, machine.CGROUPS]
 CONTAINERS = [machine.DOCKER, machine.MOUNTS]
@@ -193,7 +195,7 @@ def verify(section, options):
             section.compile("cargo", "test", "--locked", "--package=nezha-architecture")
     # These programs skip their tests of plots without the libraries.
     section.can_run("plots of reports", machine.PLOTS)
-    for each in sorted(file for folder in ("benches", "html_reports", "tests") for file in ROOT.glob(f"{folder}/*_test.py")):
+    for each in sorted(file for folder in PYTHON_TESTS for file in ROOT.glob(f"{folder}/*_test.py")):
         section.run("deploy/setup/python.sh", each)
 
 

@@ -124,7 +124,7 @@ install_postgresql() {
     fi
 }
 
-# For docs/kubernetes.md, tests/kubernetes/ and benches/kubernetes.py. Links target/kubernetes to $KUBERNETES_DIR, or to an
+# For docs/kubernetes.md, tests/kubernetes/ and tests/kubernetes/bench.py. Links target/kubernetes to $KUBERNETES_DIR, or to an
 # installation in the cache. Debian has no package of the API server.
 install_kubernetes() (
     folder=${KUBERNETES_DIR:-$cache/kubernetes-$KUBERNETES_VERSION}

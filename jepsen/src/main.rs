@@ -52,7 +52,7 @@ enum Command {
 const RUN: &str = "\
 Needs root, and the programs ip, nft, strace, mkfs.ext4 and mount: each member gets its own network namespace and disk.
 Writes a directory with the history, the verdict and the logs; also a report page, if a Python with matplotlib and Jinja2
-is installed. To make the page later, or one page for many runs: deploy/setup/python.sh html_reports/faults.py DIR
+is installed. To make the page later, or one page for many runs: deploy/setup/python.sh jepsen/report/faults.py DIR
 Exit codes: 0 passed, 1 violation found, 2 undecided or too few operations or faults, 3 harness failed.";
 
 const ATTEND: &str = "\

@@ -13,7 +13,7 @@ const SECOND: u64 = 1_000_000_000;
 
 fn recorded(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../html_reports/testdata")
+        .join("report/testdata")
         .join(name)
 }
 
@@ -86,7 +86,7 @@ fn run_directory_has_verdict_history_and_logs() {
 fn missing_page_is_reported_with_the_command_that_builds_it() {
     let error = format!("{:#}", report::make_page(Path::new("/nowhere")).unwrap_err());
     assert!(
-        error.ends_with("deploy/setup/python.sh html_reports/faults.py /nowhere"),
+        error.ends_with("deploy/setup/python.sh jepsen/report/faults.py /nowhere"),
         "{error}"
     );
     assert_eq!(error.lines().count(), 1, "{error}");

@@ -15,7 +15,7 @@ import tempfile
 import time
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "benches"))
+sys.path.append(str(ROOT / "benches/suite"))
 
 import clusters
 

@@ -10,7 +10,7 @@ import time
 import urllib.parse
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "benches"))
+sys.path.append(str(ROOT / "benches/suite"))
 
 from clusters import Failed
 

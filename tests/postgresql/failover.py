@@ -20,7 +20,7 @@ import time
 from clients import Clients, query
 from databases import NODES, PORTS, ROOT, TIMES, Databases, http_json
 
-sys.path.append(str(ROOT / "benches"))
+sys.path.append(str(ROOT / "benches/suite"))
 
 import clusters
 from clusters import Failed

@@ -1,5 +1,5 @@
 //! Goal: a baseline cluster of three processes serves requests, loses no data if a process is killed, and reports its settings.
-//! Method: the binary `baseline` and `kvctl bench`, which verifies the values that it reads, as in `benches/clusters.py`. One
+//! Method: the binary `baseline` and `kvctl bench`, which verifies the values that it reads, as in `benches/suite/clusters.py`. One
 //! system with RocksDB's WAL and one without; the tests of the library cover the stores.
 #![allow(
     clippy::unwrap_used,

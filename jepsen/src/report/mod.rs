@@ -6,7 +6,7 @@
 //! history.edn     the same in Jepsen's format, for other checkers
 //! schedule.txt    the planned and the injected faults
 //! logs/           of the members
-//! index.html      for people, made from verdict.json and history.jsonl by html_reports/faults.py, which needs Python
+//! index.html      for people, made from verdict.json and history.jsonl by jepsen/report/faults.py, which needs Python
 //! ```
 
 mod verdict;
@@ -176,7 +176,7 @@ fn schedule(run: &Run<'_>) -> String {
 pub fn make_page(dir: &Path) -> anyhow::Result<()> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut command = Command::new(repository.join("deploy/setup/python.sh"));
-    command.arg(repository.join("html_reports/faults.py")).arg(dir);
+    command.arg(repository.join("jepsen/report/faults.py")).arg(dir);
     let reason = match command.output() {
         Ok(output) if output.status.success() => return Ok(()),
         // The last line of Python's traceback is the error.
@@ -187,7 +187,7 @@ pub fn make_page(dir: &Path) -> anyhow::Result<()> {
         Err(error) => error.to_string(),
     };
     anyhow::bail!(
-        "{reason}; to make it, run in the repository: deploy/setup/deps.sh test && deploy/setup/python.sh html_reports/faults.py {}",
+        "{reason}; to make it, run in the repository: deploy/setup/deps.sh test && deploy/setup/python.sh jepsen/report/faults.py {}",
         dir.display()
     )
 }

@@ -8,13 +8,13 @@ import argparse
 import pathlib
 import sys
 
-import plots
+from report import plots
 from clusters import Failed
 from common import number
-from figures import Figures
-from page import Section, render
-from suite import read_lines
-from tables import tables
+from report.figures import Figures
+from report.page import Section, render
+from plan import read_lines
+from report.tables import tables
 
 METHOD = [
     "Each system runs as three server processes on the loopback interface of one machine, and shares the cores with the load "

@@ -409,7 +409,7 @@ def find_etcd(cache):
         directory.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=directory.parent) as temporary:
             root = pathlib.Path(temporary, "root")
-            script = pathlib.Path(__file__).resolve().parents[1] / "deploy/setup/debian.sh"
+            script = pathlib.Path(__file__).resolve().parents[2] / "deploy/setup/debian.sh"
             command = [script, "unpack-from", "trixie", root, "etcd-server", "etcd-client"]
             done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=300)
             if done.returncode != 0:

@@ -3,7 +3,7 @@
 import dataclasses
 
 from common import KIB, size_name
-from figures import Spread, Table, highest, latency, of, text_of
+from report.figures import Spread, Table, highest, latency, of, text_of
 
 NOT_MEASURED = "not measured"
 # The paper's claims: operation, system, compared system, and ratio of their throughput, averaged over values of 1 KB to 256 KB.

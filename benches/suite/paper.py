@@ -4,7 +4,7 @@
 Every system runs as three processes on loopback, with the same load generator. Each turn starts a new cluster of one system,
 and the systems alternate within each repetition. The script appends the result of each turn to --output as a JSON line, and
 skips turns that the file already contains. To continue an interrupted run, start it again with the same options. To start from
-the beginning, remove the file. benches/report.py creates a report with plots.
+the beginning, remove the file. benches/suite/write_report.py creates a report with plots.
 """
 
 import argparse
@@ -17,13 +17,13 @@ import threading
 import time
 
 import common
-import suite
-import tables
+import plan as suite
+from report import tables
 from clusters import NODES, Failed, Nezha, say
 from common import parse_size, probe_disk, size_name
-from figures import Figures
+from report.figures import Figures
 from memory_limit import MemoryLimit
-from suite import OVER_TIME, PHASES, RAW, Results, load_clients_of, scan_clients_of
+from plan import OVER_TIME, PHASES, RAW, Results, load_clients_of, scan_clients_of
 
 # Time limit for loading keys, in seconds.
 LOAD_LIMIT = 600

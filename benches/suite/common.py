@@ -15,9 +15,7 @@ import time
 import clusters
 from clusters import NODES, Failed, say
 
-ROOT = pathlib.Path(__file__).resolve().parent.parent
-# Reports of benchmarks and of fault tests share the template in html_reports/page.py.
-sys.path.append(str(ROOT / "html_reports"))
+ROOT = pathlib.Path(__file__).resolve().parents[2]
 KIB = 1 << 10
 MIB = 1 << 20
 GIB = 1 << 30

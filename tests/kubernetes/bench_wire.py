@@ -1,11 +1,11 @@
-"""Minimal protobuf and HTTP/2 for kubernetes.py. The client shares the cores with the servers, so it must use little CPU time."""
+"""Minimal protobuf and HTTP/2 for bench.py. The client shares the cores with the servers, so it must use little CPU time."""
 
 import selectors
 import socket
 import struct
 import time
 
-from clusters import Failed
+from client import Failed
 
 PROTOBUF = "application/vnd.kubernetes.protobuf"
 # Prefix of each protobuf message of the Kubernetes API.

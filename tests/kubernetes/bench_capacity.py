@@ -1,4 +1,4 @@
-"""The part `capacity` of kubernetes.py: more data than etcd's largest quota, through the loss of a member and a restart."""
+"""The part `capacity` of bench.py: more data than etcd's largest quota, through the loss of a member and a restart."""
 
 import base64
 import contextlib
@@ -9,12 +9,13 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-import clusters
+from bench_wire import PROTOBUF, decode_config_map, encode_config_map, parse_list
 from client import NETWORK_ERRORS, equal, expect, short, wait_for
+from servers import Cluster
+
+import clusters
 from clusters import NODES, say
 from common import GIB, number
-from kubernetes_wire import PROTOBUF, decode_config_map, encode_config_map, parse_list
-from servers import Cluster
 
 OBJECT_BYTES = 100_000
 PAGE_OBJECTS = 500

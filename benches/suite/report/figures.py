@@ -9,7 +9,7 @@ import math
 
 from clusters import NODES
 from common import median, size_name
-from suite import RAW, turn_of
+from plan import RAW, turn_of
 
 # Order of the systems in tables and plots. Other systems follow, sorted by name.
 ORDER = "nezha nezha-unary nezha:paper nezha-nogc original original-synced pasv dwisckey etcd".split()

@@ -8,6 +8,7 @@ import argparse
 import collections
 import json
 import pathlib
+import sys
 import time
 import urllib.parse
 
@@ -16,7 +17,9 @@ import numpy as np
 from markupsafe import Markup
 from matplotlib.ticker import FuncFormatter
 
-from page import Section, render, svg, visible
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "benches/suite"))
+
+from report.page import Section, render, svg, visible
 
 KINDS = {"read": "#0072B2", "write": "#D55E00", "cas": "#CC79A7", "delete": "#009E73", "append": "#8C510A", "scan": "#E69F00",
     "txn": "#56B4E9", "lease": "#666666"}

@@ -3,13 +3,13 @@
 import matplotlib.pyplot as plt
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
-from claims import PAPER, under
+from report.claims import PAPER, under
 from clusters import NODES
 from common import median, size_name
-from figures import highest, latency, of
-from page import Section, svg
-from suite import PHASES, RAW
-from tables import TITLES
+from report.figures import highest, latency, of
+from report.page import Section, svg
+from plan import PHASES, RAW
+from report.tables import TITLES
 
 # Okabe and Ito's palette, which is distinguishable with any kind of colour vision. Markers distinguish systems without colour.
 STYLES = {

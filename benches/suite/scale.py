@@ -14,12 +14,12 @@ import sys
 import time
 
 import common
-import plots
-import suite
+from report import plots
+import plan as suite
 from clusters import Failed, proc_value, say, tree_bytes
 from common import KIB, MIB, median, number, size_name
-from figures import Table
-from page import svg
+from report.figures import Table
+from report.page import svg
 from paper import LOAD_LIMIT, figures_of
 
 # Keys to load before the script reports progress again.

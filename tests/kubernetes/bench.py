@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures a Kubernetes control plane on three members of Nezha and of etcd. See README.md."""
+"""Measures a Kubernetes control plane on three members of Nezha and of etcd. See benches/README.md."""
 
 import argparse
 import base64
@@ -12,17 +12,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 sys.dont_write_bytecode = True
 
+import bench_capacity
+from bench_wire import PROTOBUF, WatchStreams, parse_list
+from client import ROOT, config_map, deployment, equal, expect, wait_for
+from servers import Cluster, install_kubernetes
+
 import clusters
 import common
 from clusters import say
-from common import ROOT, median, number
-
-sys.path.append(str(ROOT / "tests/kubernetes"))
-
-import kubernetes_capacity
-from client import config_map, deployment, equal, expect, wait_for
-from kubernetes_wire import PROTOBUF, WatchStreams, parse_list
-from servers import Cluster, install_kubernetes
+from common import median, number
 
 EXAMPLES = """parts:
   idle      CPU time of the members under an idle control plane
@@ -35,10 +33,10 @@ EXAMPLES = """parts:
   capacity  only Nezha, and only on request: 100,000 ConfigMaps of 100 kB, through kills and restarts
 
 examples:
-  benches/kubernetes.py                                    # all parts except capacity
-  benches/kubernetes.py --only create,list --json target/bench/kubernetes.json
-  benches/kubernetes.py --only capacity                    # needs 35 GiB of disk space
-  benches/kubernetes.py --only capacity --objects 2000     # a short trial
+  tests/kubernetes/bench.py                                    # all parts except capacity
+  tests/kubernetes/bench.py --only create,list --json target/bench/kubernetes.json
+  tests/kubernetes/bench.py --only capacity                    # needs 35 GiB of disk space
+  tests/kubernetes/bench.py --only capacity --objects 2000     # a short trial
 """
 # Parts that share a cluster with controllers, and parts that share a cluster with many objects.
 WITH_CONTROLLERS, WITH_OBJECTS = ["idle", "streams", "replicas", "create"], ["start", "list", "memory"]
@@ -125,7 +123,7 @@ class Turn:
         prefix = f"/registry/configmaps/{path.split('/')[-2]}/".encode()
 
         def variable_fields(i):
-            return f"object-{i:08}", kubernetes_capacity.content(i, 1000)
+            return f"object-{i:08}", bench_capacity.content(i, 1000)
 
         def encode(data):
             return base64.b64encode(data).decode()
@@ -213,7 +211,7 @@ def measure(options):
         if compared:
             results["turns"] = compare(options)
         if "capacity" in options.only:
-            results["capacity"] = kubernetes_capacity.measure(options.kvd, options.directory, options.objects or 100_000)
+            results["capacity"] = bench_capacity.measure(options.kvd, options.directory, options.objects or 100_000)
     finally:
         if options.json:
             pathlib.Path(options.json).write_text(json.dumps(results, indent=1) + "\n")

@@ -11,23 +11,23 @@ import types
 import unittest
 from unittest import mock
 
-import claims
+from report import claims
 import clusters
 import common
-import figures
+from report import figures
 import memory_limit
 import paper
-import suite
-import tables
+import plan as suite
+from report import tables
 from clusters import Failed
-from suite import Turn
+from plan import Turn
 
 try:
-    import report
+    import write_report as report
 except ImportError:
     report = None
 
-RECORDED = pathlib.Path(__file__).parent / "testdata" / "bench.jsonl"
+RECORDED = pathlib.Path(__file__).parent / "report/testdata" / "bench.jsonl"
 
 
 def options(mode="bench", *more):

@@ -1,9 +1,9 @@
 """Creates the tables of a results file, for the terminal and for the report."""
 
-import claims
+from report import claims
 from common import number, size_name
-from figures import Table, by_system, highest, latency, of, text_of
-from suite import PHASES, RAW
+from report.figures import Table, by_system, highest, latency, of, text_of
+from plan import PHASES, RAW
 
 TITLES = {"put": "Puts", "get": "Linearizable gets", "scan": "Scans"}
 
