@@ -61,7 +61,7 @@ install_packages() { # [name]
         apt_install "${packages[@]}"
     elif [ "$#" -gt 0 ]; then
         echo "installing for this user, in $cache/debian: ${all[*]}"
-        "$deploy/setup/install-for-user.sh" "$1" "${all[@]}"
+        "$scripts/install-for-user.sh" "$1" "${all[@]}"
     else
         echo "cannot install packages without root: run 'apt-get install ${packages[*]}' as root" >&2
         return 1
@@ -104,8 +104,8 @@ install_cache() (
 
 # For the reports of benchmarks and fault tests.
 install_bench() {
-    need python3-jinja2 "$deploy/setup/python.sh" -c "import jinja2"
-    need python3-matplotlib "$deploy/setup/python.sh" -c "import matplotlib"
+    need python3-jinja2 "$scripts/python.sh" -c "import jinja2"
+    need python3-matplotlib "$scripts/python.sh" -c "import matplotlib"
     install_packages
 }
 
