@@ -12,11 +12,11 @@ DATA_DIR ?= $(CURDIR)/target/local-cluster
 CLIENT_PORT ?= 7379
 PEER_PORT ?= 7479
 
-# Options of benches/suite/paper.py, for example BENCH_OPTIONS="--minutes 60".
+# Options of benches/suite/run.py, for example BENCH_OPTIONS="--minutes 60".
 BENCH_OPTIONS ?=
 BENCH_DIR := $(CURDIR)/target/bench
-# Options of benches/suite/scale.py, for example SCALE_OPTIONS="--keys 200000,3000000".
-SCALE_OPTIONS ?=
+# Results file of make bench, paper and scale.
+BENCH_OUTPUT ?= $(BENCH_DIR)/$@.jsonl
 
 # Image that `make up` builds and deploy/compose.yaml runs.
 export NEZHA_IMAGE ?= nezha:dev
@@ -31,7 +31,7 @@ TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(STRICT),--strict)
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
 .PHONY: help run up down check test test-all verify fix build tools jepsen jepsen-bugs sim sim-bugs bench paper scale report \
-    deps-build deps-test deps-bench
+    deps-build deps-lint deps-test deps-bench
 
 help:
 	@echo "make run          build and run a three-node cluster on 127.0.0.1 (DATA_DIR, CLIENT_PORT, PEER_PORT)"
@@ -49,7 +49,7 @@ help:
 	@echo "make bench        compare with etcd and with RocksDB behind the same Raft, and create a report (15 minutes)"
 	@echo "make paper        run the paper's comparison with all baselines, and create a report (three hours, resumable)"
 	@echo "make scale        measure gets and puts with up to 50 million keys on one node, and plot them (about an hour, resumable)"
-	@echo "make report       create the reports again from the existing results of make bench and make paper"
+	@echo "make report       create the reports again from the existing results of the benchmarks"
 
 run: deps-build build
 	deploy/run-local.sh "$(DATA_DIR)" "$(CLIENT_PORT)" "$(PEER_PORT)"
@@ -69,10 +69,10 @@ test: deps-test
 test-all: deps-test
 	$(TEST) --all
 
-verify: deps-build
+verify: deps-lint
 	tests/run.py --only verify
 
-fix: deps-build
+fix: deps-lint
 	cargo fmt --all
 	cargo clippy $(CARGO_SELECT) --all-targets --fix --allow-dirty --allow-staged
 
@@ -101,26 +101,25 @@ sim-bugs: deps-build
 	cargo build --profile planted $(CARGO_SELECT) --bin nezha-sim
 	jepsen/sim/bugs.sh
 
-# Continues an interrupted run. To start again, remove target/bench/bench.jsonl or paper.jsonl.
-bench paper: deps-build deps-bench
-	cargo build --release $(CARGO_SELECT) --bins
-	benches/suite/paper.py $@ --output "$(BENCH_DIR)/$@.jsonl" $(BENCH_OPTIONS)
-	$(MAKE) report
-
-# Continues an interrupted run. To start again, remove target/bench/scale.jsonl.
-scale: deps-build deps-bench build
-	deploy/setup/python.sh benches/suite/scale.py $(SCALE_OPTIONS)
+# Continues an interrupted run. To start again, remove BENCH_OUTPUT.
+bench paper scale: deps-bench
+	cargo build --profile dist $(CARGO_SELECT) --bin kvd --bin kvctl --bin ycsb --bin baseline
+	benches/suite/run.py $@ --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
+	deploy/setup/python.sh benches/suite/run.py report "$(BENCH_OUTPUT)"
 
 report: deps-bench
-	for results in bench paper; do \
-	    if [ -e "$(BENCH_DIR)/$$results.jsonl" ]; then deploy/setup/python.sh benches/suite/write_report.py "$(BENCH_DIR)/$$results.jsonl"; fi; \
+	for results in "$(BENCH_DIR)"/{bench,paper,scale,watch}.jsonl; do \
+	    if [ -e "$$results" ]; then deploy/setup/python.sh benches/suite/run.py report "$$results"; fi; \
 	done
 
 deps-build:
 	deploy/setup/deps.sh build cache
 
+deps-lint:
+	deploy/setup/deps.sh build cache protoc
+
 deps-test:
-	deploy/setup/deps.sh build cache test
+	deploy/setup/deps.sh build cache protoc test
 
 deps-bench:
-	deploy/setup/deps.sh build cache bench
+	deploy/setup/deps.sh build cache protoc bench

@@ -1,9 +1,12 @@
-"""Clusters of real processes on loopback, for the benchmark scripts.
+"""The launcher: clusters of real processes on loopback, for the benchmarks and for the tests in Python.
 
-The kernel kills every node when the script ends for any reason (PR_SET_PDEATHSIG). Nodes use free ports of 127.0.0.1.
+The kernel kills every node when the script ends for any reason (PR_SET_PDEATHSIG). Nodes use free ports of
+127.0.0.1. This module imports no other module of the project.
 """
 
+import contextlib
 import ctypes
+import http.client
 import json
 import os
 import pathlib
@@ -16,15 +19,55 @@ import sys
 import tempfile
 import time
 
+ROOT = pathlib.Path(__file__).resolve().parents[2]
 # Nodes of a cluster, unless a script chooses another number.
 NODES = 3
 PORTS = range(20000, 32000)
 LIBC = ctypes.CDLL(None, use_errno=True)
 PR_SET_PDEATHSIG = 1
+NETWORK_ERRORS = (OSError, http.client.HTTPException)
 
 
 class Failed(Exception):
-    """A command or a cluster failed, so that the measurement cannot continue."""
+    """A command or a cluster failed, so that the script cannot continue."""
+
+
+class Exited(Failed):
+    """A server has exited unexpectedly."""
+
+
+def run_script(main):
+    """Runs `main`. On failure, ends the script with a message instead of a traceback."""
+    # Signals end the script through its `finally` blocks, which stop clusters and remove their directories.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: sys.exit(1))
+    try:
+        main()
+    except Failed as failure:
+        sys.exit(f"{pathlib.Path(sys.argv[0]).name}: {failure}")
+    except KeyboardInterrupt:
+        sys.exit("interrupted")
+
+
+def short(value):
+    text = str(value)
+    return text if len(text) <= 300 else f"{text[:300]}..."
+
+
+def wait_for(what, condition, timeout=90, interval=0.2):
+    """Calls `condition` until it returns a true value, and returns it. Failed requests count as false."""
+    end = time.monotonic() + timeout
+    while True:
+        try:
+            if last := condition():
+                return last
+        except Exited:
+            raise
+        except (Failed, *NETWORK_ERRORS) as error:
+            last = error
+        if time.monotonic() >= end:
+            raise Failed(f"timeout after {timeout} s waiting for {what}; last result: {short(last)}")
+        time.sleep(interval)
 
 
 def say(text):
@@ -37,7 +80,7 @@ def die_with_parent():
 
 
 def free_ports(count):
-    """Free ports below the ephemeral range, so that no connection takes the port of a node while it restarts."""
+    """Free ports below the ephemeral range, so that no connection takes the port of a restarting node."""
     ports = []
     for port in random.sample(PORTS, len(PORTS)):
         if len(ports) == count:
@@ -84,68 +127,31 @@ def cpu_seconds(pid):
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-# The nodes are idle if they use less than this share of a core in total, measured over this number of seconds.
+# The nodes are idle if they use less than this share of a core in total, over this number of seconds.
 IDLE_SHARE, IDLE_SECONDS = 0.1, 0.5
-
-
-class Bench:
-    """The load generator: the command of --bench, by default `kvctl bench`."""
-
-    def __init__(self, command):
-        self.command = command
-
-    def environment(self, endpoints):
-        named = {"KVCTL_ENDPOINTS": ",".join(endpoints)} if endpoints else {}
-        return dict(os.environ, RUST_BACKTRACE="0", **named)
-
-    def start(self, arguments, endpoints, **options):
-        return subprocess.Popen(
-            self.command + [str(a) for a in arguments],
-            env=self.environment(endpoints),
-            stdin=subprocess.DEVNULL,
-            preexec_fn=die_with_parent,
-            text=True,
-            **options,
-        )
-
-    def json(self, arguments, endpoints, timeout):
-        """Runs the command and returns its JSON line. Raises Failed after a timeout or with an exit code."""
-        process = self.start(arguments, endpoints, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        try:
-            out, err = process.communicate(timeout=timeout)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.communicate()
-            raise Failed(f"{' '.join(map(str, arguments))}: timeout after {timeout} s") from None
-        if process.returncode != 0:
-            lines = [line for line in err.strip().splitlines() if line.strip()]
-            raise Failed(f"{' '.join(map(str, arguments))}: {' '.join(lines[:6]) or process.returncode}\n{out}")
-        return json.loads(out.strip().splitlines()[-1])
 
 
 class Cluster:
     """The processes of one store. Subclasses define the command of a node.
 
-    The benchmarks cannot use `kvd local`: it supports neither etcd nor baselines, and restarts nodes that the benchmarks kill.
+    `kvd local` cannot replace this class: it supports neither etcd nor baselines, and restarts killed nodes.
     """
 
-    # Name of the store in options and results, and driver of the load generator.
+    # Name of the store in messages and results.
     store = ""
-    driver = "nezha"
+    # Driver of the load generator; only benchmarks set it.
+    driver = None
     # Called in each child process before exec.
     join = staticmethod(lambda: None)
 
-    def __init__(self, binary, bench, directory, node_count=NODES):
+    def __init__(self, binary, directory, node_count=NODES):
         self.binary = str(binary)
-        self.bench = bench
         self.directory = pathlib.Path(directory)
         ports = free_ports(2 * node_count)
         self.nodes = range(node_count)
         self.client_ports = ports[:node_count]
         self.peer_ports = ports[node_count:]
         self.processes = [None] * node_count
-        # Whether the keys for gets and scans were loaded.
-        self.loaded = False
 
     def command(self, node):
         raise NotImplementedError
@@ -177,7 +183,7 @@ class Cluster:
         with log:
             self.processes[node] = subprocess.Popen(
                 self.command(node),
-                # Nodes share the memory of this machine. Older builds ignore this variable, but not the flag.
+                # Nodes share the memory of this machine. etcd ignores this variable.
                 env=dict(os.environ, KVD_MACHINE_NODES=str(len(self.nodes))),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -189,20 +195,16 @@ class Cluster:
         die_with_parent()
         self.join()
 
-    def check_running(self):
-        """Raises Failed if a node has ended, for example killed by the kernel for its memory."""
-        ended = [node for node in self.nodes if self.processes[node].poll() is not None]
+    def check_running(self, nodes=None):
+        """Raises Exited if one of some nodes, by default of all, has ended. The kernel may have killed it."""
+        ended = [f"n{node + 1}" for node in nodes or self.nodes if self.processes[node].poll() is not None]
         if ended:
-            raise Failed(f"{self.store}: {', '.join(f'n{node + 1}' for node in ended)} ended\n{self.log_tails()}")
+            raise Exited(f"{self.store}: {', '.join(ended)} ended\n{self.log_tails()}")
 
     def written(self):
-        """Returns the bytes that each node has written to disk so far. Raises Failed if one has ended."""
+        """Returns the bytes that each node has written to disk so far. Raises Exited if one has ended."""
         self.check_running()
-        return [self.written_by(node) for node in self.nodes]
-
-    def written_by(self, node):
-        """Returns the bytes that one node has written, even if others are stopped."""
-        return proc_value(self.processes[node].pid, "io", "write_bytes:")
+        return [proc_value(pid, "io", "write_bytes:") for pid in self.pids()]
 
     def stored(self):
         """Bytes of each data directory."""
@@ -229,12 +231,8 @@ class Cluster:
             before = now
         return round(time.monotonic() - began, 1)
 
-    def collect(self):
-        """Runs a complete gc on every node. Does nothing for stores without such a command."""
-
     def signal(self, node, number, wait=30):
-        """Sends a signal. If it ends the process, waits for the end. Returns the elapsed seconds."""
-        began = time.monotonic()
+        """Sends a signal. If it ends the process, waits for the end."""
         process = self.processes[node]
         process.send_signal(number)
         if number in (signal.SIGKILL, signal.SIGTERM):
@@ -244,19 +242,44 @@ class Cluster:
                 process.kill()
                 process.wait()
                 raise Failed(f"{self.store} node {node + 1} did not stop within {wait} s") from None
-        return time.monotonic() - began
 
-    def status(self, nodes=None, wait=None):
-        arguments = ["status", "--driver", self.driver]
-        if wait is not None:
-            arguments += ["--wait", wait]
-        return self.bench.json(arguments, self.endpoints(nodes), (wait or 0) + 30)
+    def request(self, node, path, body=None, timeout=10):
+        """Calls the JSON gateway of a node, and returns the response. Uses GET if there is no body."""
+        connection = http.client.HTTPConnection(self.endpoint(node), timeout=timeout)
+        with contextlib.closing(connection):
+            if body is None:
+                connection.request("GET", path)
+            else:
+                connection.request("POST", path, json.dumps(body))
+            response = connection.getresponse()
+            content = response.read()
+        if response.status != 200:
+            raise Failed(f"{path} on n{node + 1}: status {response.status}: {short(content)}")
+        return json.loads(content)
 
-    def wait_ready(self, wait=60):
-        try:
-            return self.status(wait=wait)
-        except Failed as failure:
-            raise Failed(f"{self.store} is not ready after {wait} s: {failure}\n{self.log_tails()}") from None
+    def statuses(self, nodes=None):
+        """Returns the Status of some nodes, by default of all."""
+        self.check_running(nodes)
+        return {node: self.request(node, "/v3/maintenance/status", {}) for node in nodes or self.nodes}
+
+    def leader(self, wait=60):
+        """Waits until all statuses name the same leader, and returns its index."""
+
+        def agreed():
+            statuses = self.statuses()
+            leaders = {status.get("leader") for status in statuses.values()}
+            return [node for node, status in statuses.items() if {status["header"]["member_id"]} == leaders]
+
+        return wait_for(f"a leader of {self.store}", agreed, wait)[0]
+
+    def wait_ready(self, wait=120):
+        """Waits until all nodes are healthy, which requires a leader."""
+
+        def healthy():
+            self.check_running()
+            return all(self.request(node, "/health")["health"] == "true" for node in self.nodes)
+
+        wait_for(f"the health of all nodes of {self.store}", healthy, wait)
 
     def log_tails(self):
         tails = []
@@ -266,16 +289,6 @@ class Cluster:
             code = self.processes[node].poll() if self.processes[node] else None
             tails.append(f"  n{node + 1} (exit code {code}): " + " | ".join(lines))
         return "\n".join(tails)
-
-    def leader(self, wait=30):
-        """Returns the index of the leader. Raises Failed if there is no leader within `wait` seconds."""
-        end = time.monotonic() + wait
-        while time.monotonic() < end:
-            leader = self.status()["leader"]
-            if leader in self.endpoints():
-                return self.endpoints().index(leader)
-            time.sleep(0.1)
-        raise Failed(f"{self.store} has no leader after {wait} s\n{self.log_tails()}")
 
     def stop(self):
         """Kills all nodes and removes their directories and logs."""
@@ -315,45 +328,9 @@ class Nezha(Cluster):
             *self.options,
         ]
 
-    def kvctl(self, *words, nodes=None, timeout=600):
-        """Runs kvctl with some nodes as endpoints, by default all, and returns its output."""
-        environment = self.bench.environment(self.endpoints(nodes))
-        command = self.bench.command[:-1] + [str(word) for word in words]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=timeout)
-        if done.returncode != 0:
-            raise Failed(f"{' '.join(command)}: {done.stderr.strip()[:500]}")
-        return done.stdout
-
-    def gc_status(self):
-        return json.loads(self.kvctl("gc", "status", "-w", "json"))
-
-    def collect(self):
-        self.kvctl("gc", "run", "--wait")
-
-
-class Baseline(Nezha):
-    """Nezha with another storage engine. Its name is baseline:SYSTEM:SETTINGS."""
-
-    def __init__(self, store, *arguments):
-        super().__init__(*arguments)
-        self.store = store
-        match store.split(":"):
-            case ["baseline", system, settings]:
-                self.choice = [f"--system={system}", f"--settings={settings}"]
-            case _:
-                raise Failed(f"unknown store {store}: use baseline:SYSTEM:SETTINGS, such as baseline:original:tuned")
-
-    def command(self, node):
-        return super().command(node) + self.choice
-
-    def collect(self):
-        if "--system=nezha" in self.choice:
-            super().collect()
-
 
 class Etcd(Cluster):
     store = "etcd"
-    driver = "etcd"
 
     def command(self, node):
         peer = "http://127.0.0.1:{}".format
@@ -374,45 +351,18 @@ class Etcd(Cluster):
         ]
 
 
-# Stores by name: nodes, and driver of the load generator.
-STORES = {
-    "nezha": (Nezha, "nezha"),
-    # With one call for each operation.
-    "nezha-unary": (Nezha, "nezha-unary"),
-    # Through the etcd API.
-    "nezha-etcd": (Nezha, "etcd"),
-    "etcd": (Etcd, "etcd"),
-    # Each put is a transaction of one compare and two puts.
-    "nezha-txn": (Nezha, "etcd-txn"),
-    "etcd-txn": (Etcd, "etcd-txn"),
-}
-
-
-def create(store, binary, bench, directory, node_count=NODES):
-    """Creates a cluster of STORES or a baseline (see `Baseline`) without starting it. `binary` runs its nodes."""
-    arguments = (binary, bench, directory, node_count)
-    if store.startswith("baseline:"):
-        return Baseline(store, *arguments)
-    if store not in STORES:
-        raise Failed(f"unknown store {store}: choose {', '.join(STORES)} or baseline:SYSTEM:SETTINGS")
-    kind, driver = STORES[store]
-    cluster = kind(*arguments)
-    cluster.store, cluster.driver = store, driver
-    return cluster
-
-
 def find_etcd(cache):
-    """Returns the program of etcd 3.5 from Debian 13. On first use, unpacks it below `cache`; the system does not change."""
+    """Returns the program of etcd 3.5 from Debian 13. On first use, unpacks it below `cache`."""
     directory = pathlib.Path(cache).resolve() / "etcd-debian-13"
     if not directory.exists():
         say("downloading etcd from Debian 13")
         directory.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=directory.parent) as temporary:
             root = pathlib.Path(temporary, "root")
-            script = pathlib.Path(__file__).resolve().parents[2] / "deploy/setup/debian.sh"
+            script = ROOT / "deploy/setup/debian.sh"
             command = [script, "unpack-from", "trixie", root, "etcd-server", "etcd-client"]
-            done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=300)
+            done = subprocess.run(command, capture_output=True, text=True, timeout=300)
             if done.returncode != 0:
-                raise Failed(f"cannot download etcd from Debian 13: {done.stdout.strip()[-500:]}")
+                raise Failed(f"cannot download etcd from Debian 13: {(done.stdout + done.stderr)[-500:]}")
             root.rename(directory)
     return directory / "usr/bin/etcd"

@@ -12,8 +12,8 @@ ROOT = pathlib.Path("/sys/fs/cgroup")
 class MemoryLimit:
     """A control group that exists inside a `with` block. `join` moves the calling process into it.
 
-    Memory and cached pages of all its processes together stay below `limit` bytes. The kernel drops cached pages first, and
-    kills a process only if no cached pages are left.
+    Memory and cached pages of all its processes together stay below `limit` bytes. The kernel drops cached
+    pages first, and kills a process only if no cached pages are left.
     """
 
     def __init__(self, limit, root=ROOT, own=pathlib.Path("/proc/self/cgroup")):
@@ -32,8 +32,8 @@ class MemoryLimit:
                 tried.append(f"{parent}: {error.strerror or error}")
         reasons = "; ".join(tried) or f"no memory controller below {self.root}"
         raise Failed(
-            f"cannot limit memory with a control group ({reasons}). Run as root where cgroup v2 has the memory "
-            "controller or v1 has a memory hierarchy, or skip this part with --memory-systems none"
+            f"cannot limit memory with a control group ({reasons}). Run as root where cgroup v2 has the "
+            "memory controller or v1 has a memory hierarchy, or skip this part with --memory-systems none"
         )
 
     def join(self):
@@ -52,7 +52,7 @@ class MemoryLimit:
 
 
 def candidates(root, own):
-    """Returns possible parent directories for the group with the name of the limit file, the most likely first."""
+    """Returns possible parents of the group with the name of the limit file, the most likely first."""
     within = {}
     for line in own.read_text().splitlines():
         _, controllers, path = line.split(":", 2)

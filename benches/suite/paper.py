@@ -1,67 +1,93 @@
-#!/usr/bin/env python3
-"""Runs the paper's comparison, or a shorter one with etcd, and prints its tables. See --help.
+"""The paper's comparison (mode `paper`), and a shorter one with etcd (mode `bench`).
 
-Every system runs as three processes on loopback, with the same load generator. Each turn starts a new cluster of one system,
-and the systems alternate within each repetition. The script appends the result of each turn to --output as a JSON line, and
-skips turns that the file already contains. To continue an interrupted run, start it again with the same options. To start from
-the beginning, remove the file. benches/suite/write_report.py creates a report with plots.
+Every system runs as three processes on loopback, with the same load generator. Each turn starts a new cluster
+of one system, and the systems alternate within each repetition.
 """
 
-import argparse
 import contextlib
+import itertools
 import os
-import pathlib
-import subprocess
-import sys
+import shutil
+import signal
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
-import common
-import plan as suite
-from report import tables
+import plan
 from clusters import NODES, Failed, Nezha, say
-from common import parse_size, probe_disk, size_name
-from report.figures import Figures
 from memory_limit import MemoryLimit
-from plan import OVER_TIME, PHASES, RAW, Results, load_clients_of, scan_clients_of
+from plan import KILLS, OVER_TIME, PHASES, RAW, scan_clients_of, turn_of
+from report.figures import Figures
+from report.tables import tables
+from stage import Stage, add_load_options, figures_of
+from units import median, parse_size, size_name, words
 
-# Time limit for loading keys, in seconds.
-LOAD_LIMIT = 600
+METHOD = """\
+Each system runs as three server processes on the loopback interface of one machine, and shares the cores with
+the load generator. A turn starts an empty cluster of one system, loads the same keys, and waits until the
+nodes are idle. It then measures linearizable gets, scans, and puts of new keys. Each phase starts with a
+warm-up. The systems alternate within a repetition, and every second repetition reverses their order.
+
+Every system syncs a write on a quorum with fdatasync before it acknowledges the write. The baselines use the
+same server, network, Raft and log with another storage engine. etcd is version 3.5 with default settings. The
+settings `paper` are RocksDB's defaults without block cache and filters, as in the paper's prototype. The
+settings `tuned` suit production.
+
+After the load, the script waits for at most a minute until the nodes are idle, so that flushes and
+compactions have finished. Nezha then runs gc once. Clients are closed loops, so that latencies are those
+under full load. Scans return 100 rows, and use fewer clients if more than 128 MiB of rows would be in flight.
+The load generator verifies every value that it reads.
+
+Written bytes are write_bytes in /proc, which counts whole pages. CPU time is the user and system time of the
+servers. For the raw disk, three writers append and sync records. Each record has the size of the largest
+group that the clients can fill. The result is that of the faster method, with or without the page cache.
+
+Each ratio compares results of one repetition. Tables show the median and, in brackets, the extremes."""
+# Options that must be the same for all turns in one file.
+FIXED = (
+    "volume keys_min keys_max memtables clients load_clients scan_clients scan_length warmup memory_limit "
+    "members"
+).split()
 # Approximate size of the response to a put.
 ANSWER_BYTES = 16
 # YCSB tables: one with the keys to read, and one for the keys that the measured puts add.
 READ_KEYS, NEW_KEYS = "r", "w"
 
-BASELINES = "nezha-nogc,original,original-synced,pasv,dwisckey".split(",")
+ENGINES = ["nezha-nogc", "original", "original-synced", "pasv", "dwisckey"]
+BASELINES = ",".join(f"{engine}:{settings}" for engine in ENGINES for settings in ("paper", "tuned"))
 MODES = {
     "paper": {
-        "help": "the paper's comparison: put, get and scan with seven sizes, YCSB Load and A-F, all baselines; three hours",
-        "systems": ["nezha", "nezha:paper"] + [f"{name}:{at}" for name in BASELINES for at in ("paper", "tuned")],
+        "help": "the paper's comparison: all baselines, seven value sizes, YCSB Load and A-F; three hours",
+        "systems": f"nezha,nezha:paper,{BASELINES}",
+        "ycsb_systems": f"nezha,nezha:paper,{BASELINES}",
         "memory_systems": "nezha,original:paper,original:tuned,dwisckey:tuned",
         "time_systems": "nezha,original:tuned",
+        "failover_systems": "nezha",
         "sizes": "64,256,1KiB,4KiB,16KiB,64KiB,256KiB",
         "volume": "256MiB",
         "keys_min": 500,
         "keys_max": 500_000,
         "memtables": "130MiB",
         "load_clients": 512,
-        "minutes": 180,
+        "minutes": 180.0,
         "repetitions": 3,
         "warmup": 1,
         "settle": 2,
     },
     "bench": {
-        "help": "nezha with pipelines and with unary calls, etcd, and original with both settings; 15 minutes",
-        "systems": ["nezha", "nezha-unary", "etcd", "original:paper", "original:tuned"],
+        "help": "nezha with pipelines and with unary calls, etcd, and original; 15 minutes",
+        "systems": "nezha,nezha-unary,etcd,original:paper,original:tuned",
+        "ycsb_systems": "none",
         "memory_systems": "none",
         "time_systems": "nezha",
+        "failover_systems": "nezha,etcd",
         "sizes": "256,1KiB,4KiB,16KiB,64KiB,256KiB",
         "volume": "64MiB",
         "keys_min": 500,
         "keys_max": 100_000,
         "memtables": "0",
         "load_clients": 128,
-        "minutes": 14,
+        "minutes": 15.0,
         "repetitions": 2,
         "warmup": 0.5,
         "settle": 1,
@@ -69,37 +95,33 @@ MODES = {
 }
 
 
-class Suite(common.Stage):
+class Suite(Stage):
     """Runs turns."""
 
-    def system(self, name):
-        """Creates a cluster of a system: one of clusters.STORES, or an engine with settings, such as original:paper."""
-        return self.cluster(f"baseline:{name}" if ":" in name else name)
-
-    def has_baselines(self):
-        return True
-
-    def run(self, turn, seconds):
+    def turn(self, turn, seconds):
         """Runs one turn on a new cluster, and returns its measurements."""
         if turn.system == RAW:
             return self.raw(turn)
+        parts = {"ycsb": self.workloads, "time": self.over_time, "failover": self.failover}
         with contextlib.ExitStack() as stack:
-            cluster = self.system(turn.system)
+            cluster = self.cluster(turn.system)
+            if cluster.driver.startswith("nezha"):
+                # The baselines have no history. Clients of the etcd API need one.
+                cluster.options.insert(0, "--history=off")
             if turn.part == "memory":
                 cluster.join = stack.enter_context(MemoryLimit(self.options.memory_limit)).join
             stack.enter_context(cluster)
-            phases = {"sizes": self.reads_and_puts, "memory": self.reads_and_puts, "ycsb": self.workloads, "time": self.over_time}
             try:
-                return phases[turn.part](cluster, turn, seconds)
+                return parts.get(turn.part, self.reads_and_puts)(cluster, turn, seconds)
             finally:
-                # Two nodes are faster than three, so that the result would be wrong. The logs explain the failure.
+                # Two nodes are faster than three, so that the result would be wrong.
                 cluster.check_running()
 
     def reads_and_puts(self, cluster, turn, seconds):
         """Loads the same keys into every system, measures reads, and then measures puts of new keys."""
-        keys = suite.keys_of(self.options, turn)
+        keys = plan.keys_of(self.options, turn)
         measured = self.loaded(cluster, turn.size, keys)
-        cluster.collect()
+        self.collect(cluster)
         known = {"keys": keys, "table": READ_KEYS}
         length = min(self.options.scan_length, keys)
         scans = known | {"minscanlength": length, "maxscanlength": length}
@@ -110,18 +132,15 @@ class Suite(common.Stage):
         }
         for name in PHASES[turn.part]:
             clients, properties = phases[name]
-            result = self.load(cluster, name, turn.size, clients, seconds=seconds, **properties)
+            result = self.load(cluster, name, turn.size, clients, seconds, **properties)
             measured["ops"][name] = figures_of(result)
         return measured
 
     def loaded(self, cluster, size, keys):
         """Writes the keys for the reads, and measures the bytes that each node writes to disk."""
         before = cluster.written()
-        clients = load_clients_of(self.options, size)
-        result = self.load(cluster, "put", size, clients, keys, seconds=LOAD_LIMIT, warmup=0, table=READ_KEYS)
-        if result["ops"] < keys:
-            raise Failed(f"only {result['ops']} of {keys} values were loaded within {LOAD_LIMIT} s")
-        # Count the flushes and compactions after the last put too, and keep them out of the following reads.
+        result = self.fill(cluster, size, 0, keys, table=READ_KEYS)
+        # Count the flushes and compactions after the last put too, and keep them out of the reads.
         rest = cluster.wait_idle(self.options.settle)
         logical = result["bytes_put"]
         return {
@@ -132,13 +151,18 @@ class Suite(common.Stage):
             "ops": {"load": figures_of(result)},
         }
 
+    def collect(self, cluster):
+        """Runs a complete gc on every node, if the system has Nezha's gc."""
+        if isinstance(cluster, Nezha) and cluster.store.partition(":")[0] not in ENGINES:
+            self.run("kvctl", ["gc", "run", "--wait"], cluster)
+
     def workloads(self, cluster, turn, seconds):
-        """Runs the load, and then the core workloads in the order that YCSB recommends. E also scans the inserts of D."""
-        records = suite.keys_of(self.options, turn)
+        """Runs the load, and then the workloads in the order that YCSB recommends."""
+        records = plan.keys_of(self.options, turn)
         measured = self.loaded(cluster, turn.size, records)
-        cluster.collect()
-        properties = {"recordcount": records, "fieldcount": 1, "fieldlength": turn.size, "writeallfields": "true"}
-        properties |= {"table": READ_KEYS, "operationcount": 0, "maxexecutiontime": seconds}
+        self.collect(cluster)
+        properties = {"recordcount": records, "fieldcount": 1, "fieldlength": turn.size, "table": READ_KEYS}
+        properties |= {"writeallfields": "true", "operationcount": 0, "maxexecutiontime": seconds}
         for name in PHASES["ycsb"]:
             result = self.ycsb(cluster, ["--run", "--workload", name], self.options.clients, properties)
             measured["ops"][name] = figures_of(result)
@@ -146,157 +170,163 @@ class Suite(common.Stage):
 
     def over_time(self, cluster, turn, seconds):
         """Overwrites random keys, and records the throughput of each second and the gc jobs."""
-        keys = suite.keys_of(self.options, turn)
+        keys = plan.keys_of(self.options, turn)
         measured = self.loaded(cluster, turn.size, keys)
         before = cluster.written()
-        with GcSampler(cluster) if isinstance(cluster, Nezha) else contextlib.nullcontext() as watch:
-            result = self.load(
-                cluster, "overwrite", turn.size, self.options.clients, keys, seconds * OVER_TIME, table=READ_KEYS
-            )
+        seconds, clients = seconds * OVER_TIME, self.options.clients
+        sampler = sampling(lambda: self.json("kvctl", ["gc", "status", "-w", "json"], cluster))
+        with sampler if isinstance(cluster, Nezha) else contextlib.nullcontext([]) as samples:
+            result = self.load(cluster, "overwrite", turn.size, clients, seconds, keys, table=READ_KEYS)
         time.sleep(self.options.settle)
         logical = result["bytes_put_with_warmup"]
         measured["ops"]["overwrite"] = figures_of(result)
         measured["rewritten"] = [(b - a) / logical for a, b in zip(before, cluster.written())]
         # Ignore the last second, which is incomplete.
         rates = [round(second["ops_per_second"]) for second in result["series"][:-1]]
-        gc = gc_series(watch, result["began_unix_us"] / 1e6) if watch else []
+        gc = gc_series(samples, result["began_unix_us"] / 1e6)
         measured["series"] = {"puts_per_second": rates, "gc": gc}
         return measured
+
+    def failover(self, cluster, _turn, _seconds):
+        """Kills the leader several times, and measures the time until another node has acknowledged a put."""
+        times = []
+        for _ in range(KILLS):
+            leader = cluster.leader()
+            began = time.monotonic()
+            cluster.signal(leader, signal.SIGKILL)
+            times.append(first_put(cluster, [node for node in cluster.nodes if node != leader]) - began)
+            cluster.execute(leader)
+            cluster.wait_ready()
+            time.sleep(self.options.settle)
+        return {"failovers": times}
 
     def raw(self, turn):
         """Measures the raw disk and an echo over loopback for these sizes."""
         options = self.options
-        group = suite.group_of(turn.size, options.clients)
-        cached, direct = (probe_disk(self.bench, self.work, group, options.raw_seconds, *kind) for kind in ([], ["--direct"]))
+        group = plan.group_of(turn.size, options.clients)
+        cached, direct = self.probe_disk(group), self.probe_disk(group, "--direct")
         disk = max(cached, direct, key=lambda probe: probe["mb_per_second"])
         measured = {"group": group, "disk_mb": disk["mb_per_second"], "syncs": disk["syncs_per_second"]}
         measured["disk_direct_mb"] = direct["mb_per_second"]
         for kind in ("unary", "stream"):
-            arguments = ["echo", "--json", "--mode", kind, "--size", turn.size, "--answer-size", ANSWER_BYTES]
+            arguments = ["--mode", kind, "--size", turn.size, "--answer-size", ANSWER_BYTES, "--warmup", 0]
             arguments += ["--clients", options.clients, "--connections", options.connections]
-            arguments += ["--seconds", options.raw_seconds, "--warmup", 0]
             try:
-                measured[f"echo_{kind}"] = self.bench.json(arguments, [], 120)["ops_per_second"]
+                measured[f"echo_{kind}"] = self.probe("echo", *arguments)["ops_per_second"]
             except Failed as failure:
                 # The share of the disk does not need this result.
                 say(f"echo: {str(failure).splitlines()[0]}")
         return measured
 
+    def probe_disk(self, size, *arguments):
+        # The probe does not overwrite the files of an interrupted run.
+        shutil.rmtree(self.work / "disk", ignore_errors=True)
+        return self.probe("disk", "--dir", self.work / "disk", "--size", size, "--writers", NODES, *arguments)
 
-class GcSampler:
-    """Samples the gc status of every node once a second."""
+    def probe(self, *arguments):
+        return self.json("kvctl", ["bench", *arguments, "--seconds", self.options.raw_seconds, "--json"])
 
-    def __init__(self, cluster):
-        self.cluster = cluster
-        self.samples = []
-        self.stop = threading.Event()
-        self.thread = threading.Thread(target=self.work, daemon=True)
 
-    def work(self):
-        while not self.stop.wait(1):
+def first_put(cluster, nodes, wait=60):
+    """Starts a put every 20 ms, at one node after the other. Returns the time of the first success.
+
+    The puts overlap, because a node may forward one to the former leader and wait for it.
+    """
+    acknowledged = []
+
+    def put(node):
+        # The pool discards the exception of a failed put.
+        cluster.request(node, "/v3/kv/put", {"key": "AA=="}, timeout=1)
+        acknowledged.append(time.monotonic())
+
+    with ThreadPoolExecutor(64) as pool:
+        for node in itertools.islice(itertools.cycle(nodes), round(wait / 0.02)):
+            pool.submit(put, node)
+            time.sleep(0.02)
+            if acknowledged:
+                return min(acknowledged)
+    raise Failed(f"no put succeeded within {wait} s\n{cluster.log_tails()}")
+
+
+@contextlib.contextmanager
+def sampling(read):
+    """Calls `read` once a second in the background. Yields a growing list of (Unix time, result)."""
+    samples, stop = [], threading.Event()
+
+    def sample():
+        while not stop.wait(1):
             try:
-                self.samples.append((time.time(), self.cluster.gc_status()))
-            except (Failed, subprocess.TimeoutExpired, ValueError) as failure:
-                say(f"gc status: {failure}")
+                samples.append((time.time(), read()))
+            except Failed as failure:
+                say(failure)
 
-    def __enter__(self):
-        self.thread.start()
-        return self
-
-    def __exit__(self, *_):
-        self.stop.set()
-        self.thread.join()
-
-
-def figures_of(result):
-    """Returns the metrics of one phase that the results file contains."""
-    return {
-        "rate": result["ops_per_second"],
-        "mb": result.get("mb_per_second"),
-        "latency_us": result["latency_us"],
-        "cpu_us": sum(process["cpu_us_per_op"] or 0 for process in result["processes"]),
-        "client_cpu_us": result["client_cpu_seconds"] * 1e6 / max(result["ops"], 1),
-        "rss_peak": max((process["rss_peak_bytes"] for process in result["processes"]), default=None),
-        "errors": sum(result["errors"].values()),
-    }
-
-
-def gc_series(watch, began):
-    """Returns for each sample: seconds since `began`, number of nodes with a gc job, highest used share of the space limit."""
-    looks = []
-    for at, nodes in watch.samples:
-        answered = [node for node in nodes if node["error"] is None]
-        shares = [node["file_bytes"] / node["space"]["limit_bytes"] for node in answered if node["space"]["limit_bytes"]]
-        looks.append([round(at - began, 2), sum(bool(node.get("job")) for node in answered), max(shares, default=None)])
-    return looks
-
-
-def run(options):
-    """Runs the missing turns within the budget, and prints the tables."""
-    stage = Suite(options)
-    results = Results(options.output or stage.work / f"{options.mode}.jsonl")
-    check(stage)
-    plan = results.plan(options) or make_plan(options, results)
-    results.add("facts", **common.machine_facts(stage))
+    thread = threading.Thread(target=sample, daemon=True)
+    thread.start()
     try:
-        run_turns(stage, results, plan)
+        yield samples
     finally:
-        for table in tables.tables(Figures(results.lines)):
-            print(table.markdown(), flush=True)
+        stop.set()
+        thread.join()
 
 
-def check(stage):
-    """Raises Failed if a program is missing or the memory cannot be limited."""
-    options = stage.options
-    for system in dict.fromkeys(options.systems + options.memory_systems + options.ycsb_systems + options.time_systems):
-        stage.system(system)
+def gc_series(samples, began):
+    """Returns per sample: time since `began`, nodes with a gc job, highest share of the space limit."""
+    series = []
+    for at, nodes in samples:
+        answered = [node for node in nodes if node["error"] is None]
+        limited = [node for node in answered if node["space"]["limit_bytes"]]
+        share = max((node["file_bytes"] / node["space"]["limit_bytes"] for node in limited), default=None)
+        series.append([round(at - began, 2), sum(bool(node.get("job")) for node in answered), share])
+    return series
+
+
+def measure(options, results, fixed):
+    """Runs the missing turns within the budget."""
+    suite = Suite(options)
+    turns = plan.turns_of(options)
+    # Fail now if a program is missing, or if the memory cannot be limited.
+    for system in {turn.system for turn in turns} - {RAW}:
+        suite.cluster(system)
     if options.memory_systems:
         with MemoryLimit(options.memory_limit):
             pass
+    run_turns(suite, results, fixed)
 
 
-def make_plan(options, results):
-    """Divides the budget into phases, and records the result, because a resumed run must use the same durations."""
-    turns = suite.turns_of(options)
+def run_turns(suite, results, fixed):
+    options, turns = suite.options, plan.turns_of(suite.options)
     budget = options.minutes * 60
     if options.seconds is None:
-        seconds, repetitions = suite.divide(turns, suite.Lengths(options), budget)
+        seconds, repetitions = plan.divide(turns, plan.Lengths(options), budget)
     else:
         seconds, repetitions = options.seconds, options.repetitions
-    results.add("plan", fixed=results.fixed(options), seconds=seconds, repetitions=repetitions, budget=budget)
-    if repetitions < options.repetitions:
-        say(f"{options.minutes:g} minutes allow {repetitions} of {options.repetitions} repetitions")
-    return results.of_kind("plan")[-1]
-
-
-def run_turns(stage, results, plan):
-    seconds = plan["seconds"]
-    lengths = suite.Lengths(stage.options, results.turns())
-    done = results.done()
-    wanted = [turn for turn in suite.turns_of(stage.options) if turn.repetition < plan["repetitions"]]
-    left = [turn for turn in wanted if turn not in done]
-    budget = stage.options.minutes * 60
+    # A resumed run uses the durations of the first one.
+    first = results.plan(fixed, seconds=seconds, repetitions=repetitions, budget=budget)
+    seconds, repetitions = first["seconds"], first["repetitions"]
+    succeeded = [line for line in results.of_kind("turn") if "failed" not in line]
+    lengths, done = plan.Lengths(options, succeeded), set(map(turn_of, succeeded))
+    left = [turn for turn in turns if turn.repetition < repetitions and turn not in done]
     say(
-        f"{results.path}: {len(wanted) - len(left)} turns done in {results.spent() / 60:.0f} min, {len(left)} to go, "
-        f"phases of {seconds:g} s, about {lengths.total(left, seconds) / 60:.0f} min of {budget / 60:.0f}"
+        f"{len(done)} turns done, {len(left)} to go, {repetitions} of {options.repetitions} repetitions, "
+        f"phases of {seconds:g} s, about {lengths.total(left, seconds) / 60:.0f} min of {options.minutes:g}"
     )
     for at, turn in enumerate(left):
-        if results.spent() + lengths.of(turn, seconds) > budget:
-            dropped = left[at:]
-            results.add("dropped", turns=len(dropped), repetitions=sorted({turn.repetition for turn in dropped}))
-            say(f"time budget of {budget / 60:.0f} minutes used up: skipped {len(dropped)} turns, raise --minutes to run them")
+        spent = sum(line["took"] for line in results.of_kind("turn"))
+        if spent + lengths.of(turn, seconds) > budget:
+            results.add("dropped", turns=len(left) - at)
+            say(f"time budget used up: skipped {len(left) - at} turns, raise --minutes to run them")
             return
-        run_turn(stage, results, turn, seconds)
+        run_turn(suite, results, turn, seconds)
         lengths.learn(results.of_kind("turn")[-1])
 
 
-def run_turn(stage, results, turn, seconds):
+def run_turn(suite, results, turn, seconds):
     began = time.monotonic()
     head = {"part": turn.part, "system": turn.system, "size": turn.size, "repetition": turn.repetition}
     head |= {"seconds": seconds, "load": os.getloadavg()[0]}
     try:
-        measured = stage.run(turn, seconds)
-    except (Failed, subprocess.TimeoutExpired) as failure:
+        measured = suite.turn(turn, seconds)
+    except Failed as failure:
         measured = {"failed": str(failure)}
     results.add("turn", **head, took=round(time.monotonic() - began, 1), **measured)
     name = f"{turn.part} {size_name(turn.size)} {turn.system} #{turn.repetition + 1}"
@@ -307,54 +337,40 @@ def summary(measured):
     """Returns one line about a turn for the progress output."""
     if "failed" in measured:
         return f"FAILED: {measured['failed']}"
+    if "failovers" in measured:
+        return f"median {median(measured['failovers']):.2f} s"
     if "disk_mb" in measured:
         return f"{measured['disk_mb']:,.0f} MB/s"
     return ", ".join(f"{name} {op['rate']:,.0f}/s" for name, op in measured["ops"].items())
 
 
-def parse(arguments):
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    modes = parser.add_subparsers(dest="mode", required=True, metavar="MODE")
-    for name, default in MODES.items():
-        sub = modes.add_parser(name, help=default["help"], description=default["help"])
-        systems = ",".join(default["systems"])
-        add = sub.add_argument
-        add("--systems", default=systems, help="systems to compare (%(default)s)")
-        add("--sizes", default=default["sizes"], help="value sizes in bytes, or none (%(default)s)")
-        add("--ycsb-systems", help="systems for YCSB Load and A-F, or none (default: --systems in paper, none in bench)")
-        add("--ycsb-size", default="16KiB", help="value size for YCSB (%(default)s)")
-        add("--memory-systems", default=default["memory_systems"], help="systems for the memory limit, or none (%(default)s)")
-        add("--memory-size", default="16KiB", help="value size with the memory limit (%(default)s)")
-        add("--memory-limit", default="1536MiB", help="memory of all three processes and their page cache (%(default)s)")
-        add("--time-systems", default=default["time_systems"], help="systems for overwrites over time, or none (%(default)s)")
-        add("--volume", default=default["volume"], help="bytes to load before the measurements (%(default)s)")
-        add("--keys-min", type=int, default=default["keys_min"], help="minimum number of keys to load (%(default)s)")
-        add("--keys-max", type=int, default=default["keys_max"], help="maximum number of keys to load (%(default)s)")
-        add("--memtables", default=default["memtables"], help="bytes to load even beyond --keys-max (%(default)s)")
-        add("--clients", type=int, default=128, help="clients for puts, gets and YCSB (%(default)s)")
-        add("--load-clients", type=int, default=default["load_clients"], help="clients that load values below 4 KiB (%(default)s)")
-        add("--scan-clients", type=int, default=32, help="maximum clients for scans; at most 128 MiB of rows are in flight (%(default)s)")
-        add("--scan-length", type=int, default=100, help="rows in each scan (%(default)s)")
-        add("--repetitions", type=int, default=default["repetitions"], help="maximum number of repetitions (%(default)s)")
-        add("--minutes", type=float, default=default["minutes"], help="time budget for all turns in --output (%(default)s)")
-        add("--seconds", type=float, help="measured time of each phase (default: derived from --minutes)")
-        add("--raw-seconds", type=float, default=1, help="measured time of each disk and loopback test (%(default)s)")
-        add("--output", help="file for JSON lines (default: MODE.jsonl in --work-dir)")
-        common.add_other_stores(sub)
-        common.add_stage(sub, default)
-    options = parser.parse_args(arguments)
-    if options.ycsb_systems is None:
-        options.ycsb_systems = options.systems if options.mode == "paper" else "none"
-    for name in ("sizes", "systems", "ycsb_systems", "memory_systems", "time_systems"):
-        read = parse_size if name == "sizes" else str
-        text = getattr(options, name)
-        setattr(options, name, [] if text == "none" else [read(word) for word in text.split(",")])
-    for name in ("volume", "memtables", "ycsb_size", "memory_size", "memory_limit"):
-        setattr(options, name, parse_size(getattr(options, name)))
-    # A quarter more than the memory limit, so that not even the leader's data fits.
-    options.memory_volume = options.memory_limit * 5 // 4
-    return options
+def tables_of(results):
+    return tables(Figures(results.lines))
 
 
-if __name__ == "__main__":
-    common.run_script(lambda: run(parse(sys.argv[1:])))
+def sizes(text):
+    return [parse_size(word) for word in words(text)]
+
+
+def add_options(add, mode):
+    default = MODES[mode]
+    add("--systems", default["systems"], "systems for puts, gets and scans", type=words)
+    add("--sizes", default["sizes"], "their value sizes, or none", type=sizes)
+    add("--ycsb-systems", default["ycsb_systems"], "systems for YCSB Load and A-F, or none", type=words)
+    add("--ycsb-size", "16KiB", "value size for YCSB and for overwrites", type=parse_size)
+    add("--memory-systems", default["memory_systems"], "systems for the memory limit, or none", type=words)
+    add("--memory-size", "16KiB", "value size with the memory limit", type=parse_size)
+    add("--memory-limit", "1536MiB", "memory of all three processes and their page cache", type=parse_size)
+    add("--time-systems", default["time_systems"], "systems for overwrites over time, or none", type=words)
+    add("--failover-systems", default["failover_systems"], "systems for failovers, or none", type=words)
+    add("--volume", default["volume"], "bytes to load before the measurements", type=parse_size)
+    add("--keys-min", default["keys_min"], "minimum number of keys to load")
+    add("--keys-max", default["keys_max"], "maximum number of keys to load")
+    add("--memtables", default["memtables"], "bytes to load even beyond --keys-max", type=parse_size)
+    add("--scan-clients", 32, "maximum clients for scans; at most 128 MiB of rows are in flight")
+    add("--scan-length", 100, "rows in each scan")
+    add("--repetitions", default["repetitions"], "maximum number of repetitions")
+    add("--minutes", default["minutes"], "time budget for all turns in --output")
+    add("--seconds", None, "measured time of each phase (default: derived from --minutes)", type=float)
+    add("--raw-seconds", 1.0, "measured time of each disk and loopback test")
+    add_load_options(add, default["warmup"], default["settle"], default["load_clients"])

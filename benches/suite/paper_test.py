@@ -1,45 +1,39 @@
-"""Checks that a suite runs the missing turns within its budget, and computes correct figures, tables and reports.
-The tests start only processes that print JSON lines. `testdata/bench.jsonl` contains invented results."""
+"""Checks that paper.py runs the missing turns within its budget, and computes correct tables and reports.
+
+The tests start no store. `report/testdata/bench.jsonl` contains invented results.
+"""
 
 import contextlib
+import importlib.util
 import io
 import json
 import pathlib
-import sys
 import tempfile
-import types
 import unittest
 from unittest import mock
 
-from report import claims
-import clusters
-import common
-from report import figures
 import memory_limit
 import paper
-import plan as suite
-from report import tables
+import plan
+import run
+import stage
 from clusters import Failed
 from plan import Turn
+from report import figures, tables
+from results import Results
 
-try:
-    import write_report as report
-except ImportError:
-    report = None
-
-RECORDED = pathlib.Path(__file__).parent / "report/testdata" / "bench.jsonl"
+RECORDED = pathlib.Path(__file__).parent / "report/testdata/bench.jsonl"
+ONLY_SIZES = ("--time-systems", "none", "--failover-systems", "none")
+HAS_PLOTS = all(map(importlib.util.find_spec, ("jinja2", "matplotlib")))
 
 
 def options(mode="bench", *more):
-    return paper.parse([mode, *more])
+    return run.parse([mode, *more])
 
 
 def line(turn, took=20.0, seconds=2.0, **fields):
     """Returns the line of a successful turn."""
-    return {
-        "kind": "turn", "part": turn.part, "system": turn.system, "size": turn.size, "repetition": turn.repetition,
-        "seconds": seconds, "took": took,
-    } | fields
+    return {"kind": "turn", **vars(turn), "seconds": seconds, "took": took} | fields
 
 
 def put(turn, rate):
@@ -48,71 +42,65 @@ def put(turn, rate):
 
 class Turns(unittest.TestCase):
     def test_systems_take_turns_within_each_repetition(self):
-        chosen = options("bench", "--systems", "nezha,etcd", "--sizes", "1KiB,4KiB", "--time-systems", "none")
-        names = [(turn.repetition, turn.size, turn.system) for turn in suite.turns_of(chosen)]
-        self.assertEqual(names[:3], [(0, 1024, "nezha"), (0, 1024, suite.RAW), (0, 1024, "etcd")])
-        self.assertEqual(names[6:9], [(1, 1024, "etcd"), (1, 1024, suite.RAW), (1, 1024, "nezha")])
+        chosen = options("bench", "--systems", "nezha,etcd", "--sizes", "1KiB,4KiB", *ONLY_SIZES)
+        names = [(turn.repetition, turn.size, turn.system) for turn in plan.turns_of(chosen)]
+        self.assertEqual(names[:3], [(0, 1024, "nezha"), (0, 1024, plan.RAW), (0, 1024, "etcd")])
+        self.assertEqual(names[6:9], [(1, 1024, "etcd"), (1, 1024, plan.RAW), (1, 1024, "nezha")])
         self.assertEqual(len(names), 12)
 
     def test_every_part_has_its_turns(self):
-        turns = suite.turns_of(options("paper"))
-        self.assertEqual({turn.part for turn in turns}, {"sizes", "memory", "ycsb", "time"})
+        turns = plan.turns_of(options("paper"))
+        self.assertEqual({turn.part for turn in turns}, {"sizes", "memory", "ycsb", "time", "failover"})
         self.assertEqual(len(turns), len(set(turns)))
         self.assertEqual({turn.repetition for turn in turns if turn.part == "time"}, {0})
 
     def test_small_values_are_many_enough_to_leave_memtables(self):
         chosen = options("paper")
-        keys = suite.keys_of(chosen, Turn("sizes", "nezha", 64, 0))
+        keys = plan.keys_of(chosen, Turn("sizes", "nezha", 64, 0))
         self.assertGreater(keys * (64 + 24), 128 << 20)
-        self.assertEqual(suite.keys_of(chosen, Turn("sizes", "nezha", 256, 0)), 500_000)
-        self.assertEqual(suite.keys_of(options("bench"), Turn("sizes", "nezha", 256, 0)), 100_000)
-        memory = suite.keys_of(chosen, Turn("memory", "nezha", 16384, 0))
+        self.assertEqual(plan.keys_of(chosen, Turn("sizes", "nezha", 256, 0)), 500_000)
+        self.assertEqual(plan.keys_of(options("bench"), Turn("sizes", "nezha", 256, 0)), 100_000)
+        memory = plan.keys_of(chosen, Turn("memory", "nezha", 16384, 0))
         self.assertGreater(memory * 16384, chosen.memory_limit)
 
     def test_scans_of_large_rows_have_fewer_clients(self):
         chosen = options("bench")
-        clients = [suite.scan_clients_of(chosen, size << 10, 100) for size in (1, 16, 64, 256)]
+        clients = [plan.scan_clients_of(chosen, size << 10, 100) for size in (1, 16, 64, 256)]
         self.assertEqual(clients, [32, 32, 20, 5])
-        self.assertEqual(suite.scan_clients_of(chosen, 64 << 20, 100), 1)
-
-    def test_small_values_are_loaded_by_more_clients(self):
-        chosen = options("paper")
-        clients = [suite.load_clients_of(chosen, size) for size in (64, 1 << 10, 2 << 10, 4 << 10, 256 << 10)]
-        self.assertEqual(clients, [512, 512, 256, 128, 128])
-        self.assertEqual(suite.load_clients_of(options("bench"), 64), 128)
+        self.assertEqual(plan.scan_clients_of(chosen, 64 << 20, 100), 1)
 
     def test_a_group_is_what_the_clients_fill_up_to_the_writers_bound(self):
-        self.assertEqual(suite.group_of(64, 1), 4096)
-        self.assertEqual(suite.group_of(1024, 128), 128 << 10)
-        self.assertEqual(suite.group_of(256 << 10, 128), 8 << 20)
+        self.assertEqual(plan.group_of(64, 1), 4096)
+        self.assertEqual(plan.group_of(1024, 128), 128 << 10)
+        self.assertEqual(plan.group_of(256 << 10, 128), 8 << 20)
 
 
 class Budget(unittest.TestCase):
     def test_phases_get_shorter_before_repetitions_are_dropped(self):
         chosen = options("bench")
-        turns, lengths = suite.turns_of(chosen), suite.Lengths(chosen)
-        at_most = lengths.total(turns, suite.LONGEST)
-        at_least = lengths.total(turns, suite.SHORTEST)
-        self.assertEqual(suite.divide(turns, lengths, at_most + 1), (suite.LONGEST, 2))
-        seconds, repetitions = suite.divide(turns, lengths, (at_most + at_least) / 2)
+        turns, lengths = plan.turns_of(chosen), plan.Lengths(chosen)
+        at_most = lengths.total(turns, plan.LONGEST)
+        at_least = lengths.total(turns, plan.SHORTEST)
+        self.assertEqual(plan.divide(turns, lengths, at_most + 1), (plan.LONGEST, 2))
+        seconds, repetitions = plan.divide(turns, lengths, (at_most + at_least) / 2)
         self.assertEqual(repetitions, 2)
-        self.assertTrue(suite.SHORTEST < seconds < suite.LONGEST)
+        self.assertTrue(plan.SHORTEST < seconds < plan.LONGEST)
         self.assertLessEqual(lengths.total(turns, seconds), (at_most + at_least) / 2)
-        self.assertEqual(suite.divide(turns, lengths, at_least - 1)[1], 1)
-        self.assertEqual(suite.divide(turns, lengths, 1), (suite.SHORTEST, 1))
+        self.assertEqual(plan.divide(turns, lengths, at_least - 1)[1], 1)
+        self.assertEqual(plan.divide(turns, lengths, 1), (plan.SHORTEST, 1))
 
     def test_the_defaults_fit_with_all_repetitions(self):
         for mode, longest in [("paper", 180), ("bench", 15)]:
             chosen = options(mode)
-            turns, lengths = suite.turns_of(chosen), suite.Lengths(chosen)
-            seconds, repetitions = suite.divide(turns, lengths, chosen.minutes * 60)
+            turns, lengths = plan.turns_of(chosen), plan.Lengths(chosen)
+            seconds, repetitions = plan.divide(turns, lengths, chosen.minutes * 60)
             self.assertEqual(repetitions, chosen.repetitions)
             self.assertLessEqual(lengths.total(turns, seconds), longest * 60)
 
     def test_what_turns_took_replaces_the_guess(self):
         chosen = options("bench")
         turn = Turn("sizes", "nezha", 1024, 1)
-        lengths = suite.Lengths(chosen)
+        lengths = plan.Lengths(chosen)
         guess = lengths.overhead(turn)
         lengths.learn(line(Turn("sizes", "etcd", 1024, 0), took=3.0, failed="it did not start"))
         self.assertEqual(lengths.overhead(turn), guess)
@@ -120,7 +108,7 @@ class Budget(unittest.TestCase):
         self.assertAlmostEqual(lengths.overhead(turn), 100 - 3 * (2 + chosen.warmup))
 
 
-class Stage:
+class Suite:
     """Records turns instead of running them."""
 
     def __init__(self, chosen, took):
@@ -129,12 +117,15 @@ class Stage:
         self.clock = 0.0
         self.took = took
 
-    def run(self, turn, seconds):
+    def cluster(self, system):
+        pass
+
+    def turn(self, turn, seconds):
         self.ran.append(turn)
         self.clock += self.took
         if turn.system == "etcd":
             raise Failed("etcd is not ready")
-        return {"ops": {"put": {"rate": 1.0}}}
+        return {"ops": {"put": {"rate": 1.0, "latency_us": {"p99": 1}}}}
 
 
 class Resumption(unittest.TestCase):
@@ -148,27 +139,27 @@ class Resumption(unittest.TestCase):
 
     def go(self, chosen, took=10.0):
         """Runs the suite once with the results file, and returns the turns that ran."""
-        results = suite.Results(self.path)
-        plan = results.plan(chosen) or paper.make_plan(chosen, results)
-        stage = Stage(chosen, took)
-        with mock.patch.object(paper.time, "monotonic", lambda: stage.clock):
-            paper.run_turns(stage, results, plan)
-        results.file.close()
-        return stage.ran
+        suite = Suite(chosen, took)
+        with (
+            mock.patch.object(paper.time, "monotonic", lambda: suite.clock),
+            mock.patch.object(paper, "Suite", lambda _: suite),
+            contextlib.redirect_stdout(io.StringIO()),
+        ):
+            run.measure(chosen)
+        return suite.ran
 
     def chosen(self, *more):
-        return options(
-            "bench", "--systems", "nezha,original:paper", "--sizes", "1KiB", "--time-systems", "none", "--seconds", "1", *more
-        )
+        systems = ("--systems", "nezha,original:paper", "--sizes", "1KiB", *ONLY_SIZES)
+        return options("bench", *systems, "--seconds", "1", "--output", str(self.path), *more)
 
     def test_finished_turns_are_not_run_again(self):
         ran = self.go(self.chosen())
         self.assertEqual(len(ran), 6)
         lines = self.path.read_text().splitlines(keepends=True)
         # The suite was killed while it wrote the line of the third turn.
-        self.path.write_text("".join(lines[:3]) + lines[3][:20])
+        self.path.write_text("".join(lines[:4]) + lines[4][:20])
         self.assertEqual(self.go(self.chosen()), ran[2:])
-        self.assertEqual(len(suite.Results(self.path).done()), 6)
+        self.assertEqual(len(Results(self.path).of_kind("turn")), 6)
 
     def test_failed_turns_are_run_again(self):
         chosen = self.chosen("--systems", "nezha,etcd")
@@ -184,8 +175,8 @@ class Resumption(unittest.TestCase):
         # Time for four turns of ten seconds, and less than the expected time of a fifth.
         ran = self.go(self.chosen("--minutes", "0.75"))
         self.assertEqual([turn.repetition for turn in ran], [0, 0, 0, 1])
-        dropped = suite.Results(self.path).of_kind("dropped")
-        self.assertEqual((dropped[0]["turns"], dropped[0]["repetitions"]), (2, [1]))
+        dropped = Results(self.path).of_kind("dropped")
+        self.assertEqual(dropped[0]["turns"], 2)
         # The same budget allows no further turn. A larger budget runs the skipped turns.
         self.assertEqual(self.go(self.chosen("--minutes", "0.75")), [])
         self.assertEqual(len(self.go(self.chosen("--minutes", "10"))), 2)
@@ -199,11 +190,10 @@ class Arithmetic(unittest.TestCase):
 
     def test_ratios_are_taken_within_repetitions(self):
         rates = {"nezha": [100, 400, 900], "etcd": [50, 100, 450]}
-        lines = [
-            put(Turn("sizes", system, 1024, at), rate) for system, all_ in rates.items() for at, rate in enumerate(all_)
-        ]
+        lines = [put(Turn("sizes", name, 1024, at), rates[name][at]) for name in rates for at in range(3)]
         # There is no ratio for a failed repetition, or if only one system has a result.
-        lines += [put(Turn("sizes", "nezha", 1024, 3), 1e9), line(Turn("sizes", "etcd", 1024, 3), failed="no leader")]
+        lines += [put(Turn("sizes", "nezha", 1024, 3), 1e9)]
+        lines += [line(Turn("sizes", "etcd", 1024, 3), failed="no leader")]
         found = figures.Figures(lines)
         ratio = found.ratio("sizes", "nezha", "etcd", 1024, figures.of("put", "rate"))
         self.assertEqual((ratio.middle, ratio.low, ratio.high), (2, 2, 4))
@@ -212,24 +202,27 @@ class Arithmetic(unittest.TestCase):
 
     def test_what_is_missing_is_counted_once_and_not_when_it_was_made_up_for(self):
         turn, other = Turn("sizes", "nezha", 1024, 0), Turn("sizes", "etcd", 1024, 0)
-        lines = [line(turn, failed="no leader"), line(turn, failed="no leader"), {"kind": "dropped", "turns": 7}]
+        lines = [line(turn, failed="no leader")] * 2 + [{"kind": "dropped", "turns": 7}]
         found = figures.Figures(lines)
         self.assertEqual((len(found.failures), found.dropped), (1, 7))
-        found = figures.Figures(lines + [put(turn, 1), line(other, failed="no leader"), {"kind": "dropped", "turns": 2}])
+        later = [put(turn, 1), line(other, failed="no leader"), {"kind": "dropped", "turns": 2}]
+        found = figures.Figures(lines + later)
         self.assertEqual((len(found.failures), found.dropped), (1, 2))
         self.assertEqual(figures.Figures(lines + [put(turn, 1)]).dropped, 0)
 
     def test_a_system_that_only_failed_is_told(self):
-        lines = [put(Turn("memory", "nezha", 16384, 0), 10), line(Turn("memory", "etcd", 16384, 0), failed="n1 ended")]
+        etcd = Turn("memory", "etcd", 16384, 0)
+        lines = [put(Turn("memory", "nezha", 16384, 0), 10), line(etcd, failed="n1 ended")]
         found = figures.Figures(lines)
         self.assertEqual(found.failing("memory"), ["etcd"])
         rows = tables.memory(found).rows
         self.assertEqual([row[0] for row in rows], ["nezha", "etcd"])
         self.assertIn("failed", rows[1])
-        self.assertEqual(figures.Figures(lines + [put(Turn("memory", "etcd", 16384, 0), 5)]).failing("memory"), [])
+        self.assertEqual(figures.Figures(lines + [put(etcd, 5)]).failing("memory"), [])
 
     def test_a_mean_ratio_is_geometric_over_sizes(self):
-        rates = {(1024, 0): (2, 1), (1024, 1): (4, 1), (4096, 0): (8, 1), (4096, 1): (16, 1), (65536, 0): (9, None)}
+        rates = {(1024, 0): (2, 1), (1024, 1): (4, 1), (4096, 0): (8, 1), (4096, 1): (16, 1)}
+        rates[65536, 0] = (9, None)
         lines = []
         for (size, at), (above, below) in rates.items():
             lines.append(put(Turn("sizes", "nezha", size, at), above))
@@ -244,23 +237,19 @@ class Arithmetic(unittest.TestCase):
     def test_the_share_of_the_disk_counts_three_replicas(self):
         lines = [
             line(Turn("sizes", "nezha", 65536, 0), ops={"put": {"mb": 100.0}}),
-            line(Turn("sizes", suite.RAW, 65536, 0), disk_mb=400.0),
+            line(Turn("sizes", plan.RAW, 65536, 0), disk_mb=400.0),
         ]
         self.assertAlmostEqual(figures.Figures(lines).share_of_disk("nezha", 65536).middle, 0.75)
 
-    def test_goals_are_met_by_medians(self):
-        lines = [put(Turn("sizes", name, 1024, at), rate) for at in range(3) for name, rate in [("nezha", 101), ("etcd", 10)]]
-        met = {goal.what: goal.met for goal in claims.goals(figures.Figures(lines))}
-        self.assertIs(met["put 1 KiB: nezha over etcd"], True)
-        self.assertIs(met["get 1 KiB: nezha over etcd"], None)
-        lines[0] = put(Turn("sizes", "nezha", 1024, 0), 1)
-        lines[2] = put(Turn("sizes", "nezha", 1024, 1), 99)
-        met = {goal.what: goal.met for goal in claims.goals(figures.Figures(lines))}
-        self.assertIs(met["put 1 KiB: nezha over etcd"], False)
+    def test_ratios_are_those_of_the_first_system(self):
+        lines = [put(Turn("sizes", "etcd-txn", 256, 0), 10), put(Turn("sizes", "nezha-txn", 256, 0), 30)]
+        table = tables.ratio_table(figures.Figures(lines), "put")
+        self.assertEqual(table.title, "Puts: nezha-txn over each system")
+        self.assertEqual(table.rows[0][:2], ["etcd-txn", "3.00 (3.00-3.00)"])
 
-    def test_bounds_follow_the_size(self):
-        bounds = [(1024, 10), (16384, 6), (None, 5)]
-        self.assertEqual([claims.bound_at(size, bounds) for size in (256, 1024, 4096, 65536)], [10, 10, 6, 5])
+    def test_failovers_have_a_median(self):
+        found = figures.Figures([line(Turn("failover", "nezha", 0, 0), failovers=[1.0, 4.0, 1.5])])
+        self.assertEqual(tables.failovers(found).rows, [["nezha", "3", "1.50 (1.00-4.00)"]])
 
 
 class Measured(unittest.TestCase):
@@ -268,7 +257,7 @@ class Measured(unittest.TestCase):
         processes = [{"cpu_us_per_op": us, "rss_peak_bytes": us} for us in (10.0, 20.0, None)]
         processes[2]["rss_peak_bytes"] = 5
         result = {"ops": 100, "ops_per_second": 50.0, "errors": {"Unavailable": 2}, "latency_us": {"p50": 7}}
-        found = paper.figures_of(result | {"processes": processes, "client_cpu_seconds": 1.0})
+        found = stage.figures_of(result | {"processes": processes, "client_cpu_seconds": 1.0})
         self.assertEqual((found["rate"], found["cpu_us"], found["rss_peak"]), (50, 30, 20))
         self.assertEqual((found["client_cpu_us"], found["errors"]), (10_000, 2))
 
@@ -276,8 +265,17 @@ class Measured(unittest.TestCase):
         def node(job, used):
             return {"error": None, "job": job, "file_bytes": used, "space": {"limit_bytes": 100}}
 
-        watch = types.SimpleNamespace(samples=[(11.5, [node(None, 50), node({}, 80)]), (12.5, [node({"reason": "x"}, 90)])])
-        self.assertEqual(paper.gc_series(watch, 10), [[1.5, 0, 0.8], [2.5, 1, 0.9]])
+        samples = [(11.5, [node(None, 50), node({}, 80)]), (12.5, [node({"reason": "x"}, 90)])]
+        self.assertEqual(paper.gc_series(samples, 10), [[1.5, 0, 0.8], [2.5, 1, 0.9]])
+
+    def test_a_failover_ends_with_the_first_put_that_succeeds(self):
+        cluster = mock.Mock()
+        cluster.request.side_effect = [Failed("no leader")] * 5 + [{}] * 1000
+        began = paper.time.monotonic()
+        self.assertGreaterEqual(paper.first_put(cluster, [0, 2]) - began, 5 * 0.02)
+        cluster.request.side_effect = OSError
+        with self.assertRaisesRegex(Failed, "no put succeeded"):
+            paper.first_put(cluster, [0, 2], wait=0.1)
 
     def test_memory_that_cannot_be_limited_is_refused_with_the_reasons(self):
         with tempfile.TemporaryDirectory() as folder:
@@ -294,35 +292,10 @@ class Measured(unittest.TestCase):
                     pass
 
 
-class Rest(unittest.TestCase):
-    """Checks that a measurement starts only when the nodes have finished their background work."""
-
-    def rest(self, used, most=60):
-        """Returns the number of samples until the nodes are idle. `used` is their CPU time in seconds at each sample."""
-        cluster = clusters.Cluster("kvd", None, "nowhere")
-        looks = iter(used)
-        with mock.patch.object(cluster, "cpu_seconds", lambda: next(looks)), mock.patch.object(clusters.time, "sleep"):
-            cluster.wait_idle(2, most)
-        return len(used) - len(list(looks))
-
-    def test_it_lasts_until_the_nodes_are_idle(self):
-        self.assertEqual(self.rest([1.0, 1.5, 2.0, 2.01, 9, 9]), 4)
-
-    def test_it_ends_where_they_never_are(self):
-        self.assertEqual(self.rest([1.0, 2.0], most=0), 1)
-
-    def test_cpu_is_read_of_a_process(self):
-        before = clusters.cpu_seconds("self")
-        for _ in range(1_000_000):
-            pass
-        self.assertGreaterEqual(clusters.cpu_seconds("self"), before)
-        self.assertGreater(clusters.cpu_seconds("self"), 0)
-
-
 class Tables(unittest.TestCase):
     def test_all_tables_come_from_a_recorded_file(self):
-        made = {table.title: table for table in tables.tables(figures.Figures(suite.read_lines(RECORDED)))}
-        for title in ["Goals", "The paper's claims", "Puts per second", "Raw limits", "CPU per get, us"]:
+        made = {table.title: table for table in tables.tables(figures.Figures(Results(RECORDED).lines))}
+        for title in ["Overwrites", "The paper's claims", "Puts per second", "Raw limits", "CPU per get, us"]:
             self.assertIn(title, made)
         for table in made.values():
             self.assertTrue(all(len(row) == len(table.columns) for row in table.rows), table.title)
@@ -332,35 +305,36 @@ class Tables(unittest.TestCase):
         self.assertRegex(puts["etcd"][0], r"^\d+\.\d\d \(\d+\.\d\d-\d+\.\d\d\)$")
 
 
-@unittest.skipUnless(report, "matplotlib or Jinja2 is missing: run deploy/setup/deps.sh bench")
+@unittest.skipUnless(HAS_PLOTS, "matplotlib or Jinja2 is missing: run deploy/setup/deps.sh bench")
 class Page(unittest.TestCase):
     def test_the_page_and_its_plots_come_from_a_recorded_file(self):
         with tempfile.TemporaryDirectory() as folder:
             with contextlib.redirect_stdout(io.StringIO()):
-                report.main([str(RECORDED), "--output", folder])
+                run.report(options("report", str(RECORDED), "--output", folder))
             page = (pathlib.Path(folder) / "index.html").read_text()
             plots = list(pathlib.Path(folder).glob("*.svg"))
             self.assertEqual((len(plots), page.count("data:image/svg+xml;base64,")), (6, 6))
             for path in plots:
                 self.assertIn("<svg", path.read_text())
                 self.assertTrue(path.with_suffix(".png").read_bytes().startswith(b"\x89PNG"))
-        for part in ["<h2>Goals</h2>", '<td class="bad">not met</td>', "nezha over etcd", "fdatasync", "kernel"]:
+        for part in ["<h2>Overwrites</h2>", "nezha over original", "fdatasync", "kernel"]:
             self.assertIn(part, page)
         for outside in ["http://", "https://", "<script", "src=\"/", "@import"]:
             self.assertNotIn(outside, page)
 
     def test_no_results_are_an_error_that_says_what_to_run(self):
         with tempfile.TemporaryDirectory() as folder:
-            with self.assertRaisesRegex(Failed, "paper.py"):
-                report.main([folder + "/none.jsonl"])
             empty = pathlib.Path(folder) / "empty.jsonl"
-            empty.write_text(json.dumps({"kind": "plan"}) + "\n")
-            with self.assertRaisesRegex(Failed, "no finished turn"):
-                report.main([str(empty)])
+            empty.write_text(json.dumps({"kind": "plan", "fixed": {"mode": "bench"}}) + "\n")
+            for path in (folder + "/none.jsonl", str(empty)):
+                with self.assertRaisesRegex(Failed, "no results: run one of paper"):
+                    run.report(options("report", path))
 
     def test_the_background_shows_when_gc_runs(self):
+        from report import plots
+
         looks = [[1, 0, None], [2, 1, None], [3, 2, None], [4, 0, None], [5, 1, 0.5]]
-        self.assertEqual(report.plots.gc_periods(looks), [(1, 3), (4, 5)])
+        self.assertEqual(plots.gc_periods(looks), [(1, 3), (4, 5)])
 
 
 if __name__ == "__main__":

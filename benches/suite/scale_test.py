@@ -1,4 +1,4 @@
-"""Checks that scale.py measures the missing numbers of keys, and computes its table and plot. The tests start no process."""
+"""Checks that scale.py measures the missing numbers of keys, and computes its table and plot."""
 
 import contextlib
 import io
@@ -7,17 +7,15 @@ import tempfile
 import unittest
 from unittest import mock
 
+import run
+import scale
 from clusters import Failed
-
-try:
-    import scale
-except ImportError:
-    scale = None
+from paper_test import HAS_PLOTS
 
 LOG = """\
-2026-12-18T18:00:00Z  INFO nezha::gc::worker: gc job ended reason=garbage inputs=2 finished=true seconds=1.25
-2026-12-18T18:00:01Z  INFO nezha::gc::worker: gc job ended reason=garbage inputs=1 finished=true seconds=0.5
-2026-12-18T18:00:02Z  INFO nezha::gc::worker: another event seconds=9
+INFO gc job ended reason=garbage inputs=2 finished=true seconds=1.25
+INFO gc job ended reason=garbage inputs=1 finished=true seconds=0.5
+INFO another event seconds=9
 """
 
 
@@ -37,20 +35,18 @@ def measured(cpu_us):
     }
 
 
-@unittest.skipUnless(scale, "matplotlib or Jinja2 is missing: run deploy/setup/deps.sh bench")
 class ScaleTest(unittest.TestCase):
     def run_in(self, folder, *more):
-        """Runs the script without a node. Returns the measured pairs of (keys before, keys), and the output."""
-        options = scale.parse(["--work-dir", folder, *more])
+        """Runs the mode without a node. Returns the measured pairs of (keys before, keys), and the output."""
         out = io.StringIO()
         with (
             mock.patch.object(scale.Scale, "cluster"),
-            mock.patch.object(scale.Scale, "run", side_effect=lambda _, before, keys: measured(keys / 1000)) as run,
+            mock.patch.object(scale.Scale, "step", side_effect=lambda *step: measured(step[2] / 1e3)) as step,
             contextlib.redirect_stdout(out),
             contextlib.redirect_stderr(io.StringIO()),
         ):
-            scale.run(options)
-        return [call.args[1:] for call in run.call_args_list], out.getvalue()
+            run.measure(run.parse(["scale", "--work-dir", folder, *more]))
+        return [call.args[1:] for call in step.call_args_list], out.getvalue()
 
     def test_only_missing_numbers_are_measured_and_all_are_shown(self):
         with tempfile.TemporaryDirectory() as folder:
@@ -60,9 +56,15 @@ class ScaleTest(unittest.TestCase):
             self.assertIn("| keys | 20,000 | 30,000 | 50,000 | 60,000 |", shown)
             self.assertIn("| server CPU per get, us | 40.00 | 60.00 | 100 | 120 |", shown)
             self.assertIn("| hit rate of the index cache | - | - | - | - |", shown)
-            self.assertIn("<svg", (pathlib.Path(folder) / "scale.svg").read_text())
             with self.assertRaisesRegex(Failed, "value_bytes 64, not 1024"):
                 self.run_in(folder, "--value-bytes", "1KiB")
+
+    @unittest.skipUnless(HAS_PLOTS, "matplotlib or Jinja2 is missing: run deploy/setup/deps.sh bench")
+    def test_the_report_has_the_plot(self):
+        with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()):
+            self.run_in(folder, "--keys", "20000,50000")
+            run.report(run.parse(["report", f"{folder}/scale.jsonl"]))
+            self.assertIn("<svg", pathlib.Path(folder, "scale/keys.svg").read_text())
 
     def test_the_last_gc_job_is_found_in_the_log(self):
         self.assertEqual(scale.last_gc_seconds(LOG), 0.5)

@@ -1,45 +1,54 @@
-#!/usr/bin/env python3
-"""Measures the watches of Nezha and etcd on clusters of three nodes: latency, CPU time and memory. See README.md."""
+"""Watches of Nezha and etcd on clusters of three nodes: latency, CPU time and memory (mode `watch`)."""
 
-import argparse
 import contextlib
 import json
 import os
 import subprocess
 
 import clusters
-import common
-from clusters import Failed
-from common import MIB, ROOT, median, number
+from clusters import ROOT, Failed, say
+from report.figures import Spread, Table, text_of
+from stage import Stage
+from units import MIB, integers, median, number, parse_size, words
 
+MODES = {"watch": {"help": "latency and memory of watches, in Nezha and etcd; about four minutes"}}
+METHOD = """\
+Both stores have the same client, which speaks HTTP/2 directly. It fails if an event is missing, repeated or
+out of order. The leader receives the puts and serves all watches, unless a follower was chosen. CPU time per
+event is that of the member with the watches, and includes its work for the put."""
+# Options that must be the same for all results in one file.
+FIXED = ("systems", "member", "slow", "value_bytes", "repetitions", "seconds")
 # Settings of Go for its packages from Debian, among them the source of etcd 3.4.
 GO = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode"}
 # Most connections for watchers with a stream of their own.
 CONNECTIONS = 100
 
 
-def build(run):
+def build(work):
     """Compiles the load generator. Returns its path."""
-    work = run.work.resolve()
     command = ["go", "build", "-o", work / "watch", ROOT / "benches/watch/main.go"]
     try:
         subprocess.run(command, env=os.environ | GO | {"GOCACHE": str(work / "cache/go")}, check=True)
     except (OSError, subprocess.CalledProcessError) as error:
-        raise Failed(f"cannot compile the load generator: {error}; install golang-go and golang-etcd-server-dev") from None
+        raise Failed(f"cannot compile: {error}; install golang-go and golang-etcd-server-dev") from None
     return work / "watch"
 
 
 class Load:
-    """A running load generator. `member` is the process that serves its watches, and `other` a follower without watches."""
+    """A running load generator. The process `member` serves its watches; the follower `other` has none."""
 
-    def __init__(self, run, program, cluster, **flags):
+    def __init__(self, options, program, cluster, **flags):
         leader = cluster.leader()
-        member = (leader + run.options.follower) % len(cluster.nodes)
+        member = leader if options.member == "leader" else (leader + 1) % len(cluster.nodes)
         self.cluster, self.member, self.other = cluster, cluster.pids()[member], cluster.pids()[leader - 1]
         flags |= {"leader": cluster.endpoint(leader), "member": cluster.endpoint(member)}
         arguments = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
         self.process = subprocess.Popen(
-            [program, *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, preexec_fn=clusters.die_with_parent
+            [program, *arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            preexec_fn=clusters.die_with_parent,
         )
 
     def result(self):
@@ -60,100 +69,106 @@ class Load:
         self.process.wait()
 
 
-def latency_turn(run, program, cluster, watchers, connections):
+def latency_turn(options, program, cluster, watchers, connections):
     """Returns the latency of each put, and the CPU seconds of the member and of the load generator."""
     cluster.wait_idle(0, 10)
-    with Load(run, program, cluster, watchers=watchers, connections=connections, seconds=run.options.seconds) as load:
+    flags = {"watchers": watchers, "connections": connections, "seconds": options.seconds}
+    with Load(options, program, cluster, **flags) as load:
         load.result()
         pids = {"server": load.member, "client": load.process.pid}
         before = {name: clusters.cpu_seconds(pid) for name, pid in pids.items()}
-        return load.next_phase() | {name: clusters.cpu_seconds(pid) - before[name] for name, pid in pids.items()}
+        result = load.next_phase()
+        return result | {name: clusters.cpu_seconds(pid) - before[name] for name, pid in pids.items()}
 
 
-def latency(run, program):
-    options = run.options
-    columns = ["watchers", "streams", "store", "puts", "median ms", "p99 ms", "median / etcd's"]
-    run.table("Time from a put until the last watcher has its event", [*columns, "server µs CPU/event", "client µs CPU/event"])
+def latency(stage, program, results):
+    """Measures each number of watchers on one stream, and on a stream for each. The systems take turns."""
+    options = stage.options
+    cells = {(count, 0) for count in options.watchers}
+    cells |= {(count, min(count, CONNECTIONS)) for count in options.watchers if count > 1}
+    cells -= {(line["watchers"], line["connections"]) for line in results.of_kind("latency")}
     with contextlib.ExitStack() as stack:
-        started = {store: stack.enter_context(run.cluster(store)) for store in options.stores}
-        for watchers in options.watchers:
-            for connections in [0] + [min(watchers, CONNECTIONS)] * (watchers > 1):
-                turns = {store: [] for store in started}
-                for repetition in range(options.repetitions):
-                    for store in options.stores[:: -1 if repetition % 2 else 1]:
-                        turn = latency_turn(run, program, started[store], watchers, connections)
-                        run.record(part="latency", store=store, watchers=watchers, connections=connections, result=turn)
-                        turns[store].append(turn)
-                for store, own in turns.items():
-                    times = sorted(each for turn in own for each in turn["milliseconds"])
-                    pairs = zip(own, turns.get("etcd", []))
-                    ratios = [median(turn["milliseconds"]) / median(etcd["milliseconds"]) for turn, etcd in pairs]
-                    cpu = [sum(turn[name] for turn in own) * 1e6 / len(times) / watchers for name in ("server", "client")]
-                    run.row(
-                        watchers, watchers if connections else 1, store, len(times),
-                        number(median(times)), number(times[len(times) * 99 // 100]),
-                        f"{number(median(ratios))} ({common.spread(ratios)})", *map(number, cpu),
-                    )
+        started = {system: stack.enter_context(stage.cluster(system)) for system in options.systems}
+        for watchers, connections in sorted(cells):
+            say(f"latency: {watchers} watchers, {connections or 1} connections")
+            turns = {system: [] for system in started}
+            for repetition in range(options.repetitions):
+                for system in options.systems[:: -1 if repetition % 2 else 1]:
+                    turn = latency_turn(options, program, started[system], watchers, connections)
+                    turns[system].append(turn)
+            results.add("latency", watchers=watchers, connections=connections, turns=turns)
+
+
+def latency_rows(line):
+    watchers, turns = line["watchers"], line["turns"]
+    for system, own in turns.items():
+        times = sorted(each for turn in own for each in turn["milliseconds"])
+        pairs = zip(own, turns.get("etcd", []))
+        ratio = Spread.of(median(turn["milliseconds"]) / median(etcd["milliseconds"]) for turn, etcd in pairs)
+        cpu = [sum(turn[name] for turn in own) * 1e6 / len(times) / watchers for name in ("server", "client")]
+        row = [str(watchers), str(watchers if line["connections"] else 1), system, str(len(times))]
+        row += [number(median(times)), number(times[len(times) * 99 // 100]), text_of(ratio)]
+        yield row + [number(each) for each in cpu]
+
+
+def mebibytes(pid, field):
+    return clusters.proc_value(pid, "status", field) // 1024
 
 
 def resident(pid):
     """Returns the resident MiB of a process, and the part of them that maps no file."""
-    return "{} ({})".format(*(clusters.proc_value(pid, "status", field) // 1024 for field in ("VmRSS:", "RssAnon:")))
+    return f"{mebibytes(pid, 'VmRSS:')} ({mebibytes(pid, 'RssAnon:')})"
 
 
-def memory(run, program):
-    options = run.options
-    watchers = max(options.watchers)
-    run.table(
-        f"Resident MiB (without mapped files) of a member with {watchers} watchers, of which {options.slow} do not read",
-        ["store", "idle", "with watchers", "MiB written", "after the puts", "follower without watchers"]
-        + ["events read late", "seconds to read them", "peak"],
-    )
-    flags = {"watchers": watchers, "slow": options.slow, "connections": CONNECTIONS, "value_bytes": options.value_bytes}
-    for store in options.stores:
-        with run.cluster(store) as cluster:
+def memory(stage, program, results):
+    """Measures the memory of a member while some of its watchers do not read."""
+    options = stage.options
+    flags = {"watchers": max(options.watchers), "slow": options.slow, "value_bytes": options.value_bytes}
+    done = [line["row"]["system"] for line in results.of_kind("memory")]
+    for system in [system for system in options.systems if system not in done]:
+        say(f"memory: {system}")
+        with stage.cluster(system) as cluster:
             idle = {pid: resident(pid) for pid in cluster.pids()}
-            with Load(run, program, cluster, **flags) as load:
+            with Load(options, program, cluster, connections=CONNECTIONS, **flags) as load:
                 load.result()
-                cells = [store, idle[load.member], resident(load.member), load.next_phase()["bytes_written"] // MIB]
-                cells += [resident(load.member), resident(load.other)]
+                row = {"system": system, "watchers": flags["watchers"], "idle": idle[load.member]}
+                row["with watchers"] = resident(load.member)
+                row["MiB written"] = load.next_phase()["bytes_written"] // MIB
+                row["after the puts"] = resident(load.member)
+                row["follower without watchers"] = resident(load.other)
                 late = load.next_phase()
-                cells += [late["events"], number(late["seconds"]), clusters.proc_value(load.member, "status", "VmHWM:") // 1024]
-        run.record(part="memory", row=cells)
-        run.row(*cells)
+                row |= {"events read late": late["events"], "seconds to read them": number(late["seconds"])}
+                row["peak"] = mebibytes(load.member, "VmHWM:")
+        results.add("memory", row=row)
 
 
-PARTS = {"latency": latency, "memory": memory}
+def measure(options, results, fixed):
+    results.plan(fixed)
+    stage = Stage(options)
+    program = build(stage.work)
+    for part in (latency, memory):
+        if options.only in (None, part.__name__):
+            part(stage, program, results)
 
 
-def measure(run):
-    program = build(run)
-    for part in run.options.parts:
-        PARTS[part](run, program)
+def tables_of(results):
+    tables = []
+    if rows := [row for line in results.of_kind("latency") for row in latency_rows(line)]:
+        columns = ["watchers", "streams", "system", "puts", "median ms", "p99 ms", "median / etcd's"]
+        columns += ["server µs CPU/event", "client µs CPU/event"]
+        tables.append(Table("Latency", "From a put until the last watcher has its event.", columns, rows))
+    if rows := [line["row"] for line in results.of_kind("memory")]:
+        note = "Resident MiB of the member with the watchers; in brackets without mapped files."
+        tables.append(Table("Memory", note, list(rows[0]), [list(map(str, row.values())) for row in rows]))
+    return tables
 
 
-def parse():
-    parser = argparse.ArgumentParser(description=__doc__)
-    add = parser.add_argument
-    add("--parts", default=",".join(PARTS), help="parts to run (%(default)s)")
-    add("--stores", default="nezha,etcd", help="stores to measure (%(default)s)")
-    add("--watchers", default="1,1000,10000", help="numbers of watchers; the part memory uses the largest (%(default)s)")
-    add("--follower", action="store_true", help="watch on a follower instead of the leader")
-    add("--slow", type=int, default=100, help="watchers that do not read, in the part memory (%(default)s)")
-    add("--value-bytes", type=common.parse_size, default="32KiB", help="size of the values in the part memory (%(default)s)")
-    add("--repetitions", type=int, default=3, help="turns of each store for each row of the part latency (%(default)s)")
-    add("--seconds", type=float, default=2.5, help="measured time of each turn (%(default)s)")
-    add("--kvd", default=str(ROOT / "target/release/kvd"), help="kvd binary (%(default)s)")
-    add("--bench", default=f"{ROOT / 'target/release/kvctl'} bench", help="program that finds the leader (%(default)s)")
-    add("--etcd", help="etcd binary (default: from Debian 13, unpacked in --work-dir)")
-    add("--work-dir", default=str(ROOT / "target/bench"), help="directory on the measured disk (%(default)s)")
-    add("--output", help="file for JSON lines (default: watch-DATE.jsonl in --work-dir)")
-    parser.set_defaults(mode="watch")
-    options = common.split_lists(parser.parse_args(), {"parts": str, "stores": str, "watchers": int})
-    if unknown := set(options.parts) - set(PARTS):
-        parser.error(f"unknown part {', '.join(unknown)}; choose from {', '.join(PARTS)}")
-    return options
-
-
-if __name__ == "__main__":
-    common.main(parse(), {"watch": [measure]})
+def add_options(add, _mode):
+    add("--only", None, "run only this part", type=str, choices=["latency", "memory"])
+    add("--systems", "nezha,etcd", "systems to measure", type=words)
+    add("--watchers", "1,1000,10000", "numbers of watchers; the part memory uses the largest", type=integers)
+    add("--member", "leader", "member that serves the watches", choices=["leader", "follower"])
+    add("--slow", 100, "watchers that do not read, in the part memory")
+    add("--value-bytes", "32KiB", "size of the values in the part memory", type=parse_size)
+    add("--repetitions", 3, "turns of each system for each row of the part latency")
+    add("--seconds", 2.5, "measured time of each turn")

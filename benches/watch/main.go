@@ -1,4 +1,5 @@
-// Load generator of watch.py. It prints a JSON line after each phase, and waits for a line on standard input before the next one.
+// Load generator of watch.py. It prints a JSON line after each phase, and waits for a line on standard input
+// before the next one.
 //
 // The watchers speak HTTP/2 directly and decode only ids and revisions, because they share the cores with the servers.
 package main

@@ -175,7 +175,7 @@ pub enum Command {
     /// Check the consistency of the data
     #[command(subcommand)]
     Check(admin::check::CheckCommand),
-    /// Benchmark the cluster, etcd or a disk
+    /// Benchmark the cluster, a disk or the network
     #[command(after_help = cmd::bench::EXAMPLES)]
     Bench(nezha_ycsb::BenchArgs),
 }

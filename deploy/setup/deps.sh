@@ -7,7 +7,7 @@
 # that cannot run.
 set -euo pipefail
 
-USAGE="usage: deps.sh build|cache|test|postgresql|kubernetes|bench..."
+USAGE="usage: deps.sh build|cache|protoc|test|postgresql|kubernetes|bench..."
 PATRONI_VERSION=4.1.5
 KUBERNETES_VERSION=1.34.3
 scripts=$(cd "$(dirname "$0")" && pwd)
@@ -74,17 +74,22 @@ install_build() {
     # .cargo/cxx.sh uses clang++, which compiles RocksDB in half of g++'s time.
     need clang has clang++
     # bindgen (librocksdb-sys) needs libclang at build time.
-    need libclang-dev in_system_or_cache "usr/lib/llvm-*/lib/libclang.so"
-    # etcd-client (the benchmark's driver for etcd) compiles its .proto files with protoc. Nezha does not need protoc.
-    need protobuf-compiler has protoc
-    need libprotobuf-dev in_system_or_cache usr/include/google/protobuf/descriptor.proto
+    need libclang-dev in_system_or_cache build "usr/lib/llvm-*/lib/libclang.so"
     install_packages build || return
     # For tests/run.py, and to install sccache and the Python packages of the tests.
     need python3-pip python3 -m pip --version
     install_packages python
 }
 
-in_system_or_cache() { exists "/$1" || exists "$cache/debian/build/$1"; }
+in_system_or_cache() { exists "/$2" || exists "$cache/debian/$1/$2"; } # name of the installation, path
+
+# The crate etcd-client compiles its .proto files with protoc. The tests and the program ycsb use it, and
+# clippy checks them.
+install_protoc() {
+    need protobuf-compiler has protoc
+    need libprotobuf-dev in_system_or_cache protoc usr/include/google/protobuf/descriptor.proto
+    install_packages protoc
+}
 
 # .cargo/cxx.sh caches the objects of RocksDB with ccache, and .cargo/rustc.sh caches compiled dependencies with sccache.
 # Debian's sccache is too old for the current rustc, so it comes from PyPI.
@@ -104,8 +109,9 @@ install_cache() (
 
 # For the reports of benchmarks and fault tests.
 install_bench() {
-    need python3-jinja2 "$scripts/python.sh" -c "import jinja2"
-    need python3-matplotlib "$scripts/python.sh" -c "import matplotlib"
+    # One Python must have both.
+    need python3-jinja2 "$scripts/python.sh" -c "import jinja2, matplotlib"
+    need python3-matplotlib "$scripts/python.sh" -c "import jinja2, matplotlib"
     install_packages
 }
 
@@ -205,7 +211,7 @@ if ! has cargo >/dev/null; then
 fi
 for group in "${@:-}"; do
     case "$group" in
-    build | postgresql | kubernetes | bench) "install_$group" ;;
+    build | protoc | postgresql | kubernetes | bench) "install_$group" ;;
     cache) install_cache || echo "continuing without a compiler cache: each profile compiles all dependencies" >&2 ;;
     test) install_test || true ;;
     *)

@@ -67,7 +67,7 @@ class Gateway:
     """
 
     def __init__(self, program, directory, node_count=1):
-        super().__init__(program, None, directory, node_count)
+        super().__init__(program, directory, node_count)
         self.node = 0
         self.connection = http.client.HTTPConnection(self.endpoint(0), timeout=30)
         self.streams = {}

@@ -18,9 +18,9 @@ from client import ROOT, config_map, deployment, equal, expect, wait_for
 from servers import Cluster, install_kubernetes
 
 import clusters
-import common
 from clusters import say
-from common import median, number
+from results import cpu_model, disk_of, version_of
+from units import median, number, words
 
 EXAMPLES = """parts:
   idle      CPU time of the members under an idle control plane
@@ -132,7 +132,7 @@ class Turn:
         uid = self.cluster.api.post(path, config_map(name, x=text.decode()))["metadata"]["uid"]
         self.cluster.kill("apiserver-a")
         leader = store.leader()
-        stored = base64.b64decode(store.call(leader, "kv/range", {"key": encode(prefix + name.encode())})["kvs"][0]["value"])
+        stored = base64.b64decode(store.request(leader, "/v3/kv/range", {"key": encode(prefix + name.encode())})["kvs"][0]["value"])
 
         def put(i):
             # Replacements of the same length keep the protobuf message valid.
@@ -142,7 +142,7 @@ class Turn:
             return {"request_put": {"key": encode(prefix + new_name.encode()), "value": encode(value)}}
 
         for first in range(1, count, PUTS_PER_TXN):
-            store.call(leader, "kv/txn", {"success": [put(i) for i in range(first, min(first + PUTS_PER_TXN, count))]})
+            store.request(leader, "/v3/kv/txn", {"success": [put(i) for i in range(first, min(first + PUTS_PER_TXN, count))]})
         store.wait_idle(1, 20)
 
     def with_objects(self):
@@ -205,8 +205,8 @@ def measure(options):
     if compared and "etcd" in options.stores:
         options.programs["etcd"] = options.etcd or clusters.find_etcd(work / "cache")
         expect(pathlib.Path(options.programs["etcd"]).name == "etcd", "the file of --etcd must have the name etcd")
-    results = {"versions": {store: common.version_of(program) for store, program in options.programs.items()}}
-    print(*results["versions"].values(), common.cpu_model(), common.disk_of(work), sep=", ", flush=True)
+    results = {"versions": {store: version_of(program) for store, program in options.programs.items()}}
+    print(*results["versions"].values(), cpu_model(), disk_of(work), sep=", ", flush=True)
     try:
         if compared:
             results["turns"] = compare(options)
@@ -220,18 +220,18 @@ def measure(options):
 def parse():
     parser = argparse.ArgumentParser(description=__doc__, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--only", default=",".join(WITH_CONTROLLERS + WITH_OBJECTS), metavar="PART,...", help="parts to run (all except capacity)")
-    add("--stores", default="nezha,etcd", help="stores to measure (%(default)s)")
+    add("--only", type=words, default=",".join(WITH_CONTROLLERS + WITH_OBJECTS), metavar="PART,...", help="parts to run (all except capacity)")
+    add("--stores", type=words, default="nezha,etcd", help="stores to measure (%(default)s)")
     add("--repetitions", type=int, default=3, help="turns of each store (%(default)s)")
     add("--seconds", type=float, default=10, help="duration of each measurement in the parts idle and streams (%(default)s)")
     add("--replicas", type=int, default=200, help="pods in the part replicas (%(default)s)")
     add("--creates", type=int, default=5000, help="ConfigMaps in the part create (%(default)s)")
     add("--objects", type=int, help="ConfigMaps in the parts start, list and memory (50000), and capacity (100000)")
-    add("--kvd", default=str(ROOT / "target/release/kvd"), help="kvd binary (%(default)s)")
+    add("--kvd", default=str(ROOT / "target/dist/kvd"), help="kvd binary (%(default)s)")
     add("--etcd", help="etcd binary (default: from Debian 13, unpacked in --work-dir)")
     add("--work-dir", default=str(ROOT / "target/bench"), help="directory on the measured disk (%(default)s)")
     add("--json", metavar="FILE", help="also write the figures of each turn to this file")
-    options = common.split_lists(parser.parse_args(), {"only": str, "stores": str})
+    options = parser.parse_args()
     for given, known in ((options.only, [*WITH_CONTROLLERS, *WITH_OBJECTS, "capacity"]), (options.stores, ["nezha", "etcd"])):
         if unknown := set(given) - set(known):
             parser.error(f"unknown value {', '.join(unknown)}; choose from {', '.join(known)}")
@@ -242,4 +242,4 @@ def parse():
 
 if __name__ == "__main__":
     arguments = parse()
-    common.run_script(lambda: measure(arguments), "interrupted")
+    clusters.run_script(lambda: measure(arguments))

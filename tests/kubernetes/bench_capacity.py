@@ -15,7 +15,7 @@ from servers import Cluster
 
 import clusters
 from clusters import NODES, say
-from common import GIB, number
+from units import GIB, number
 
 OBJECT_BYTES = 100_000
 PAGE_OBJECTS = 500
@@ -136,7 +136,7 @@ class Capacity:
     def wait_applied(self):
         """Waits until each member has responded to a linearizable read, and has applied all entries of the leader."""
         for member in self.store.nodes:
-            wait_for(f"a read on n{member + 1}", lambda: self.store.call(member, "kv/range", {"key": "AA=="}), 600, 0.05)
+            wait_for(f"a read on n{member + 1}", lambda: self.store.request(member, "/v3/kv/range", {"key": "AA=="}), 600, 0.05)
 
         def applied():
             return [int(status["raftAppliedIndex"]) for status in self.store.statuses().values()]

@@ -12,18 +12,14 @@ import urllib.parse
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "benches/suite"))
 
-from clusters import Failed
+# The other modules import these names from here, because this module extends the path.
+from clusters import NETWORK_ERRORS, Exited, Failed, run_script, short, wait_for
 
 TLS = ssl._create_unverified_context()
 JSON = "application/json"
 METADATA = f"{JSON};as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 MERGE = "application/merge-patch+json"
 STRATEGIC = "application/strategic-merge-patch+json"
-NETWORK_ERRORS = (OSError, http.client.HTTPException)
-
-
-class Exited(Failed):
-    """A server has exited unexpectedly."""
 
 
 def expect(condition, message):
@@ -40,26 +36,6 @@ def equal(found, expected, what):
 def equal_versions(found, expected, what):
     """Compares two results of `versions`, and reports only the differences."""
     return expect(found == expected, f"{what} differ: {short(sorted(set(found.items()) ^ set(expected.items())))}")
-
-
-def short(value):
-    text = str(value)
-    return text if len(text) <= 300 else f"{text[:300]}..."
-
-
-def wait_for(what, condition, timeout=90, interval=0.2):
-    """Calls `condition` until it returns a true value, and returns that value. Failed requests count as false."""
-    end = time.monotonic() + timeout
-    while True:
-        try:
-            if last := condition():
-                return last
-        except Exited:
-            raise
-        except (Failed, *NETWORK_ERRORS) as error:
-            last = error
-        expect(time.monotonic() < end, f"timeout after {timeout} s waiting for {what}; last result: {short(last)}")
-        time.sleep(interval)
 
 
 def version_of(item):

@@ -19,10 +19,8 @@ import traceback
 sys.dont_write_bytecode = True
 
 from checks import CHECKS
-from client import ROOT, Failed
+from client import ROOT, Failed, run_script
 from servers import Cluster, install_kubernetes, raise_priority
-
-import common
 
 # The modules in checks/, in the order in which they run.
 GROUPS = ["start", "objects", "lists", "watches", "workloads", "expiry", "restarts", "faults"]
@@ -122,4 +120,4 @@ def main():
 
 
 if __name__ == "__main__":
-    common.run_script(main, "interrupted")
+    run_script(main)

@@ -1,7 +1,6 @@
 """The processes of a Kubernetes cluster: three members of the store, API servers, a controller manager and a scheduler."""
 
 import contextlib
-import http.client
 import json
 import os
 import pathlib
@@ -36,36 +35,15 @@ def raise_priority():
 
 
 class Store:
-    """Extends a `clusters.Cluster` with calls to the JSON gateway, so that it needs no kvctl."""
+    """Extends a `clusters.Cluster` with members that are killed on purpose."""
 
     def __init__(self, program, directory):
-        super().__init__(program, None, directory)
+        super().__init__(program, directory)
         self.killed = set()
-
-    def call(self, member, path, body):
-        with contextlib.closing(http.client.HTTPConnection(self.endpoint(member), timeout=10)) as connection:
-            connection.request("POST", f"/v3/{path}", json.dumps(body))
-            response = connection.getresponse()
-            content = response.read()
-        expect(response.status == 200, f"{path} on n{member + 1}: status {response.status}: {short(content)}")
-        return json.loads(content)
 
     def statuses(self):
         """Returns the Status of each member that was not killed."""
-        members = [member for member in self.nodes if member not in self.killed]
-        if any(self.processes[member].poll() is not None for member in members):
-            raise Exited(f"a member of the store has exited\n{self.log_tails()}")
-        return {member: self.call(member, "maintenance/status", {}) for member in members}
-
-    def leader(self, wait=60):
-        """Waits until all running members report the same leader, and returns it."""
-
-        def agreed():
-            statuses = self.statuses()
-            leaders = {status.get("leader") for status in statuses.values()}
-            return [member for member, status in statuses.items() if {status["header"]["member_id"]} == leaders]
-
-        return wait_for("a leader of the store", agreed, wait)[0]
+        return super().statuses([member for member in self.nodes if member not in self.killed])
 
     def wait_ready(self, wait=60):
         self.leader(wait)

@@ -18,7 +18,7 @@ import tempfile
 import time
 
 from clients import Clients, query
-from databases import NODES, PORTS, ROOT, TIMES, Databases, http_json
+from databases import NODES, PORTS, ROOT, TIMES, Databases
 
 sys.path.append(str(ROOT / "benches/suite"))
 
@@ -46,22 +46,6 @@ def wait(what, condition):
 
 
 class Store(clusters.Cluster):
-    """Asks the members for their state through the JSON gateway, instead of the load generator."""
-
-    def wait_ready(self):
-        def healthy():
-            self.check_running()
-            return all(http_json(endpoint, "/health")["health"] == "true" for endpoint in self.endpoints())
-
-        wait("all members of the store are healthy", healthy)
-
-    def leader(self):
-        def leaders():
-            statuses = [http_json(endpoint, "/v3/maintenance/status", b"{}") for endpoint in self.endpoints()]
-            return [node for node, status in enumerate(statuses) if status["leader"] == status["header"]["member_id"]]
-
-        return wait("the store has a leader", leaders)[0]
-
     def restart(self, nodes, pause):
         for node in nodes:
             self.signal(node, signal.SIGKILL)
@@ -201,7 +185,7 @@ def main():
         names = [names[seed % len(names)]]
         print(f"seed {seed}: {names[0]} (replay: NEZHA_SEED={seed} tests/postgresql/failover.py)", flush=True)
     directory = pathlib.Path(tempfile.mkdtemp())
-    store = (Etcd if os.path.basename(options.server) == "etcd" else Nezha)(options.server, None, directory / "store")
+    store = (Etcd if os.path.basename(options.server) == "etcd" else Nezha)(options.server, directory / "store")
     name = "start"
     # The test stops no processes: they end with their namespace.
     try:

@@ -1,6 +1,8 @@
-//! Goal: a baseline cluster of three processes serves requests, loses no data if a process is killed, and reports its settings.
-//! Method: the binary `baseline` and `kvctl bench`, which verifies the values that it reads, as in `benches/suite/clusters.py`. One
-//! system with RocksDB's WAL and one without; the tests of the library cover the stores.
+//! Goal: a baseline cluster of three processes serves requests, loses no data if a process is killed, and
+//! reports its settings.
+//!
+//! Method: the binary `baseline` and `kvctl bench`, which verifies the values that it reads. One system with
+//! RocksDB's WAL and one without; the tests of the library cover the stores.
 #![allow(
     clippy::unwrap_used,
     reason = "the lint's exception for tests does not reach helpers; a failed unwrap is a failed test"
@@ -9,6 +11,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -78,29 +81,31 @@ impl Cluster {
         self.nodes[node] = self.spawn(node);
     }
 
-    /// Runs `kvctl bench`, and returns its JSON line.
-    fn bench(&self, arguments: &str) -> Value {
+    /// Runs kvctl, and returns its JSON output, or its messages and the log of a node if it fails.
+    fn kvctl(&self, arguments: &str) -> Result<Value, String> {
         let endpoints: Vec<String> = self.hosts.iter().map(|host| format!("{host}:7379")).collect();
         let done = Command::new(kvctl())
-            .arg("bench")
             .args(arguments.split(' '))
             .env("KVCTL_ENDPOINTS", endpoints.join(","))
             .output()
             .unwrap();
-        let (out, err) = (
-            String::from_utf8_lossy(&done.stdout),
-            String::from_utf8_lossy(&done.stderr),
-        );
-        assert!(
-            done.status.success(),
-            "{arguments}: {err}{out}\n{}",
-            std::fs::read_to_string(self.log(0)).unwrap()
-        );
-        serde_json::from_str(out.lines().last().unwrap()).unwrap()
+        if !done.status.success() {
+            let log = std::fs::read_to_string(self.log(0)).unwrap();
+            return Err(format!("{arguments}: {done:?}\n{log}"));
+        }
+        Ok(serde_json::from_slice(&done.stdout).unwrap())
     }
 
+    /// Waits until the cluster is healthy, and returns its status.
     fn wait_ready(&self) -> Value {
-        self.bench("status --wait 60")
+        let end = Instant::now() + Duration::from_secs(60);
+        loop {
+            match self.kvctl("status -w json") {
+                Ok(status) => return status,
+                Err(error) => assert!(Instant::now() < end, "{error}"),
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
     }
 }
 
@@ -128,22 +133,24 @@ fn kvctl() -> PathBuf {
 fn serves_and_survives(number: u32, choice: &str, version: &str) {
     let mut cluster = Cluster::start(number, choice);
     let status = cluster.wait_ready();
-    let members = status["members"].as_object().unwrap();
+    let members = status["members"].as_array().unwrap();
     assert_eq!(members.len(), NODES);
-    for member in members.values() {
+    for member in members {
         let found = member["version"].as_str().unwrap();
         assert!(found.ends_with(version), "{found}");
     }
     let records = format!("--json --threads 16 -p recordcount={KEYS} -p fieldcount=1 -p fieldlength=16384");
-    let load = cluster.bench(&format!("ycsb --load {records}"));
+    let load = cluster.kvctl(&format!("bench ycsb --load {records}")).unwrap();
     assert_eq!(load["ops"].as_u64(), Some(KEYS.parse().unwrap()), "{load}");
     // Kill each process once, including the leader.
     for node in 0..NODES {
         cluster.kill_and_start(node);
         cluster.wait_ready();
     }
-    let reads = "-p readproportion=1 -p updateproportion=0 -p maxexecutiontime=0.5";
-    let run = cluster.bench(&format!("ycsb --run --members all {reads} {records}"));
+    let reads = "-p readproportion=0.5 -p scanproportion=0.5 -p updateproportion=0 -p maxexecutiontime=0.5";
+    let run = cluster
+        .kvctl(&format!("bench ycsb --run {reads} {records}"))
+        .unwrap();
     assert_eq!(run["errors"], serde_json::json!({}), "{run}");
     assert!(run["ops"].as_u64().unwrap() > 0, "{run}");
 }

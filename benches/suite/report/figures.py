@@ -1,18 +1,19 @@
 """Computes figures from the lines of a results file: medians, ratios within repetitions, geometric means.
 
-This module neither starts processes nor draws plots. Each ratio compares results of one repetition, in which both systems ran
-within minutes of each other. Tables show the median and the extremes of the ratios.
+This module neither starts processes nor draws plots. Each ratio compares results of one repetition, in which
+both systems ran within minutes of each other. Tables show the median and the extremes of the ratios.
 """
 
 import dataclasses
 import math
 
 from clusters import NODES
-from common import median, size_name
 from plan import RAW, turn_of
+from units import median, size_name
 
 # Order of the systems in tables and plots. Other systems follow, sorted by name.
-ORDER = "nezha nezha-unary nezha:paper nezha-nogc original original-synced pasv dwisckey etcd".split()
+ORDER = ["nezha", "nezha-unary", "nezha-etcd", "nezha-txn", "nezha:paper", "nezha-nogc"]
+ORDER += ["original", "original-synced", "pasv", "dwisckey", "etcd"]
 
 
 def geometric_mean(values):
@@ -51,6 +52,8 @@ class Figures:
     def __init__(self, lines):
         self.facts = next((line for line in reversed(lines) if line.get("kind") == "facts"), {})
         self.plan = next((line for line in lines if line.get("kind") == "plan"), {})
+        # The results of scale.py.
+        self.by_keys = sorted((line for line in lines if line.get("kind") == "keys"), key=lambda x: x["keys"])
         # Turns that the last run skipped. A later turn resets them, because that run had more time.
         self.dropped = 0
         self.cells = {}
@@ -71,12 +74,13 @@ class Figures:
 
     def systems(self, part="sizes"):
         """Returns the systems that have results, in the order of the tables."""
-        found = {system for (at, system, _), cell in self.cells.items() if at == part and cell and system != RAW}
-        return sorted(found, key=rank)
+        found = {system for (at, system, _), cell in self.cells.items() if at == part and cell}
+        return sorted(found - {RAW}, key=rank)
 
     def failing(self, part):
         """Returns the systems that have only failures."""
-        return sorted({turn.system for turn in self.failures if turn.part == part} - set(self.systems(part)), key=rank)
+        failed = {turn.system for turn in self.failures if turn.part == part}
+        return sorted(failed - set(self.systems(part)), key=rank)
 
     def sizes(self, part="sizes"):
         return sorted({size for (at, _, size), cell in self.cells.items() if at == part and cell})
@@ -107,10 +111,10 @@ class Figures:
         return Spread.of(self.ratios(part, above, below, size, read).values())
 
     def mean_ratio(self, above, below, sizes, read, part="sizes"):
-        """Returns the geometric mean of the median ratios of all sizes, with the extremes of the means of single repetitions.
+        """Returns the geometric mean of the median ratios of all sizes, with the extremes of the repetitions.
 
-        Ignores sizes without a ratio, and returns None if no size has one. The extremes include only repetitions with a ratio for
-        each of the other sizes.
+        Ignores sizes without a ratio, and returns None if no size has one. The extremes include only
+        repetitions with a ratio for each of the other sizes.
         """
         by_size = {size: self.ratios(part, above, below, size, read) for size in sizes}
         by_size = {size: ratios for size, ratios in by_size.items() if ratios}
@@ -122,12 +126,12 @@ class Figures:
         return Spread.of([*means, middle], middle)
 
     def share_of_disk(self, system, size, op="put"):
-        """Returns the value bytes that all replicas write per second, as a share of what three raw writers sync."""
-        return self.share(system, size, lambda turn: turn["ops"][op]["mb"] * NODES, lambda raw: raw["disk_mb"])
+        """Returns the value bytes that all replicas write, as a share of what three raw writers sync."""
+        return self.share(system, size, of(op, "mb"), lambda raw: raw["disk_mb"] / NODES)
 
     def share_of_echo(self, system, size, op, kind):
         """Returns the throughput as a share of the throughput of an echo server without a store."""
-        return self.share(system, size, lambda turn: turn["ops"][op]["rate"], lambda raw: raw[f"echo_{kind}"])
+        return self.share(system, size, of(op, "rate"), lambda raw: raw[f"echo_{kind}"])
 
     def share(self, system, size, read, limit):
         reached, limits = self.values("sizes", system, size, read), self.values("sizes", RAW, size, limit)
@@ -151,8 +155,13 @@ def latency(op, quantile):
 
 
 def highest(name):
-    """Returns a function that reads a metric with a value for each node from a turn, and returns the highest value."""
+    """Returns a function that reads a metric from a turn, and returns the highest value of the nodes."""
     return lambda turn: max(turn[name])
+
+
+def median_of_turns(line, op, read):
+    """Returns the median of a metric of an operation, in a result of scale.py."""
+    return median(read(turn) for turn in line["turns"][op])
 
 
 @dataclasses.dataclass
@@ -165,8 +174,9 @@ class Table:
     rows: list
 
     def markdown(self):
-        lines = [f"\n### {self.title}\n", self.note, "", f"| {' | '.join(self.columns)} |", f"|{'---|' * len(self.columns)}"]
-        return "\n".join(lines + [f"| {' | '.join(row)} |" for row in self.rows])
+        head, *rows = (f"| {' | '.join(row)} |" for row in (self.columns, *self.rows))
+        rule = "|" + "---|" * len(self.columns)
+        return "\n".join([f"\n### {self.title}\n", self.note, "", head, rule, *rows])
 
 
 def by_system(figures, title, note, cell, part="sizes", systems=None):

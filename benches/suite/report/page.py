@@ -32,9 +32,9 @@ plt.rcParams.update(
 
 # Verdicts and cells with these texts get a colour and a symbol.
 MARKS = {
-    "good": ("met", "Passed"),
-    "bad": ("not met", "Violated", "Invalid"),
-    "open": ("not measured", "Undecided", "Harness failed", "No verdict"),
+    "good": ("Passed",),
+    "bad": ("Violated", "Invalid"),
+    "open": ("Undecided", "Harness failed", "No verdict"),
 }
 CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
@@ -60,7 +60,7 @@ def css_class(cell):
 
 
 def visible(value):
-    """Converts a value to text for a report or plot. Replaces control characters, which are invalid there, with U+FFFD."""
+    """Converts a value to text for a report or plot. Replaces control characters, which are invalid there."""
     if isinstance(value, int):
         return f"{value:,}"
     return value if hasattr(value, "__html__") else CONTROL.sub("\ufffd", str(value))
@@ -76,7 +76,7 @@ def render(title, summary, sections, verdict="", command=""):
 
 
 def svg(figure):
-    """Returns a figure as SVG and closes it. The SVG has no date, so that the same figure gives the same bytes."""
+    """Returns a figure as SVG and closes it. The SVG has no date, so that its bytes are reproducible."""
     out = io.BytesIO()
     figure.savefig(out, format="svg", bbox_inches="tight", metadata={"Date": None})
     plt.close(figure)

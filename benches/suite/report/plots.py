@@ -3,15 +3,15 @@
 import matplotlib.pyplot as plt
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
-from report.claims import PAPER, under
 from clusters import NODES
-from common import median, size_name
-from report.figures import highest, latency, of
-from report.page import Section, svg
 from plan import PHASES, RAW
+from report.claims import PAPER, under
+from report.figures import highest, latency, median_of_turns, of
+from report.page import Section, svg
 from report.tables import TITLES
+from units import MIB, median, size_name
 
-# Okabe and Ito's palette, which is distinguishable with any kind of colour vision. Markers distinguish systems without colour.
+# Okabe and Ito's palette, which suits any kind of colour vision. Markers distinguish systems without colour.
 STYLES = {
     "nezha": ("#0072B2", "o"),
     "nezha-unary": ("#56B4E9", "v"),
@@ -89,15 +89,16 @@ def legend_below(figure, axes):
 
 
 def panels(count, width=4.2, height=3.6):
-    figure, axes = plt.subplots(1, count, figsize=(width * count, height), layout="constrained", squeeze=False)
+    size = (width * count, height)
+    figure, axes = plt.subplots(1, count, figsize=size, layout="constrained", squeeze=False)
     figure.get_layout_engine().set(w_pad=0.12)
     return figure, list(axes[0])
 
 
 def by_size(figures, wanted, additions=None):
-    """Plots the systems by value size, with one panel per (title, label, read, is_logarithmic). Returns None without results.
+    """Plots the systems by value size, with one panel per (title, label, read, is_logarithmic).
 
-    `additions` maps the title of a panel to a function that adds lines to it.
+    Returns None without results. `additions` maps the title of a panel to a function that adds lines to it.
     """
     systems, sizes = figures.systems(), figures.sizes()
     if not systems:
@@ -129,7 +130,8 @@ def bandwidth(figures):
     """Plots the throughput in bytes, and the limit of the raw disk."""
 
     def raw_limit(axis):
-        limits = [(size, figures.middle("sizes", RAW, size, lambda turn: turn["disk_mb"])) for size in figures.sizes()]
+        sizes = figures.sizes()
+        limits = [(size, figures.middle("sizes", RAW, size, lambda turn: turn["disk_mb"])) for size in sizes]
         limits = [(size, limit / NODES) for size, limit in limits if limit is not None]
         top = axis.get_ylim()[1]
         # The limit may be far above the systems. Keep the scale readable for the systems.
@@ -152,7 +154,7 @@ def amplification(figures):
 
 
 def ratios(figures):
-    """Plots the throughput of nezha relative to the classic store by value size, with the paper's averages as lines."""
+    """Plots the throughput of nezha relative to the classic store, with the paper's averages as lines."""
     sizes = figures.sizes()
     settings = [at for at in ("paper", "tuned") if f"original:{at}" in figures.systems()]
     if "nezha" not in figures.systems() or not settings:
@@ -162,16 +164,17 @@ def ratios(figures):
     for axis, op in zip(axes, TITLES):
         for at, name in enumerate(settings):
             below = under("original", name)
-            points = [(x, figures.ratio("sizes", "nezha", below, size, of(op, "rate"))) for x, size in enumerate(sizes)]
+            points = enumerate(figures.ratio("sizes", "nezha", below, size, of(op, "rate")) for size in sizes)
             points = [(x + (at - (len(settings) - 1) / 2) * 0.4, ratio) for x, ratio in points if ratio]
             middles = [ratio.middle for _, ratio in points]
             reach = [[r.middle - r.low for _, r in points], [r.high - r.middle for _, r in points]]
             colour, hatch = ("#E69F00", "//") if name == "paper" else ("#0072B2", "")
             axis.bar(
-                [x for x, _ in points], middles, 0.38, yerr=reach, label=f"relative to {below}", color=colour, hatch=hatch,
-                edgecolor="white", error_kw={"elinewidth": 1, "capsize": 2, "ecolor": "#333333"},
+                [x for x, _ in points], middles, 0.38, yerr=reach, label=f"relative to {below}",
+                color=colour, hatch=hatch, edgecolor="white",
+                error_kw={"elinewidth": 1, "capsize": 2, "ecolor": "#333333"},
             )
-        axis.axhline(claimed[op], color="#D55E00", linestyle="--", linewidth=1.5, label="average in the paper")
+        axis.axhline(claimed[op], color="#D55E00", linestyle="--", lw=1.5, label="average in the paper")
         axis.axhline(1, color="black", linewidth=0.8)
         axis.set_xticks(range(len(sizes)), [size_name(size) for size in sizes], rotation=45, ha="right")
         axis.set_title(f"{TITLES[op]} (paper: {claimed[op]:g})")
@@ -215,7 +218,8 @@ def ycsb(figures):
         offset = (at - (len(systems) - 1) / 2) * width
         hatch = "////" if system.endswith(":paper") else ""
         places = [x + offset for x in range(len(phases))]
-        axis.bar(places, rates, width, label=system, color=style(system)["color"], hatch=hatch, edgecolor="white", linewidth=0.3)
+        colour = style(system)["color"]
+        axis.bar(places, rates, width, label=system, color=colour, hatch=hatch, edgecolor="white", lw=0.3)
     axis.set_xticks(range(len(phases)), ["Load"] + [phase.upper() for phase in phases[1:]])
     axis.set_ylabel("operations per second")
     axis.set_title(f"YCSB, values of {size_name(sizes[0])}")
@@ -234,14 +238,16 @@ def over_time(figures):
     if not runs:
         return None
     figure, axes = plt.subplots(
-        len(runs), 1, figsize=(11, 2.4 * len(runs) + 0.4), layout="constrained", squeeze=False, sharex=True, sharey=True
+        len(runs), 1, figsize=(11, 2.4 * len(runs) + 0.4), layout="constrained", squeeze=False,
+        sharex=True, sharey=True,
     )
     axes = list(axes[:, 0])
     for axis, (system, size, series) in zip(axes, runs):
         rates = series["puts_per_second"]
-        axis.plot([second + 0.5 for second in range(len(rates))], rates, color=style(system)["color"], linewidth=1.5)
+        times = [second + 0.5 for second in range(len(rates))]
+        axis.plot(times, rates, color=style(system)["color"], linewidth=1.5)
         for first, last in gc_periods(series["gc"]):
-            axis.axvspan(first, last, color="#009E73", alpha=0.18, linewidth=0, label="gc running on at least one node")
+            axis.axvspan(first, last, color="#009E73", alpha=0.18, linewidth=0, label="gc runs on a node")
         axis.set_ylim(bottom=0)
         axis.set_xlim(0, max(len(rates), 1))
         axis.set_ylabel("puts per second")
@@ -253,7 +259,7 @@ def over_time(figures):
 
 
 def gc_periods(samples):
-    """Returns (first, last) second of each period with a gc job. A sample covers the time since the previous one."""
+    """Returns (first, last) second of each period with a gc job. A sample covers the time before it."""
     found, begun, before = [], None, 0
     for at, jobs, _ in samples:
         if jobs and begun is None:
@@ -267,6 +273,28 @@ def gc_periods(samples):
     return [(max(first, 0), last) for first, last in found if last > 0]
 
 
+def many_keys(figures):
+    """Plots the CPU time per operation and the memory over the number of keys."""
+    if not (lines := figures.by_keys):
+        return None
+    keys = [line["keys"] for line in lines]
+    figure, (cost, resident) = panels(2)
+    for op, field, when, marks in [
+        ("get", "memory_loaded", "after the load", {"color": "#0072B2", "marker": "o"}),
+        ("put", "memory_read", "after the gets", {"color": "#D55E00", "marker": "^"}),
+    ]:
+        times = [median_of_turns(line, op, lambda turn: turn["cpu_us"]) for line in lines]
+        cost.plot(keys, times, label=f"{op}s", **marks)
+        resident.plot(keys, [line[field] / MIB for line in lines], label=when, **marks)
+    cost.set(title="CPU of the server", ylabel="us per operation")
+    resident.set(title="Memory of the server", ylabel="resident MiB")
+    for axis in (cost, resident):
+        value_axis(axis, keys, [f"{count:,}" for count in keys], "keys")
+        axis.set_ylim(bottom=0)
+        axis.legend()
+    return figure
+
+
 PLOTS = {
     "throughput": ("Throughput by value size", throughput),
     "bandwidth": ("Throughput in bytes", bandwidth),
@@ -275,4 +303,5 @@ PLOTS = {
     "amplification": ("Write amplification, space amplification and CPU time", amplification),
     "ycsb": ("YCSB", ycsb),
     "over-time": ("Throughput over time", over_time),
+    "keys": ("CPU time and memory by number of keys", many_keys),
 }

@@ -1,24 +1,25 @@
-"""Creates the tables of a results file, for the terminal and for the report."""
+"""Creates the tables of the results of paper.py, for the terminal and for the report."""
 
-from report import claims
-from common import number, size_name
-from report.figures import Table, by_system, highest, latency, of, text_of
 from plan import PHASES, RAW
+from report import claims
+from report.figures import Spread, Table, by_system, highest, latency, of, text_of
+from units import number, size_name
 
 TITLES = {"put": "Puts", "get": "Linearizable gets", "scan": "Scans"}
 
 
 def tables(figures):
     """Returns all tables that have results."""
-    found = [claims.of_the_paper(figures), claims.of_the_goals(figures)]
+    found = [claims.of_the_paper(figures)]
     for op in TITLES:
         found += [rates(figures, op), ratio_table(figures, op)]
     found += [
         by_system(
             figures,
             "Bytes written per logical byte",
-            "For the node that wrote most, during the load before the measurements. The load writes each key once, and the kernel "
-            "counts whole pages. Values below 4 KiB are loaded by load_clients clients; larger groups reduce the written bytes.",
+            "For the node that wrote most, during the load before the measurements. The load writes each key "
+            "once, and the kernel counts whole pages. Values below 4 KiB are loaded by load_clients clients; "
+            "larger groups reduce the written bytes.",
             lambda system, size: number(figures.middle("sizes", system, size, highest("written"))),
         ),
         by_system(
@@ -27,21 +28,13 @@ def tables(figures):
             "Size of the largest data directory after the load, when the nodes are idle.",
             lambda system, size: number(figures.middle("sizes", system, size, highest("stored"))),
         ),
-        by_system(
-            figures,
-            "CPU per put, us",
-            "Total of the three servers. The CPU time of the load generator is in brackets.",
-            lambda system, size: cpu(figures, system, size, "put"),
-        ),
-        by_system(
-            figures,
-            "CPU per get, us",
-            "Total of the three servers. The CPU time of the load generator is in brackets.",
-            lambda system, size: cpu(figures, system, size, "get"),
-        ),
+        cpu(figures, "put"),
+        cpu(figures, "get"),
         *raw_tables(figures),
         ycsb(figures),
         memory(figures),
+        overwrites(figures),
+        failovers(figures),
     ]
     return [table for table in found if table]
 
@@ -51,38 +44,44 @@ def rates(figures, op):
         rate = figures.middle("sizes", system, size, of(op, "rate"))
         if rate is None:
             return "-"
-        return f"{number(rate, 1)} (p99 {number(figures.middle('sizes', system, size, latency(op, 'p99')), 1)} ms)"
+        p99 = figures.middle("sizes", system, size, latency(op, "p99"))
+        return f"{number(rate, 1)} (p99 {number(p99, 1)} ms)"
 
-    return by_system(figures, f"{TITLES[op]} per second", "Medians, with the median of the 99th percentiles in brackets.", cell)
+    note = "Medians, with the median of the 99th percentiles in brackets."
+    return by_system(figures, f"{TITLES[op]} per second", note, cell)
 
 
 def ratio_table(figures, op):
-    """Returns a table with the ratios of nezha's throughput to that of each other system."""
-    if "nezha" not in figures.systems():
+    """Returns a table with the ratios of the first system's throughput to that of each other system."""
+    if not figures.systems():
         return None
-    sizes = figures.sizes()
-    others = [system for system in figures.systems() if system != "nezha"]
+    first, *others = figures.systems()
     table = by_system(
         figures,
-        f"{TITLES[op]}: nezha over each system",
-        "Median (extremes) of the ratios of single repetitions. The mean is the geometric mean over all sizes.",
-        lambda system, size: text_of(figures.ratio("sizes", "nezha", system, size, of(op, "rate"))),
+        f"{TITLES[op]}: {first} over each system",
+        "Median (extremes) of the ratios of single repetitions. The mean is geometric, over all sizes.",
+        lambda system, size: text_of(figures.ratio("sizes", first, system, size, of(op, "rate"))),
         systems=others,
     )
     if table:
         table.columns.append("mean")
         for row in table.rows:
-            row.append(text_of(figures.mean_ratio("nezha", row[0], sizes, of(op, "rate"))))
+            row.append(text_of(figures.mean_ratio(first, row[0], figures.sizes(), of(op, "rate"))))
     return table
 
 
-def cpu(figures, system, size, op):
-    servers, client = (figures.middle("sizes", system, size, of(op, name)) for name in ("cpu_us", "client_cpu_us"))
-    return "-" if servers is None else f"{number(servers, 0)} ({number(client, 0)})"
+def cpu(figures, op):
+    def cell(system, size):
+        servers = figures.middle("sizes", system, size, of(op, "cpu_us"))
+        client = figures.middle("sizes", system, size, of(op, "client_cpu_us"))
+        return "-" if servers is None else f"{number(servers, 0)} ({number(client, 0)})"
+
+    note = "Total of the three servers. The CPU time of the load generator is in brackets."
+    return by_system(figures, f"CPU per {op}, us", note, cell)
 
 
 def raw_tables(figures):
-    """Returns tables with the limits of the raw disk and network, and the share of them that the systems reach."""
+    """Returns tables with the limits of the raw disk and network, and the share that the systems reach."""
     names = {
         "disk_mb": "disk, MB/s of three writers",
         "disk_direct_mb": "the same without the page cache",
@@ -98,28 +97,28 @@ def raw_tables(figures):
     ]
     limits = [row for row in limits if any(cell != "-" for cell in row[1:])]
     note = (
-        "Upper limits. Each record has the size of the largest group that the clients can fill with one put in flight each. "
-        "The number of syncs is that of the faster way, with or without the page cache."
+        "Upper limits. Each record has the size of the largest group that the clients can fill with one put "
+        "in flight each. The number of syncs is that of the faster way, with or without the page cache."
     )
-    yield Table("Raw limits", note, ["limit"] + [size_name(size) for size in sizes], limits) if limits else None
+    yield Table("Raw limits", note, ["limit", *map(size_name, sizes)], limits) if limits else None
     yield by_system(
         figures,
         "Puts: share of the raw disk",
-        "Value bytes times three replicas, divided by the bytes that three raw writers sync in the same repetition.",
+        "Value bytes times three replicas, divided by the bytes that three raw writers sync.",
         lambda system, size: text_of(figures.share_of_disk(system, size)),
     )
     yield by_system(
         figures,
         "Puts: share of an echo",
-        "Puts per second, divided by the throughput of a server without a store. It receives unary calls for nezha-unary and "
-        "etcd, and a stream for the other systems.",
+        "Puts per second, divided by the throughput of a server without a store. It receives a stream for "
+        "nezha and the baselines, and unary calls for the other systems.",
         lambda system, size: text_of(figures.share_of_echo(system, size, "put", echo_of(system))),
     )
 
 
 def echo_of(system):
     """Returns the kind of requests to a system: unary calls or a stream."""
-    return "unary" if system in ("nezha-unary", "etcd") else "stream"
+    return "stream" if system == "nezha" or ":" in system else "unary"
 
 
 def ycsb(figures):
@@ -135,8 +134,9 @@ def ycsb(figures):
         rows.append([system] + cells)
     if not rows:
         return None
-    note = f"Values of {size_name(sizes[0])}, medians. In brackets: throughput of nezha divided by that of the system."
-    return Table("YCSB, operations per second", note, ["system", "Load"] + [name.upper() for name in sorted(PHASES["ycsb"])], rows)
+    note = f"Values of {size_name(sizes[0])}, medians. In brackets: nezha divided by the system."
+    columns = ["system", "Load", *(name.upper() for name in sorted(PHASES["ycsb"]))]
+    return Table("YCSB, operations per second", note, columns, rows)
 
 
 def memory(figures):
@@ -148,7 +148,42 @@ def memory(figures):
             rows.append([system, size_name(size)] + [number(rate, 1) for rate in rates_])
     rows += [[system, "-"] + ["failed"] * len(TITLES) for system in figures.failing("memory")]
     note = (
-        "Results with more data than memory. A control group limits the memory of the processes and their page cache. In failed "
-        "turns, the kernel killed a node that exceeded the limit, or a node did not respond. The results file contains the reason."
+        "Results with more data than memory. A control group limits the memory of the processes and their "
+        "page cache. In failed turns, the kernel killed a node that exceeded the limit, or a node did not "
+        "respond. The results file contains the reason."
     )
-    return Table("With little memory, operations per second", note, ["system", "value", *TITLES.values()], rows) if rows else None
+    columns = ["system", "value", *TITLES.values()]
+    return Table("With little memory, operations per second", note, columns, rows) if rows else None
+
+
+def overwrites(figures):
+    """Returns a table of the cost of overwrites, including gc."""
+
+    def fullest(turn):
+        return max((share for _, _, share in turn["series"]["gc"] if share is not None), default=None)
+
+    metrics = {
+        "puts per second": of("overwrite", "rate"),
+        "p99 ms": latency("overwrite", "p99"),
+        "bytes written per logical byte": highest("rewritten"),
+        "highest used share of the space limit": fullest,
+    }
+    rows = [
+        [system, size_name(size)]
+        + [number(figures.middle("time", system, size, read)) for read in metrics.values()]
+        for size in figures.sizes("time")
+        for system in figures.systems("time")
+    ]
+    note = "Overwrites of random keys while gc runs. The bytes are those of the node that wrote most."
+    return Table("Overwrites", note, ["system", "value", *metrics], rows) if rows else None
+
+
+def failovers(figures):
+    """Returns a table of the time without a leader."""
+    rows = [
+        [system, str(len(turn["failovers"])), text_of(Spread.of(turn["failovers"]))]
+        for system in figures.systems("failover")
+        for turn in figures.turns("failover", system, 0).values()
+    ]
+    note = "From SIGKILL of the leader of an idle cluster until a put succeeds. Median (extremes)."
+    return Table("Failover", note, ["system", "kills", "seconds"], rows) if rows else None

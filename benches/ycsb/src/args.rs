@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use crate::{properties::parse_assignment, size::parse_size};
 
-/// Run YCSB workloads, measure the raw disk or the network, or read the status of the members.
+/// Run YCSB workloads, or measure the raw disk or the network.
 #[derive(Debug, Clone, Args)]
 pub struct BenchArgs {
     /// What to run.
@@ -24,42 +24,6 @@ pub enum BenchCommand {
     Disk(DiskArgs),
     /// Measure gRPC on loopback: send messages to a server that only answers them.
     Echo(EchoArgs),
-    /// Print the status of each member as one JSON line; optionally wait until all are ready.
-    Status(StatusArgs),
-}
-
-/// The driver: the store, and how it is called.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum DriverKind {
-    /// Nezha through its Rust client: operations of all clients share streams.
-    Nezha,
-    /// Nezha with one gRPC call for each operation.
-    NezhaUnary,
-    /// etcd 3, or Nezha through the etcd API.
-    Etcd,
-    /// As etcd, but each write is a transaction that compares a version and puts the record and a copy of it.
-    EtcdTxn,
-}
-
-impl DriverKind {
-    /// The name used on the command line and in reports.
-    pub fn name(self) -> &'static str {
-        match self {
-            DriverKind::Nezha => "nezha",
-            DriverKind::NezhaUnary => "nezha-unary",
-            DriverKind::Etcd => "etcd",
-            DriverKind::EtcdTxn => "etcd-txn",
-        }
-    }
-}
-
-/// The members that the clients use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Target {
-    /// The leader; clients follow it when it changes.
-    Leader,
-    /// All members; clients are spread over them.
-    All,
 }
 
 /// Consistency of reads.
@@ -124,27 +88,18 @@ pub struct YcsbArgs {
     /// Print a status line on stderr each second, even if that is not a terminal.
     #[arg(short = 's', long)]
     pub status: bool,
-    /// Store, and how it is called.
-    #[arg(long, value_enum, default_value = "nezha")]
-    pub driver: DriverKind,
     /// Consistency of reads.
     #[arg(long, value_enum, default_value = "linearizable")]
     pub consistency: Consistency,
     /// HTTP/2 connections per endpoint in use, shared by the clients.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub connections: u32,
-    /// Members that the clients use.
-    #[arg(long, value_enum, default_value = "leader")]
-    pub members: Target,
     /// Timeout of an operation, in seconds.
     #[arg(long, value_name = "S", default_value_t = 10.0, value_parser = parse_some_seconds)]
     pub op_timeout: f64,
     /// Print one JSON line instead of YCSB's report.
     #[arg(long)]
     pub json: bool,
-    /// Log start and end of each acknowledged write to this file, in microseconds since 1970.
-    #[arg(long, value_name = "FILE")]
-    pub ack_log: Option<PathBuf>,
     /// Processes whose disk writes, memory and CPU are reported, for the time of the measurement.
     #[arg(long, value_name = "PID", value_delimiter = ',')]
     pub pids: Vec<u32>,
@@ -227,17 +182,6 @@ pub struct EchoArgs {
     pub json: bool,
 }
 
-/// Arguments of `status`.
-#[derive(Debug, Clone, Args)]
-pub struct StatusArgs {
-    /// Store, and how it is called.
-    #[arg(long, value_enum, default_value = "nezha")]
-    pub driver: DriverKind,
-    /// Wait until all members are ready and have a leader, for at most this many seconds.
-    #[arg(long, value_name = "S", value_parser = parse_seconds)]
-    pub wait: Option<f64>,
-}
-
 /// The largest value that the store can be configured to accept.
 const VALUE_SIZE_MAX: u64 = 64 << 20;
 
@@ -289,7 +233,7 @@ mod tests {
     #[test]
     fn ycsb_takes_the_options_of_its_client() {
         let line = "ycsb --load --workload a -P one -P two -p recordcount=5 -p a=b=c --threads 64 --target 100 -s \
-                    --driver nezha-unary --members all --json --warmup 2";
+                    --json --warmup 2";
         let BenchCommand::Ycsb(ycsb) = parse(line).unwrap() else {
             panic!("not ycsb")
         };
@@ -298,8 +242,6 @@ mod tests {
         assert_eq!(ycsb.files, [PathBuf::from("one"), PathBuf::from("two")]);
         assert_eq!(ycsb.properties[1], ("a".to_owned(), "b=c".to_owned()));
         assert_eq!((ycsb.threads, ycsb.target), (Some(64), Some(100)));
-        assert_eq!(ycsb.driver, DriverKind::NezhaUnary);
-        assert_eq!(ycsb.members, Target::All);
     }
 
     #[test]

@@ -8,13 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Context;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use crate::{
-    ack_log::AckLog,
     arrivals::Arrivals,
     driver::Driver,
     errors::{OpError, error_of_run},
@@ -27,8 +25,6 @@ use crate::{
     workload::Workload,
 };
 
-/// How often an operation follows a refusal to the leader that it names. More would be a leader that keeps changing.
-const REDIRECTS_MAX: u32 = 3;
 /// Pause of a client after a failure, in milliseconds: short compared with an election, long compared with a refusal.
 const PAUSE_MS: std::ops::RangeInclusive<u64> = 2..=8;
 
@@ -43,7 +39,6 @@ pub(crate) struct Shared {
     pub(crate) loaded: Option<LoadedKeys>,
     pub(crate) interval: Interval,
     pub(crate) op_timeout: Duration,
-    pub(crate) ack_log: Option<AckLog>,
 }
 
 /// State of the warm-up, or of the measurement, that all clients share.
@@ -155,7 +150,6 @@ fn read_error(kind: &str, message: String) -> OpError {
     OpError {
         kind: kind.to_owned(),
         unknown: false,
-        leader: None,
         message,
     }
 }
@@ -343,26 +337,14 @@ impl<D: Driver> Client<D> {
         self.request(stage, &request).await
     }
 
-    /// Sends a request, and follows refusals that name another leader; returns the record that a get read.
+    /// Sends a request with a timeout; returns the record that a get read.
     async fn request(&mut self, stage: &Stage, request: &Request) -> Result<Bytes, RequestError> {
-        let deadline = tokio::time::Instant::now() + self.shared.op_timeout;
-        let mut redirects = 0;
-        loop {
-            let attempt = tokio::time::timeout_at(deadline, self.attempt(stage, request)).await;
-            let error = match attempt {
-                Ok(Ok(record)) => return Ok(record),
-                Ok(Err(error)) => error,
-                Err(_) => self.timed_out(request).into(),
-            };
-            if error.code == Return::Error {
-                self.driver.failed(&error.cause);
-            }
-            if error.cause.leader.is_some() && !error.cause.unknown && redirects < REDIRECTS_MAX {
-                redirects += 1;
-                continue;
-            }
-            return Err(error);
+        let result = tokio::time::timeout(self.shared.op_timeout, self.attempt(stage, request)).await;
+        let result = result.unwrap_or_else(|_| Err(self.timed_out(request).into()));
+        if return_of(&result) == Return::Error {
+            self.driver.failed();
         }
+        result
     }
 
     async fn attempt(&mut self, stage: &Stage, request: &Request) -> Result<Bytes, RequestError> {
@@ -374,16 +356,8 @@ impl<D: Driver> Client<D> {
                 self.check_value(stage, *number, key, value)
             }
             Request::Put { key, value } => {
-                let started = Instant::now();
                 Box::pin(self.driver.put(key.clone(), value.clone())).await?;
                 self.bytes_put += (key.len() + value.len()) as u64;
-                if let Some(log) = &self.shared.ack_log
-                    && let Err(error) = log
-                        .record(started, Instant::now())
-                        .context("cannot write --ack-log")
-                {
-                    stage.stop(error);
-                }
                 Ok(Bytes::new())
             }
             Request::Scan { number, limit } => self.scan(*number, *limit).await,
@@ -482,7 +456,6 @@ impl<D: Driver> Client<D> {
         OpError {
             kind: "timeout".to_owned(),
             unknown: matches!(request, Request::Put { .. }),
-            leader: None,
             message: format!("no response within {:?}", self.shared.op_timeout),
         }
     }

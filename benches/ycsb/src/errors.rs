@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt};
 
 /// Kind of a failure to connect.
-pub(crate) const NOT_CONNECTED: &str = "not connected";
+pub const NOT_CONNECTED: &str = "not connected";
 
 /// Kinds of failures to find a member that leads.
 const UNREACHABLE: [&str; 3] = [NOT_CONNECTED, "NO_LEADER", "NOT_LEADER"];
@@ -50,15 +50,13 @@ pub(crate) fn error_of_run<'a>(kinds: impl IntoIterator<Item = &'a str>, text: S
 
 /// One operation that failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct OpError {
+pub struct OpError {
     /// Short name, such as `NOT_LEADER` or `deadline`.
-    pub(crate) kind: String,
+    pub kind: String,
     /// A write that may or may not have taken effect.
-    pub(crate) unknown: bool,
-    /// The address of the leader, if the response named one.
-    pub(crate) leader: Option<String>,
+    pub unknown: bool,
     /// The message of the store or the client.
-    pub(crate) message: String,
+    pub message: String,
 }
 
 /// Failures counted by kind, with one example of each.
@@ -127,7 +125,6 @@ mod tests {
         OpError {
             kind: kind.to_owned(),
             unknown,
-            leader: None,
             message: format!("{kind} happened"),
         }
     }

@@ -1,13 +1,14 @@
-//! Load generator that runs YCSB's core workloads against Nezha or etcd, and probes of the raw disk, the network and the
-//! members' status.
+//! Load generator that runs YCSB's core workloads, and probes of the raw disk and the network.
 //!
-//! `kvctl bench` and the program `ycsb` parse [`BenchArgs`] and call [`run`]. Names, defaults and semantics of the
-//! workloads are those of YCSB (<https://github.com/brianfrankcooper/YCSB>). They differ where a store of plain keys and
-//! values makes it necessary: a record is one value (`record.rs`), and an update of one field reads the record and
-//! writes it back (`client.rs`). Every read is verified.
+//! `kvctl bench` parses [`BenchArgs`] and calls [`run`]. The program `ycsb` adds a [`Driver`] for etcd and
+//! calls [`run_workload`]. It is a crate of its own, because etcd's client needs protoc.
+//!
+//! Names, defaults and semantics of the workloads are those of YCSB
+//! (<https://github.com/brianfrankcooper/YCSB>). They differ where a store of plain keys and values makes it
+//! necessary: a record is one value (`record.rs`), and an update of one field reads the record and writes it
+//! back (`client.rs`). Every read is verified.
 #![forbid(unsafe_code)]
 
-mod ack_log;
 mod args;
 mod arrivals;
 mod client;
@@ -28,18 +29,18 @@ mod runner;
 mod scan_check;
 mod settings;
 mod size;
-mod status;
 mod values;
 mod workload;
 
-pub use args::{
-    BenchArgs, BenchCommand, Consistency, DiskArgs, DriverKind, EchoArgs, EchoMode, StatusArgs, Target,
-    YCSB_EXAMPLES, YcsbArgs,
-};
-pub use errors::{BenchError, exit_code};
+pub use args::{BenchArgs, Consistency, YCSB_EXAMPLES, YcsbArgs};
+pub use driver::{Driver, Row, nezha::NezhaDriver};
+pub use errors::{BenchError, NOT_CONNECTED, OpError, exit_code};
+pub use runner::run_workload;
 
 use anyhow::Context;
-use nezha_api::client::Dialer;
+use nezha_api::client::{ClientOptions, Dialer};
+
+use crate::args::BenchCommand;
 
 /// Runs one benchmark command against `endpoints` (`host:port`, or with `http://`) and prints its report on stdout.
 /// `dialer` opens the connections to Nezha.
@@ -49,16 +50,20 @@ use nezha_api::client::Dialer;
 /// Blocking: no; the disk probe runs on its own threads.
 pub async fn run(args: BenchArgs, endpoints: Vec<String>, dialer: &Dialer) -> anyhow::Result<()> {
     match args.command {
-        BenchCommand::Ycsb(args) => runner::run(&args, &endpoints, dialer)
-            .await
-            .context("cannot run the YCSB workload"),
+        BenchCommand::Ycsb(args) => {
+            let options = ClientOptions {
+                dialer: dialer.clone(),
+                ..ClientOptions::default()
+            };
+            let drivers = NezhaDriver::connect(&args, &endpoints, options)?;
+            run_workload(&args, "nezha", drivers)
+                .await
+                .context("cannot run the YCSB workload")
+        }
         BenchCommand::Disk(disk) => tokio::task::spawn_blocking(move || disk::run(&disk))
             .await
             .context("the disk probe panicked")?
             .context("cannot run the disk probe"),
         BenchCommand::Echo(echo) => echo::run(&echo).await.context("cannot run the echo probe"),
-        BenchCommand::Status(status) => status::run(&status, &endpoints, dialer)
-            .await
-            .context("cannot read the status"),
     }
 }

@@ -2,14 +2,13 @@
 
 use std::{
     sync::Arc,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use serde::Serialize;
 use tokio::{sync::oneshot, task::JoinHandle};
 
 use crate::{
-    ack_log::unix_us,
     histogram::Latencies,
     measurements::{Measurements, Recorder, Series},
 };
@@ -62,6 +61,13 @@ impl Sampler {
         let _ = self.finish.send(());
         self.task.await
     }
+}
+
+/// Microseconds since 1970 by the system clock.
+pub(crate) fn unix_us() -> u64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(0))
 }
 
 async fn sample(

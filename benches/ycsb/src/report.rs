@@ -139,7 +139,7 @@ fn ordinal(percentile: f64) -> String {
 /// The JSON line. Scripts read its fields.
 #[derive(Debug, Serialize)]
 pub(crate) struct Json<'r> {
-    driver: &'static str,
+    driver: &'r str,
     phase: &'static str,
     workload: Option<&'r str>,
     consistency: &'static str,
@@ -184,7 +184,12 @@ struct Operations {
 
 impl Json<'_> {
     /// The JSON line of a result.
-    pub(crate) fn new<'r>(args: &'r YcsbArgs, settings: &'r Settings, result: &'r RunResult) -> Json<'r> {
+    pub(crate) fn new<'r>(
+        args: &'r YcsbArgs,
+        driver: &'r str,
+        settings: &'r Settings,
+        result: &'r RunResult,
+    ) -> Json<'r> {
         let total = &result.samples.total;
         let mut operations: BTreeMap<String, Operations> = total
             .latencies
@@ -205,7 +210,7 @@ impl Json<'_> {
                 .insert(what.to_string(), *count);
         }
         Json {
-            driver: args.driver.name(),
+            driver,
             phase: settings.phase.name(),
             workload: args.workload.as_deref(),
             consistency: args.consistency.name(),

@@ -7,21 +7,19 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use nezha_api::client::Dialer;
 use tokio::task::JoinSet;
 
 use crate::{
-    ack_log::{AckLog, unix_us},
-    args::{DriverKind, YcsbArgs},
+    args::YcsbArgs,
     arrivals::Arrivals,
     client::{Client, Shared, Stage},
-    driver::{Driver, Endpoints, etcd, pipelined, unary},
+    driver::Driver,
     errors::{BenchError, error_of_run},
     generators::KeyChooser,
     inserts::Inserts,
     measurements::Recorder,
     process::{self, ProcessReport},
-    progress::{Sampler, StatusLine},
+    progress::{Sampler, StatusLine, unix_us},
     record::Records,
     report::{self, RunResult},
     scan_check::{LoadedKeys, RECORDS_MAX},
@@ -30,16 +28,22 @@ use crate::{
 
 /// Loads or runs a workload and prints its report on stdout; notes and the status line go to stderr.
 ///
+/// The clients use clones of `drivers`, round-robin. `name` is the name of the driver in the JSON line.
+///
 /// Errors: bad arguments or properties, a record that cannot be loaded, a wrong or missing record, no operation
 /// succeeded.
-pub(crate) async fn run(args: &YcsbArgs, endpoints: &[String], dialer: &Dialer) -> anyhow::Result<()> {
+pub async fn run_workload<D: Driver>(args: &YcsbArgs, name: &str, drivers: Vec<D>) -> anyhow::Result<()> {
     let (settings, notes) = Settings::resolve(args)?;
     for note in notes {
         nezha_api::errln!("note: {note}");
     }
-    let mut result = measure(args, &settings, endpoints, dialer).await?;
+    let runner = Runner {
+        args,
+        settings: &settings,
+    };
+    let mut result = runner.measure(drivers).await?;
     if args.json {
-        let line = report::Json::new(args, &settings, &result);
+        let line = report::Json::new(args, name, &settings, &result);
         nezha_api::outln!("{}", serde_json::to_string(&line)?);
     } else {
         nezha_api::outln!("{}", report::text(&settings, &result).trim_end());
@@ -48,40 +52,6 @@ pub(crate) async fn run(args: &YcsbArgs, endpoints: &[String], dialer: &Dialer) 
         nezha_api::errln!("{line}");
     }
     verdict(&settings, &mut result)
-}
-
-/// Runs the workload with the driver that `args` name.
-async fn measure(
-    args: &YcsbArgs,
-    settings: &Settings,
-    endpoints: &[String],
-    dialer: &Dialer,
-) -> anyhow::Result<RunResult> {
-    let endpoints = Arc::new(Endpoints::new(endpoints, args.members)?);
-    let connections = args.connections as usize;
-    let clients = 0..settings.threads as usize;
-    let runner = Runner { args, settings };
-    match args.driver {
-        DriverKind::Nezha => {
-            let pool = pipelined::Connections::new(endpoints, connections, dialer)?;
-            runner
-                .measure(clients.map(|n| pool.client(n, args.consistency)))
-                .await
-        }
-        DriverKind::NezhaUnary => {
-            let pool = unary::Connections::new(endpoints, connections, dialer)?;
-            runner
-                .measure(clients.map(|n| pool.client(n, args.consistency)))
-                .await
-        }
-        DriverKind::Etcd | DriverKind::EtcdTxn => {
-            let pool = etcd::Connections::new(endpoints, connections).await?;
-            let in_txn = args.driver == DriverKind::EtcdTxn;
-            runner
-                .measure(clients.map(|n| pool.client(n, args.consistency, in_txn)))
-                .await
-        }
-    }
 }
 
 /// Whether the run was a success.
@@ -122,13 +92,16 @@ struct Runner<'r> {
 }
 
 impl Runner<'_> {
-    async fn measure<D: Driver>(self, drivers: impl Iterator<Item = D>) -> anyhow::Result<RunResult> {
+    async fn measure<D: Driver>(self, drivers: Vec<D>) -> anyhow::Result<RunResult> {
         let settings = self.settings;
         let workload = &settings.workload;
         let span = workload.span;
         let shared = Arc::new(self.prepare().await?);
         let sequence: Arc<AtomicU64> = Arc::default();
         let mut clients: Vec<Client<D>> = drivers
+            .into_iter()
+            .cycle()
+            .take(settings.threads as usize)
             .enumerate()
             .map(|(number, driver)| {
                 let chooser = KeyChooser::new(workload.requests, span, sequence.clone());
@@ -178,9 +151,6 @@ impl Runner<'_> {
         for client in clients {
             client.clean_up(&recorder);
         }
-        if let Some(log) = &shared.ack_log {
-            log.flush().context("cannot write --ack-log")?;
-        }
         let samples = sampler.finish().await.context("the sampler panicked")?;
         let (bytes_put, ops) = (samples.total.bytes_put, samples.total.ops);
         let processes = self.args.pids.iter().zip(before.into_iter().zip(after));
@@ -207,7 +177,6 @@ impl Runner<'_> {
         let workload = self.settings.workload.clone();
         let (phase, interval) = (self.settings.phase, self.settings.interval);
         let op_timeout = Duration::from_secs_f64(self.args.op_timeout);
-        let ack_log = self.args.ack_log.as_deref().map(AckLog::create).transpose()?;
         let prepared = tokio::task::spawn_blocking(move || {
             let records = Records::new(workload.layout.clone());
             let span = workload.span;
@@ -229,7 +198,6 @@ impl Runner<'_> {
                 loaded,
                 interval,
                 op_timeout,
-                ack_log,
             }
         });
         prepared.await.context("the preparation panicked")

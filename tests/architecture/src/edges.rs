@@ -20,6 +20,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("nezha-api", &["nezha-transport"]),
     ("nezha-transport", &[]),
     ("nezha-ycsb", &["nezha-api"]),
+    ("nezha-ycsb-etcd", &["nezha-api", "nezha-ycsb"]),
     ("kvctl", &["nezha-api", "nezha-ycsb"]),
     (
         "nezha-baselines",
@@ -59,7 +60,9 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
         &["openraft", "rocksdb", "librocksdb-sys", "tonic"],
     ),
     ("nezha-ycsb", &["openraft", "rocksdb", "librocksdb-sys"]),
-    ("kvctl", &["openraft", "rocksdb", "librocksdb-sys"]),
+    // etcd-client needs protoc, which `make run` does not install.
+    ("nezha", &["etcd-client"]),
+    ("kvctl", &["etcd-client", "openraft", "rocksdb", "librocksdb-sys"]),
     (
         "nezha-jepsen",
         &["nezha", "openraft", "rocksdb", "librocksdb-sys"],

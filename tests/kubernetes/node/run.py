@@ -14,11 +14,9 @@ import sys
 sys.dont_write_bytecode = True
 sys.path[0] = str(pathlib.Path(__file__).resolve().parents[1])
 
-from client import ROOT
+from client import ROOT, run_script
 from node.cluster import RealCluster
 from node.isolation import is_isolated, run_isolated
-
-import common
 
 LOGS = ROOT / "target/test/node"
 
@@ -40,4 +38,4 @@ def main():
 
 
 if __name__ == "__main__":
-    common.run_script(main, "interrupted")
+    run_script(main)

@@ -18,13 +18,11 @@ import traceback
 sys.dont_write_bytecode = True
 sys.path[0] = str(pathlib.Path(__file__).resolve().parents[1])
 
-from client import ROOT, Failed
+from client import ROOT, Failed, run_script
 from node.cluster import RealCluster
 from node.isolation import is_isolated, run_isolated
 from pods.cases import CASES
 from pods.installation import Installation
-
-import common
 
 RESULTS = ROOT / "target/test/pods"
 
@@ -98,4 +96,4 @@ def main():
 
 
 if __name__ == "__main__":
-    common.run_script(main, "interrupted")
+    run_script(main)

@@ -132,6 +132,7 @@ fn output_that_cannot_be_written_is_no_panic() {
     let mut cluster = Cluster::serving(1);
     let ctl = Ctl::of(&cluster);
     let dir = cluster.nodes[0].dir.display().to_string();
+    let probe_dir = format!("{dir}-probe");
     let endpoint = ["--endpoints", &ctl.endpoints];
     let commands = [
         ("kvctl", [&endpoint[..], &["put", "a", "1"]].concat()),
@@ -139,7 +140,14 @@ fn output_that_cannot_be_written_is_no_panic() {
         ("kvctl", [&endpoint[..], &["get", "absent"]].concat()),
         ("kvctl", [&endpoint[..], &["scan", ""]].concat()),
         ("kvctl", [&endpoint[..], &["status"]].concat()),
-        ("kvctl", [&endpoint[..], &["bench", "status"]].concat()),
+        (
+            "kvctl",
+            [
+                &endpoint[..],
+                &["bench", "disk", "--dir", &probe_dir, "--seconds", "0.1"],
+            ]
+            .concat(),
+        ),
         ("kvctl", vec!["--endpoints", "127.0.0.1:1", "get", "a"]),
         ("kvd", vec!["check", &dir]),
         ("kvd", vec!["dump", &dir]),

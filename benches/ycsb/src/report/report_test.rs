@@ -58,7 +58,6 @@ fn result() -> RunResult {
     total.errors.record(OpError {
         kind: "deadline".to_owned(),
         unknown: true,
-        leader: None,
         message: "late".to_owned(),
     });
     RunResult {
@@ -161,10 +160,10 @@ fn the_text_is_ycsbs() {
 
 #[test]
 fn the_json_line_has_everything() {
-    let args = args("--workload a --target 100 --threads 4 --driver etcd");
+    let args = args("--workload a --target 100 --threads 4");
     let (settings, _) = Settings::resolve(&args).unwrap();
     let result = result();
-    let line = serde_json::to_string(&Json::new(&args, &settings, &result)).unwrap();
+    let line = serde_json::to_string(&Json::new(&args, "etcd", &settings, &result)).unwrap();
     assert!(!line.contains('\n'));
     let json: serde_json::Value = serde_json::from_str(&line).unwrap();
     assert_eq!(

@@ -1,5 +1,5 @@
-//! Goal: every workload follows its properties, and reports what it did. Method: run it against members in this process
-//! that can fail on demand, and compare its report with their rows.
+//! Goal: every workload follows its properties, and reports what it did. Method: run it against a map that
+//! can fail on demand, and compare the report with its rows.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -7,11 +7,9 @@ use bytes::Bytes;
 
 use super::{fake::Fake, *};
 use crate::{
-    args::StatusArgs,
     measurements::{Return, Section, Series},
     record::Layout,
     report::throughput,
-    status,
 };
 
 #[derive(clap::Parser)]
@@ -20,16 +18,20 @@ struct Cli {
     args: YcsbArgs,
 }
 
-/// Runs the line against the fake cluster; also returns the error that the command would print.
+/// Runs the line against the fake store; also returns the error that the command would print.
 async fn ycsb(fake: &Arc<Fake>, line: &str) -> anyhow::Result<(RunResult, Option<String>)> {
     let words = std::iter::once("ycsb").chain(line.split_whitespace());
     let args = <Cli as clap::Parser>::try_parse_from(words)?.args;
     let (settings, _) = Settings::resolve(&args)?;
-    let mut result = measure(&args, &settings, &fake.endpoints(), &Dialer::default()).await?;
+    let runner = Runner {
+        args: &args,
+        settings: &settings,
+    };
+    let mut result = runner.measure(vec![fake.clone()]).await?;
     let failure = verdict(&settings, &mut result).err();
     // Both reports can be made of any result.
     assert!(report::text(&settings, &result).starts_with("[OVERALL], RunTime(ms), "));
-    serde_json::to_string(&report::Json::new(&args, &settings, &result))?;
+    serde_json::to_string(&report::Json::new(&args, "fake", &settings, &result))?;
     Ok((result, failure.map(|error| format!("{error:#}"))))
 }
 
@@ -76,7 +78,7 @@ const LOAD: &str = "--load --workload a -p recordcount=200 --threads 4";
 
 #[tokio::test]
 async fn the_load_writes_every_record_once() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     let result = succeed(&fake, LOAD).await;
     assert_eq!(
         (result.samples.total.ops, count(&result, Section::Insert)),
@@ -92,12 +94,12 @@ async fn the_load_writes_every_record_once() {
     }
     let bytes: usize = rows.iter().map(|(key, value)| key.len() + value.len()).sum();
     assert_eq!(result.samples.total.bytes_put, bytes as u64);
-    assert_eq!(fake.served[0].load(Ordering::SeqCst), 200);
+    assert_eq!(fake.served.load(Ordering::SeqCst), 200);
 }
 
 #[tokio::test]
 async fn parts_of_a_load_make_the_whole() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     succeed(&fake, &format!("{LOAD} -p insertstart=50 -p insertcount=100")).await;
     assert_eq!(fake.rows.lock().len(), 100);
     assert!(!fake.rows.lock().contains_key(&records().key(49)));
@@ -108,7 +110,7 @@ async fn parts_of_a_load_make_the_whole() {
 
 #[tokio::test]
 async fn every_workload_runs_and_every_read_is_verified() {
-    let fake = Fake::start(3, 1).await;
+    let fake = Fake::new();
     succeed(&fake, LOAD).await;
     for (workload, sections) in [
         ("a", &[(Section::Read, 0.5), (Section::Update, 0.5)][..]),
@@ -118,7 +120,7 @@ async fn every_workload_runs_and_every_read_is_verified() {
         ("e", &[(Section::Scan, 0.95), (Section::Insert, 0.05)]),
         ("f", &[(Section::Read, 1.0), (Section::Update, 0.5)]),
     ] {
-        for options in ["", "-p writeallfields=true --driver nezha-unary"] {
+        for options in ["", "-p writeallfields=true"] {
             let line = format!(
                 "--run --workload {workload} -p recordcount=200 -p operationcount=1000 --threads 5 {options}"
             );
@@ -156,7 +158,7 @@ async fn every_workload_runs_and_every_read_is_verified() {
 
 #[tokio::test]
 async fn all_distributions_run() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     succeed(
         &fake,
         &format!("{LOAD} -p insertorder=ordered -p zeropadding=6 -p table=t"),
@@ -183,7 +185,7 @@ async fn all_distributions_run() {
 
 #[tokio::test]
 async fn missing_records_fail_the_run() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     let run = "--workload c -p recordcount=200 -p operationcount=500 --threads 4";
     let (result, failure) = ycsb(&fake, run).await.unwrap();
     assert!(failure.unwrap().contains("500 reads found no value"));
@@ -200,7 +202,7 @@ async fn missing_records_fail_the_run() {
 
 #[tokio::test]
 async fn wrong_values_fail_the_run() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     succeed(&fake, LOAD).await;
     let (one, two) = (records().key(0), records().key(1));
     let other = fake.rows.lock()[&two].clone();
@@ -222,7 +224,7 @@ async fn wrong_values_fail_the_run() {
 
 #[tokio::test]
 async fn a_record_that_scans_leave_out_fails_the_run() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     succeed(&fake, LOAD).await;
     fake.rows.lock().remove(&records().key(17));
     let line = "--workload e -p recordcount=200 -p operationcount=500 -p insertproportion=0 --threads 4";
@@ -235,7 +237,7 @@ async fn a_record_that_scans_leave_out_fails_the_run() {
 
 #[tokio::test]
 async fn inserts_that_failed_may_be_missing() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     succeed(&fake, LOAD).await;
     fake.faults.silent.store(3, Ordering::SeqCst);
     let line = "--workload d -p recordcount=200 -p operationcount=2000 --threads 8 --op-timeout 1";
@@ -248,7 +250,7 @@ async fn inserts_that_failed_may_be_missing() {
 
 #[tokio::test]
 async fn a_load_stops_at_a_failure_unless_it_may_retry() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     fake.faults.unknown.store(1, Ordering::SeqCst);
     let (result, failure) = ycsb(&fake, LOAD).await.unwrap();
     let failure = failure.unwrap();
@@ -276,7 +278,7 @@ async fn a_load_stops_at_a_failure_unless_it_may_retry() {
 
 #[tokio::test]
 async fn a_target_is_kept_and_both_latencies_are_shown() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     succeed(&fake, LOAD).await;
     let line = "--workload c -p recordcount=200 -p operationcount=200 --threads 4 --target 400";
     let result = succeed(&fake, line).await;
@@ -292,7 +294,7 @@ async fn a_target_is_kept_and_both_latencies_are_shown() {
 
 #[tokio::test]
 async fn a_stall_shows_in_intended_latencies_only() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     succeed(&fake, LOAD).await;
     fake.faults.silent.store(1, Ordering::SeqCst);
     // One client: the operation that times out after half a second delays all operations that are due in this time.
@@ -316,17 +318,17 @@ async fn a_stall_shows_in_intended_latencies_only() {
 
 #[tokio::test]
 async fn time_and_warm_up_bound_the_measurement() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     succeed(&fake, LOAD).await;
     let line =
         "--workload a -p recordcount=200 -p operationcount=0 -p maxexecutiontime=1 --threads 2 --warmup 0.3";
-    let served = fake.served[0].load(Ordering::SeqCst);
+    let served = fake.served.load(Ordering::SeqCst);
     let result = succeed(&fake, line).await;
     let total = &result.samples.total;
     let requests = count(&result, Section::Read) + 2 * count(&result, Section::Update);
     assert!((1.0..30.0).contains(&result.elapsed.as_secs_f64()));
     assert!(total.ops > 0 && total.failed_ops == 0);
-    let all = fake.served[0].load(Ordering::SeqCst) - served;
+    let all = fake.served.load(Ordering::SeqCst) - served;
     assert!(
         all > requests,
         "the warm-up is not counted: {all} calls, {requests} counted"
@@ -337,7 +339,7 @@ async fn time_and_warm_up_bound_the_measurement() {
 
 #[tokio::test]
 async fn failures_are_counted_and_a_run_without_any_success_fails() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     succeed(&fake, LOAD).await;
     fake.faults.unknown.store(40, Ordering::SeqCst);
     let line =
@@ -356,7 +358,7 @@ async fn failures_are_counted_and_a_run_without_any_success_fails() {
 
 #[tokio::test]
 async fn a_load_that_fails_ends_in_time() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     fake.faults.unknown.store(1_000_000, Ordering::SeqCst);
     let line = "--load -p recordcount=200 -p maxexecutiontime=0.3 -p core_workload_insertion_retry_limit=1000000 \
                 -p core_workload_insertion_retry_interval=0.001";
@@ -366,27 +368,8 @@ async fn a_load_that_fails_ends_in_time() {
 }
 
 #[tokio::test]
-async fn clients_find_the_leader() {
-    for driver in ["nezha", "nezha-unary"] {
-        let fake = Fake::start(3, 2).await;
-        let result = succeed(&fake, &format!("{LOAD} --driver {driver}")).await;
-        assert_eq!(fake.served[2].load(Ordering::SeqCst), 200);
-        assert_eq!(result.samples.total.ops, 200);
-    }
-}
-
-#[tokio::test]
-async fn acknowledged_writes_are_logged() {
-    let fake = Fake::start(1, 0).await;
-    let dir = tempfile::tempdir().unwrap();
-    let log = dir.path().join("acks");
-    succeed(&fake, &format!("{LOAD} --ack-log {}", log.display())).await;
-    assert_eq!(std::fs::read_to_string(&log).unwrap().lines().count(), 200);
-}
-
-#[tokio::test]
 async fn all_scans_return_as_many_rows() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     succeed(&fake, LOAD).await;
     let line = "-p recordcount=200 -p operationcount=300 -p readproportion=0 -p updateproportion=0 \
                 -p scanproportion=1 -p minscanlength=90 -p maxscanlength=90 --threads 3";
@@ -395,41 +378,8 @@ async fn all_scans_return_as_many_rows() {
 }
 
 #[tokio::test]
-async fn the_status_names_the_leader() {
-    let fake = Fake::start(3, 1).await;
-    let args = StatusArgs {
-        driver: DriverKind::Nezha,
-        wait: Some(600.0),
-    };
-    let status = status::collect(&args, &fake.endpoints(), &Dialer::default())
-        .await
-        .unwrap();
-    assert!(status.ready);
-    assert_eq!(status.leader, Some(fake.endpoints()[1].clone()));
-    assert!(
-        status
-            .members
-            .values()
-            .all(|member| member.ready && member.reachable)
-    );
-    // An address without a listener: bound, then released. No server of another test gets this host's ports.
-    let closed = std::net::TcpListener::bind("127.0.0.9:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
-    let args = StatusArgs {
-        driver: DriverKind::Nezha,
-        wait: None,
-    };
-    let status = status::collect(&args, &[closed.to_string()], &Dialer::default())
-        .await
-        .unwrap();
-    assert!(!status.ready && status.leader.is_none());
-}
-
-#[tokio::test]
 async fn processes_are_accounted() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     let result = succeed(&fake, &format!("{LOAD} --pids {}", std::process::id())).await;
     assert_eq!(result.processes.len(), 1);
     assert!(result.processes[0].write_bytes_per_logical_byte.is_some());
@@ -441,7 +391,7 @@ async fn processes_are_accounted() {
 
 #[tokio::test]
 async fn foreign_rows_in_the_table_are_noticed() {
-    let fake = Fake::start(1, 0).await;
+    let fake = Fake::new();
     succeed(&fake, LOAD).await;
     let foreign = Bytes::from_static(b"usertable:user5");
     fake.rows.lock().insert(foreign, Bytes::from_static(b"x"));

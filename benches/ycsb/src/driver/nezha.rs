@@ -1,75 +1,63 @@
-//! Driver for Nezha through its Rust client: puts and gets are pipelined on streams, scans are calls.
+//! Driver for Nezha through its Rust client, which finds the leader and retries where that is safe.
 
-use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::client::{ClientOptions, Condition, Dialer, FailureKind};
+use nezha_api::client::{ClientOptions, Condition, FailureKind};
 use nezha_api::v1;
 use nezha_api::{Client, ClientError};
 
-use super::unary::{Connections as Calls, Unary};
-use super::{Driver, Endpoints, Row};
+use super::{Driver, Row};
 use crate::{
-    args::Consistency,
+    args::{Consistency, YcsbArgs},
     errors::{NOT_CONNECTED, OpError},
 };
 
-/// Instances of the Rust client, each with one connection per endpoint in use.
+/// The driver for Nezha's own API.
 #[derive(Clone)]
-pub(crate) struct Connections {
-    clients: Vec<Client>,
-    calls: Arc<Calls>,
-}
-
-impl Connections {
-    /// Prepares `connections` clients; nothing is sent yet.
-    pub(crate) fn new(
-        endpoints: Arc<Endpoints>,
-        connections: usize,
-        dialer: &Dialer,
-    ) -> anyhow::Result<Connections> {
-        let options = ClientOptions {
-            dialer: dialer.clone(),
-            ..ClientOptions::default()
-        };
-        let clients = (0..connections)
-            .map(|_| Client::connect(endpoints.addresses(), options.clone()))
-            .collect::<Result<_, _>>()?;
-        Ok(Connections {
-            clients,
-            calls: Arc::new(Calls::new(endpoints, connections, dialer)?),
-        })
-    }
-
-    /// The driver of client number `client`.
-    pub(crate) fn client(&self, client: usize, consistency: Consistency) -> Pipelined {
-        Pipelined {
-            client: self.clients[client % self.clients.len()].clone(),
-            calls: self.calls.client(client, consistency),
-            consistency: match consistency {
-                Consistency::Linearizable => v1::Consistency::Linearizable,
-                Consistency::Stale => v1::Consistency::Stale,
-            },
-        }
-    }
-}
-
-/// One client of Nezha.
-pub(crate) struct Pipelined {
+pub struct NezhaDriver {
     client: Client,
-    /// For scans.
-    calls: Unary,
     consistency: v1::Consistency,
 }
 
-impl Driver for Pipelined {
+impl NezhaDriver {
+    /// Returns a driver for each of `--connections`. They connect on first use.
+    ///
+    /// Errors: an endpoint is invalid.
+    pub fn connect(
+        args: &YcsbArgs,
+        endpoints: &[String],
+        options: ClientOptions,
+    ) -> Result<Vec<NezhaDriver>, ClientError> {
+        let consistency = match args.consistency {
+            Consistency::Linearizable => v1::Consistency::Linearizable,
+            Consistency::Stale => v1::Consistency::Stale,
+        };
+        let options = ClientOptions {
+            // The client must give up before the operation does, because only its error names the cause.
+            timeout: Duration::from_secs_f64(args.op_timeout * 0.9),
+            ..options
+        };
+        (0..args.connections)
+            .map(|_| {
+                let client = Client::connect(endpoints, options.clone())?;
+                Ok(NezhaDriver { client, consistency })
+            })
+            .collect()
+    }
+}
+
+impl Driver for NezhaDriver {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OpError> {
         let put = self.client.put(key, value, Condition::None).await;
         if put.map_err(|error| error_of_client(&error))?.succeeded {
-            Ok(())
-        } else {
-            Err(super::unary::not_succeeded())
+            return Ok(());
         }
+        Err(OpError {
+            kind: "not succeeded".to_owned(),
+            unknown: false,
+            message: "the response to a put without precondition has succeeded = false".to_owned(),
+        })
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, OpError> {
@@ -79,12 +67,18 @@ impl Driver for Pipelined {
     }
 
     async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<Row>, OpError> {
-        self.calls.scan(start, end, limit).await
-    }
-
-    fn failed(&mut self, error: &OpError) {
-        // The Rust client finds the leader itself.
-        self.calls.failed(error);
+        let mut scan = self.client.scan(v1::ScanRequest {
+            start,
+            end,
+            limit_rows: limit,
+            consistency: self.consistency.into(),
+            ..v1::ScanRequest::default()
+        });
+        let mut rows = Vec::new();
+        while let Some(row) = scan.next().await.map_err(|error| error_of_client(&error))? {
+            rows.push((row.key, row.value));
+        }
+        Ok(rows)
     }
 }
 
@@ -113,7 +107,6 @@ fn error_of_client(error: &ClientError) -> OpError {
     OpError {
         kind,
         unknown: matches!(error, ClientError::OutcomeUnknown { .. }),
-        leader: None,
         message: error.to_string(),
     }
 }

@@ -1,0 +1,79 @@
+//! The program `ycsb`: `kvctl bench ycsb` with more drivers, among them one for etcd.
+#![forbid(unsafe_code)]
+
+mod driver;
+
+use std::process::ExitCode;
+
+use clap::{Parser, ValueEnum};
+use nezha_api::client::{ClientOptions, Dialer};
+use nezha_ycsb::{NezhaDriver, YCSB_EXAMPLES, YcsbArgs, exit_code, run_workload};
+
+use crate::driver::{EtcdDriver, Members};
+
+/// The API of the store, and how it is called.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum DriverKind {
+    /// Nezha through its Rust client: operations of all clients share streams.
+    Nezha,
+    /// The same with one gRPC call for each operation.
+    NezhaUnary,
+    /// etcd 3, or Nezha through the etcd API.
+    Etcd,
+    /// As etcd, but each write is a transaction that compares a version and puts the record and a copy of it.
+    EtcdTxn,
+}
+
+/// Load or run a core workload of YCSB against Nezha or etcd; every read is verified
+#[derive(Debug, Parser)]
+#[command(name = "ycsb", version, after_help = YCSB_EXAMPLES, max_term_width = 110)]
+struct Cli {
+    /// Members, as host:port
+    #[arg(
+        long,
+        env = "KVCTL_ENDPOINTS",
+        value_name = "HOST:PORT,...",
+        value_delimiter = ','
+    )]
+    #[arg(default_value = "127.0.0.1:7379")]
+    endpoints: Vec<String>,
+    /// API of the store, and how it is called
+    #[arg(long, value_enum, default_value = "nezha")]
+    driver: DriverKind,
+    /// Members that the drivers for etcd call
+    #[arg(long, value_enum, default_value = "leader")]
+    members: Members,
+    #[command(flatten)]
+    ycsb: YcsbArgs,
+}
+
+async fn run(cli: Cli) -> anyhow::Result<()> {
+    let name = cli.driver.to_possible_value().expect("no driver is hidden");
+    match cli.driver {
+        DriverKind::Nezha | DriverKind::NezhaUnary => {
+            let options = ClientOptions {
+                dialer: Dialer::from_env()?,
+                pipelined: cli.driver == DriverKind::Nezha,
+                ..ClientOptions::default()
+            };
+            let drivers = NezhaDriver::connect(&cli.ycsb, &cli.endpoints, options)?;
+            run_workload(&cli.ycsb, name.get_name(), drivers).await
+        }
+        DriverKind::Etcd | DriverKind::EtcdTxn => {
+            let in_txn = cli.driver == DriverKind::EtcdTxn;
+            let drivers = EtcdDriver::connect(&cli.ycsb, &cli.endpoints, cli.members, in_txn).await?;
+            run_workload(&cli.ycsb, name.get_name(), drivers).await
+        }
+    }
+}
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    match run(Cli::parse()).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            nezha_api::errln!("error: {error:#}");
+            ExitCode::from(exit_code(&error))
+        }
+    }
+}
