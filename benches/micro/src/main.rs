@@ -1,4 +1,4 @@
-//! Micro-benchmarks of the log, apply, the copying phase of gc, and the wire path.
+//! Micro-benchmarks of the log and of apply.
 //!
 //! This is a program and not a `[[bench]]`, because the profile of `cargo bench` would compile RocksDB a second time.
 //! `micro --bench` measures all benchmarks, `micro --bench FILTER` some, and `micro` runs each once. The options are
@@ -9,10 +9,8 @@
 mod apply;
 mod group;
 mod log;
-mod merge;
 mod scratch;
 mod sink;
-mod wire;
 
 use std::time::Duration;
 
@@ -33,10 +31,8 @@ fn main() -> anyhow::Result<()> {
         .measurement_time(Duration::from_secs(3))
         .without_plots()
         .configure_from_args();
-    wire::benchmarks(&mut criterion);
     log::benchmarks(&mut criterion, &scratch);
     apply::benchmarks(&mut criterion, &scratch);
-    merge::benchmarks(&mut criterion, &scratch);
     criterion.final_summary();
     Ok(())
 }
