@@ -1,10 +1,177 @@
-//! The systems that Nezha is compared with. Production code never uses them.
+//! The systems that Nezha is compared with: Nezha nodes with other storage engines. Production code never
+//! uses them. The binary `baseline` runs a [`Baseline`] as `kvd` runs Nezha.
 //!
-//! [`Baseline`] is a Nezha node with another storage engine; the binary `baseline` runs it as `kvd` runs Nezha.
+//! Services, network, Raft, log writer, group commit and caches are those of Nezha. Only the [`Engine`] differs, and the
+//! length of the values that are stored in it.
 #![forbid(unsafe_code)]
 
-mod server;
+mod classic;
+mod format;
+mod settings;
 #[cfg(test)]
-mod store;
+mod stores_test;
+#[cfg(test)]
+mod test_store;
 
-pub use server::{Baseline, Settings, Storage};
+use std::fmt;
+use std::sync::Arc;
+
+use clap::ValueEnum;
+use nezha::internals::{GcMode, HistoryMode};
+use nezha::{NodeParts, Options};
+use nezha_store::index::{Engine, RocksEngine};
+
+pub use settings::Settings;
+
+use classic::{ClassicEngine, Wal};
+
+/// Default of `--space-floor-bytes` for a classic store. Its log contains only garbage, so a bound relative to the live
+/// data is useless. This one leaves space for the log that is kept for a lagging member (4 GiB).
+const CLASSIC_SPACE_FLOOR_BYTES: u64 = 8 << 30;
+
+/// A storage engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Storage {
+    /// Whole values in RocksDB. Its WAL is written but not synced, because the synced Raft log makes them durable.
+    Original,
+    /// The same, with a WAL that is synced for each batch.
+    OriginalSynced,
+    /// The same without a WAL.
+    Pasv,
+    /// Values in blob files of RocksDB; the WAL is written but not synced.
+    Dwisckey,
+    /// Nezha without gc.
+    NezhaNogc,
+    /// Nezha.
+    Nezha,
+}
+
+impl Storage {
+    /// All storage engines.
+    pub const ALL: [Storage; 6] = [
+        Storage::Original,
+        Storage::OriginalSynced,
+        Storage::Pasv,
+        Storage::Dwisckey,
+        Storage::NezhaNogc,
+        Storage::Nezha,
+    ];
+
+    /// The WAL of a classic store; `None` if the values stay in the Raft log.
+    fn wal(self) -> Option<Wal> {
+        match self {
+            Storage::Original | Storage::Dwisckey => Some(Wal::Unsynced),
+            Storage::OriginalSynced => Some(Wal::Synced),
+            Storage::Pasv => Some(Wal::Off),
+            Storage::NezhaNogc | Storage::Nezha => None,
+        }
+    }
+}
+
+macro_rules! display_as_on_the_command_line {
+    ($($name:ty),*) => { $(
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                match self.to_possible_value() {
+                    Some(value) => f.write_str(value.get_name()),
+                    None => write!(f, "{self:?}"),
+                }
+            }
+        }
+    )* };
+}
+
+display_as_on_the_command_line!(Storage, Settings);
+
+/// A system to compare with: a storage engine with its settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Baseline {
+    storage: Storage,
+    settings: Settings,
+}
+
+impl Baseline {
+    /// Creates a baseline.
+    pub fn new(storage: Storage, settings: Settings) -> Baseline {
+        Baseline { storage, settings }
+    }
+
+    /// Returns the parts of a node of this system, with a block cache of `cache_bytes`.
+    pub fn parts(self, cache_bytes: u64) -> NodeParts {
+        let mut parts = NodeParts {
+            version: self.to_string(),
+            ..NodeParts::new(cache_bytes)
+        };
+        match self.storage.wal() {
+            Some(wal) => {
+                parts.engine = self.classic(wal, cache_bytes);
+                parts.inline_value_max = u32::MAX;
+            }
+            None => parts.engine = Arc::new(RocksEngine::new(&settings::product(self.settings, cache_bytes))),
+        }
+        parts
+    }
+
+    fn classic(self, wal: Wal, cache_bytes: u64) -> Arc<dyn Engine> {
+        let blobs = self.storage == Storage::Dwisckey;
+        let options = settings::classic(self.settings, blobs, cache_bytes);
+        Arc::new(ClassicEngine::new(options, wal))
+    }
+
+    /// Adjusts the defaults of gc and of the space bound to this system. No system has a history, because classic stores cannot.
+    pub fn adjust(self, options: &mut Options) {
+        options.history.history.get_or_insert(HistoryMode::Off);
+        if self.storage == Storage::NezhaNogc {
+            options.gc = Some(GcMode::Manual);
+        }
+        if self.storage.wal().is_some() {
+            options.space_floor_bytes.get_or_insert(CLASSIC_SPACE_FLOOR_BYTES);
+        }
+    }
+}
+
+/// The version that the nodes report.
+impl fmt::Display for Baseline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} baseline {} {}",
+            env!("CARGO_PKG_VERSION"),
+            self.storage,
+            self.settings
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_names_system_and_settings() {
+        let tuned = Baseline::new(Storage::OriginalSynced, Settings::Tuned);
+        assert!(tuned.to_string().ends_with(" baseline original-synced tuned"));
+        assert_eq!(tuned.parts(0).version, tuned.to_string());
+    }
+
+    #[test]
+    fn only_defaults_are_adjusted() {
+        let adjusted = |storage, options: Options| {
+            let mut options = options;
+            Baseline::new(storage, Settings::Tuned).adjust(&mut options);
+            options
+        };
+        let mut without_history = Options::default();
+        without_history.history.history = Some(HistoryMode::Off);
+        assert_eq!(adjusted(Storage::Nezha, Options::default()), without_history);
+        assert_eq!(
+            adjusted(Storage::NezhaNogc, Options::default()).gc,
+            Some(GcMode::Manual)
+        );
+        let stated = Options {
+            space_floor_bytes: Some(1 << 30),
+            ..without_history
+        };
+        assert_eq!(adjusted(Storage::Pasv, stated.clone()), stated);
+    }
+}

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::{properties::parse_assignment, size::parse_size};
+use crate::{size::parse_size, workload::properties::parse_assignment};
 
 /// Run YCSB workloads, or measure the raw disk or the network.
 #[derive(Debug, Clone, Args)]

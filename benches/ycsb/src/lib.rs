@@ -10,24 +10,12 @@
 #![forbid(unsafe_code)]
 
 mod args;
-mod arrivals;
-mod client;
-mod disk;
 mod driver;
-mod echo;
 mod errors;
-mod generators;
 mod histogram;
-mod inserts;
-mod measurements;
-mod process;
-mod progress;
-mod properties;
-mod record;
+mod probes;
 mod report;
 mod runner;
-mod scan_check;
-mod settings;
 mod size;
 mod values;
 mod workload;
@@ -41,6 +29,7 @@ use anyhow::Context;
 use nezha_api::client::{ClientOptions, Dialer};
 
 use crate::args::BenchCommand;
+use crate::probes::{disk, echo};
 
 /// Runs one benchmark command against `endpoints` (`host:port`, or with `http://`) and prints its report on stdout.
 /// `dialer` opens the connections to Nezha.

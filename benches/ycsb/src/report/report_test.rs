@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::*;
 use crate::{
     errors::OpError,
-    measurements::{Measurements, Return},
-    progress::Samples,
+    report::measurements::{Measurements, Return},
+    report::progress::Samples,
 };
 
 #[derive(clap::Parser)]

@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use super::{fake::Fake, *};
 use crate::{
-    measurements::{Return, Section, Series},
-    record::Layout,
+    report::measurements::{Return, Section, Series},
     report::throughput,
+    workload::record::Layout,
 };
 
 #[derive(clap::Parser)]

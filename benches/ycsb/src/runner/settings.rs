@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 use crate::{
     args::YcsbArgs,
     errors::BenchError,
-    properties::{Origin, Properties},
+    workload::properties::{Origin, Properties},
     workload::{BUILT_IN, Workload},
 };
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{driver::Row, record::Records};
+use crate::{driver::Row, workload::record::Records};
 
 /// With more records than this, missing ones are not noticed: the order of the keys takes 8 bytes for each.
 pub(crate) const RECORDS_MAX: u64 = 100_000_000;
@@ -120,7 +120,7 @@ pub(crate) fn check_rows(records: &Records, start: &Bytes, limit: u64, rows: &[R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::Layout;
+    use crate::workload::record::Layout;
 
     fn records(ordered: bool, zero_padding: usize) -> Records {
         Records::new(Layout {

@@ -10,8 +10,8 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::{
-    generators::fnv_hash,
     values::{Values, hash_bytes, mix},
+    workload::generators::fnv_hash,
 };
 
 /// Contents that a field of a record can have: one window of the pool of [`Values`], moved on by a byte for each.

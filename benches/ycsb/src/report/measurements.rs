@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, time::Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::{errors::ErrorCounts, histogram::Latencies, settings::Interval};
+use crate::{errors::ErrorCounts, histogram::Latencies, runner::settings::Interval};
 
 /// Shards of the recorder, at most. One for each client would take 200 KB of histogram per client and operation.
 const SHARDS_MAX: usize = 16;

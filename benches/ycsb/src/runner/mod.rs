@@ -1,5 +1,9 @@
 //! Runs a workload: warm-up, measurement, counters of the servers' processes, verdict.
 
+pub(crate) mod arrivals;
+pub(crate) mod client;
+pub(crate) mod settings;
+
 use std::{
     io::IsTerminal,
     sync::{Arc, atomic::AtomicU64},
@@ -11,19 +15,19 @@ use tokio::task::JoinSet;
 
 use crate::{
     args::YcsbArgs,
-    arrivals::Arrivals,
-    client::{Client, Shared, Stage},
     driver::Driver,
     errors::{BenchError, error_of_run},
-    generators::KeyChooser,
-    inserts::Inserts,
-    measurements::Recorder,
-    process::{self, ProcessReport},
-    progress::{Sampler, StatusLine, unix_us},
-    record::Records,
+    report::measurements::Recorder,
+    report::process::{self, ProcessReport},
+    report::progress::{Sampler, StatusLine, unix_us},
     report::{self, RunResult},
-    scan_check::{LoadedKeys, RECORDS_MAX},
-    settings::{Phase, Settings},
+    runner::arrivals::Arrivals,
+    runner::client::{Client, Shared, Stage},
+    runner::settings::{Phase, Settings},
+    workload::generators::KeyChooser,
+    workload::inserts::Inserts,
+    workload::record::Records,
+    workload::scan_check::{LoadedKeys, RECORDS_MAX},
 };
 
 /// Loads or runs a workload and prints its report on stdout; notes and the status line go to stderr.

@@ -12,7 +12,7 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-use crate::measurements::StartTime;
+use crate::report::measurements::StartTime;
 
 /// Decides when each operation begins.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use tokio::{sync::oneshot, task::JoinHandle};
 
 use crate::{
     histogram::Latencies,
-    measurements::{Measurements, Recorder, Series},
+    report::measurements::{Measurements, Recorder, Series},
 };
 
 /// One second of a run. Field names are those of the JSON line.
@@ -208,8 +208,8 @@ fn timestamp(unix_ms: u64) -> String {
 mod tests {
     use super::*;
     use crate::{
-        measurements::{Section, StartTime},
-        settings::Interval,
+        report::measurements::{Section, StartTime},
+        runner::settings::Interval,
     };
 
     fn options(label: &str, operations: Option<u64>) -> StatusLine {

@@ -1,12 +1,18 @@
 //! The core workload and its properties, with YCSB's names and defaults.
 
+pub(crate) mod generators;
+pub(crate) mod inserts;
+pub(crate) mod properties;
+pub(crate) mod record;
+pub(crate) mod scan_check;
+
 use std::time::Duration;
 
 use crate::{
     errors::BenchError,
-    generators::{Distribution, Mix, ScanLength, Span, Zipfian},
-    properties::Properties,
-    record::Layout,
+    workload::generators::{Distribution, Mix, ScanLength, Span, Zipfian},
+    workload::properties::Properties,
+    workload::record::Layout,
 };
 
 /// Largest number of records, and of operations: far above what can be run, far below what overflows.
@@ -16,12 +22,12 @@ const RECORD_BYTES_MAX: u64 = 64 << 20;
 
 /// The workloads that come with YCSB: letter, name of the file, contents.
 pub(crate) const BUILT_IN: [(&str, &str, &str); 6] = [
-    ("a", "workloada", include_str!("../workloads/workloada")),
-    ("b", "workloadb", include_str!("../workloads/workloadb")),
-    ("c", "workloadc", include_str!("../workloads/workloadc")),
-    ("d", "workloadd", include_str!("../workloads/workloadd")),
-    ("e", "workloade", include_str!("../workloads/workloade")),
-    ("f", "workloadf", include_str!("../workloads/workloadf")),
+    ("a", "workloada", include_str!("../../workloads/workloada")),
+    ("b", "workloadb", include_str!("../../workloads/workloadb")),
+    ("c", "workloadc", include_str!("../../workloads/workloadc")),
+    ("d", "workloadd", include_str!("../../workloads/workloadd")),
+    ("e", "workloade", include_str!("../../workloads/workloade")),
+    ("f", "workloadf", include_str!("../../workloads/workloadf")),
 ];
 
 /// Retries of failed inserts in the load phase.
@@ -236,7 +242,7 @@ fn retries(p: &mut Properties) -> Result<Retries, BenchError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::properties::Origin;
+    use crate::workload::properties::Origin;
 
     fn workload(text: &str) -> Result<Workload, BenchError> {
         let mut properties = Properties::default();

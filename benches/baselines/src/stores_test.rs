@@ -13,7 +13,7 @@ use nezha_store::index::{ScanItem, ScanRange};
 use nezha_vlog::Command;
 
 use super::{Baseline, Settings, Storage};
-use crate::store::{NodeStore, copy_dir};
+use crate::test_store::{NodeStore, copy_dir};
 
 /// Small, so that a few groups fill several segments.
 const SEGMENT_BYTES: u64 = 256 << 10;

@@ -1,5 +1,9 @@
 //! The report of a run: YCSB's text, or a JSON line.
 
+pub(crate) mod measurements;
+pub(crate) mod process;
+pub(crate) mod progress;
+
 use std::{collections::BTreeMap, fmt::Write, time::Duration};
 
 use serde::Serialize;
@@ -7,10 +11,10 @@ use serde::Serialize;
 use crate::{
     args::YcsbArgs,
     histogram::{Latencies, LatencySummary},
-    measurements::{Section, Series},
-    process::ProcessReport,
-    progress::{Samples, Second},
-    settings::Settings,
+    report::measurements::{Section, Series},
+    report::process::ProcessReport,
+    report::progress::{Samples, Second},
+    runner::settings::Settings,
 };
 
 /// The result of a run.

@@ -13,16 +13,16 @@ use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use crate::{
-    arrivals::Arrivals,
     driver::Driver,
     errors::{OpError, error_of_run},
-    generators::{KeyChooser, Operation},
-    inserts::Inserts,
-    measurements::{Recorder, Return, Section, StartTime},
-    record::Records,
-    scan_check::{LoadedKeys, check_rows},
-    settings::{Interval, Phase},
+    report::measurements::{Recorder, Return, Section, StartTime},
+    runner::arrivals::Arrivals,
+    runner::settings::{Interval, Phase},
     workload::Workload,
+    workload::generators::{KeyChooser, Operation},
+    workload::inserts::Inserts,
+    workload::record::Records,
+    workload::scan_check::{LoadedKeys, check_rows},
 };
 
 /// Pause of a client after a failure, in milliseconds: short compared with an election, long compared with a refusal.
