@@ -1,4 +1,5 @@
-//! RocksDB with whole values as the index: a store that writes each value to its Raft log and again to RocksDB.
+//! RocksDB with whole values as the index: a store that writes each value to its Raft log and again to
+//! RocksDB.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -55,9 +56,9 @@ impl Engine for ClassicEngine {
 
 /// A RocksDB directory with rows and values.
 ///
-/// There is one column family and one batch per commit. So memtables and WAL records become durable in order, and a
-/// crash leaves an exact prefix of the commits. With a WAL that prefix may be longer than [`Index::flushed`] reports,
-/// but never longer than the synced Raft log, for which apply waits.
+/// There is one column family and one batch per commit. So memtables and WAL records become durable in order,
+/// and a crash leaves an exact prefix of the commits. With a WAL that prefix may be longer than
+/// [`Index::flushed`] reports, but never longer than the synced Raft log, for which apply waits.
 struct ClassicIndex {
     db: DB,
     dir: PathBuf,

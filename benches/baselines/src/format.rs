@@ -1,11 +1,12 @@
-//! The records of a classic store in RocksDB. There is one column family; the first byte of a key is the kind of record.
-//! Integers are little-endian with a fixed width.
+//! The records of a classic store in RocksDB. There is one column family; the first byte of a key is the kind
+//! of record. Integers are little-endian with a fixed width.
 //!
 //! ```text
 //! key           value
 //! 00 'F'        format      "NZHACLS\0", version u64
-//! 00 's'        state       applied id, installed_at id, revision, max_node_id, keys, live_bytes, next_value_segment,
-//!                           feature_level, number of alarms, member and type of each alarm
+//! 00 's'        state       applied id, installed_at id, revision, max_node_id, keys, live_bytes,
+//!                           next_value_segment, feature_level, number of alarms, member and type of each
+//!                           alarm
 //! 00 'm'        membership  log id, encoded membership to the end
 //! 01 key...     meta     create_revision, mod_revision, version, value length
 //! 02 key...     row         create_revision, mod_revision, version, value to the end
@@ -13,10 +14,11 @@
 //! id: present (0 or 1), term, node, index; all numbers are u64
 //! ```
 //!
-//! The format record has the same key as in Nezha's index, so that each program rejects the directories of the other.
+//! The format record has the same key as in Nezha's index, so that each program rejects the directories of
+//! the other.
 //!
-//! The outline repeats the head of the row. So a write, which needs the revisions of the previous value, does not read
-//! that value, and a read needs only the row.
+//! The outline repeats the head of the row. So a write, which needs the revisions of the previous value, does
+//! not read that value, and a read needs only the row.
 
 use bytes::{Buf, BufMut, Bytes};
 use nezha::internals::AlarmMember;

@@ -1,8 +1,8 @@
 //! The systems that Nezha is compared with: Nezha nodes with other storage engines. Production code never
 //! uses them. The binary `baseline` runs a [`Baseline`] as `kvd` runs Nezha.
 //!
-//! Services, network, Raft, log writer, group commit and caches are those of Nezha. Only the [`Engine`] differs, and the
-//! length of the values that are stored in it.
+//! Services, network, Raft, log writer, group commit and caches are those of Nezha. Only the [`Engine`]
+//! differs, and the length of the values that are stored in it.
 #![forbid(unsafe_code)]
 
 mod classic;
@@ -25,14 +25,15 @@ pub use settings::Settings;
 
 use classic::{ClassicEngine, Wal};
 
-/// Default of `--space-floor-bytes` for a classic store. Its log contains only garbage, so a bound relative to the live
-/// data is useless. This one leaves space for the log that is kept for a lagging member (4 GiB).
+/// Default of `--space-floor-bytes` for a classic store. Its log contains only garbage, so a bound relative
+/// to the live data is useless. This one leaves space for the log that is kept for a lagging member (4 GiB).
 const CLASSIC_SPACE_FLOOR_BYTES: u64 = 8 << 30;
 
 /// A storage engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Storage {
-    /// Whole values in RocksDB. Its WAL is written but not synced, because the synced Raft log makes them durable.
+    /// Whole values in RocksDB. Its WAL is written but not synced, because the synced Raft log makes them
+    /// durable.
     Original,
     /// The same, with a WAL that is synced for each batch.
     OriginalSynced,
@@ -118,7 +119,8 @@ impl Baseline {
         Arc::new(ClassicEngine::new(options, wal))
     }
 
-    /// Adjusts the defaults of gc and of the space bound to this system. No system has a history, because classic stores cannot.
+    /// Adjusts the defaults of gc and of the space bound to this system. No system has a history, because
+    /// classic stores cannot.
     pub fn adjust(self, options: &mut Options) {
         options.history.history.get_or_insert(HistoryMode::Off);
         if self.storage == Storage::NezhaNogc {

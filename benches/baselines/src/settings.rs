@@ -1,11 +1,11 @@
 //! Settings of RocksDB.
 //!
-//! Paper: as in the prototype, the defaults of RocksDB (two memtables of 64 MiB, two background jobs, blocks of 4 KiB,
-//! level compaction) without block cache and filter. The defaults are those of the linked version. There is no
-//! compression, because the values are random.
+//! Paper: as in the prototype, the defaults of RocksDB (two memtables of 64 MiB, two background jobs, blocks
+//! of 4 KiB, level compaction) without block cache and filter. The defaults are those of the linked version.
+//! There is no compression, because the values are random.
 //!
-//! Tuned: as RocksDB's tuning guide recommends for large values and many writes on two cores. The block cache is as
-//! large as that of Nezha's index; memtables are larger, because they hold whole values.
+//! Tuned: as RocksDB's tuning guide recommends for large values and many writes on two cores. The block cache
+//! is as large as that of Nezha's index; memtables are larger, because they hold whole values.
 
 use clap::ValueEnum;
 use nezha_store::StoreOptions;
@@ -14,8 +14,8 @@ use rocksdb::{BlockBasedOptions, DBCompressionType, DBRecoveryMode, LogLevel, Op
 
 use super::format::ROW_HEAD_BYTES;
 
-/// Size of a memtable of the tuned classic store, how many are merged in a flush, and their maximum number. Small,
-/// merged memtables, as in Nezha's index, take a quarter more writes of 1 KiB than four of 128 MiB.
+/// Size of a memtable of the tuned classic store, how many are merged in a flush, and their maximum number.
+/// Small, merged memtables, as in Nezha's index, take a quarter more writes of 1 KiB than four of 128 MiB.
 const MEMTABLE_BYTES: usize = 16 << 20;
 const MEMTABLES_MERGED: i32 = 8;
 const MEMTABLES: i32 = 32;
@@ -25,8 +25,8 @@ const TABLE_BYTES: u64 = 128 << 20;
 const BLOCK_BYTES: usize = 16 << 10;
 /// Threads for flushes and compactions: two per core of the test machine, since they also wait for the disk.
 const BACKGROUND_JOBS: i32 = 4;
-/// The smallest value that the tuned store puts into blob files. Below about 1 KiB that saves compaction little, and
-/// each row of a scan costs an extra read.
+/// The smallest value that the tuned store puts into blob files. Below about 1 KiB that saves compaction
+/// little, and each row of a scan costs an extra read.
 const TUNED_BLOB_BYTES_MIN: u64 = 1 << 10;
 
 /// Settings of RocksDB.

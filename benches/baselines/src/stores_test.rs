@@ -1,8 +1,8 @@
 //! Goal: every system applies the log exactly, also after crashes, and frees the space of the log.
 //!
-//! Method: the same history of puts, overwrites and deletes goes through log and apply, with values from empty to longer
-//! than a batch of apply, and is compared with a model. A crash is a copy of the open directory: memory of the process
-//! is lost.
+//! Method: the same history of puts, overwrites and deletes goes through log and apply, with values from
+//! empty to longer than a batch of apply, and is compared with a model. A crash is a copy of the open
+//! directory: memory of the process is lost.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -130,7 +130,8 @@ fn check(node: &NodeStore, model: &Model, what: &str) {
     );
 }
 
-/// Opens the store as after a crash: a copy of the directory at one moment, although RocksDB may be writing to it.
+/// Opens the store as after a crash: a copy of the directory at one moment, although RocksDB may be writing
+/// to it.
 fn crash(baseline: Baseline, from: &Path, to: &Path) -> NodeStore {
     loop {
         let before = listing(from);
@@ -196,8 +197,8 @@ fn a_clean_restart_finds_everything_in_the_index() {
     }
 }
 
-/// The log of a classic store has no live records, so gc deletes all segments except the last one. Nezha keeps values
-/// there or in its sorted segments.
+/// The log of a classic store has no live records, so gc deletes all segments except the last one. Nezha
+/// keeps values there or in its sorted segments.
 #[test]
 fn the_log_of_a_classic_store_goes() {
     for baseline in every() {

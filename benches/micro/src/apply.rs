@@ -1,6 +1,7 @@
 //! Apply of overwrites on RocksDB, with the history off and on.
 //!
-//! One iteration is long, so that a run without `--bench` is enough to count instructions: see `benches/README.md`.
+//! One iteration is long, so that a run without `--bench` is enough to count instructions: see
+//! `benches/README.md`.
 
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
 //! Micro-benchmarks of the log and of apply.
 //!
-//! This is a program and not a `[[bench]]`, because the profile of `cargo bench` would compile RocksDB a second time.
-//! `micro --bench` measures all benchmarks, `micro --bench FILTER` some, and `micro` runs each once. The options are
-//! those of criterion (`--help`). Files are created below `NEZHA_MICRO_DIR`, which must be on the disk to be measured;
-//! the default is the current directory.
+//! This is a program and not a `[[bench]]`, because the profile of `cargo bench` would compile RocksDB a
+//! second time. `micro --bench` measures all benchmarks, `micro --bench FILTER` some, and `micro` runs each
+//! once. The options are those of criterion (`--help`). Files are created below `NEZHA_MICRO_DIR`, which must
+//! be on the disk to be measured; the default is the current directory.
 #![forbid(unsafe_code)]
 
 mod apply;

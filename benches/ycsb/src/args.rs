@@ -92,7 +92,8 @@ pub struct YcsbArgs {
     #[arg(long, value_enum, default_value = "linearizable")]
     pub consistency: Consistency,
     /// HTTP/2 connections per endpoint in use, shared by the clients.
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1024))]
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub connections: u32,
     /// Timeout of an operation, in seconds.
     #[arg(long, value_name = "S", default_value_t = 10.0, value_parser = parse_some_seconds)]
@@ -115,7 +116,8 @@ pub struct DiskArgs {
     #[arg(long, value_name = "BYTES", default_value = "64KiB", value_parser = parse_value_size)]
     pub size: u64,
     /// Writers, each with its own file.
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1024))]
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub writers: u32,
     /// Length of the measurement, in seconds.
     #[arg(long, value_name = "S", default_value_t = 5.0, value_parser = parse_some_seconds)]
@@ -166,10 +168,12 @@ pub struct EchoArgs {
     #[arg(long, value_name = "BYTES", value_parser = parse_value_size)]
     pub answer_size: Option<u64>,
     /// Messages in flight, spread over the connections.
-    #[arg(long, value_name = "N", default_value_t = 128, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    #[arg(long, value_name = "N", default_value_t = 128)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub clients: u32,
     /// HTTP/2 connections, no more than clients.
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1024))]
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub connections: u32,
     /// Length of the measurement, in seconds.
     #[arg(long, value_name = "S", default_value_t = 5.0, value_parser = parse_some_seconds)]
@@ -232,8 +236,8 @@ mod tests {
 
     #[test]
     fn ycsb_takes_the_options_of_its_client() {
-        let line = "ycsb --load --workload a -P one -P two -p recordcount=5 -p a=b=c --threads 64 --target 100 -s \
-                    --json --warmup 2";
+        let line = "ycsb --load --workload a -P one -P two -p recordcount=5 -p a=b=c --threads 64 \
+                    --target 100 -s --json --warmup 2";
         let BenchCommand::Ycsb(ycsb) = parse(line).unwrap() else {
             panic!("not ycsb")
         };

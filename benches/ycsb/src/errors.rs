@@ -27,8 +27,8 @@ impl fmt::Display for BenchError {
 
 impl std::error::Error for BenchError {}
 
-/// The exit code for an error of [`run`](crate::run), as in `kvctl --help`: 2 for wrong usage or a local file error, 3
-/// without a connection or a leader, else 4.
+/// The exit code for an error of [`run`](crate::run), as in `kvctl --help`: 2 for wrong usage or a local file
+/// error, 3 without a connection or a leader, else 4.
 pub fn exit_code(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<BenchError>() {
         Some(BenchError::Usage(_)) => 2,

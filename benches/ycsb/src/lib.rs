@@ -31,11 +31,12 @@ use nezha_api::client::{ClientOptions, Dialer};
 use crate::args::BenchCommand;
 use crate::probes::{disk, echo};
 
-/// Runs one benchmark command against `endpoints` (`host:port`, or with `http://`) and prints its report on stdout.
-/// `dialer` opens the connections to Nezha.
+/// Runs one benchmark command against `endpoints` (`host:port`, or with `http://`) and prints its report on
+/// stdout. `dialer` opens the connections to Nezha.
 ///
-/// Errors: bad arguments, no operation succeeded, or a value that was read differs from the one written for its key.
-/// `downcast_ref` finds a [`BenchError`], or the [`std::io::Error`] of a local file, in some of them.
+/// Errors: bad arguments, no operation succeeded, or a value that was read differs from the one written for
+/// its key. `downcast_ref` finds a [`BenchError`], or the [`std::io::Error`] of a local file, in some of
+/// them.
 /// Blocking: no; the disk probe runs on its own threads.
 pub async fn run(args: BenchArgs, endpoints: Vec<String>, dialer: &Dialer) -> anyhow::Result<()> {
     match args.command {

@@ -30,8 +30,8 @@ pub(crate) struct Values {
 }
 
 impl Values {
-    /// A pool for values of up to `bytes_max` bytes. Takes a few tens of milliseconds and `32 MiB + bytes_max` of
-    /// memory.
+    /// A pool for values of up to `bytes_max` bytes. Takes a few tens of milliseconds and `32 MiB +
+    /// bytes_max` of memory.
     pub(crate) fn new(bytes_max: usize) -> Values {
         let mut pool = vec![0; STARTS as usize + bytes_max];
         Xoshiro256PlusPlus::seed_from_u64(SEED).fill_bytes(&mut pool);

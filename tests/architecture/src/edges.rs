@@ -26,10 +26,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "nezha-baselines",
         &["nezha", "nezha-store", "nezha-gc", "nezha-vlog"],
     ),
-    (
-        "nezha-micro",
-        &["nezha-store", "nezha-gc", "nezha-vlog", "nezha-api"],
-    ),
+    ("nezha-micro", &["nezha-store", "nezha-vlog", "nezha-api"]),
     ("nezha-checker", &[]),
     ("nezha-jepsen", &["nezha-api", "nezha-checker", "nezha-transport"]),
     (

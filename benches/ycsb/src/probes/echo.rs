@@ -1,7 +1,8 @@
 //! Measures the raw network: sends messages over tonic to a server that answers at once and stores nothing.
 //!
-//! This is the upper bound for a store with the same transport on this machine: a unary echo for unary calls, a streamed
-//! one for streams. Client and server are two runtimes of one process, connected by loopback. Messages are plain bytes.
+//! This is the upper bound for a store with the same transport on this machine: a unary echo for unary calls,
+//! a streamed one for streams. Client and server are two runtimes of one process, connected by loopback.
+//! Messages are plain bytes.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -73,8 +74,8 @@ pub(crate) async fn run(args: &EchoArgs) -> anyhow::Result<()> {
         nezha_api::outln!("{}", serde_json::to_string(&report)?);
     } else {
         nezha_api::outln!(
-            "echo over tonic, {}: {} in flight on {} connections, messages of {}, answers of {}, {:.1} s; one process, a \
-             runtime each for client and server\n{:.0} ops/s   {:.2} MB/s one way\n{}",
+            "echo over tonic, {}: {} in flight on {} connections, messages of {}, answers of {}, {:.1} s; \
+             one process, a runtime each for client and server\n{:.0} ops/s   {:.2} MB/s one way\n{}",
             report.mode,
             report.clients,
             report.connections,

@@ -6,7 +6,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::{errors::ErrorCounts, histogram::Latencies, runner::settings::Interval};
 
-/// Shards of the recorder, at most. One for each client would take 200 KB of histogram per client and operation.
+/// Shards of the recorder, at most. One for each client would take 200 KB of histogram per client and
+/// operation.
 const SHARDS_MAX: usize = 16;
 
 /// An operation of YCSB, as named in its report.
@@ -163,7 +164,8 @@ impl Measurements {
     }
 }
 
-/// Collects the measurements of all clients. Sharded, so that they seldom wait for a lock; emptied once a second.
+/// Collects the measurements of all clients. Sharded, so that they seldom wait for a lock; emptied once a
+/// second.
 #[derive(Debug)]
 pub(crate) struct Recorder {
     shards: Vec<Mutex<Measurements>>,

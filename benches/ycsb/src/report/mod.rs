@@ -36,8 +36,8 @@ pub(crate) struct RunResult {
     pub(crate) processes: Vec<ProcessReport>,
 }
 
-/// The report as YCSB prints it: lines of `[SECTION], measure, value`. The throughput excludes failed operations. Each
-/// process of `--pids` has a section of its own.
+/// The report as YCSB prints it: lines of `[SECTION], measure, value`. The throughput excludes failed
+/// operations. Each process of `--pids` has a section of its own.
 pub(crate) fn text(settings: &Settings, result: &RunResult) -> String {
     let mut lines = Lines::default();
     let total = &result.samples.total;

@@ -11,8 +11,8 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Counters of one process at one moment.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Sample {
-    /// Bytes sent to the storage layer, `write_bytes` of /proc/PID/io. Whole pages; a page is counted when it becomes
-    /// dirty, so rewriting one that is not yet on disk counts once.
+    /// Bytes sent to the storage layer, `write_bytes` of /proc/PID/io. Whole pages; a page is counted when it
+    /// becomes dirty, so rewriting one that is not yet on disk counts once.
     pub(crate) write_bytes: u64,
     /// User and system CPU time, in seconds.
     pub(crate) cpu_seconds: f64,
@@ -54,8 +54,8 @@ fn field(text: &str, name: &str) -> Option<u64> {
 }
 
 fn cpu_seconds(stat: &str) -> Option<f64> {
-    // The command name may contain spaces and parentheses: fields are counted from the last one. utime and stime are the
-    // 14th and 15th of the line, so the 12th and 13th after the name.
+    // The command name may contain spaces and parentheses: fields are counted from the last one. utime and
+    // stime are the 14th and 15th of the line, so the 12th and 13th after the name.
     let (_, after) = stat.rsplit_once(')')?;
     let mut ticks = after.split_whitespace().skip(11);
     let user: f64 = ticks.next()?.parse().ok()?;

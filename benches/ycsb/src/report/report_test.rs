@@ -1,4 +1,5 @@
-//! Goal: parsers of YCSB's reports read these. Method: the whole text of one result, and the fields of its JSON line.
+//! Goal: parsers of YCSB's reports read these. Method: the whole text of one result, and the fields of its
+//! JSON line.
 
 use std::time::Duration;
 

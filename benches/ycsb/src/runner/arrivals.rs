@@ -50,9 +50,9 @@ impl Arrivals {
     }
 }
 
-/// Operations at a fixed rate: the n-th is due at `start + n / rate`, whether earlier ones have ended or not. A free
-/// client takes the oldest that is due. So operations queue up behind a store that stalls, and their latency includes
-/// the wait.
+/// Operations at a fixed rate: the n-th is due at `start + n / rate`, whether earlier ones have ended or not.
+/// A free client takes the oldest that is due. So operations queue up behind a store that stalls, and their
+/// latency includes the wait.
 #[derive(Debug)]
 pub(crate) struct Schedule {
     start: Instant,
@@ -75,8 +75,8 @@ fn due_by(passed: Duration, rate: f64) -> u64 {
 }
 
 impl Schedule {
-    /// A schedule of `rate` operations per second. A thread keeps time, because tokio's timers have a resolution of
-    /// one millisecond.
+    /// A schedule of `rate` operations per second. A thread keeps time, because tokio's timers have a
+    /// resolution of one millisecond.
     fn start(start: Instant, rate: f64) -> std::io::Result<Schedule> {
         let due = Arc::new(Semaphore::new(0));
         let (stop, stopped) = mpsc::channel();

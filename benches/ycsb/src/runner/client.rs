@@ -25,7 +25,8 @@ use crate::{
     workload::scan_check::{LoadedKeys, check_rows},
 };
 
-/// Pause of a client after a failure, in milliseconds: short compared with an election, long compared with a refusal.
+/// Pause of a client after a failure, in milliseconds: short compared with an election, long compared with a
+/// refusal.
 const PAUSE_MS: std::ops::RangeInclusive<u64> = 2..=8;
 
 /// State of a run that all clients share.
@@ -237,8 +238,8 @@ impl<D: Driver> Client<D> {
                 stage.stop(error_of_run(
                     [kind.as_str()],
                     format!(
-                        "the load stopped: a record could not be inserted in {attempts} attempts: {kind}: {message}; \
-                         raise the property core_workload_insertion_retry_limit"
+                        "the load stopped: a record could not be inserted in {attempts} attempts: {kind}: \
+                         {message}; raise the property core_workload_insertion_retry_limit"
                     ),
                 ));
             }
@@ -350,8 +351,8 @@ impl<D: Driver> Client<D> {
     async fn attempt(&mut self, stage: &Stage, request: &Request) -> Result<Bytes, RequestError> {
         match request {
             Request::Get { number, key } => {
-                // Boxed here and below: the futures of drivers have kilobytes, which each async function around them
-                // would copy again.
+                // Boxed here and below: the futures of drivers have kilobytes, which each async function
+                // around them would copy again.
                 let value = Box::pin(self.driver.get(key.clone())).await?;
                 self.check_value(stage, *number, key, value)
             }

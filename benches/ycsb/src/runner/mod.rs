@@ -34,8 +34,8 @@ use crate::{
 ///
 /// The clients use clones of `drivers`, round-robin. `name` is the name of the driver in the JSON line.
 ///
-/// Errors: bad arguments or properties, a record that cannot be loaded, a wrong or missing record, no operation
-/// succeeded.
+/// Errors: bad arguments or properties, a record that cannot be loaded, a wrong or missing record, no
+/// operation succeeded.
 pub async fn run_workload<D: Driver>(args: &YcsbArgs, name: &str, drivers: Vec<D>) -> anyhow::Result<()> {
     let (settings, notes) = Settings::resolve(args)?;
     for note in notes {

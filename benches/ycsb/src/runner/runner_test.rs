@@ -297,7 +297,8 @@ async fn a_stall_shows_in_intended_latencies_only() {
     let fake = Fake::new();
     succeed(&fake, LOAD).await;
     fake.faults.silent.store(1, Ordering::SeqCst);
-    // One client: the operation that times out after half a second delays all operations that are due in this time.
+    // One client: the operation that times out after half a second delays all operations that are due in this
+    // time.
     let line = "-p recordcount=200 -p operationcount=200 --threads 1 --target 200 -p writeallfields=true \
                 -p readproportion=0 -p updateproportion=1 --op-timeout 0.5";
     let result = succeed(&fake, line).await;
@@ -360,7 +361,8 @@ async fn failures_are_counted_and_a_run_without_any_success_fails() {
 async fn a_load_that_fails_ends_in_time() {
     let fake = Fake::new();
     fake.faults.unknown.store(1_000_000, Ordering::SeqCst);
-    let line = "--load -p recordcount=200 -p maxexecutiontime=0.3 -p core_workload_insertion_retry_limit=1000000 \
+    let line = "--load -p recordcount=200 -p maxexecutiontime=0.3 \
+                -p core_workload_insertion_retry_limit=1000000 \
                 -p core_workload_insertion_retry_interval=0.001";
     let (result, failure) = ycsb(&fake, line).await.unwrap();
     assert!(failure.unwrap().contains("no operation succeeded"));

@@ -1,7 +1,7 @@
 //! YCSB's random choices: the record, the operation, and the length of a scan.
 //!
-//! Records are chosen by number; `record.rs` maps numbers to keys. Each client has its own generators, so that a choice
-//! takes no lock.
+//! Records are chosen by number; `record.rs` maps numbers to keys. Each client has its own generators, so
+//! that a choice takes no lock.
 
 use std::sync::{
     Arc, LazyLock,
@@ -14,13 +14,14 @@ use crate::values::hash_bytes;
 
 /// Exponent of all zipfian distributions of YCSB's core.
 const ZIPFIAN_CONSTANT: f64 = 0.99;
-/// Ranks that the scrambled zipfian draws from, whatever the number of keys: popular keys stay popular when keys are
-/// added.
+/// Ranks that the scrambled zipfian draws from, whatever the number of keys: popular keys stay popular when
+/// keys are added.
 const SCRAMBLED_RANKS: u64 = 10_000_000_000;
 /// Terms of zeta that are added one by one; the rest is the Euler-Maclaurin formula.
 const ZETA_TERMS: u64 = 1_000;
 
-/// Hashes a number as YCSB does: 64-bit FNV-1a over its octets from the lowest on, and Java's absolute value of that.
+/// Hashes a number as YCSB does: 64-bit FNV-1a over its octets from the lowest on, and Java's absolute value
+/// of that.
 pub(crate) fn fnv_hash(number: u64) -> u64 {
     hash_bytes(&number.to_le_bytes()).cast_signed().unsigned_abs()
 }
@@ -29,8 +30,8 @@ fn sum_of_powers(n: u64) -> f64 {
     (1..=n).map(|i| (i as f64).powf(-ZIPFIAN_CONSTANT)).sum()
 }
 
-/// The sum of `1/i^ZIPFIAN_CONSTANT` for `i` from 1 to `n`, exact to about 13 digits. Fast for any `n`, because it
-/// is computed again for every inserted record.
+/// The sum of `1/i^ZIPFIAN_CONSTANT` for `i` from 1 to `n`, exact to about 13 digits. Fast for any `n`,
+/// because it is computed again for every inserted record.
 fn zeta(n: u64) -> f64 {
     static FIRST_TERMS: LazyLock<f64> = LazyLock::new(|| sum_of_powers(ZETA_TERMS));
     if n <= ZETA_TERMS {
@@ -92,7 +93,8 @@ pub(crate) enum Distribution {
     Hotspot { data: f64, operations: f64 },
     /// In order, starting again at the first record after the last.
     Sequential,
-    /// Newer ones more often: `percentile` percent of the requests go to the newest `fraction` of the records.
+    /// Newer ones more often: `percentile` percent of the requests go to the newest `fraction` of the
+    /// records.
     Exponential { percentile: f64, fraction: f64 },
 }
 
@@ -132,9 +134,11 @@ impl KeyChooser {
         }
     }
 
-    /// The next record; below `existing`, the count of records that all exist, which must be above `span.first`.
+    /// The next record; below `existing`, the count of records that all exist, which must be above
+    /// `span.first`.
     pub(crate) fn choose(&mut self, existing: u64, random: &mut impl Rng) -> u64 {
-        // As in YCSB: a record that does not exist yet is drawn again, which keeps the shape of the distribution.
+        // As in YCSB: a record that does not exist yet is drawn again, which keeps the shape of the
+        // distribution.
         loop {
             if let Some(number) = self.draw(existing, random)
                 && number < existing

@@ -7,7 +7,8 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// Assigns record numbers, and tracks up to which number all inserts have ended: requests use only those records.
+/// Assigns record numbers, and tracks up to which number all inserts have ended: requests use only those
+/// records.
 #[derive(Debug)]
 pub(crate) struct Inserts {
     next: AtomicU64,

@@ -122,8 +122,8 @@ fn layout(p: &mut Properties) -> Result<Layout, BenchError> {
     let field_length = p.whole("fieldlength", 0..=RECORD_BYTES_MAX)?.unwrap_or(100);
     if field_count.saturating_mul(field_length) > RECORD_BYTES_MAX {
         return usage(format!(
-            "records of {field_count} fields of {field_length} bytes are above the largest value, 64 MiB; lower \
-             fieldcount or fieldlength"
+            "records of {field_count} fields of {field_length} bytes are above the largest value, 64 MiB; \
+             lower fieldcount or fieldlength"
         ));
     }
     let ordered = p.choice("insertorder", &[("hashed", false), ("ordered", true)])?;

@@ -1,5 +1,5 @@
-//! YCSB's properties: files in Java's syntax, overrides from the command line, and typed access with errors that name
-//! the origin of a value.
+//! YCSB's properties: files in Java's syntax, overrides from the command line, and typed access with errors
+//! that name the origin of a value.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -208,7 +208,8 @@ fn logical_lines(text: &str) -> Vec<Line> {
     lines
 }
 
-/// Splits at the first `=`, `:` or blank that is not escaped; blanks around the separator belong to neither part.
+/// Splits at the first `=`, `:` or blank that is not escaped; blanks around the separator belong to neither
+/// part.
 fn split(line: &str) -> (&str, &str) {
     let mut escaped = false;
     let end = line.find(|c: char| {

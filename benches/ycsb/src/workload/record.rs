@@ -2,10 +2,10 @@
 //!
 //! The key of a record is `TABLE:userNUMBER`; with hashed order, NUMBER is the hash of the record's number.
 //!
-//! The value is its fields one after the other, without names or separators: all have `fieldlength` bytes. So a value
-//! has exactly `fieldcount * fieldlength` bytes. Key and number of a field decide which [`VARIANTS`] contents it can
-//! have, and each write takes another one of them. So a reader can verify that the bytes were written to that key,
-//! whichever client wrote which field last.
+//! The value is its fields one after the other, without names or separators: all have `fieldlength` bytes. So
+//! a value has exactly `fieldcount * fieldlength` bytes. Key and number of a field decide which [`VARIANTS`]
+//! contents it can have, and each write takes another one of them. So a reader can verify that the bytes were
+//! written to that key, whichever client wrote which field last.
 
 use bytes::{Bytes, BytesMut};
 
@@ -14,7 +14,8 @@ use crate::{
     workload::generators::fnv_hash,
 };
 
-/// Contents that a field of a record can have: one window of the pool of [`Values`], moved on by a byte for each.
+/// Contents that a field of a record can have: one window of the pool of [`Values`], moved on by a byte for
+/// each.
 const VARIANTS: usize = 4;
 
 /// How records are named and laid out.
@@ -113,8 +114,8 @@ impl Records {
         } = self.layout;
         if value.len() != field_count * field_length {
             return Err(format!(
-                "has {} bytes instead of {field_count} fields of {field_length}; fieldcount and fieldlength must be \
-                 those of the load",
+                "has {} bytes instead of {field_count} fields of {field_length}; fieldcount and \
+                 fieldlength must be those of the load",
                 value.len()
             ));
         }

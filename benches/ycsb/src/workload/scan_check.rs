@@ -44,8 +44,8 @@ impl LoadedKeys {
         LoadedKeys { names }
     }
 
-    /// Where a scan of `limit` rows from `chosen` (a number in a key) on begins: at another key if fewer rows follow it,
-    /// so that every scan returns the same amount of work.
+    /// Where a scan of `limit` rows from `chosen` (a number in a key) on begins: at another key if fewer rows
+    /// follow it, so that every scan returns the same amount of work.
     pub(crate) fn scan_start(&self, records: &Records, chosen: u64, limit: u64) -> u64 {
         let position = self.position(order_of(records), chosen);
         match self.names.len().checked_sub(limit as usize) {
@@ -59,8 +59,8 @@ impl LoadedKeys {
         self.names.partition_point(|other| order.rank(*other) < rank)
     }
 
-    /// Checks a scan of at most `limit` rows from the key of `start` (a number in a key) on: no loaded record is
-    /// missing. Rows in between were inserted later. [`check_rows`] must have accepted the rows.
+    /// Checks a scan of at most `limit` rows from the key of `start` (a number in a key) on: no loaded record
+    /// is missing. Rows in between were inserted later. [`check_rows`] must have accepted the rows.
     pub(crate) fn check(
         &self,
         records: &Records,

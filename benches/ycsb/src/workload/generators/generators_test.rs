@@ -1,5 +1,5 @@
-//! Goal: the distributions are YCSB's. Method: draw many times with fixed seeds, and compare with the formulas; bounds
-//! are five standard deviations or wider.
+//! Goal: the distributions are YCSB's. Method: draw many times with fixed seeds, and compare with the
+//! formulas; bounds are five standard deviations or wider.
 
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 
