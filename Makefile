@@ -60,7 +60,7 @@ up:
 down:
 	deploy/compose.sh --profile spare --profile ycsb --profile tools --profile monitoring down
 
-check: deps-build
+check: deps-lint
 	tests/run.py --only verify,unit
 
 test: deps-test
