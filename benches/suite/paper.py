@@ -285,6 +285,8 @@ def measure(options, results, fixed):
     suite = Suite(options)
     turns = plan.turns_of(options)
     # Fail now if a program is missing, or if the memory cannot be limited.
+    for name in ("kvctl", "ycsb"):
+        suite.program(name)
     for system in {turn.system for turn in turns} - {RAW}:
         suite.cluster(system)
     if options.memory_systems:

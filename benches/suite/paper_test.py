@@ -117,8 +117,7 @@ class Suite:
         self.clock = 0.0
         self.took = took
 
-    def cluster(self, system):
-        pass
+    program = cluster = mock.Mock()
 
     def turn(self, turn, seconds):
         self.ran.append(turn)
