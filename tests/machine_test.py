@@ -12,7 +12,7 @@ import unittest
 from unittest import mock
 
 import machine
-import test as runner
+import run as runner
 from machine import ROOT
 
 sys.path.append(str(ROOT / "deploy/test"))
