@@ -36,7 +36,7 @@ pub use node::{NodeParts, run_process};
 /// Parts of the node for `benches/baselines` and `jepsen/sim`. This interface is not stable.
 pub mod internals {
     // Configuration and console output.
-    pub use crate::config::{GcMode, HistoryConfig, HistoryMode, Retention, parse_bytes};
+    pub use crate::config::{HistoryConfig, HistoryMode, Retention, parse_bytes};
     pub use nezha_api::{errln, outln};
 
     // A node, its Raft, and the interfaces that a simulation replaces.

@@ -2,25 +2,38 @@
 //! results compared.
 
 use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::{Args, Command, FromArgMatches};
 
 use super::*;
 
-fn flags(args: &[&str]) -> Options {
-    Options::from_args("flags", args.iter().map(OsString::from).collect()).unwrap()
+/// Parses a command line as kvd does, and merges it with the variables `env`. Returns an error as text.
+fn resolve_with(args: &[&str], env: &[(&str, &str)]) -> Result<Config, String> {
+    let command = Options::augment_args(Command::new("kvd").no_binary_name(true));
+    let matches = command
+        .try_get_matches_from(args)
+        .map_err(|error| error.to_string())?;
+    let variable = |name: &str| {
+        env.iter()
+            .find(|pair| pair.0 == name)
+            .map(|pair| OsString::from(pair.1))
+    };
+    let config = Options::from_arg_matches(&matches).unwrap().resolve(variable);
+    config.map_err(|error| error.to_string())
 }
 
-fn no_env(_: &str) -> Option<OsString> {
-    None
+const REQUIRED: [&str; 2] = ["--name=n1", "--data-dir=d"];
+
+pub(super) fn resolve(args: &[&str]) -> Result<Config, String> {
+    resolve_with(&[&REQUIRED, args].concat(), &[])
 }
 
-fn base() -> Vec<&'static str> {
-    vec!["--name=n1", "--data-dir=d"]
-}
-
-fn resolve(args: &[&str]) -> Result<Config, ConfigError> {
-    let mut all = base();
-    all.extend_from_slice(args);
-    flags(&all).resolve(no_env)
+fn resolve_file(text: &str) -> Result<Config, String> {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("kvd.toml");
+    std::fs::write(&file, text).unwrap();
+    resolve(&["--config", file.to_str().unwrap()])
 }
 
 #[test]
@@ -32,12 +45,12 @@ fn flags_win_over_environment_and_environment_over_file() {
         "name = \"from-file\"\ncluster-token = \"from-file\"\nlog-level = \"from-file\"\nvalue-bytes-max = 4096\n",
     )
     .unwrap();
-    let env = |name: &str| match name {
-        "KVD_CONFIG" => Some(file.clone().into_os_string()),
-        "KVD_NAME" | "KVD_CLUSTER_TOKEN" => Some(OsString::from("from-env")),
-        _ => None,
-    };
-    let config = flags(&["--name=from-flag", "--data-dir=d"]).resolve(env).unwrap();
+    let env = [
+        ("KVD_CONFIG", file.to_str().unwrap()),
+        ("KVD_NAME", "from-env"),
+        ("KVD_CLUSTER_TOKEN", "from-env"),
+    ];
+    let config = resolve_with(&["--name=from-flag", "--data-dir=d"], &env).unwrap();
     assert_eq!(config.name, "from-flag");
     assert_eq!(config.cluster_token, "from-env");
     assert_eq!(config.log_level, "from-file");
@@ -47,52 +60,44 @@ fn flags_win_over_environment_and_environment_over_file() {
 
 #[test]
 fn a_join_flag_hides_an_initial_cluster_of_a_lower_layer() {
-    let env = |name: &str| (name == "KVD_INITIAL_CLUSTER").then(|| OsString::from("n1=h:1"));
-    let config = flags(&["--name=n1", "--data-dir=d", "--join=h:7379"])
-        .resolve(env)
-        .unwrap();
+    let env = [("KVD_INITIAL_CLUSTER", "n1=h:1")];
+    let config = resolve_with(&["--name=n1", "--data-dir=d", "--join=h:7379"], &env).unwrap();
     assert_eq!(config.bootstrap, Bootstrap::Join(vec!["h:7379".to_owned()]));
 }
 
 #[test]
 fn unknown_keys_of_the_file_are_rejected_by_name() {
-    let error = Options::from_toml("kvd.toml", "nmae = \"n1\"")
-        .unwrap_err()
-        .to_string();
+    let error = resolve_file("nmae = \"n1\"").unwrap_err();
     assert!(error.contains("kvd.toml: unknown key 'nmae'"), "{error}");
     assert!(error.contains("data-dir"), "lists the known keys: {error}");
-    let error = Options::from_toml("kvd.toml", "config = \"other\"")
-        .unwrap_err()
-        .to_string();
+    let error = resolve_file("config = \"other\"").unwrap_err();
     assert!(error.contains("unknown key 'config'"), "{error}");
 }
 
 #[test]
 fn malformed_values_name_their_origin_and_option() {
-    let error = Options::from_toml("kvd.toml", "value-bytes-max = \"16 apples\"")
-        .unwrap_err()
-        .to_string();
+    let error = resolve_file("value-bytes-max = \"16 apples\"").unwrap_err();
     assert!(
-        error.starts_with("kvd.toml: ") && error.contains("value-bytes-max"),
+        error.contains("kvd.toml: ") && error.contains("value-bytes-max"),
         "{error}"
     );
-    let env = |name: &str| (name == "KVD_SCANS_MAX").then(|| OsString::from("many"));
-    let error = flags(&base()).resolve(env).unwrap_err().to_string();
+    let error = resolve_with(&REQUIRED, &[("KVD_MAX_TXN_OPS", "many")]).unwrap_err();
     assert!(
-        error.starts_with("environment: ") && error.contains("scans-max"),
+        error.starts_with("environment: ") && error.contains("max-txn-ops"),
         "{error}"
     );
-    let error = Options::from_toml("kvd.toml", "name = {}")
-        .unwrap_err()
-        .to_string();
+    let error = resolve_file("name = {}").unwrap_err();
     assert!(error.contains("key 'name'"), "{error}");
-    assert!(Options::from_toml("kvd.toml", "name").is_err());
+    assert!(resolve_file("name").is_err());
 }
 
 #[test]
 fn a_list_in_the_file_is_a_list_on_the_command_line() {
-    let options = Options::from_toml("f", "join = [\"a:1\", \"b:2\"]").unwrap();
-    assert_eq!(options.join.as_deref(), Some("a:1,b:2"));
+    let config = resolve_file("join = [\"a:1\", \"b:2\"]").unwrap();
+    assert_eq!(
+        config.bootstrap,
+        Bootstrap::Join(vec!["a:1".into(), "b:2".into()])
+    );
 }
 
 #[test]
@@ -114,9 +119,7 @@ fn initial_cluster_is_sorted_by_name_and_checked() {
         ("n1=a:99999", "invalid port"),
         ("7=a:1", "mistaken for an id"),
     ] {
-        let error = resolve(&[&format!("--initial-cluster={list}")])
-            .unwrap_err()
-            .to_string();
+        let error = resolve(&[&format!("--initial-cluster={list}")]).unwrap_err();
         assert!(error.contains(expected), "{list}: {error}");
     }
 }
@@ -130,9 +133,9 @@ fn values_out_of_range_name_the_range() {
         ("--listen-client=0.0.0.0:7379", "--advertise-client"),
         ("--listen-peer=127.0.0.1:7379", "separate ports"),
         ("--election-timeout=100ms", "four heartbeats"),
-        ("--scans-max=0", "must be 1 to"),
+        ("--max-txn-ops=0", "1..=10000"),
     ] {
-        let error = resolve(&[arg]).unwrap_err().to_string();
+        let error = resolve(&[arg]).unwrap_err();
         assert!(error.contains(expected), "{arg}: {error}");
     }
     assert_eq!(
@@ -150,7 +153,7 @@ fn scan_lifetime_is_ten_minutes_by_default() {
 
 #[test]
 fn what_is_required_is_asked_for_with_an_example() {
-    let error = flags(&["--data-dir=d"]).resolve(no_env).unwrap_err().to_string();
+    let error = resolve_with(&["--data-dir=d"], &[]).unwrap_err();
     assert!(
         error.contains("--name is missing") && error.contains("example: kvd --name"),
         "{error}"
@@ -175,7 +178,7 @@ fn nodes_of_one_machine_share_the_memory_for_the_index() {
 
 #[test]
 fn the_cluster_size_needs_automatic_membership_and_an_ordinal() {
-    let resolve = |args: &[&str]| flags(&[&["--data-dir=d"], args].concat()).resolve(no_env);
+    let resolve = |args: &[&str]| resolve_with(&[&["--data-dir=d"], args].concat(), &[]);
     let (list, auto) = ("--initial-cluster=db-0=h:1", "--auto-membership");
     let size = "--cluster-size-from=statefulset:db";
     assert!(!resolve(&["--name=db-0", list]).unwrap().auto_membership);
@@ -194,7 +197,7 @@ fn the_cluster_size_needs_automatic_membership_and_an_ordinal() {
         ),
         (&["--name=other-0", list, auto, size], "such as db-0"),
     ] {
-        let error = resolve(args).unwrap_err().to_string();
+        let error = resolve(args).unwrap_err();
         assert!(error.contains(text), "{error}");
     }
 }

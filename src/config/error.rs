@@ -1,27 +1,21 @@
 //! Errors of the configuration.
 
+use std::fmt::Display;
+
 use thiserror::Error;
+
+const EXAMPLE: &str = "kvd --name n1 --data-dir n1 --initial-cluster n1=127.0.0.1:7380";
 
 /// Invalid configuration. Exit code 2.
 #[derive(Debug, Error)]
 pub enum ConfigError {
-    /// The parser rejects an option.
+    /// A source has an unknown option or a value that does not parse.
     #[error("{origin}: {reason}")]
     Malformed {
         /// "environment", or path of the file.
         origin: String,
         /// Message of the parser.
         reason: String,
-    },
-    /// The TOML file contains an unknown key.
-    #[error("{file}: unknown key '{key}'; known keys: {known}")]
-    UnknownKey {
-        /// The file.
-        file: String,
-        /// The unknown key.
-        key: String,
-        /// All keys, comma separated.
-        known: String,
     },
     /// The file cannot be read.
     #[error("cannot read the configuration file {file}: {source}")]
@@ -32,12 +26,10 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// A required option is missing.
-    #[error("--{option} is missing; example: {example}")]
+    #[error("--{option} is missing; example: {EXAMPLE}")]
     Missing {
         /// Name of the option.
         option: &'static str,
-        /// A valid command.
-        example: &'static str,
     },
     /// An option needs another one.
     #[error("--{option} needs --{needed}")]
@@ -57,4 +49,21 @@ pub enum ConfigError {
         /// What is wrong, and which values are valid.
         reason: String,
     },
+}
+
+impl ConfigError {
+    pub(super) fn malformed(origin: &str, reason: impl Display) -> ConfigError {
+        ConfigError::Malformed {
+            origin: origin.to_owned(),
+            reason: reason.to_string().trim().to_owned(),
+        }
+    }
+
+    pub(super) fn invalid(option: &'static str, value: impl Display, reason: impl Display) -> ConfigError {
+        ConfigError::Invalid {
+            option,
+            value: value.to_string(),
+            reason: reason.to_string(),
+        }
+    }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use super::ConfigError;
+use super::error::ConfigError;
 
 /// Lowest limit of the history, in bytes.
 pub const HISTORY_BYTES_MIN: u64 = 1 << 20;
@@ -12,30 +12,31 @@ pub const HISTORY_BYTES_MIN: u64 = 1 << 20;
 const HISTORY_BYTES_DEFAULT: u64 = 1 << 30;
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// History options of one source.
-#[derive(Debug, Clone, Default, PartialEq, Args)]
+/// Options of the history.
+#[derive(Debug, Clone, PartialEq, Args)]
 #[command(next_help_heading = "History (the leader's options apply; use the same on all members)")]
-pub struct HistoryOptions {
-    /// Whether the cluster keeps past revisions [default: on]
-    #[arg(long, value_name = "MODE")]
-    pub history: Option<HistoryMode>,
+pub(super) struct HistoryOptions {
+    /// Whether the cluster keeps past revisions
+    #[arg(long, value_name = "MODE", default_value = "on")]
+    history: HistoryMode,
     /// Limit on the size of the history; above it, the oldest revisions are compacted [default: 1GiB, or about a quarter of the
     /// current keys and values if that is more; less if disk space is short]
     #[arg(long, value_name = "BYTES", value_parser = |text: &str| parse_size::parse_size(text))]
-    pub history_bytes_max: Option<u64>,
-    /// Unit of --auto-compaction-retention, and when to compact [default: periodic]
-    #[arg(long, value_name = "MODE")]
-    pub auto_compaction_mode: Option<CompactionMode>,
-    /// History to keep: a time such as 30m (hours without a unit), or a number of revisions; 0: as much as --history-bytes-max
-    /// allows [default: 1h; required in mode revision]
-    #[arg(long, value_name = "AMOUNT")]
-    pub auto_compaction_retention: Option<String>,
+    history_bytes_max: Option<u64>,
+    /// Unit of --auto-compaction-retention, and when to compact
+    #[arg(long, value_name = "MODE", default_value = "periodic")]
+    auto_compaction_mode: CompactionMode,
+    /// History to keep: a time such as 30m (hours without a unit), or a number of revisions, which is
+    /// required in mode revision; 0: as much as --history-bytes-max allows
+    #[arg(long, value_name = "AMOUNT", default_value = "1h")]
+    auto_compaction_retention: String,
 }
 
 /// Whether the cluster keeps past revisions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum HistoryMode {
     /// Keep them, from the first write on
+    #[default]
     On,
     /// Keep none, and drop the existing history
     Off,
@@ -43,7 +44,7 @@ pub enum HistoryMode {
 
 /// Unit of `--auto-compaction-retention`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum CompactionMode {
+enum CompactionMode {
     /// Time; compact once per retention, and at least once an hour
     Periodic,
     /// Revisions; compact every five minutes
@@ -51,9 +52,10 @@ pub enum CompactionMode {
 }
 
 /// How much history automatic compaction keeps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Retention {
     /// As much as the limit in bytes allows.
+    #[default]
     Unlimited,
     /// The revisions of this period.
     Period(Duration),
@@ -62,13 +64,13 @@ pub enum Retention {
 }
 
 /// Settings of the history.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HistoryConfig {
-    /// Default on.
+    /// Whether the history is on.
     pub mode: HistoryMode,
     /// Limit in bytes; `None`: it depends on the live bytes.
     pub bytes_max: Option<u64>,
-    /// Default one hour.
+    /// How much of it automatic compaction keeps.
     pub retention: Retention,
 }
 
@@ -87,51 +89,34 @@ impl HistoryConfig {
 }
 
 impl HistoryOptions {
-    /// Takes each option that is not set here from `lower`.
-    pub(super) fn over(self, lower: Self) -> Self {
-        Self {
-            history: self.history.or(lower.history),
-            history_bytes_max: self.history_bytes_max.or(lower.history_bytes_max),
-            auto_compaction_mode: self.auto_compaction_mode.or(lower.auto_compaction_mode),
-            auto_compaction_retention: self.auto_compaction_retention.or(lower.auto_compaction_retention),
-        }
-    }
-
-    /// Fills in defaults and validates the result.
-    pub(super) fn check(self) -> Result<HistoryConfig, ConfigError> {
+    /// Validates the options.
+    pub(super) fn check(&self) -> Result<HistoryConfig, ConfigError> {
         if let Some(bytes) = self
             .history_bytes_max
             .filter(|bytes| !(HISTORY_BYTES_MIN..=1 << 50).contains(bytes))
         {
-            return Err(ConfigError::Invalid {
-                option: "history-bytes-max",
-                value: bytes.to_string(),
-                reason: "must be 1MiB to 1PiB; to keep no history, use --history off".to_owned(),
-            });
+            let reason = "must be 1MiB to 1PiB; to keep no history, use --history off";
+            return Err(ConfigError::invalid("history-bytes-max", bytes, reason));
         }
-        let text = self.auto_compaction_retention.unwrap_or_else(|| "1h".to_owned());
-        let invalid = |reason: &str| ConfigError::Invalid {
-            option: "auto-compaction-retention",
-            value: text.clone(),
-            reason: reason.to_owned(),
-        };
+        let text = &self.auto_compaction_retention;
+        let invalid = |reason| ConfigError::invalid("auto-compaction-retention", text, reason);
         let retention = match (self.auto_compaction_mode, text.parse::<u32>()) {
             (_, Ok(0)) => Retention::Unlimited,
-            (Some(CompactionMode::Revision), Ok(revisions)) => Retention::Revisions(revisions.into()),
-            (Some(CompactionMode::Revision), Err(_)) => {
+            (CompactionMode::Revision, Ok(revisions)) => Retention::Revisions(revisions.into()),
+            (CompactionMode::Revision, Err(_)) => {
                 return Err(invalid(
                     "must be a number below 2^32 with --auto-compaction-mode revision",
                 ));
             }
             (_, Ok(hours)) => Retention::Period(HOUR * hours),
-            (_, Err(_)) => match humantime::parse_duration(&text) {
+            (_, Err(_)) => match humantime::parse_duration(text) {
                 Ok(Duration::ZERO) => Retention::Unlimited,
                 Ok(period) => Retention::Period(period),
                 Err(_) => return Err(invalid("must be a time such as 30m, or a number of hours")),
             },
         };
         Ok(HistoryConfig {
-            mode: self.history.unwrap_or(HistoryMode::On),
+            mode: self.history,
             bytes_max: self.history_bytes_max,
             retention,
         })
@@ -140,25 +125,24 @@ impl HistoryOptions {
 
 #[cfg(test)]
 mod tests {
+    use super::super::config_test::resolve;
     use super::*;
 
     #[test]
     fn the_retention_has_the_syntax_of_etcd() {
-        let parse = |mode, text: Option<&str>| {
-            let options = HistoryOptions {
-                auto_compaction_mode: mode,
-                auto_compaction_retention: text.map(str::to_owned),
-                ..HistoryOptions::default()
-            };
-            options.check().ok().map(|config| config.retention)
-        };
-        let by_revision = Some(CompactionMode::Revision);
-        assert_eq!(parse(None, None), Some(Retention::Period(HOUR)));
-        assert_eq!(parse(None, Some("8")), Some(Retention::Period(8 * HOUR)));
-        assert_eq!(parse(None, Some("1h30m")), Some(Retention::Period(3 * HOUR / 2)));
-        assert_eq!(parse(None, Some("0")), Some(Retention::Unlimited));
-        assert_eq!(parse(by_revision, Some("1000")), Some(Retention::Revisions(1000)));
-        assert_eq!(parse(by_revision, Some("5m")), None);
-        assert_eq!(parse(None, Some("-1")), None);
+        let parse = |args: &[&str]| resolve(args).ok().map(|config| config.history.retention);
+        assert_eq!(parse(&[]), Some(Retention::Period(HOUR)));
+        for (mode, text, expected) in [
+            ("periodic", "8", Some(Retention::Period(8 * HOUR))),
+            ("periodic", "1h30m", Some(Retention::Period(3 * HOUR / 2))),
+            ("periodic", "0", Some(Retention::Unlimited)),
+            ("periodic", "-1", None),
+            ("revision", "1000", Some(Retention::Revisions(1000))),
+            ("revision", "5m", None),
+        ] {
+            let mode = format!("--auto-compaction-mode={mode}");
+            let retention = format!("--auto-compaction-retention={text}");
+            assert_eq!(parse(&[&mode, &retention]), expected, "{text}");
+        }
     }
 }

@@ -1,331 +1,264 @@
-//! Options of `kvd serve`, parsed from flags, environment and TOML file, and merged by precedence.
+//! The options of kvd, each with its help text, default and range.
 
-use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, CommandFactory, Parser};
+use clap::{ArgAction, Args, ValueEnum};
+use humantime::parse_duration;
 
-use super::membership::{InitialClusterState, parse_cluster_state};
-use super::{Config, ConfigError, GcMode, HistoryOptions, LogFormat, MembershipOptions, TlsOptions};
+use super::addresses::{MetricsUrl, parse_listen_addr, parse_name};
+use super::history::{HistoryConfig, HistoryOptions};
+use super::membership::{Bootstrap, InitialClusterState, SizeSource, parse_cluster_state, parse_size_source};
+use super::tls::{PortTls, TlsOptions};
+use super::{MIB, VALUE_BYTES_CEILING};
 
-/// Options of one source; an unset option is taken from the next source.
-#[derive(Debug, Clone, Default, PartialEq, Args)]
-pub struct Options {
+/// Default log level. openraft logs a warning at each attempt to reach an unreachable member; `raft` logs one
+/// in a while.
+const LOG_LEVEL: &str = "info,openraft=warn,openraft::replication=error,openraft::core::heartbeat=error,\
+                         openraft::engine::handler::replication_handler=error";
+
+// If a default depends on other options, the field is 0 or empty until `check.rs` has computed it. That file
+// also sets the skipped fields without a value. The doc comments of all other fields are the help texts.
+/// The configuration of one node.
+#[derive(Debug, Clone, PartialEq, Args)]
+pub struct Config {
     /// Name of this node, unique in the cluster
-    #[arg(long, value_name = "NAME")]
-    pub name: Option<String>,
+    #[arg(long, required = false, value_parser = parse_name)]
+    pub name: String,
     /// Data directory; created if missing
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
-    /// Address to listen on for clients; for a host name, all its addresses [default: 127.0.0.1:7379]
-    #[arg(long, value_name = "HOST:PORT")]
-    pub listen_client: Option<String>,
+    #[arg(long, value_name = "DIR", required = false)]
+    pub data_dir: PathBuf,
+    /// Address to listen on for clients; for a host name, all its addresses
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7379", value_parser = parse_listen_addr)]
+    pub listen_client: String,
     /// Additional address for clients of etcd [default without a value: 127.0.0.1:2379]
-    #[arg(long, value_name = "HOST:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:2379")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_addr)]
+    #[arg(num_args = 0..=1, default_missing_value = "127.0.0.1:2379")]
     pub listen_etcd: Option<String>,
-    /// Address to listen on for other members; for a host name, all its addresses [default: 127.0.0.1:7380]
-    #[arg(long, value_name = "HOST:PORT")]
-    pub listen_peer: Option<String>,
-    /// Additional addresses for /metrics and health checks, such as http://0.0.0.0:2381; https:// needs --cert-file
+    /// Address to listen on for other members; for a host name, all its addresses
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7380", value_parser = parse_listen_addr)]
+    pub listen_peer: String,
+    /// Additional addresses for /metrics and health checks, such as http://0.0.0.0:2381; https:// needs
+    /// --cert-file
     #[arg(long, value_name = "URL,...")]
-    pub listen_metrics_urls: Option<String>,
+    pub(super) listen_metrics_urls: Option<String>,
+    /// The items of `--listen-metrics-urls`.
+    #[arg(skip)]
+    pub listen_metrics: Vec<MetricsUrl>,
     /// Address to advertise to clients [default: --listen-client]
-    #[arg(long, value_name = "HOST:PORT")]
-    pub advertise_client: Option<String>,
+    #[arg(long, value_name = "HOST:PORT", default_value = "", hide_default_value = true)]
+    pub advertise_client: String,
     /// Address to advertise to other members [default: --listen-peer]
-    #[arg(long, value_name = "HOST:PORT")]
-    pub advertise_peer: Option<String>,
+    #[arg(long, value_name = "HOST:PORT", default_value = "", hide_default_value = true)]
+    pub advertise_peer: String,
     /// Members of a new cluster: NAME=PEER[/CLIENT],...; use the same list on each
     #[arg(long, value_name = "LIST")]
-    pub initial_cluster: Option<String>,
-    /// Whether empty nodes may create the cluster: new, existing or configmap:NAME. With existing, an empty node joins through the other
-    /// members of --initial-cluster. With configmap:NAME, the members record in this ConfigMap of their pod's namespace that the cluster
-    /// exists [default: new]
-    #[arg(long, value_name = "STATE", value_parser = parse_cluster_state)]
-    pub initial_cluster_state: Option<InitialClusterState>,
+    pub(super) initial_cluster: Option<String>,
+    /// Whether empty nodes may create the cluster: new, existing or configmap:NAME. With existing, an empty
+    /// node joins through the other members of --initial-cluster. With configmap:NAME, the members record in
+    /// this ConfigMap of their pod's namespace that the cluster exists
+    #[arg(long, value_name = "STATE", default_value = "new", value_parser = parse_cluster_state)]
+    pub initial_cluster_state: InitialClusterState,
     /// Peer addresses of a running cluster to join, after `kvctl member add`: HOST:PORT,...
     #[arg(long, value_name = "LIST", conflicts_with = "initial_cluster")]
-    pub join: Option<String>,
-    /// Token that distinguishes this cluster from others with the same member list; nodes and data directories with another token are refused
-    #[arg(long, value_name = "TOKEN")]
-    pub cluster_token: Option<String>,
-    /// Maximum value size, up to 64MiB [default: 16MiB]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    pub value_bytes_max: Option<u64>,
-    /// Limit on the bytes of client requests in flight [default: four values of --value-bytes-max, at least 64MiB]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    pub proposal_bytes_max: Option<u64>,
-    /// Limit on the bytes of values in responses in flight, except large ranges [default: four values of --value-bytes-max, at least 64MiB]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    pub read_bytes_max: Option<u64>,
-    /// Maximum time that a request waits for admission before it is rejected [default: 5s]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    pub admission_timeout: Option<Duration>,
-    /// Maximum number of open scans [default: 64]
-    #[arg(long, value_name = "N")]
-    pub scans_max: Option<usize>,
-    /// Maximum number of comparisons or operations in each list of a transaction, up to 10000; use the same value on all
-    /// members [default: 128]
-    #[arg(long, value_name = "N")]
-    pub max_txn_ops: Option<usize>,
-    /// Maximum lifetime of a scan, and of the response to a large range [default: 10m]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    pub scan_lifetime: Option<Duration>,
-    /// Memory for recent events; watches read older ones from the history [default: 32MiB]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    pub watch_cache_bytes: Option<u64>,
-    /// Interval of progress notifications for idle watches that request them [default: 5s]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    #[arg(alias = "experimental-watch-progress-notify-interval")]
-    pub watch_progress_notify_interval: Option<Duration>,
-    /// Size at which a log segment is sealed [default: 128MiB]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    pub log_segment_bytes: Option<u64>,
-    /// Memory for recent log entries, used by replication and reads [default: 32MiB]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    pub log_cache_bytes: Option<u64>,
-    /// Memory for the key index [default: a quarter of the memory of this machine or cgroup, divided by --machine-nodes]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    pub index_cache_bytes: Option<u64>,
-    /// Number of nodes that share the memory of this machine; kvd local sets it [default: 1]
-    #[arg(long, value_name = "N")]
-    pub machine_nodes: Option<u64>,
-    /// When gc runs [default: auto]
-    #[arg(long, value_name = "MODE")]
-    pub gc: Option<GcMode>,
-    /// Limit on space amplification: bytes of log and values per live byte. Near the limit, writes are delayed, then
-    /// rejected. Only with --gc auto [default: 2.0]
-    #[arg(long, value_name = "RATIO")]
-    pub space_amplification_max: Option<f64>,
-    /// Garbage that is allowed regardless of --space-amplification-max [default: 1GiB, or eight log segments if that is
-    /// more]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    pub space_floor_bytes: Option<u64>,
-    /// Free disk space reserved for gc; puts that would use it are rejected [default: 5% of the disk, at most 512MiB]
+    pub(super) join: Option<String>,
+    /// How a new node becomes a member, from the three options above.
+    #[arg(skip)]
+    pub bootstrap: Bootstrap,
+    /// Token that distinguishes this cluster from others with the same member list; nodes and data
+    /// directories with another token are refused
+    #[arg(long, value_name = "TOKEN", default_value = "", hide_default_value = true)]
+    pub cluster_token: String,
+    /// Maximum value size, up to 64MiB
+    #[arg(long, value_name = "BYTES", default_value = "16MiB")]
+    #[arg(value_parser = bytes_in(1024..=VALUE_BYTES_CEILING))]
+    pub value_bytes_max: u64,
+    /// Limit on the bytes of client requests in flight [default: four values, at least 64MiB]
+    #[arg(long, hide = true, default_value = "0", value_parser = parse_bytes)]
+    pub proposal_bytes_max: u64,
+    /// Limit on the bytes of values in responses in flight, except large ranges [default: four values, at
+    /// least 64MiB]
+    #[arg(long, hide = true, default_value = "0", value_parser = parse_bytes)]
+    pub read_bytes_max: u64,
+    /// Maximum time that a request waits for admission before it is rejected
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
+    pub admission_timeout: Duration,
+    /// Maximum number of open scans.
+    #[arg(skip = 64_usize)]
+    pub scans_max: usize,
+    /// Approximate size of a message of a scan, in bytes. Only simulations change it.
+    #[arg(skip = MIB)]
+    pub scan_chunk_bytes: u64,
+    /// Maximum number of comparisons or operations in each list of a transaction, up to 10000; use the same
+    /// value on all members
+    #[arg(long, value_name = "N", default_value = "128")]
+    #[arg(value_parser = clap::builder::RangedU64ValueParser::<usize>::from(1..=10_000))]
+    pub max_txn_ops: usize,
+    /// Maximum lifetime of a scan, and of the response to a large range
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
+    pub scan_lifetime: Duration,
+    /// Memory for recent events; watches read older ones from the history
+    #[arg(long, value_name = "BYTES", default_value = "32MiB", value_parser = parse_bytes)]
+    pub watch_cache_bytes: u64,
+    /// Interval of progress notifications for idle watches that request them
+    #[arg(
+        long = "watch-progress-notify-interval",
+        alias = "experimental-watch-progress-notify-interval"
+    )]
+    #[arg(value_name = "DURATION", default_value = "5s", value_parser = parse_progress_interval)]
+    pub watch_progress_interval: Duration,
+    /// Size at which a log segment is sealed
+    #[arg(long, hide = true, default_value = "128MiB", value_parser = bytes_in(MIB..=2048 * MIB))]
+    pub log_segment_bytes: u64,
+    /// Memory for recent log entries, used by replication and reads
+    #[arg(long, hide = true, default_value = "32MiB", value_parser = bytes_in(MIB..=64 * 1024 * MIB))]
+    pub log_cache_bytes: u64,
+    /// Memory for the key index [default: a quarter of the memory of this machine or cgroup; the nodes of kvd
+    /// local share it]
+    #[arg(long, value_name = "BYTES", default_value = "0", hide_default_value = true)]
+    #[arg(value_parser = parse_bytes)]
+    pub index_cache_bytes: u64,
+    /// Number of nodes that share the memory of this machine; kvd local and the benchmarks set it
+    #[arg(long, hide = true, default_value = "1", value_parser = clap::value_parser!(u64).range(1..=1000))]
+    pub(super) machine_nodes: u64,
+    /// When gc runs
+    #[arg(long, value_name = "MODE", default_value = "auto")]
+    pub gc: GcMode,
+    /// Limit on space amplification: bytes of log and values per live byte. Near the limit, writes are
+    /// delayed, then rejected. Only with --gc auto
+    #[arg(long = "space-amplification-max", value_name = "RATIO", default_value = "2.0")]
+    #[arg(value_parser = parse_per_mille)]
+    pub space_amplification_max_per_mille: u32,
+    /// Garbage that is allowed regardless of --space-amplification-max [default: 1GiB, or eight log segments
+    /// if that is more]
+    #[arg(long, hide = true, default_value = "0", value_parser = parse_bytes)]
+    pub space_floor_bytes: u64,
+    /// Free disk space reserved for gc; puts that would use it are rejected [default: 5% of the disk, at most
+    /// 512MiB]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub disk_reserve_bytes: Option<u64>,
-    /// Limit on the rate of gc in bytes per second, 0 for none; under load, gc slows down automatically [default: 0]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    pub gc_bytes_per_second: Option<u64>,
-    /// Maximum log size kept for a lagging member; a member that needs more receives a snapshot. With --gc auto, log that no
-    /// member needs is purged when it exceeds this size [default: 4GiB]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    pub lagging_log_bytes_max: Option<u64>,
-    /// Limit on the rate of outgoing snapshots in bytes per second, 0 for none [default: 0]
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
-    pub snapshot_bytes_per_second: Option<u64>,
-    /// Interval between heartbeats of the leader [default: 200ms]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    pub heartbeat_interval: Option<Duration>,
-    /// Time without a heartbeat after which a follower starts an election; a random part of up to a third is added
-    /// [default: 1s]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    pub election_timeout: Option<Duration>,
-    /// Log requests that take at least this time, with the time of each stage [default: 300ms]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    pub warning_unary_request_duration: Option<Duration>,
-    /// Maximum time to finish requests and transfer leadership when the node stops [default: 10s]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    pub shutdown_timeout: Option<Duration>,
-    /// Format of log lines on stderr [default: text]
-    #[arg(long, value_name = "FORMAT")]
-    pub log_format: Option<LogFormat>,
+    /// Limit on the rate of gc in bytes per second, 0 for none
+    #[arg(long, hide = true, default_value = "0", value_parser = parse_bytes)]
+    pub gc_bytes_per_second: u64,
+    /// Maximum log size kept for a lagging member; a member that needs more receives a snapshot. With --gc
+    /// auto, log that no member needs is purged when it exceeds this size
+    #[arg(long, value_name = "BYTES", default_value = "4GiB", value_parser = bytes_in(MIB..=u64::MAX))]
+    pub lagging_log_bytes_max: u64,
+    /// Limit on the rate of outgoing snapshots in bytes per second, 0 for none; tests use it to interrupt a
+    /// transfer
+    #[arg(long, hide = true, default_value = "0", value_parser = parse_bytes)]
+    pub snapshot_bytes_per_second: u64,
+    /// Interval between heartbeats of the leader
+    #[arg(long, value_name = "DURATION", default_value = "200ms", value_parser = parse_duration)]
+    pub heartbeat_interval: Duration,
+    /// Time without a heartbeat after which a follower starts an election; a random part of up to a third is
+    /// added [default: 1s, or five heartbeats if that is more]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "0s",
+        hide_default_value = true
+    )]
+    #[arg(value_parser = parse_duration)]
+    pub election_timeout: Duration,
+    /// Log requests that take at least this time, with the time of each stage
+    #[arg(
+        long = "warning-unary-request-duration",
+        value_name = "DURATION",
+        default_value = "300ms"
+    )]
+    #[arg(value_parser = parse_duration)]
+    pub slow_request: Duration,
+    /// Maximum time to finish requests and transfer leadership when the node stops
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
+    pub shutdown_timeout: Duration,
+    /// Format of log lines on stderr
+    #[arg(long, value_name = "FORMAT", default_value = "text")]
+    pub log_format: LogFormat,
     /// Log level, or target=level,... [default: info, for openraft warn]
-    #[arg(long, value_name = "LEVEL")]
-    pub log_level: Option<String>,
-    /// Automatic changes of the members.
-    #[command(flatten)]
-    pub membership: MembershipOptions,
-    /// Past revisions.
-    #[command(flatten)]
-    pub history: HistoryOptions,
-    /// TLS of both ports.
-    #[command(flatten)]
-    pub tls: TlsOptions,
+    #[arg(long, value_name = "LEVEL", default_value = LOG_LEVEL, hide_default_value = true)]
+    pub log_level: String,
     /// TOML file with any of these options, named without the leading dashes
     #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-}
-
-/// Parser for the options of one source, given as arguments.
-#[derive(Parser)]
-#[command(
-    name = "kvd",
-    no_binary_name = true,
-    disable_help_flag = true,
-    disable_version_flag = true
-)]
-struct Layer {
+    config: Option<PathBuf>,
+    /// Add, promote and replace members automatically; set it on all members. A node with an empty data
+    /// directory joins with a new id, and replaces the member with its name. A removed member deletes its
+    /// data and joins again
+    #[arg(
+        long,
+        value_name = "BOOL",
+        default_value = "false",
+        help_heading = "Automatic membership"
+    )]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub auto_membership: bool,
+    /// Read the number N of members from statefulset:NAME or file:PATH, and remove the members named
+    /// PREFIX-ORDINAL whose ordinal is N or above. The members of --initial-cluster stay, and no member is
+    /// removed if N is smaller than the initial cluster. Needs --auto-membership
+    #[arg(long, value_name = "SOURCE", value_parser = parse_size_source)]
+    #[arg(help_heading = "Automatic membership")]
+    pub cluster_size_from: Option<SizeSource>,
     #[command(flatten)]
-    options: Options,
+    pub(super) history_options: HistoryOptions,
+    /// Which past revisions the cluster keeps while this node is the leader.
+    #[arg(skip)]
+    pub history: HistoryConfig,
+    #[command(flatten)]
+    pub(super) tls_options: TlsOptions,
+    /// TLS of the client port.
+    #[arg(skip)]
+    pub client_tls: PortTls,
+    /// TLS of the peer port and of the connections to other members.
+    #[arg(skip)]
+    pub peer_tls: PortTls,
 }
 
-impl Options {
-    /// Reads the options from environment variables: `KVD_NAME`, `KVD_DATA_DIR` and so on.
-    ///
-    /// Errors: `Malformed` if a value does not parse. Unknown variables are ignored, because orchestrators set such
-    /// variables for services of the same name.
-    pub fn from_env(get: impl Fn(&str) -> Option<OsString>) -> Result<Self, ConfigError> {
-        let args = option_names().into_iter().filter_map(|name| {
-            let value = get(&format!("KVD_{}", name.replace('-', "_").to_uppercase()))?;
-            let mut arg = OsString::from(format!("--{name}="));
-            arg.push(value);
-            Some(arg)
-        });
-        Self::from_args("environment", args.collect())
-    }
-
-    /// Reads the options from a TOML file, whose keys are the names of the options.
-    ///
-    /// Errors: `Unreadable`; `Malformed` if it is not TOML or a value does not parse; `UnknownKey`.
-    pub fn from_file(file: &Path) -> Result<Self, ConfigError> {
-        let origin = file.display().to_string();
-        let text = std::fs::read_to_string(file).map_err(|source| ConfigError::Unreadable {
-            file: origin.clone(),
-            source,
-        })?;
-        Self::from_toml(&origin, &text)
-    }
-
-    pub(super) fn from_toml(origin: &str, text: &str) -> Result<Self, ConfigError> {
-        let malformed = |reason: String| ConfigError::Malformed {
-            origin: origin.to_owned(),
-            reason: reason.trim().to_owned(),
-        };
-        let table: toml::Table = text
-            .parse()
-            .map_err(|e: toml::de::Error| malformed(e.to_string()))?;
-        let known: Vec<String> = option_names()
-            .into_iter()
-            .filter(|name| name != "config")
-            .collect();
-        let mut args = Vec::new();
-        for (key, value) in &table {
-            if !known.contains(key) {
-                return Err(ConfigError::UnknownKey {
-                    file: origin.to_owned(),
-                    key: key.clone(),
-                    known: known.join(", "),
-                });
-            }
-            let text = plain_text(value).ok_or_else(|| {
-                malformed(format!(
-                    "key '{key}': expected a string, a number, a boolean or a list of strings"
-                ))
-            })?;
-            args.push(OsString::from(format!("--{key}={text}")));
-        }
-        Self::from_args(origin, args)
-    }
-
-    pub(super) fn from_args(origin: &str, args: Vec<OsString>) -> Result<Self, ConfigError> {
-        let layer = Layer::try_parse_from(args).map_err(|e| {
-            let text = e.to_string();
-            let first = text.lines().next().unwrap_or_default();
-            ConfigError::Malformed {
-                origin: origin.to_owned(),
-                reason: first.trim_start_matches("error: ").to_owned(),
-            }
-        })?;
-        Ok(layer.options)
-    }
-
-    /// Takes each option that is not set here from `lower`.
-    #[must_use]
-    pub fn over(self, lower: Self) -> Self {
-        // `--join` and `--initial-cluster` are alternatives: a flag `--join` overrides an `initial-cluster` of a lower
-        // source.
-        let bootstrap_is_set = self.initial_cluster.is_some() || self.join.is_some();
-        let (lower_initial, lower_join) = if bootstrap_is_set {
-            (None, None)
-        } else {
-            (lower.initial_cluster, lower.join)
-        };
-        Self {
-            name: self.name.or(lower.name),
-            data_dir: self.data_dir.or(lower.data_dir),
-            listen_client: self.listen_client.or(lower.listen_client),
-            listen_etcd: self.listen_etcd.or(lower.listen_etcd),
-            listen_peer: self.listen_peer.or(lower.listen_peer),
-            listen_metrics_urls: self.listen_metrics_urls.or(lower.listen_metrics_urls),
-            advertise_client: self.advertise_client.or(lower.advertise_client),
-            advertise_peer: self.advertise_peer.or(lower.advertise_peer),
-            initial_cluster: self.initial_cluster.or(lower_initial),
-            join: self.join.or(lower_join),
-            initial_cluster_state: self.initial_cluster_state.or(lower.initial_cluster_state),
-            cluster_token: self.cluster_token.or(lower.cluster_token),
-            value_bytes_max: self.value_bytes_max.or(lower.value_bytes_max),
-            proposal_bytes_max: self.proposal_bytes_max.or(lower.proposal_bytes_max),
-            read_bytes_max: self.read_bytes_max.or(lower.read_bytes_max),
-            admission_timeout: self.admission_timeout.or(lower.admission_timeout),
-            scans_max: self.scans_max.or(lower.scans_max),
-            max_txn_ops: self.max_txn_ops.or(lower.max_txn_ops),
-            scan_lifetime: self.scan_lifetime.or(lower.scan_lifetime),
-            watch_cache_bytes: self.watch_cache_bytes.or(lower.watch_cache_bytes),
-            watch_progress_notify_interval: self
-                .watch_progress_notify_interval
-                .or(lower.watch_progress_notify_interval),
-            log_segment_bytes: self.log_segment_bytes.or(lower.log_segment_bytes),
-            log_cache_bytes: self.log_cache_bytes.or(lower.log_cache_bytes),
-            index_cache_bytes: self.index_cache_bytes.or(lower.index_cache_bytes),
-            machine_nodes: self.machine_nodes.or(lower.machine_nodes),
-            gc: self.gc.or(lower.gc),
-            space_amplification_max: self.space_amplification_max.or(lower.space_amplification_max),
-            space_floor_bytes: self.space_floor_bytes.or(lower.space_floor_bytes),
-            disk_reserve_bytes: self.disk_reserve_bytes.or(lower.disk_reserve_bytes),
-            gc_bytes_per_second: self.gc_bytes_per_second.or(lower.gc_bytes_per_second),
-            lagging_log_bytes_max: self.lagging_log_bytes_max.or(lower.lagging_log_bytes_max),
-            snapshot_bytes_per_second: self.snapshot_bytes_per_second.or(lower.snapshot_bytes_per_second),
-            heartbeat_interval: self.heartbeat_interval.or(lower.heartbeat_interval),
-            election_timeout: self.election_timeout.or(lower.election_timeout),
-            warning_unary_request_duration: self
-                .warning_unary_request_duration
-                .or(lower.warning_unary_request_duration),
-            shutdown_timeout: self.shutdown_timeout.or(lower.shutdown_timeout),
-            log_format: self.log_format.or(lower.log_format),
-            log_level: self.log_level.or(lower.log_level),
-            membership: self.membership.over(lower.membership),
-            history: self.history.over(lower.history),
-            tls: self.tls.over(lower.tls),
-            config: self.config.or(lower.config),
-        }
-    }
-
-    /// Merges flags, environment and file, and validates the result.
-    ///
-    /// Errors: from each source, and `Missing` and `Invalid` for the result.
-    pub fn resolve(self, env: impl Fn(&str) -> Option<OsString>) -> Result<Config, ConfigError> {
-        let upper = self.over(Self::from_env(env)?);
-        let file = match &upper.config {
-            Some(file) => Self::from_file(file)?,
-            None => Self::default(),
-        };
-        upper.over(file).check()
-    }
+/// Format of log lines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum LogFormat {
+    /// Text
+    Text,
+    /// One JSON object per line
+    Json,
 }
 
-fn option_names() -> Vec<String> {
-    Layer::command()
-        .get_arguments()
-        .filter_map(|arg| arg.get_long().map(str::to_owned))
-        .collect()
-}
-
-fn plain_text(value: &toml::Value) -> Option<String> {
-    match value {
-        toml::Value::String(text) => Some(text.clone()),
-        toml::Value::Integer(number) => Some(number.to_string()),
-        toml::Value::Boolean(value) => Some(value.to_string()),
-        toml::Value::Array(items) => {
-            let items: Option<Vec<&str>> = items.iter().map(toml::Value::as_str).collect();
-            Some(items?.join(","))
-        }
-        _ => None,
-    }
+/// When gc runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum GcMode {
+    /// Automatically, when a limit is exceeded
+    Auto,
+    /// Only on request: `kvctl gc run`
+    Manual,
 }
 
 /// Parses a size in bytes, such as `4096`, `64KiB` or `16MiB`.
 pub fn parse_bytes(text: &str) -> Result<u64, parse_size::Error> {
     parse_size::parse_size(text)
+}
+
+/// Returns a parser of sizes that accepts only those in `range`.
+fn bytes_in(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
+    move |text| match parse_bytes(text) {
+        Ok(bytes) if range.contains(&bytes) => Ok(bytes),
+        Ok(_) => Err(format!("must be {} to {}", range.start(), range.end())),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+fn parse_progress_interval(text: &str) -> Result<Duration, String> {
+    let interval = parse_duration(text).map_err(|error| error.to_string())?;
+    if !(Duration::from_millis(100)..=Duration::from_hours(24)).contains(&interval) {
+        return Err("must be between 100ms and 24h".to_owned());
+    }
+    Ok(interval)
+}
+
+/// Parses the limit on space amplification, and converts it to thousandths.
+fn parse_per_mille(text: &str) -> Result<u32, &'static str> {
+    match text.parse::<f64>() {
+        // NaN is in no range.
+        Ok(ratio) if (1.1..=100.0).contains(&ratio) => Ok((ratio * 1000.0).round() as u32),
+        _ => Err("must be 1.1 to 100; below 1.6, gc rewrites each byte more than twice"),
+    }
 }

@@ -5,58 +5,59 @@ use std::path::PathBuf;
 use clap::Args;
 use nezha_transport::{AcceptorOptions, AllowedNames};
 
-use super::ConfigError;
+use super::addresses::items;
+use super::error::ConfigError;
 
-/// TLS options of one source.
-#[derive(Debug, Clone, Default, PartialEq, Args)]
+/// TLS options of both ports.
+#[derive(Debug, Clone, PartialEq, Args)]
 #[command(next_help_heading = "TLS")]
-pub struct TlsOptions {
+pub(super) struct TlsOptions {
     /// Certificate of the client port, PEM; enables TLS
     #[arg(long, value_name = "FILE")]
-    pub cert_file: Option<PathBuf>,
+    cert_file: Option<PathBuf>,
     /// Private key of --cert-file
     #[arg(long, value_name = "FILE")]
-    pub key_file: Option<PathBuf>,
+    key_file: Option<PathBuf>,
     /// CAs of client certificates; if set, each client needs a certificate
     #[arg(long, value_name = "FILE")]
-    pub trusted_ca_file: Option<PathBuf>,
+    trusted_ca_file: Option<PathBuf>,
     /// Require client certificates, as --trusted-ca-file does
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub client_cert_auth: Option<bool>,
+    client_cert_auth: Option<bool>,
     /// Revocation list for client certificates
     #[arg(long, value_name = "FILE")]
-    pub client_crl_file: Option<PathBuf>,
+    client_crl_file: Option<PathBuf>,
     /// Allowed host names in client certificates: HOST,...; a certificate must be valid for at least one
     #[arg(long, value_name = "LIST")]
-    pub client_cert_allowed_hostname: Option<String>,
+    client_cert_allowed_hostname: Option<String>,
     /// Without --cert-file: create a certificate at each start. Connections are encrypted, but not authenticated
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub auto_tls: Option<bool>,
+    auto_tls: Option<bool>,
     /// Certificate of this member, for its peer port and for its connections to other members; enables TLS between
     /// members
     #[arg(long, value_name = "FILE")]
-    pub peer_cert_file: Option<PathBuf>,
+    peer_cert_file: Option<PathBuf>,
     /// Private key of --peer-cert-file
     #[arg(long, value_name = "FILE")]
-    pub peer_key_file: Option<PathBuf>,
+    peer_key_file: Option<PathBuf>,
     /// CAs of the certificates of members; if set, each member needs a certificate
     #[arg(long, value_name = "FILE")]
-    pub peer_trusted_ca_file: Option<PathBuf>,
+    peer_trusted_ca_file: Option<PathBuf>,
     /// Require certificates of members, as --peer-trusted-ca-file does
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub peer_client_cert_auth: Option<bool>,
+    peer_client_cert_auth: Option<bool>,
     /// Revocation list for certificates of members
     #[arg(long, value_name = "FILE")]
-    pub peer_crl_file: Option<PathBuf>,
+    peer_crl_file: Option<PathBuf>,
     /// Allowed common names in certificates of members: NAME,...
     #[arg(long, value_name = "LIST")]
-    pub peer_cert_allowed_cn: Option<String>,
+    peer_cert_allowed_cn: Option<String>,
     /// Allowed host names in certificates of members: HOST,...; a certificate must be valid for at least one
     #[arg(long, value_name = "LIST")]
-    pub peer_cert_allowed_hostname: Option<String>,
+    peer_cert_allowed_hostname: Option<String>,
     /// Without --peer-cert-file: create a certificate at each start. Connections are encrypted, but not authenticated
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub peer_auto_tls: Option<bool>,
+    peer_auto_tls: Option<bool>,
 }
 
 /// TLS of one port.
@@ -85,37 +86,10 @@ struct PortOptions {
 }
 
 impl TlsOptions {
-    /// Takes each option that is not set here from `lower`.
-    pub(super) fn over(self, lower: Self) -> Self {
-        Self {
-            cert_file: self.cert_file.or(lower.cert_file),
-            key_file: self.key_file.or(lower.key_file),
-            trusted_ca_file: self.trusted_ca_file.or(lower.trusted_ca_file),
-            client_cert_auth: self.client_cert_auth.or(lower.client_cert_auth),
-            client_crl_file: self.client_crl_file.or(lower.client_crl_file),
-            client_cert_allowed_hostname: self
-                .client_cert_allowed_hostname
-                .or(lower.client_cert_allowed_hostname),
-            auto_tls: self.auto_tls.or(lower.auto_tls),
-            peer_cert_file: self.peer_cert_file.or(lower.peer_cert_file),
-            peer_key_file: self.peer_key_file.or(lower.peer_key_file),
-            peer_trusted_ca_file: self.peer_trusted_ca_file.or(lower.peer_trusted_ca_file),
-            peer_client_cert_auth: self.peer_client_cert_auth.or(lower.peer_client_cert_auth),
-            peer_crl_file: self.peer_crl_file.or(lower.peer_crl_file),
-            peer_cert_allowed_cn: self.peer_cert_allowed_cn.or(lower.peer_cert_allowed_cn),
-            peer_cert_allowed_hostname: self
-                .peer_cert_allowed_hostname
-                .or(lower.peer_cert_allowed_hostname),
-            peer_auto_tls: self.peer_auto_tls.or(lower.peer_auto_tls),
-        }
-    }
-
     /// Returns TLS of the client port and of the peer port. Does not read the files.
     pub(super) fn check(self) -> Result<(PortTls, PortTls), ConfigError> {
         let names = |list: Option<String>| -> Vec<String> {
-            let list = list.unwrap_or_default();
-            let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
-            names.map(str::to_owned).collect()
+            items(&list.unwrap_or_default()).map(str::to_owned).collect()
         };
         let client = PortOptions {
             prefix: "",
@@ -179,13 +153,8 @@ impl PortOptions {
 
 #[cfg(test)]
 mod tests {
-    use super::super::*;
-
-    fn resolve(args: &[&str]) -> Result<Config, ConfigError> {
-        let mut all = vec!["--name=n1".into(), "--data-dir=d".into()];
-        all.extend(args.iter().map(std::ffi::OsString::from));
-        Options::from_args("flags", all)?.resolve(|_| None)
-    }
+    use super::super::config_test::resolve;
+    use super::*;
 
     #[test]
     fn each_port_has_its_own_options() {
@@ -226,7 +195,7 @@ mod tests {
                 "--peer-trusted-ca-file",
             ),
         ] {
-            let error = resolve(args).unwrap_err().to_string();
+            let error = resolve(args).unwrap_err();
             assert!(error.contains(&format!("needs {missing}")), "{error}");
         }
     }

@@ -216,12 +216,8 @@ mod tests {
     #[test]
     fn required_space_depends_on_the_reserve_and_on_whether_the_directory_exists() {
         let starts = |reserve: u64, free: u64, exists: bool| {
-            let options = Options {
-                name: Some("n1".into()),
-                data_dir: Some("data".into()),
-                disk_reserve_bytes: Some(reserve),
-                ..Options::default()
-            };
+            let mut options = Options::from([("name", "n1"), ("data-dir", "data")]);
+            options.set("disk-reserve-bytes", reserve.to_string());
             let space = DiskSpace { total: 1 << 40, free };
             check_space(&options.resolve(|_| None).unwrap(), space, exists).is_ok()
         };

@@ -17,7 +17,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use clap::ValueEnum;
-use nezha::internals::{GcMode, HistoryMode};
 use nezha::{NodeParts, Options};
 use nezha_store::index::{Engine, RocksEngine};
 
@@ -122,12 +121,12 @@ impl Baseline {
     /// Adjusts the defaults of gc and of the space bound to this system. No system has a history, because
     /// classic stores cannot.
     pub fn adjust(self, options: &mut Options) {
-        options.history.history.get_or_insert(HistoryMode::Off);
+        options.set_default("history", "off");
         if self.storage == Storage::NezhaNogc {
-            options.gc = Some(GcMode::Manual);
+            options.set("gc", "manual");
         }
         if self.storage.wal().is_some() {
-            options.space_floor_bytes.get_or_insert(CLASSIC_SPACE_FLOOR_BYTES);
+            options.set_default("space-floor-bytes", CLASSIC_SPACE_FLOOR_BYTES.to_string());
         }
     }
 }
@@ -163,17 +162,11 @@ mod tests {
             Baseline::new(storage, Settings::Tuned).adjust(&mut options);
             options
         };
-        let mut without_history = Options::default();
-        without_history.history.history = Some(HistoryMode::Off);
+        let without_history = Options::from([("history", "off")]);
         assert_eq!(adjusted(Storage::Nezha, Options::default()), without_history);
-        assert_eq!(
-            adjusted(Storage::NezhaNogc, Options::default()).gc,
-            Some(GcMode::Manual)
-        );
-        let stated = Options {
-            space_floor_bytes: Some(1 << 30),
-            ..without_history
-        };
+        let without_gc = Options::from([("history", "off"), ("gc", "manual")]);
+        assert_eq!(adjusted(Storage::NezhaNogc, Options::default()), without_gc);
+        let stated = Options::from([("history", "on"), ("space-floor-bytes", "1GiB")]);
         assert_eq!(adjusted(Storage::Pasv, stated.clone()), stated);
     }
 }

@@ -82,10 +82,11 @@ impl Pressure {
 
 /// Computes the space pressure.
 ///
-/// The limit is `live * space_amplification_max`, or `live + space_floor_bytes` if that is more. The states start at 65, 85
-/// and about 94 % of the allowed garbage (slightly earlier for small stores). A job that copies an eighth of it and starts
-/// when gc gets priority therefore ends before writes are delayed. In simulations with zipfian overwrites, a start at 70 %
-/// delayed 1 % of the writes; 60 % and 65 % delayed none, with the same write amplification.
+/// The limit is `--space-amplification-max` times the live bytes, or `live + space_floor_bytes` if that is
+/// more. The states start at 65, 85 and about 94 % of the allowed garbage (slightly earlier for small
+/// stores). A job that copies an eighth of it and starts when gc gets priority therefore ends before writes
+/// are delayed. In simulations with zipfian overwrites, a start at 70 % delayed 1 % of the writes; 60 % and
+/// 65 % delayed none, with the same write amplification.
 pub fn pressure(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Pressure {
     let Usage {
         file_bytes,

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha::internals::{GcMode, HistoryConfig, HistoryMode, Node, Platform, RaftHandle, Retention};
+use nezha::internals::{HistoryConfig, HistoryMode, Node, Platform, RaftHandle, Retention};
 use nezha::{Config, NodeParts, Options};
 use nezha_store::Store;
 use nezha_store::index::MapEngine;
@@ -165,32 +165,29 @@ impl Host {
         let list = |names: &[String], form: &dyn Fn(&String) -> String| {
             names.iter().map(form).collect::<Vec<_>>().join(",")
         };
-        let (initial_cluster, join) = match bootstrap {
+        let bootstrap = match bootstrap {
             Bootstrap::Initial(names) => {
                 let member = |name: &String| format!("{name}={}/{}", peer_addr(name), client_addr(name));
-                (Some(list(names, &member)), None)
+                ("initial-cluster", list(names, &member))
             }
-            Bootstrap::Joiner(names) => (None, Some(list(names, &|name| client_addr(name)))),
+            Bootstrap::Joiner(names) => ("join", list(names, &|name| client_addr(name))),
         };
-        let options = Options {
-            name: Some(self.name.clone()),
-            data_dir: Some("/data".into()),
-            listen_client: Some(format!("0.0.0.0:{CLIENT_PORT}")),
-            listen_peer: Some(format!("0.0.0.0:{PEER_PORT}")),
-            advertise_client: Some(client_addr(&self.name)),
-            advertise_peer: Some(peer_addr(&self.name)),
-            initial_cluster,
-            join,
-            log_segment_bytes: Some(SEGMENT_BYTES),
-            log_cache_bytes: Some(CACHE_BYTES),
-            value_bytes_max: Some(1 << 20),
-            space_floor_bytes: Some(8 * SEGMENT_BYTES),
-            lagging_log_bytes_max: Some(SEGMENT_BYTES),
-            disk_reserve_bytes: Some(1 << 20),
-            gc: Some(GcMode::Auto),
-            ..Options::default()
-        };
-        let config = options
+        let options = Options::from([
+            ("name", self.name.clone()),
+            ("data-dir", "/data".into()),
+            ("listen-client", format!("0.0.0.0:{CLIENT_PORT}")),
+            ("listen-peer", format!("0.0.0.0:{PEER_PORT}")),
+            ("advertise-client", client_addr(&self.name)),
+            ("advertise-peer", peer_addr(&self.name)),
+            bootstrap,
+            ("log-segment-bytes", SEGMENT_BYTES.to_string()),
+            ("log-cache-bytes", CACHE_BYTES.to_string()),
+            ("value-bytes-max", "1MiB".into()),
+            ("space-floor-bytes", (8 * SEGMENT_BYTES).to_string()),
+            ("lagging-log-bytes-max", SEGMENT_BYTES.to_string()),
+            ("disk-reserve-bytes", "1MiB".into()),
+        ]);
+        let mut config = options
             .resolve(|_| None)
             .expect("the options of a simulated node");
         let scan_chunk_bits = if rng.random_ratio(1, 2) {
@@ -198,7 +195,7 @@ impl Host {
         } else {
             rng.random_range(SCAN_CHUNK_BITS)
         };
-        let history = HistoryConfig {
+        config.history = HistoryConfig {
             mode: if self.is_history_off {
                 HistoryMode::Off
             } else {
@@ -214,18 +211,14 @@ impl Host {
                 Retention::Period(Duration::from_millis(rng.random_range(1..5000)))
             },
         };
-        let watch_cache_bytes = if !self.is_history_off && rng.random_ratio(1, 6) {
+        config.watch_cache_bytes = if !self.is_history_off && rng.random_ratio(1, 6) {
             0
         } else {
             1 << rng.random_range(WATCH_CACHE_BITS)
         };
-        Config {
-            history,
-            watch_cache_bytes,
-            watch_progress_interval: Duration::from_millis(rng.random_range(WATCH_PROGRESS_MILLIS)),
-            scan_chunk_bytes: 1 << scan_chunk_bits,
-            ..config
-        }
+        config.watch_progress_interval = Duration::from_millis(rng.random_range(WATCH_PROGRESS_MILLIS));
+        config.scan_chunk_bytes = 1 << scan_chunk_bits;
+        config
     }
 
     /// Runs the node from its start to its exit. The body of the simulated host.

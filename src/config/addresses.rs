@@ -1,0 +1,153 @@
+//! Syntax of names, addresses and lists of them.
+
+use super::error::ConfigError;
+
+/// One member in `--initial-cluster`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InitialMember {
+    /// Name of the member.
+    pub name: String,
+    /// Its peer address.
+    pub peer_addr: String,
+    /// Its client address. If absent, the member itself reports it.
+    pub client_addr: Option<String>,
+}
+
+/// One URL of `--listen-metrics-urls`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MetricsUrl {
+    /// `host:port`.
+    pub addr: String,
+    /// With the certificate of the client port; clients need none.
+    pub tls: bool,
+}
+
+/// Splits a list at its commas, and skips empty items.
+pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+pub(super) fn parse_name(name: &str) -> Result<String, String> {
+    name_problem(name).map_or_else(|| Ok(name.to_owned()), Err)
+}
+
+pub(super) fn parse_listen_addr(addr: &str) -> Result<String, String> {
+    addr_problem(addr, true).map_or_else(|| Ok(addr.to_owned()), Err)
+}
+
+/// Parses `--initial-cluster`, which must contain `name`.
+pub(super) fn parse_initial_cluster(
+    list: &str,
+    name: Option<&str>,
+) -> Result<Vec<InitialMember>, ConfigError> {
+    let invalid = |reason: String| ConfigError::invalid("initial-cluster", list, reason);
+    let mut members = Vec::new();
+    for item in items(list) {
+        let (member, addrs) = item
+            .split_once('=')
+            .ok_or_else(|| invalid(format!("'{item}': expected NAME=PEER[/CLIENT]")))?;
+        let (peer, client) = match addrs.split_once('/') {
+            Some((peer, client)) => (peer, Some(client)),
+            None => (addrs, None),
+        };
+        let problem = name_problem(member)
+            .or_else(|| addr_problem(peer, false))
+            .or_else(|| client.and_then(|client| addr_problem(client, false)));
+        if let Some(reason) = problem {
+            return Err(invalid(format!("'{item}': {reason}")));
+        }
+        members.push(InitialMember {
+            name: member.to_owned(),
+            peer_addr: peer.to_owned(),
+            client_addr: client.map(str::to_owned),
+        });
+    }
+    members.sort();
+    for pair in members.windows(2) {
+        if let [a, b] = pair
+            && a.name == b.name
+        {
+            return Err(invalid(format!("duplicate member '{}'", a.name)));
+        }
+    }
+    let mut addrs: Vec<&str> = members.iter().map(|m| m.peer_addr.as_str()).collect();
+    addrs.sort_unstable();
+    if let Some([addr, _]) = addrs.windows(2).find(|pair| matches!(pair, [a, b] if a == b)) {
+        return Err(invalid(format!("duplicate peer address {addr}")));
+    }
+    if let Some(name) = name.filter(|name| !members.iter().any(|m| m.name == *name)) {
+        return Err(invalid(format!("this node ('{name}') is missing from the list")));
+    }
+    if members.is_empty() {
+        return Err(invalid("expected at least one NAME=PEER[/CLIENT]".to_owned()));
+    }
+    Ok(members)
+}
+
+pub(super) fn parse_metrics_urls(urls: &str, has_tls: bool) -> Result<Vec<MetricsUrl>, ConfigError> {
+    let parse = |url: &str| {
+        let (scheme, addr) = url.split_once("://").unwrap_or(("", url));
+        let addr = addr.trim_end_matches('/').to_owned();
+        let problem = match scheme {
+            "https" if !has_tls => Some("https:// needs --cert-file".to_owned()),
+            "http" | "https" => addr_problem(&addr, true),
+            _ => Some("expected http://HOST:PORT or https://HOST:PORT".to_owned()),
+        };
+        let tls = scheme == "https";
+        match problem {
+            None => Ok(MetricsUrl { addr, tls }),
+            Some(reason) => Err(ConfigError::invalid("listen-metrics-urls", url, reason)),
+        }
+    };
+    items(urls).map(parse).collect()
+}
+
+pub(super) fn parse_join(list: &str) -> Result<Vec<String>, ConfigError> {
+    if items(list).next().is_none() {
+        return Err(ConfigError::invalid(
+            "join",
+            list,
+            "expected at least one HOST:PORT",
+        ));
+    }
+    let parse = |item: &str| {
+        let addr = item.trim_start_matches("http://").trim_start_matches("https://");
+        match addr_problem(addr, false) {
+            None => Ok(addr.to_owned()),
+            Some(reason) => Err(ConfigError::invalid("join", addr, reason)),
+        }
+    };
+    items(list).map(parse).collect()
+}
+
+/// Returns what is wrong with the name of a member. Valid: 1 to 64 bytes of letters, digits, '-', '_' and '.', so that
+/// it can be a directory name and part of a list.
+pub fn name_problem(name: &str) -> Option<String> {
+    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if name.is_empty() || name.len() > 64 || !name.chars().all(fits) || name.starts_with('.') {
+        return Some(
+            "a name has 1 to 64 letters, digits, '-', '_' or '.', and does not start with '.'".to_owned(),
+        );
+    }
+    // "kvctl member remove 3" must not be ambiguous.
+    name.chars()
+        .all(|c| c.is_ascii_digit())
+        .then(|| "a name of digits only could be mistaken for an id".to_owned())
+}
+
+/// Returns what is wrong with the address `host:port`. Port 0 (chosen by the system) is valid only for listening.
+pub fn addr_problem(addr: &str, port_zero: bool) -> Option<String> {
+    let Some((host, port)) = addr.rsplit_once(':') else {
+        return Some("expected HOST:PORT".to_owned());
+    };
+    let bracketed = host.starts_with('[') && host.ends_with(']');
+    let is_bad = |c: char| c.is_whitespace() || c.is_control() || "/,=".contains(c);
+    if host.is_empty() || host.len() > 255 || (host.contains(':') && !bracketed) || host.contains(is_bad) {
+        return Some("expected HOST:PORT (an IPv6 address in brackets)".to_owned());
+    }
+    match port.parse::<u16>() {
+        Ok(0) if !port_zero => Some("port 0 is valid only for listening".to_owned()),
+        Ok(_) => None,
+        Err(_) => Some(format!("invalid port '{port}'; expected 1 to 65535")),
+    }
+}
