@@ -25,7 +25,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .retain(|file| !["nezha.log.v1", "nezha.peer.v1"].contains(&file.package()));
     let to = PathBuf::from(std::env::var("OUT_DIR")?).join("descriptors.bin");
     std::fs::write(to, public.encode_to_vec())?;
-    tonic_prost_build::configure()
+    // `kvctl gc status` prints these messages as JSON, and has its own format for header and history.
+    let mut builder = tonic_prost_build::configure();
+    for message in ["StatusResponse", "Level", "Job", "Pin", "Space", "Debt"] {
+        builder = builder.type_attribute(format!(".nezha.v1.Gc{message}"), "#[derive(serde::Serialize)]");
+    }
+    builder
+        .field_attribute(".nezha.v1.GcStatusResponse.header", "#[serde(skip)]")
+        .field_attribute(".nezha.v1.GcStatusResponse.history", "#[serde(skip)]")
         .include_file("api.rs")
         .bytes(".")
         .codec_path("crate::codec::SizedCodec")

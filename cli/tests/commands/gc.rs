@@ -186,6 +186,7 @@ fn status_as_json() {
             limit_bytes: 1 << 30,
             ..GcSpace::default()
         }),
+        debt: Some(GcDebt::default()),
         ..busy(1 << 20)
     };
     play(&node, [state]);

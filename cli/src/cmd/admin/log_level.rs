@@ -1,6 +1,6 @@
 use clap::Args;
 
-use super::each_endpoint::{Names, print_each};
+use super::each_endpoint::{Outcome, print_each};
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -12,7 +12,7 @@ Examples:
   kvctl log-level default            the level of kvd --log-level
 
 Shows or changes the log level of each endpoint, until its process ends. `kvd --log-level` sets it permanently.
-JSON keys: endpoint, level.";
+JSON keys: endpoint, level, error.";
 
 /// Arguments of `kvctl log-level`.
 #[derive(Debug, Args)]
@@ -24,15 +24,10 @@ pub struct LogLevelArgs {
 
 /// Runs the command.
 pub async fn run(context: &Context, args: LogLevelArgs) -> Result<(), CliError> {
-    let names = Names {
-        key: "level",
-        column: "LOG LEVEL",
-        text: "",
-    };
     let level = args.level.unwrap_or_default();
-    let client = &context.client;
-    print_each(context, names, async |endpoint| {
-        client.log_level(endpoint, &level).await
-    })
-    .await
+    let set = async |endpoint: &str| {
+        let level = context.client.log_level(endpoint, &level).await;
+        Outcome::of("level", level, String::clone)
+    };
+    print_each(context, set).await
 }

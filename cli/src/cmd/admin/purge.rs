@@ -1,6 +1,6 @@
 use clap::Args;
 
-use super::each_endpoint::{Names, print_each};
+use super::each_endpoint::{Outcome, print_each};
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -11,7 +11,7 @@ Examples:
 
 Purges the Raft log of each endpoint. A member that lags behind the purged index then needs a snapshot.
 The purge does not delete values. Prints the purged index of each endpoint.
-JSON keys: endpoint, purged_index.";
+JSON keys: endpoint, purged_index, error.";
 
 /// Arguments of `kvctl purge`.
 #[derive(Debug, Args)]
@@ -22,16 +22,11 @@ pub struct PurgeArgs {
     index: Option<u64>,
 }
 
-/// Purges one endpoint after the other.
+/// Purges the log of each endpoint.
 pub async fn run(context: &Context, args: PurgeArgs) -> Result<(), CliError> {
-    let names = Names {
-        key: "purged_index",
-        column: "PURGED",
-        text: "purged up to ",
+    let purge = async |endpoint: &str| {
+        let purged = context.client.purge(endpoint, args.index.unwrap_or(0)).await;
+        Outcome::of("purged_index", purged, |index| format!("purged up to {index}"))
     };
-    let (client, index) = (&context.client, args.index.unwrap_or(0));
-    print_each(context, names, async |endpoint| {
-        client.purge(endpoint, index).await
-    })
-    .await
+    print_each(context, purge).await
 }

@@ -1,6 +1,6 @@
 use futures::future::join_all;
 use nezha_api::client::ClientError;
-use nezha_api::v1::{GcJob, GcLevel, GcPin, GcStatusResponse, ResponseHeader};
+use nezha_api::v1::{GcLevel, GcStatusResponse, ResponseHeader};
 use serde::Serialize;
 
 use super::format;
@@ -57,23 +57,9 @@ struct GcStatusJson<'a> {
 
 #[derive(Serialize)]
 struct StatusJson<'a> {
-    name: &'a str,
-    automatic: bool,
-    paused: bool,
-    requested: bool,
-    levels: Vec<LevelJson>,
-    file_bytes: u64,
-    live_bytes: u64,
+    #[serde(flatten)]
+    response: &'a GcStatusResponse,
     space_amplification: Option<f64>,
-    job: Option<JobJson<'a>>,
-    pins: Vec<PinJson<'a>>,
-    jobs_finished: u64,
-    bytes_copied: u64,
-    files_deleted: u64,
-    last_error: &'a str,
-    bytes_per_second: u64,
-    space: SpaceJson<'a>,
-    debt: DebtJson,
     history: Option<HistoryJson>,
 }
 
@@ -84,53 +70,6 @@ struct HistoryJson {
     bytes: u64,
     bytes_max: u64,
     value_bytes: u64,
-}
-
-#[derive(Serialize)]
-struct SpaceJson<'a> {
-    state: &'a str,
-    limit_bytes: u64,
-    pinned_garbage_bytes: u64,
-    disk_free_bytes: u64,
-    disk_reserve_bytes: u64,
-    disk_low: bool,
-    writes_delayed: u64,
-    writes_rejected: u64,
-}
-
-#[derive(Serialize)]
-struct DebtJson {
-    l0_bytes: u64,
-    l0_bytes_max: u64,
-    overlap: u64,
-    overlap_max: u64,
-}
-
-#[derive(Serialize)]
-struct LevelJson {
-    level: u32,
-    files: u64,
-    bytes: u64,
-    live_bytes: u64,
-    garbage_bytes: u64,
-}
-
-#[derive(Serialize)]
-struct JobJson<'a> {
-    reason: &'a str,
-    inputs: u64,
-    output_level: u32,
-    copy_bytes: u64,
-    copied_bytes: u64,
-    elapsed_ms: u64,
-    bytes_per_second: u64,
-}
-
-#[derive(Serialize)]
-struct PinJson<'a> {
-    file: &'a str,
-    bytes: u64,
-    reason: &'a str,
 }
 
 /// Prints the gc status of all endpoints.
@@ -241,94 +180,17 @@ impl<'a> From<&'a EndpointGcStatus> for GcStatusJson<'a> {
 
 impl<'a> From<&'a GcStatusResponse> for StatusJson<'a> {
     fn from(status: &'a GcStatusResponse) -> StatusJson<'a> {
+        let history = status.history.filter(|history| history.bytes_max > 0);
         StatusJson {
-            name: &status.name,
-            automatic: status.automatic,
-            paused: status.paused,
-            requested: status.requested,
-            levels: status.levels.iter().map(LevelJson::from).collect(),
-            file_bytes: status.file_bytes,
-            live_bytes: status.live_bytes,
+            response: status,
             space_amplification: format::space_amplification(status),
-            job: status.job.as_ref().map(JobJson::from),
-            pins: status.pins.iter().map(PinJson::from).collect(),
-            jobs_finished: status.jobs_finished,
-            bytes_copied: status.bytes_copied,
-            files_deleted: status.files_deleted,
-            last_error: &status.last_error,
-            bytes_per_second: status.bytes_per_second,
-            space: space_json(status),
-            debt: debt_json(status),
-            history: status
-                .history
-                .filter(|history| history.bytes_max > 0)
-                .map(|history| HistoryJson {
-                    oldest_revision: history.oldest_revision,
-                    start: format_time(history.start_ms),
-                    bytes: history.bytes,
-                    bytes_max: history.bytes_max,
-                    value_bytes: history.value_bytes,
-                }),
-        }
-    }
-}
-
-fn space_json(status: &GcStatusResponse) -> SpaceJson<'_> {
-    let space = status.space.as_ref();
-    SpaceJson {
-        state: space.map_or("", |space| &space.state),
-        limit_bytes: space.map_or(0, |space| space.limit_bytes),
-        pinned_garbage_bytes: space.map_or(0, |space| space.pinned_garbage_bytes),
-        disk_free_bytes: space.map_or(0, |space| space.disk_free_bytes),
-        disk_reserve_bytes: space.map_or(0, |space| space.disk_reserve_bytes),
-        disk_low: space.is_some_and(|space| space.disk_low),
-        writes_delayed: space.map_or(0, |space| space.writes_delayed),
-        writes_rejected: space.map_or(0, |space| space.writes_rejected),
-    }
-}
-
-fn debt_json(status: &GcStatusResponse) -> DebtJson {
-    let debt = status.debt.unwrap_or_default();
-    DebtJson {
-        l0_bytes: debt.l0_bytes,
-        l0_bytes_max: debt.l0_bytes_max,
-        overlap: debt.overlap,
-        overlap_max: debt.overlap_max,
-    }
-}
-
-impl From<&GcLevel> for LevelJson {
-    fn from(level: &GcLevel) -> LevelJson {
-        LevelJson {
-            level: level.level,
-            files: level.files,
-            bytes: level.bytes,
-            live_bytes: level.live_bytes,
-            garbage_bytes: level.garbage_bytes,
-        }
-    }
-}
-
-impl<'a> From<&'a GcJob> for JobJson<'a> {
-    fn from(job: &'a GcJob) -> JobJson<'a> {
-        JobJson {
-            reason: &job.reason,
-            inputs: job.inputs,
-            output_level: job.output_level,
-            copy_bytes: job.copy_bytes,
-            copied_bytes: job.copied_bytes,
-            elapsed_ms: job.elapsed_ms,
-            bytes_per_second: job.bytes_per_second,
-        }
-    }
-}
-
-impl<'a> From<&'a GcPin> for PinJson<'a> {
-    fn from(pin: &'a GcPin) -> PinJson<'a> {
-        PinJson {
-            file: &pin.file,
-            bytes: pin.bytes,
-            reason: &pin.reason,
+            history: history.map(|history| HistoryJson {
+                oldest_revision: history.oldest_revision,
+                start: format_time(history.start_ms),
+                bytes: history.bytes,
+                bytes_max: history.bytes_max,
+                value_bytes: history.value_bytes,
+            }),
         }
     }
 }

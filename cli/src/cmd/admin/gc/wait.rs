@@ -16,14 +16,10 @@ const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// Tolerance when the uptime of a member is compared with the time since the request.
 const UPTIME_SLACK: Duration = Duration::from_secs(1);
 
-/// Outcome of `kvctl gc run` on one endpoint.
-pub enum GcRunOutcome {
-    /// Gc was requested, without --wait.
-    Requested { paused: bool },
-    /// No limit is exceeded.
-    Completed,
+/// Why gc has not completed.
+pub enum Failure {
     /// A gc job failed.
-    Failed(String),
+    Job(String),
     /// Gc is paused.
     Paused,
     /// The wait timed out; gc continues.
@@ -59,57 +55,46 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// Waits for the outcome, at most until `deadline`.
-    pub async fn wait(&mut self, deadline: Option<Instant>) -> GcRunOutcome {
-        let outcome = match deadline {
-            None => self.poll().await,
-            Some(deadline) => match tokio::time::timeout_at(deadline, self.poll()).await {
-                Ok(outcome) => outcome,
-                Err(_) => match self.outage.take() {
-                    // The last request also ends at the deadline.
-                    Some((since, error)) if since.elapsed() >= POLL_INTERVAL => {
-                        GcRunOutcome::Unavailable(error)
-                    }
-                    _ => GcRunOutcome::TimedOut,
-                },
-            },
+    /// Waits at most until `deadline`. Also returns the last status.
+    pub async fn wait(
+        mut self,
+        deadline: Option<Instant>,
+    ) -> (Result<(), Failure>, Option<GcStatusResponse>) {
+        let result = match deadline {
+            None => Ok(self.poll().await),
+            Some(deadline) => tokio::time::timeout_at(deadline, self.poll()).await,
         };
-        self.progress.clear();
-        outcome
+        let result = result.unwrap_or_else(|_| match self.outage {
+            // The last request also ends at the deadline.
+            Some((since, error)) if since.elapsed() >= POLL_INTERVAL => Err(Failure::Unavailable(error)),
+            _ => Err(Failure::TimedOut),
+        });
+        self.progress.bar.finish_and_clear();
+        (result, self.status)
     }
 
-    /// Returns the last status.
-    pub fn into_status(self) -> Option<GcStatusResponse> {
-        self.status
-    }
-
-    async fn poll(&mut self) -> GcRunOutcome {
+    async fn poll(&mut self) -> Result<(), Failure> {
         loop {
             match self.client.gc_status(self.endpoint).await {
                 Ok((_, status)) => {
                     self.outage = None;
                     self.progress.show(status.job.as_ref());
-                    let outcome = outcome_of(&status);
+                    let result = result_of(&status);
                     self.status = Some(status);
-                    match outcome {
-                        Some(GcRunOutcome::Completed) if self.has_restarted().await => {
-                            return GcRunOutcome::Restarted;
-                        }
-                        Some(outcome) => return outcome,
+                    match result {
+                        Some(Ok(())) if self.has_restarted().await => return Err(Failure::Restarted),
+                        Some(result) => return result,
                         None => {}
                     }
                 }
                 Err(error @ ClientError::Unavailable { .. }) => {
-                    let since = self
-                        .outage
-                        .as_ref()
-                        .map_or_else(Instant::now, |(since, _)| *since);
+                    let since = self.outage.take().map_or_else(Instant::now, |(since, _)| since);
                     if since.elapsed() >= OUTAGE_MAX {
-                        return GcRunOutcome::Unavailable(error);
+                        return Err(Failure::Unavailable(error));
                     }
                     self.outage = Some((since, error));
                 }
-                Err(error) => return GcRunOutcome::Unavailable(error),
+                Err(error) => return Err(Failure::Unavailable(error)),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -125,16 +110,14 @@ impl<'a> Waiter<'a> {
     }
 }
 
-/// Returns the outcome, or `None` if gc is still running.
-fn outcome_of(status: &GcStatusResponse) -> Option<GcRunOutcome> {
+/// Returns the result, or `None` if gc is still running.
+fn result_of(status: &GcStatusResponse) -> Option<Result<(), Failure>> {
     match (&status.job, status.requested) {
         (Some(_), _) => None,
-        (None, true) => status.paused.then_some(GcRunOutcome::Paused),
+        (None, true) => status.paused.then_some(Err(Failure::Paused)),
+        (None, false) if status.last_error.is_empty() => Some(Ok(())),
         // A request clears the last error, so this one is new.
-        (None, false) if !status.last_error.is_empty() => {
-            Some(GcRunOutcome::Failed(status.last_error.clone()))
-        }
-        (None, false) => Some(GcRunOutcome::Completed),
+        (None, false) => Some(Err(Failure::Job(status.last_error.clone()))),
     }
 }
 
@@ -176,9 +159,5 @@ impl GcProgress {
             nezha_api::errln!("{}: {text}", self.endpoint);
             self.printed = text;
         }
-    }
-
-    fn clear(&self) {
-        self.bar.finish_and_clear();
     }
 }
