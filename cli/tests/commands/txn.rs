@@ -30,14 +30,10 @@ fn text_transactions() {
 }
 
 #[test]
-fn json_transactions() {
+fn json_of_transactions() {
     let server = Fake::one();
-    let input = r#"{
-        "compare": [{"target": "create", "key": "k", "result": "=", "value": "0"}],
-        "success": [{"put": {"key": "k", "value": "AP8=", "value_encoding": "base64"}},
-                    {"get": {"key": "k"}}, {"del": {"key": "absent"}}]
-    }"#;
-    let args = ["txn", "--json-input", "-w", "jsonl"];
+    let input = "create('k') = 0\n\nput --base64 aw== AP8=\nget k\ndel absent";
+    let args = ["txn", "-w", "jsonl"];
     let header = r#""cluster_id":"0000000000000abc","node_id":1,"term":3,"revision":1"#;
     let row = r#"{"key":"k","key_encoding":"utf8","value":"AP8=","value_encoding":"base64","create_revision":1,"mod_revision":1,"version":1}"#;
     let succeeded = format!(
@@ -55,9 +51,6 @@ fn invalid_transactions_are_not_sent() {
     let text = server.run_with_input(&["txn"], b"\nput k\n");
     text.is(2, "");
     assert_eq!(text.stderr, "stdin: line 2, column 6: expected a value\n");
-    let json = server.run_with_input(&["txn", "--json-input"], b"{\"success\": [{\"put\": 1}]}");
-    json.is(2, "");
-    assert!(json.stderr.contains("line 1 column"), "{json:?}");
     server.run(&["txn", "--file", "/no/such/file"]).is(2, "");
     assert_eq!(server.state.lock().revision, 0);
 }

@@ -1,13 +1,12 @@
 //! `kvctl txn`
 
-mod json;
 mod text;
 
 use std::path::PathBuf;
 
 use clap::Args;
 use nezha_api::etcd::response_op::Response;
-use nezha_api::etcd::{KeyValue, TxnRequest, TxnResponse};
+use nezha_api::etcd::{KeyValue, TxnResponse};
 use nezha_api::v1::Row;
 use serde::Serialize;
 
@@ -21,8 +20,7 @@ use crate::output::{HeaderJson, RowJson, metadata, print_json, print_line};
 const EXAMPLES: &str = "\
 Examples:
   printf 'create(\"lock\") = \"0\"\\n\\nput lock me\\n\\nget lock\\n' | kvctl txn
-  kvctl txn --file rename.txn
-  kvctl txn --json-input --file rename.json -w json
+  kvctl txn --file rename.txn -w json
 
 The text is that of `etcdctl txn`: comparisons, a blank line, requests to run if all comparisons are true,
 a blank line, and requests to run otherwise. Each list may be empty:
@@ -37,13 +35,9 @@ a blank line, and requests to run otherwise. Each list may be empty:
 
 Comparisons: version, create, mod, value or lease of a key, with =, !=, < or >. An absent key has
 version 0.
-Requests: put KEY VALUE [--lease ID], get KEY, del KEY. get and del accept --prefix or --range END.
+Requests: put [--base64] KEY VALUE [--lease ID], get KEY, del KEY. get and del accept --prefix or
+--range END. With --base64, key and value are in base64.
 Strings with spaces need quotes. Double quotes allow \\n, \\r, \\t, \\0, \\xNN, \\\" and \\\\.
-The same as JSON:
-  {\"compare\": [{\"target\": \"mod\", \"key\": \"user/1\", \"result\": \"=\", \"value\": \"17\"}],
-   \"success\": [{\"put\": {\"key\": \"user/2\", \"value\": \"Ada Lovelace\"}}, {\"del\": {\"key\": \"user/1\"}}],
-   \"failure\": [{\"get\": {\"key\": \"user/\", \"prefix\": true}}]}
-key_encoding and value_encoding may be hex or base64; range and lease are strings.
 
 Prints SUCCESS or FAILURE, and after a blank line the result of each request. Exits with 1 if a
 comparison is false; the second list of requests has then run.
@@ -57,9 +51,6 @@ pub struct TxnArgs {
     /// Read the transaction from a file instead of stdin
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Read JSON instead of text
-    #[arg(long)]
-    json_input: bool,
 }
 
 #[derive(Serialize)]
@@ -88,10 +79,8 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
         None => ("stdin".to_owned(), std::io::read_to_string(std::io::stdin())),
     };
     let input = input.map_err(CliError::io(format!("read {name}")))?;
-    let parse: fn(&str) -> Result<TxnRequest, String> =
-        if args.json_input { json::parse } else { text::parse };
     context.progress.clear();
-    let request = parse(&input).map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
+    let request = text::parse(&input).map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
     let response = context.client.txn(request).await?;
     let succeeded = response.succeeded;
     match context.plain_format() {

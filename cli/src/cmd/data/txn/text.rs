@@ -6,7 +6,7 @@ use nezha_api::etcd::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use crate::cmd::data::del::{delete_request, select};
 use crate::cmd::data::lease::parse_id;
-use crate::encoding::unescape;
+use crate::encoding::{Encoding, unescape};
 
 /// Parses a transaction. An error states the line, the column, and what was expected there.
 pub fn parse(text: &str) -> Result<TxnRequest, String> {
@@ -37,7 +37,7 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
 }
 
 /// Returns the field with this name, which a comparison can use.
-pub fn target(name: &str) -> Option<CompareTarget> {
+fn target(name: &str) -> Option<CompareTarget> {
     match name {
         "version" | "ver" => Some(CompareTarget::Version),
         "create" | "c" => Some(CompareTarget::Create),
@@ -49,7 +49,7 @@ pub fn target(name: &str) -> Option<CompareTarget> {
 }
 
 /// Parses an operator.
-pub fn operator(text: &str) -> Result<CompareResult, &'static str> {
+fn operator(text: &str) -> Result<CompareResult, &'static str> {
     match text {
         "=" => Ok(CompareResult::Equal),
         "!=" => Ok(CompareResult::NotEqual),
@@ -60,7 +60,7 @@ pub fn operator(text: &str) -> Result<CompareResult, &'static str> {
 }
 
 /// Parses the value with which `target` is compared.
-pub fn operand(target: CompareTarget, value: Vec<u8>) -> Result<TargetUnion, &'static str> {
+fn operand(target: CompareTarget, value: Vec<u8>) -> Result<TargetUnion, &'static str> {
     let number = |value: &[u8]| {
         let text = String::from_utf8_lossy(value);
         text.parse::<i64>().map_err(|_| "expected a number")
@@ -109,7 +109,7 @@ impl<'a> Line<'a> {
         let sign = parts.next().unwrap_or_default();
         let result = operator(sign).map_err(|error| self.error(error))?;
         self.at += sign.len();
-        let operand = self.value(|value| operand(target, value))?;
+        let operand = self.parsed("expected a value", |value| operand(target, value))?;
         Ok(Compare {
             result: result.into(),
             target: target.into(),
@@ -125,13 +125,21 @@ impl<'a> Line<'a> {
         } else if self.skip_word("del") {
             Request::RequestDeleteRange(delete_request(self.keys()?))
         } else if self.skip_word("put") {
+            let is_base64 = self.skip_word("--base64");
+            let decode = |text: Vec<u8>| {
+                if !is_base64 {
+                    return Ok(text);
+                }
+                let decoded = Encoding::Base64.decode(&String::from_utf8_lossy(&text));
+                decoded.map_err(|_| "expected base64")
+            };
             let mut put = PutRequest {
-                key: self.string("expected a key")?.into(),
-                value: self.string("expected a value")?.into(),
+                key: self.parsed("expected a key", decode)?.into(),
+                value: self.parsed("expected a value", decode)?.into(),
                 ..PutRequest::default()
             };
             if self.skip_word("--lease") {
-                put.lease = self.value(|id| parse_id(&String::from_utf8_lossy(&id)))?;
+                put.lease = self.parsed("expected a value", |id| parse_id(&String::from_utf8_lossy(&id)))?;
             }
             Request::RequestPut(put)
         } else {
@@ -156,9 +164,13 @@ impl<'a> Line<'a> {
     }
 
     /// Reads a string and parses it.
-    fn value<T>(&mut self, parse: impl FnOnce(Vec<u8>) -> Result<T, &'static str>) -> Result<T, String> {
+    fn parsed<T>(
+        &mut self,
+        expected: &str,
+        parse: impl FnOnce(Vec<u8>) -> Result<T, &'static str>,
+    ) -> Result<T, String> {
         let start = self.text.len() - self.rest().len();
-        let value = self.string("expected a value")?;
+        let value = self.string(expected)?;
         parse(value).map_err(|error| {
             self.at = start;
             self.error(error)
@@ -318,6 +330,7 @@ mod tests {
         let text = "
             put k v
             put 'a b' \"\" --lease ff
+            put --base64 aw== AAE=
             get k
             get --prefix k
 
@@ -341,6 +354,7 @@ mod tests {
             [
                 put("k", "v", 0),
                 put("a b", "", 255),
+                put("k", "\0\x01", 0),
                 Request::RequestRange(range("k", "")),
                 Request::RequestRange(range("k", "l")),
             ]
@@ -376,6 +390,7 @@ mod tests {
             ),
             ("value(\"k\") = \"v", "line 1, column 16: expected a closing \""),
             ("\nwatch k", "line 2, column 1: expected get, put or del"),
+            ("\nput --base64 k v", "line 2, column 14: expected base64"),
             ("\nput k", "line 2, column 6: expected a value"),
             ("\nput k \"\\q\"", "line 2, column 7: expected one of"),
             ("\nput k 'a'b", "line 2, column 10: expected a space"),
