@@ -1,6 +1,5 @@
-use nezha_api::v1::HashRequest;
-
-use super::compare::{Comparer, HashComparison, HashResult, compare_hashes};
+use nezha_api::replicas::{Comparer, HashComparison, HashResult, compare_hashes};
+use nezha_api::v1::{HashRequest, Member};
 
 /// A key that differs between members.
 pub struct DifferingKey {
@@ -14,10 +13,12 @@ pub struct DifferingKey {
 /// Finds the first inconsistent key by bisection. Each step compares at its own log index, so that it works during
 /// writes.
 ///
+/// `replicas` are the members at the endpoints of `comparer`.
 /// `keys`: upper limit on the position of the key. Returns `None` if the members became equal, or if a step was
 /// inconclusive.
 pub async fn first_inconsistency(
     comparer: &Comparer,
+    replicas: &[&Member],
     range: &HashRequest,
     keys: u64,
 ) -> Option<DifferingKey> {
@@ -44,7 +45,7 @@ pub async fn first_inconsistency(
     let hashed = results.iter().flatten().filter(|hash| hash.keys > 0);
     let key = hashed.map(|hash| hash.last_key.clone()).min()?;
     let names = |present: bool| {
-        let replicas = comparer.replicas.iter().zip(results.iter().flatten());
+        let replicas = replicas.iter().zip(results.iter().flatten());
         let found = replicas.filter(|(_, hash)| (hash.keys > 0 && hash.last_key == key) == present);
         found.map(|(replica, _)| replica.name.clone()).collect()
     };

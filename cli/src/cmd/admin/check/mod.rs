@@ -1,7 +1,7 @@
 //! `kvctl check`
 
 mod bisect;
-mod compare;
+mod members;
 mod replicas;
 
 use clap::Subcommand;

@@ -2,13 +2,13 @@ use std::time::Duration;
 
 use clap::Args;
 use nezha_api::client::ClientError;
-use nezha_api::replicas::majority_hash;
-use nezha_api::v1::{HashRequest, HashResponse};
+use nezha_api::replicas::{Comparer, HashComparison, HashResult, compare_hashes, majority_hash};
+use nezha_api::v1::{HashRequest, HashResponse, Member};
 use serde::Serialize;
 use tonic::Code;
 
 use super::bisect::{DifferingKey, first_inconsistency};
-use super::compare::{Comparer, HashComparison, HashResult, Replica, compare_hashes, members};
+use super::members::members;
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, Exit, cause};
@@ -91,16 +91,23 @@ async fn compare(
     let mut comparer = Comparer {
         hash_client: context.client_with_timeout(timeout)?,
         client,
-        replicas: replicas.clone(),
+        endpoints: replicas
+            .iter()
+            .map(|replica| replica.client_endpoint.clone())
+            .collect(),
     };
     let results = comparer.hashes(range).await;
     let comparison = compare_hashes(&results);
     let mut inconsistency = None;
     if comparison == HashComparison::Inconsistent {
         let available = replicas.iter().zip(&results).filter(|(_, result)| result.is_ok());
-        comparer.replicas = available.map(|(replica, _)| replica.clone()).collect();
+        let available: Vec<&Member> = available.map(|(replica, _)| replica).collect();
+        comparer.endpoints = available
+            .iter()
+            .map(|replica| replica.client_endpoint.clone())
+            .collect();
         let keys = results.iter().flatten().map(|hash| hash.keys).max();
-        inconsistency = first_inconsistency(&comparer, range, keys.unwrap_or(0)).await;
+        inconsistency = first_inconsistency(&comparer, &available, range, keys.unwrap_or(0)).await;
     }
     Ok(ReplicasReport {
         replicas: replicas.into_iter().zip(results).collect(),
@@ -111,7 +118,7 @@ async fn compare(
 }
 
 struct ReplicasReport {
-    replicas: Vec<(Replica, HashResult)>,
+    replicas: Vec<(Member, HashResult)>,
     keys_only: bool,
     comparison: HashComparison,
     inconsistency: Option<DifferingKey>,
@@ -229,8 +236,8 @@ impl ReplicasReport {
         const HEADER: [&str; 8] = [
             "NODE", "ENDPOINT", "APPLIED", "KEYS", "BYTES", "HASH", "RESULT", "ERROR",
         ];
-        let row = |(replica, result): &(Replica, HashResult)| {
-            let mut row = vec![replica.name.clone(), replica.endpoint.clone()];
+        let row = |(replica, result): &(Member, HashResult)| {
+            let mut row = vec![replica.name.clone(), replica.client_endpoint.clone()];
             row.extend(match result {
                 Ok(hash) => [
                     hash.applied_index.to_string(),
@@ -270,7 +277,7 @@ impl ReplicasReport {
             ReplicaJson {
                 id: replica.id,
                 name: &replica.name,
-                endpoint: &replica.endpoint,
+                endpoint: &replica.client_endpoint,
                 result: self.replica_result(result),
                 applied_index: hash.map(|hash| hash.applied_index),
                 keys: hash.map(|hash| hash.keys),
