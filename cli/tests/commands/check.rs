@@ -4,7 +4,7 @@
 
 use nezha_api::errors;
 
-use crate::support::{Fake, closed_endpoint, kvctl};
+use crate::support::{Fake, Server, closed_endpoint};
 
 const HEADER: &str = "NODE ENDPOINT APPLIED KEYS BYTES HASH RESULT ERROR";
 
@@ -12,21 +12,18 @@ const HEADER: &str = "NODE ENDPOINT APPLIED KEYS BYTES HASH RESULT ERROR";
 fn equal_members(count: u64) -> Vec<Fake> {
     let nodes = Fake::cluster(count);
     for node in &nodes {
-        for n in 0..40 {
-            node.insert(&[(&format!("key/{n:02}"), "value")]);
-        }
+        node.state.lock().rows = (0..40).map(|n| (format!("key/{n:02}"), "value")).collect();
     }
     nodes
 }
 
-/// Changes the value of a key, but not its length and revision.
+/// Changes the value of a key, but not its length.
 fn corrupt(node: &Fake, key: &str) {
-    let mut state = node.state.lock();
-    state.rows.get_mut(key.as_bytes()).unwrap().0 = b"eulav".to_vec();
+    node.state.lock().rows.insert(key.into(), "eulav").unwrap();
 }
 
 fn remove(node: &Fake, key: &str) {
-    node.state.lock().rows.remove(key.as_bytes()).unwrap();
+    node.state.lock().rows.remove(key).unwrap();
 }
 
 /// The result of each row.
@@ -128,17 +125,18 @@ fn unavailable_hashes_are_inconclusive() {
     // One member has always applied more than the requested index.
     let nodes = equal_members(3);
     let gone = errors::invalid_state("n2", "is past it", None);
-    nodes[1].state.lock().hash_failure = Some(gone);
+    nodes[1].fail_with(gone);
     let output = nodes[0].run(&["check", "replicas"]);
     assert_eq!(output.code, Some(10), "{output:?}");
     assert_eq!(results(&output.words()), ["equal", "unavailable", "equal"]);
     assert!(output.text().contains("is past it"), "{output:?}");
-    let asked = nodes[1].state.lock().hashes.len();
+    let attempts = || nodes[1].calls(&["Hash"]).len();
+    let asked = attempts();
     assert!(asked > 1, "only {asked} attempts");
 
     // Corruption is not retried.
     let corruption = errors::data_corrupt("n2", "log/7", 4096, "CRC differs");
-    nodes[1].state.lock().hash_failure = Some(corruption);
+    nodes[1].fail_with(corruption);
     let output = nodes[0].run(&["check", "replicas"]);
     assert_eq!(output.code, Some(8), "{output:?}");
     assert_eq!(results(&output.words()), ["equal", "corrupt", "equal"]);
@@ -146,7 +144,7 @@ fn unavailable_hashes_are_inconclusive() {
         output.text().contains("log/7 is corrupt at offset 4096"),
         "{output:?}"
     );
-    assert_eq!(nodes[1].state.lock().hashes.len(), asked + 1);
+    assert_eq!(attempts(), asked + 1);
     // An inconsistency between the other members has priority.
     corrupt(&nodes[2], "key/33");
     let output = nodes[0].run(&["check", "replicas"]);
@@ -169,10 +167,5 @@ fn unreachable_member_stays_in_the_table() {
         words[0].contains("no hash from n3. Equal: n1, n2 (keys and values at"),
         "{words:?}"
     );
-    kvctl(
-        &["--endpoints", &closed_endpoint(), "check", "replicas"],
-        &[],
-        b"",
-    )
-    .is(3, "");
+    closed_endpoint().run(&["check", "replicas"]).is(3, "");
 }

@@ -1,9 +1,11 @@
 //! Goal: the member, health and status commands have the documented output and exit codes.
-//! Method: the real binary against fake servers.
+//! Method: the real binary against fake servers, and against real nodes for changes.
+
+use std::time::{Duration, Instant};
 
 use nezha_api::v1::CorruptFile;
 
-use crate::support::{Fake, closed_endpoint, kvctl, member};
+use crate::support::{Fake, Kvd, Output, Server, closed_endpoint};
 
 const HEADER: &str =
     "NODE ENDPOINT ROLE VOTER TERM APPLIED LAG KEYS LIVE ON DISK FREE INDEX HITS VERSION ERRORS";
@@ -146,7 +148,7 @@ fn corrupt_files_and_starting_members_are_shown() {
 #[test]
 fn status_without_a_reachable_endpoint() {
     let closed = closed_endpoint();
-    let status = kvctl(&["--endpoints", &closed, "status"], &[], b"");
+    let status = closed.run(&["status"]);
     assert_eq!(status.code, Some(3), "{status:?}");
     assert_eq!(
         status.words()[0],
@@ -163,7 +165,7 @@ fn unreachable_endpoints_stay_in_the_table() {
     let node = Fake::one();
     let closed = closed_endpoint();
     let both = format!("{},{closed}", node.endpoint);
-    let status = kvctl(&["--endpoints", &both, "status"], &[], b"");
+    let status = both.run(&["status"]);
     assert_eq!(status.code, Some(6), "{status:?}");
     let text = format!("The cluster is available, but unhealthy: no response from {closed}.");
     assert_eq!(status.words()[0], text);
@@ -189,128 +191,109 @@ fn member_list() {
     assert_eq!(list.text().lines().next(), Some(json.as_str()));
 }
 
+fn member_add(first: &Kvd, second: &Kvd, options: &[&str]) -> Output {
+    let addresses = ["--peer-addr", &second.peer, "--client-addr", &second.endpoint];
+    first.run(&[&["member", "add", "n2"], &addresses[..], options].concat())
+}
+
+/// Repeats a command while the leader rejects it, which it does until the other member has all entries.
+fn change(node: &Kvd, args: &[&str]) -> Output {
+    let started = Instant::now();
+    loop {
+        let output = node.run(args);
+        if output.code != Some(4) || started.elapsed() > Duration::from_secs(60) {
+            return output;
+        }
+    }
+}
+
 #[test]
-fn member_add_promote_remove() {
-    let node = Fake::one();
-    let add = node.run(&[
-        "member",
-        "add",
-        "n2",
-        "--peer-addr",
-        "10.0.0.2:7380",
-        "--client-addr",
-        "10.0.0.2:7379",
-    ]);
-    let command = "kvd --name n2 --join 10.0.0.1:7380 --data-dir DIR --listen-client 10.0.0.2:7379 --listen-peer 10.0.0.2:7380";
+fn a_member_is_added_promoted_made_the_leader_and_removed() {
+    let (first, mut second) = (Kvd::start(), Kvd::stopped());
+    let command = format!(
+        "kvd --name n2 --join {} --data-dir DIR --listen-client {} --listen-peer {}",
+        first.peer, second.endpoint, second.peer
+    );
+    // The node waits until it is added.
+    second.execute(&command);
+    let add = member_add(&first, &second, &["--timeout", "60s"]);
     assert_eq!(add.code, Some(0), "{add:?}");
-    assert_eq!(
-        add.text(),
-        format!("n2 is added as a learner with id 2; start it with:\n  {command}\n")
-    );
-    assert_eq!(
-        add.stderr,
-        "n2 has caught up; promote it with: kvctl member promote n2\n"
-    );
-    node.run(&["member", "promote", "n2"])
-        .is(0, "n2 (id 2) is promoted to a voter\n");
-    let again = node.run(&["member", "promote", "2"]);
-    again.is(4, "");
-    assert!(again.stderr.contains("n2: is a voter already"), "{again:?}");
-    let taken = node.run(&[
-        "member",
-        "add",
-        "n2",
-        "--peer-addr",
-        "a:1",
-        "--client-addr",
-        "a:2",
-        "--no-wait",
-    ]);
-    taken.is(4, "");
-    assert!(taken.stderr.contains("n2 already exists"), "{taken:?}");
+    let added = format!("n2 is added as a learner with id 2; start it with:\n  {command}\n");
+    assert_eq!(add.text(), added);
+    let caught_up = "n2 has caught up; promote it with: kvctl member promote n2\n";
+    assert!(add.stderr.ends_with(caught_up), "{add:?}");
+    for member in ["n2", "2"] {
+        let promoted = change(&first, &["member", "promote", member]);
+        promoted.is(0, "n2 (id 2) is promoted to a voter\n");
+    }
+
+    change(&first, &["leader", "transfer"]).is(0, "n2 (id 2) is the leader now\n");
+    change(&first, &["leader", "transfer", "n1"]).is(0, "n1 (id 1) is the leader now\n");
+    first.run(&["leader", "transfer", "n9"]).is(4, "");
+
     let removed = "n2 (id 2) is removed; you can delete its data directory\n";
-    node.run(&["member", "remove", "n2"]).is(0, removed);
-    let unknown = node.run(&["member", "remove", "n2"]);
-    unknown.is(4, "");
-    assert_eq!(unknown.stderr, "member n2 not found; members are: n1 (id 1)\n");
+    first.run(&["member", "remove", "n2"]).is(0, removed);
+    let unknown = first.run(&["member", "remove", "n2"]);
+    assert_eq!(
+        unknown.is(4, "").stderr,
+        "member n2 not found; members are: n1 (id 1)\n"
+    );
 }
 
 #[test]
 fn member_add_no_wait() {
-    let node = Fake::one();
-    let args = [
-        "member",
-        "add",
-        "n2",
-        "--peer-addr",
-        "a:1",
-        "--client-addr",
-        "a:2",
-        "--no-wait",
-        "-w",
-        "jsonl",
-    ];
-    let add = node.run(&args);
+    let (first, second) = (Kvd::start(), Kvd::stopped());
+    let add = member_add(&first, &second, &["--no-wait", "-w", "jsonl"]);
     assert_eq!(add.code, Some(0), "{add:?}");
-    assert_eq!(add.json()["id"], 2);
-    assert!(
-        add.json()["start_command"]
-            .as_str()
-            .unwrap()
-            .starts_with("kvd --name n2 --join ")
-    );
+    let json = add.json();
+    assert_eq!(json["id"], 2);
+    let command = json["start_command"].as_str().unwrap();
+    assert!(command.starts_with("kvd --name n2 --join "), "{command}");
     assert!(add.stderr.contains("kvctl member promote n2"), "{add:?}");
+    let taken = member_add(&first, &Kvd::stopped(), &["--no-wait"]);
+    assert!(taken.is(4, "").stderr.contains("n2 already exists"), "{taken:?}");
 }
 
 #[test]
-fn leader_show_and_transfer() {
+fn leader_show() {
     let nodes = Fake::cluster(3);
-    nodes[0]
-        .run(&["leader", "show"])
-        .is(0, &format!("n1 {} term 3\n", nodes[0].endpoint));
+    let expected = format!("n1 {} term 3\n", nodes[0].endpoint);
+    nodes[0].run(&["leader", "show"]).is(0, &expected);
     assert_eq!(nodes[0].run(&["leader", "show", "-w", "json"]).json()["id"], 1);
-    nodes[0]
-        .run(&["leader", "transfer"])
-        .is(0, "n2 (id 2) is the leader now\n");
-    nodes[0]
-        .run(&["leader", "transfer", "n3"])
-        .is(0, "n3 (id 3) is the leader now\n");
-    nodes[0].run(&["leader", "transfer", "n9"]).is(4, "");
 }
 
 #[test]
 fn no_leader_to_show() {
     let node = Fake::one();
-    node.state.lock().members = vec![member(1, &node.endpoint)];
+    node.state.lock().members[0].leader = false;
     node.run(&["leader", "show"]).is(3, "");
 }
 
 #[test]
 fn purge_of_each_endpoint() {
-    let nodes = Fake::cluster(2);
-    let (first, second) = (&nodes[0].endpoint, &nodes[1].endpoint);
-    let both = format!("{first},{second}");
-    let expected = format!("{first}: purged up to 90\n{second}: purged up to 90\n");
-    kvctl(&["--endpoints", &both, "purge"], &[], b"").is(0, &expected);
-    let expected = format!("{first}: purged up to 7\n");
-    nodes[0].run(&["purge", "--index", "7"]).is(0, &expected);
+    let node = Kvd::start();
+    node.insert(&[("a", "1"), ("b", "2"), ("c", "3")]);
+    let line = |index| format!("{}: purged up to {index}\n", node.endpoint);
+    node.run(&["purge", "--index", "2"]).is(0, &line(2));
     // One endpoint is unreachable: the other is purged, and the exit code reports the error.
-    let closed = closed_endpoint();
-    let partly = kvctl(&["--endpoints", &format!("{closed},{second}"), "purge"], &[], b"");
-    assert_eq!(partly.code, Some(3), "{partly:?}");
-    assert_eq!(partly.text(), format!("{second}: purged up to 90\n"));
+    let both = format!("{},{}", closed_endpoint(), node.endpoint);
+    let partly = both.run(&["purge"]);
+    let status = node.run(&["status", "-w", "jsonl"]).json();
+    let purged = status["purged_index"].as_u64().unwrap();
+    assert!(purged > 2, "{status}");
+    partly.is(3, &line(purged));
 }
 
 #[test]
 fn the_log_level_of_each_endpoint_is_changed() {
-    let nodes = Fake::cluster(2);
+    let nodes = [Kvd::start(), Kvd::start()];
     let both = format!("{},{}", nodes[0].endpoint, nodes[1].endpoint);
-    let expected = format!("{}: debug\n{}: debug\n", nodes[0].endpoint, nodes[1].endpoint);
-    kvctl(&["--endpoints", &both, "log-level", "debug"], &[], b"").is(0, &expected);
+    let expected = format!("{}: warn\n{}: warn\n", nodes[0].endpoint, nodes[1].endpoint);
+    both.run(&["log-level", "warn"]).is(0, &expected);
     let json = nodes[1].run(&["log-level", "-w", "jsonl"]).json();
     assert_eq!(
         (json["endpoint"].as_str(), json["level"].as_str()),
-        (Some(&*nodes[1].endpoint), Some("debug"))
+        (Some(&*nodes[1].endpoint), Some("warn"))
     );
 }
 
@@ -360,13 +343,9 @@ fn health_of_a_hanging_or_unreachable_member() {
     let hung = server.run(&["--timeout", "1s", "health"]);
     assert_eq!(hung.code, Some(6), "{hung:?}");
     let closed = closed_endpoint();
-    let lost = kvctl(&["--endpoints", &closed, "health"], &[], b"");
+    let lost = closed.run(&["health"]);
     lost.is(6, lost.text());
     assert!(lost.text().contains("refused"), "{lost:?}");
-    let lost = kvctl(
-        &["--endpoints", &closed, "--timeout", "1s", "health", "--cluster"],
-        &[],
-        b"",
-    );
+    let lost = closed.run(&["--timeout", "1s", "health", "--cluster"]);
     lost.is(3, "");
 }

@@ -1,11 +1,11 @@
 //! Goal: put, get, del and scan have the documented output and exit codes.
-//! Method: the real binary against a fake server.
+//! Method: the real binary against a real kvd.
 
-use crate::support::{Fake, command};
+use crate::support::{Kvd, Server, command};
 
 #[test]
 fn put_get_del() {
-    let server = Fake::one();
+    let server = Kvd::start();
     server.run(&["put", "greeting", "hello"]).is(0, "OK\n");
     server.run(&["get", "greeting"]).is(0, "hello");
     server
@@ -21,7 +21,7 @@ fn put_get_del() {
 
 #[test]
 fn values_are_unchanged() {
-    let server = Fake::one();
+    let server = Kvd::start();
     let directory = tempfile::tempdir().unwrap();
     let bytes: Vec<u8> = (0..=255).cycle().take(5 << 20).collect();
     let source = directory.path().join("in");
@@ -49,7 +49,7 @@ fn values_are_unchanged() {
 
 #[test]
 fn values_that_look_like_options_or_files() {
-    let server = Fake::one();
+    let server = Kvd::start();
     server.run(&["put", "--", "-k", "-v"]).is(0, "OK\n");
     server.run(&["get", "--", "-k"]).is(0, "-v");
     server.run(&["put", "k", "--literal", "@home"]).is(0, "OK\n");
@@ -61,23 +61,23 @@ fn values_that_look_like_options_or_files() {
 
 #[test]
 fn conditions() {
-    let server = Fake::one();
+    let server = Kvd::start();
     server.run(&["put", "k", "1", "--if-absent"]).is(0, "OK\n");
     let lost = server.run(&["put", "k", "2", "--if-absent"]);
     lost.is(1, "");
-    assert_eq!(lost.stderr, "condition not met: the key exists, at revision 1\n");
-    server.run(&["put", "k", "2", "--if-revision", "1"]).is(0, "OK\n");
-    let lost = server.run(&["put", "k", "3", "--if-revision", "1"]);
+    assert_eq!(lost.stderr, "condition not met: the key exists, at revision 2\n");
+    server.run(&["put", "k", "2", "--if-revision", "2"]).is(0, "OK\n");
+    let lost = server.run(&["put", "k", "3", "--if-revision", "2"]);
     lost.is(1, "");
     assert_eq!(
         lost.stderr,
-        "condition not met: the key is at revision 2, not 1\n"
+        "condition not met: the key is at revision 3, not 2\n"
     );
     let lost = server.run(&["del", "k", "--if-revision", "9"]);
     lost.is(1, "0\n");
     assert_eq!(
         lost.stderr,
-        "condition not met: the key is at revision 2, not 9\n"
+        "condition not met: the key is at revision 3, not 9\n"
     );
     let lost = server.run(&["del", "absent", "--if-revision", "9"]);
     assert_eq!(lost.stderr, "condition not met: the key does not exist\n");
@@ -89,13 +89,13 @@ fn conditions() {
 
 #[test]
 fn json_of_single_keys() {
-    let server = Fake::one();
-    let header = r#""cluster_id":"0000000000000abc","node_id":1,"leader_id":1,"term":3,"revision":1"#;
-    let put = format!("{{\"succeeded\":true,\"mod_revision\":1,{header}}}\n");
+    let server = Kvd::start();
+    let header = server.header(true, 2);
+    let put = format!("{{\"succeeded\":true,\"mod_revision\":2,{header}}}\n");
     server.run(&["-w", "jsonl", "put", "k", "v"]).is(0, &put);
     let get = format!(
         "{{\"found\":true,\"key\":\"k\",\"key_encoding\":\"utf8\",\"value\":\"v\",\"value_encoding\":\"utf8\",\
-         \"create_revision\":1,\"mod_revision\":1,\"version\":1,{header}}}\n"
+         \"create_revision\":2,\"mod_revision\":2,\"version\":1,{header}}}\n"
     );
     server.run(&["get", "k", "-w", "jsonl"]).is(0, &get);
     let missing = format!("{{\"found\":false,\"key\":\"x\",\"key_encoding\":\"utf8\",{header}}}\n");
@@ -115,7 +115,7 @@ const ROWS: [(&str, &str); 5] = [
 
 #[test]
 fn scan_ranges() {
-    let server = Fake::one();
+    let server = Kvd::start();
     server.insert(&ROWS);
     server.run(&["scan"]).is(
         0,
@@ -142,7 +142,7 @@ fn scan_ranges() {
 /// The options after "more:" continue exactly after the last row, in both directions.
 #[test]
 fn scan_limits() {
-    let server = Fake::one();
+    let server = Kvd::start();
     server.insert(&ROWS);
     let first = server.run(&["scan", "--keys-only", "--limit", "2"]);
     assert_eq!(first.text(), "a/1\na/2\n");
@@ -170,11 +170,11 @@ fn scan_limits() {
 
 #[test]
 fn scan_formats() {
-    let server = Fake::one();
+    let server = Kvd::start();
     server.insert(&ROWS[..1]);
-    server.state.lock().insert(b"\xff", b"\x00\xfe");
-    let first = r#"{"key":"a/1","key_encoding":"utf8","value":"one","value_encoding":"utf8","create_revision":1,"mod_revision":1,"version":1}"#;
-    let second = r#"{"key":"/w==","key_encoding":"base64","value":"AP4=","value_encoding":"base64","create_revision":2,"mod_revision":2,"version":1}"#;
+    server.run_with_input(&["--encoding", "hex", "put", "ff", "-"], b"\x00\xfe");
+    let first = r#"{"key":"a/1","key_encoding":"utf8","value":"one","value_encoding":"utf8","create_revision":2,"mod_revision":2,"version":1}"#;
+    let second = r#"{"key":"/w==","key_encoding":"base64","value":"AP4=","value_encoding":"base64","create_revision":3,"mod_revision":3,"version":1}"#;
     server
         .run(&["scan", "-w", "jsonl"])
         .is(0, &format!("{first}\n{second}\n"));
@@ -182,20 +182,20 @@ fn scan_formats() {
         .run(&["scan", "-w", "json"])
         .is(0, &format!("[\n{first},\n{second}\n]\n"));
     server.run(&["scan", "-w", "json", "nothing"]).is(0, "[]\n");
-    let keys = r#"{"key":"a/1","key_encoding":"utf8","create_revision":1,"mod_revision":1,"version":1}"#;
+    let keys = r#"{"key":"a/1","key_encoding":"utf8","create_revision":2,"mod_revision":2,"version":1}"#;
     server
         .run(&["scan", "-w", "jsonl", "--keys-only", "a"])
         .is(0, &format!("{keys}\n"));
     let table = "\
 KEY                                  REVISION  VERSION      SIZE  VALUE
-a/1                                         1        1        3B  one
+a/1                                         2        1        3B  one
 ";
     server.run(&["scan", "-w", "table", "a"]).is(0, table);
 }
 
 #[test]
 fn binary_keys() {
-    let server = Fake::one();
+    let server = Kvd::start();
     server
         .run(&["--encoding", "hex", "put", "00ff", "v"])
         .is(0, "OK\n");
@@ -220,13 +220,8 @@ fn binary_keys() {
 
 #[test]
 fn closed_stdout_is_not_an_error() {
-    let server = Fake::one();
-    for at in 0..2000 {
-        server
-            .state
-            .lock()
-            .insert(format!("{at:04}").as_bytes(), &[b'v'; 1000]);
-    }
+    let server = Kvd::start();
+    server.insert(&[("a", &"v".repeat(2 << 20))]);
     let mut child = command(&["--endpoints", &server.endpoint, "scan"], &[])
         .spawn()
         .unwrap();

@@ -1,17 +1,17 @@
 //! Goal: exit codes, settings and help are as documented.
-//! Method: the real binary against fake servers that return errors.
+//! Method: the real binary against a real kvd, and against fake servers that return errors.
 
 use std::io::Read;
 use std::time::{Duration, Instant};
 
 use nezha_api::errors;
 
-use crate::support::{Fake, closed_endpoint, command, kvctl};
+use crate::support::{Fake, Kvd, Server, closed_endpoint, command, kvctl};
 
 #[test]
 fn exit_codes_of_errors() {
     let server = Fake::one();
-    server.run(&["put", "", "v"]).is(4, "");
+    Kvd::start().run(&["put", "", "v"]).is(4, "");
     // The last two are retried until the timeout.
     let cases = [
         (
@@ -65,40 +65,40 @@ fn timeouts() {
     assert!(read.stderr.contains("no response"), "{read:?}");
 }
 
-/// Runs kvctl with `--timeout 1s`, without an end of its stdin and without a reader of its stdout.
-fn run_blocked(server: &Fake, args: &[&str]) -> String {
-    let args = [&["--endpoints", &server.endpoint, "--timeout", "1s"], args].concat();
+/// Runs kvctl with `--timeout 5s`, without an end of its stdin and without a reader of its stdout. Its
+/// error must contain `text`.
+fn run_blocked(server: &Kvd, args: &[&str], text: &str) {
+    let args = [&["--endpoints", &server.endpoint, "--timeout", "5s"], args].concat();
     let (mut child, start) = (command(&args, &[]).spawn().unwrap(), Instant::now());
     let (_stdin, _stdout) = (child.stdin.take(), child.stdout.take());
     let mut stderr = String::new();
     child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(5), "{args:?}: {stderr}");
-    assert!(start.elapsed() < Duration::from_secs(3), "{args:?}");
-    assert!(stderr.contains("timed out after 1s: "), "{args:?}: {stderr}");
-    stderr
+    assert!(start.elapsed() < Duration::from_secs(10), "{args:?}");
+    assert!(stderr.contains("timed out after 5s: "), "{args:?}: {stderr}");
+    assert!(stderr.contains(text), "{args:?}: {stderr}");
 }
 
 /// Regression: some commands waited for ever, although `--timeout` was set.
 #[test]
 fn a_timeout_ends_commands_that_wait_without_a_limit() {
-    let server = Fake::one();
-    server.state.lock().learners_lag = true;
+    let server = Kvd::start();
     let large = "v".repeat(200_000);
     server.insert(&[("a", &large), ("b", &large), ("c", "v")]);
-    server.run(&["lease", "grant", "60"]);
-    for (args, text) in [
-        (
-            &[
-                "member",
-                "add",
-                "n2",
-                "--peer-addr",
-                "a:1",
-                "--client-addr",
-                "a:2",
-            ][..],
-            "n2 is added with id 2, but has not caught up; start it",
-        ),
+    let lease = server.run(&["lease", "grant", "60"]);
+    let lease = lease.text().trim_end();
+    let renewal_ends = format!("lease {lease} is no longer renewed, and ends 60 s after");
+    let add = [
+        "member",
+        "add",
+        "n2",
+        "--peer-addr",
+        "a:1",
+        "--client-addr",
+        "a:2",
+    ];
+    let cases = [
+        (&add[..], "n2 is added with id 2, but has not caught up; start it"),
         (
             &["put", "k", "-"],
             "the value was not read to its end, and nothing was written",
@@ -107,26 +107,22 @@ fn a_timeout_ends_commands_that_wait_without_a_limit() {
             &["txn"],
             "the transaction was not read to its end, and did not run",
         ),
-        (
-            &["lease", "keep-alive", "a1"],
-            "lease 00000000000000a1 is no longer renewed, and ends 60 s after",
-        ),
+        (&["lease", "keep-alive", lease], &renewal_ends),
         (&["get", "a"], "the output is incomplete"),
         (&["scan"], "the output is incomplete"),
-    ] {
-        let stderr = run_blocked(&server, args);
-        assert!(stderr.contains(text), "{args:?}: {stderr}");
-    }
+    ];
+    std::thread::scope(|scope| {
+        for (args, text) in cases {
+            let server = &server;
+            scope.spawn(move || run_blocked(server, args, text));
+        }
+    });
 }
 
 #[test]
 fn refused_connections_are_listed_for_each_endpoint() {
     let closed = [closed_endpoint(), closed_endpoint()];
-    let output = kvctl(
-        &["--endpoints", &closed.join(","), "--timeout", "2s", "get", "k"],
-        &[],
-        b"",
-    );
+    let output = closed.join(",").run(&["--timeout", "2s", "get", "k"]);
     output.is(3, "");
     for endpoint in closed {
         assert!(output.stderr.contains(&format!("{endpoint}: ")), "{output:?}");
@@ -136,7 +132,7 @@ fn refused_connections_are_listed_for_each_endpoint() {
 
 #[test]
 fn flags_override_the_environment() {
-    let server = Fake::one();
+    let server = Kvd::start();
     server.insert(&[("k", "v")]);
     let closed = closed_endpoint();
     kvctl(&["get", "k"], &[("KVCTL_ENDPOINTS", &server.endpoint)], b"").is(0, "v");
@@ -147,7 +143,7 @@ fn flags_override_the_environment() {
 
 #[test]
 fn debug_prints_the_settings() {
-    let server = Fake::one();
+    let server = Kvd::start();
     server.insert(&[("k", "v")]);
     let output = server.run(&["--debug", "--timeout", "20s", "get", "k"]);
     assert_eq!(output.text(), "v");

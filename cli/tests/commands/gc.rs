@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use nezha_api::v1::{GcDebt, GcJob, GcLevel, GcPin, GcSpace, GcStatusResponse};
 use tonic::Status;
 
-use crate::support::{Fake, Output, closed_endpoint, command, kvctl};
+use crate::support::{Fake, Output, Server, closed_endpoint, command};
 
 const HEADER: &str = "NODE ENDPOINT LEVEL FILES BYTES LIVE GARBAGE ERROR";
 
@@ -57,12 +57,12 @@ fn play(node: &Fake, script: impl IntoIterator<Item = GcStatusResponse>) {
     node.state.lock().gc = script.into_iter().collect();
 }
 
-fn requests(node: &Fake) -> Vec<&'static str> {
-    node.state.lock().gc_requests.clone()
+fn requests(node: &Fake) -> Vec<String> {
+    node.calls(&["GcRun", "GcPause", "GcResume"])
 }
 
 fn kvctl_at(endpoints: &[&str], args: &[&str]) -> Output {
-    kvctl(&[&["--endpoints", &endpoints.join(",")], args].concat(), &[], b"")
+    endpoints.join(",").run(args)
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn table_output() {
 #[test]
 fn older_server() {
     let node = Fake::one();
-    node.state.lock().gc_failure = Some(Status::unimplemented(""));
+    node.fail_with(Status::unimplemented(""));
     let text = "unknown method: this is a peer port (use the address of --listen-client), or kvd is older than kvctl";
     let expected = format!(
         "{}: {text}\nnothing was changed; `kvctl status` shows the version of each member\n",
@@ -281,8 +281,8 @@ fn pause_and_resume_of_each_node() {
     kvctl_at(&[one, two], &["gc", "pause"]).is(0, &expected);
     let expected = format!("{one}: resumed\n{two}: resumed\n");
     kvctl_at(&[one, two], &["gc", "resume"]).is(0, &expected);
-    assert_eq!(requests(&nodes[0]), ["pause", "resume"]);
-    assert_eq!(requests(&nodes[1]), ["pause", "resume"]);
+    assert_eq!(requests(&nodes[0]), ["GcPause", "GcResume"]);
+    assert_eq!(requests(&nodes[1]), ["GcPause", "GcResume"]);
     let closed = closed_endpoint();
     let partly = kvctl_at(&[&closed, two], &["gc", "pause"]);
     assert_eq!(partly.code, Some(3), "{partly:?}");
@@ -313,7 +313,7 @@ fn run_without_waiting() {
         node.endpoint
     );
     node.run(&["gc", "run"]).is(0, &expected);
-    assert_eq!(requests(&node), ["run", "run"]);
+    assert_eq!(requests(&node), ["GcRun", "GcRun"]);
     let json = node.run(&["gc", "run", "-w", "jsonl"]).json();
     let expected = serde_json::json!({ "endpoint": node.endpoint, "outcome": "requested", "error": null });
     assert_eq!(json, expected);
@@ -349,7 +349,7 @@ fn run_and_wait() {
         node.endpoint
     );
     assert_eq!(run.stderr, expected);
-    assert_eq!(requests(&node), ["run"]);
+    assert_eq!(requests(&node), ["GcRun"]);
     play(&node, script);
     let json = node.run(&["gc", "run", "--wait", "-w", "json"]).json();
     let expected = serde_json::json!([{

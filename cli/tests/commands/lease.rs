@@ -1,64 +1,79 @@
 //! Goal: leases have the documented output and exit codes.
-//! Method: the real binary against a fake server.
+//! Method: the real binary against a real kvd.
 
 use std::io::{BufRead, BufReader};
 
-use crate::support::{Fake, command};
+use serde_json::json;
 
-const ID: &str = "00000000000000a1";
+use crate::support::{Kvd, Server, command};
+
+/// Grants a lease, and returns its id.
+fn grant(server: &Kvd, ttl: &str) -> String {
+    let output = server.run(&["lease", "grant", ttl]);
+    let id = output.text().trim_end();
+    assert!(
+        id.len() == 16 && u64::from_str_radix(id, 16).is_ok(),
+        "{output:?}"
+    );
+    output.is(0, &format!("{id}\n"));
+    id.to_owned()
+}
 
 #[test]
 fn leases_delete_their_keys() {
-    let server = Fake::one();
-    server.run(&["lease", "grant", "1m"]).is(0, &format!("{ID}\n"));
-    server.run(&["put", "k", "v", "--lease", ID]).is(0, "OK\n");
-    assert_eq!(server.run(&["get", "k", "-w", "json"]).json()["lease"], ID);
-    server.run(&["lease", "list"]).is(0, &format!("{ID}\n"));
+    let server = Kvd::start();
+    let id = &*grant(&server, "1m");
+    server.run(&["put", "k", "v", "--lease", id]).is(0, "OK\n");
+    assert_eq!(server.run(&["get", "k", "-w", "json"]).json()["lease"], id);
+    server.run(&["lease", "list"]).is(0, &format!("{id}\n"));
+    let remaining = server.run(&["lease", "time-to-live", id, "--keys"]);
+    let seconds: u64 = remaining.text().split(' ').next().unwrap().parse().unwrap();
+    remaining.is(0, &format!("{seconds} s of 60 s remain\nk\n"));
     server
-        .run(&["lease", "time-to-live", ID, "--keys"])
-        .is(0, "59 s of 60 s remain\nk\n");
+        .run(&["lease", "keep-alive", id, "--once"])
+        .is(0, &format!("lease {id} is renewed for 60 s\n"));
     server
-        .run(&["lease", "keep-alive", ID, "--once"])
-        .is(0, &format!("lease {ID} is renewed for 60 s\n"));
-    server
-        .run(&["lease", "revoke", ID])
-        .is(0, &format!("lease {ID} is revoked\n"));
+        .run(&["lease", "revoke", id])
+        .is(0, &format!("lease {id} is revoked\n"));
     server.run(&["get", "k"]).is(1, "");
     server.run(&["lease", "list"]).is(0, "");
 }
 
 #[test]
 fn json_of_leases() {
-    let server = Fake::one();
-    let id = format!("\"id\":\"{ID}\"");
+    let server = Kvd::start();
     let run = |args: &[&str]| server.run(&[&["-w", "jsonl"], args].concat());
-    run(&["lease", "grant", "60"]).is(0, &format!("{{{id},\"ttl\":60}}\n"));
-    let put = run(&["put", "k", "v", "--lease", ID]).json();
-    assert_eq!(put["lease"], ID);
-    run(&["lease", "list"]).is(0, &format!("{{{id}}}\n"));
-    let keys = r#""keys":[{"key":"k","key_encoding":"utf8"}]"#;
-    run(&["lease", "time-to-live", ID, "--keys"])
-        .is(0, &format!("{{{id},\"ttl\":59,\"granted_ttl\":60,{keys}}}\n"));
-    run(&["lease", "revoke", ID]).is(0, &format!("{{{id}}}\n"));
+    let granted = run(&["lease", "grant", "60"]).json();
+    let id = granted["id"].as_str().unwrap();
+    assert_eq!(granted, json!({ "id": id, "ttl": 60 }));
+    assert_eq!(run(&["put", "k", "v", "--lease", id]).json()["lease"], id);
+    assert_eq!(run(&["lease", "list"]).json(), json!({ "id": id }));
+    let remaining = run(&["lease", "time-to-live", id, "--keys"]).json();
+    let ttl = remaining["ttl"].as_u64().unwrap();
+    let keys = json!([{ "key": "k", "key_encoding": "utf8" }]);
+    assert_eq!(
+        remaining,
+        json!({ "id": id, "ttl": ttl, "granted_ttl": 60, "keys": keys })
+    );
+    assert_eq!(run(&["lease", "revoke", id]).json(), json!({ "id": id }));
 }
 
 #[test]
 fn a_put_with_a_ttl_grants_a_lease() {
-    let server = Fake::one();
+    let server = Kvd::start();
     let put = ["put", "lock", "me", "--if-absent", "--ttl", "30s"];
-    server.run(&put).is(0, &format!("OK\nlease {ID}\n"));
+    let first = server.run(&put);
     server.run(&put).is(1, "");
-    let leases = server.state.lock().leases.clone();
-    assert_eq!(
-        leases.into_iter().collect::<Vec<_>>(),
-        [(0xa1, 30)],
-        "the unused lease is revoked"
-    );
+    // The lease of the second put is revoked.
+    let leases = server.run(&["lease", "list"]);
+    first.is(0, &format!("OK\nlease {}", leases.text()));
+    let lease = server.run(&["lease", "time-to-live", leases.text().trim_end()]);
+    assert!(lease.text().ends_with("of 30 s remain\n"), "{lease:?}");
 }
 
 #[test]
 fn absent_leases() {
-    let server = Fake::one();
+    let server = Kvd::start();
     for args in [
         &["put", "k", "v", "--lease", "7"][..],
         &["lease", "revoke", "7"],
@@ -75,16 +90,16 @@ fn absent_leases() {
 
 #[test]
 fn a_keep_alive_renews_until_the_lease_ends() {
-    let server = Fake::one();
-    server.run(&["lease", "grant", "1"]).is(0, &format!("{ID}\n"));
-    let args = ["--endpoints", &server.endpoint, "lease", "keep-alive", ID];
+    let server = Kvd::start();
+    let id = &*grant(&server, "9");
+    let args = ["--endpoints", &server.endpoint, "lease", "keep-alive", id];
     let mut child = command(&args, &[]).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     for _ in 0..2 {
         let line = lines.next().unwrap().unwrap();
-        assert_eq!(line, format!("lease {ID} is renewed for 1 s"));
+        assert_eq!(line, format!("lease {id} is renewed for 9 s"));
     }
-    server.state.lock().leases.clear();
+    server.run(&["lease", "revoke", id]);
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(4));
     let stderr = String::from_utf8(output.stderr).unwrap();

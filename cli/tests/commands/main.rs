@@ -1,4 +1,4 @@
-//! Tests of output, errors and exit codes of the `kvctl` binary, against fake servers in the test process.
+//! Tests of output, errors and exit codes of the `kvctl` binary, against a real kvd and scripted fakes.
 #![allow(
     clippy::unwrap_used,
     reason = "the lint's exception for tests does not reach helpers; a failed unwrap is a failed test"

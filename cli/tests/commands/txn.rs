@@ -1,10 +1,10 @@
 //! Goal: transactions and deletes of ranges have the documented output and exit codes.
-//! Method: the real binary against a fake server.
+//! Method: the real binary against a real kvd.
 
-use crate::support::Fake;
+use crate::support::{Kvd, Server};
 
 const RENAME: &str = "\
-mod(\"user/1\") = \"1\"
+mod(\"user/1\") = \"2\"
 version(\"user/2\") = \"0\"
 
 put user/2 \"Ada Lovelace\"
@@ -16,7 +16,7 @@ get --prefix user/
 
 #[test]
 fn text_transactions() {
-    let server = Fake::one();
+    let server = Kvd::start();
     server.insert(&[("user/1", "Ada")]);
     server
         .run_with_input(&["txn"], RENAME.as_bytes())
@@ -31,11 +31,11 @@ fn text_transactions() {
 
 #[test]
 fn json_of_transactions() {
-    let server = Fake::one();
+    let server = Kvd::start();
     let input = "create('k') = 0\n\nput --base64 aw== AP8=\nget k\ndel absent";
     let args = ["txn", "-w", "jsonl"];
-    let header = r#""cluster_id":"0000000000000abc","node_id":1,"term":3,"revision":1"#;
-    let row = r#"{"key":"k","key_encoding":"utf8","value":"AP8=","value_encoding":"base64","create_revision":1,"mod_revision":1,"version":1}"#;
+    let header = server.header(false, 2);
+    let row = r#"{"key":"k","key_encoding":"utf8","value":"AP8=","value_encoding":"base64","create_revision":2,"mod_revision":2,"version":1}"#;
     let succeeded = format!(
         "{{\"succeeded\":true,\"responses\":[{{\"request\":\"put\"}},{{\"request\":\"get\",\"rows\":[{row}]}},\
          {{\"request\":\"del\",\"deleted\":0}}],{header}}}\n"
@@ -47,17 +47,17 @@ fn json_of_transactions() {
 
 #[test]
 fn invalid_transactions_are_not_sent() {
-    let server = Fake::one();
-    let text = server.run_with_input(&["txn"], b"\nput k\n");
+    let server = Kvd::start();
+    let text = server.run_with_input(&["txn"], b"\nput a v\nput k\n");
     text.is(2, "");
-    assert_eq!(text.stderr, "stdin: line 2, column 6: expected a value\n");
+    assert_eq!(text.stderr, "stdin: line 3, column 6: expected a value\n");
     server.run(&["txn", "--file", "/no/such/file"]).is(2, "");
-    assert_eq!(server.state.lock().revision, 0);
+    server.run(&["scan"]).is(0, "");
 }
 
 #[test]
 fn range_deletes() {
-    let server = Fake::one();
+    let server = Kvd::start();
     let rows = [
         ("a", "1"),
         ("b", "2"),
@@ -70,7 +70,7 @@ fn range_deletes() {
     server.run(&["del", "--prefix", "b/"]).is(0, "2\n");
     server.run(&["del", "--prefix", "b/"]).is(0, "0\n");
     server.run(&["del", "a", "--range", "c"]).is(0, "2\n");
-    let header = r#""cluster_id":"0000000000000abc","node_id":1,"term":3,"revision":9"#;
+    let header = server.header(false, 10);
     let json = format!("{{\"succeeded\":true,\"deleted\":2,{header}}}\n");
     server
         .run(&["del", "c", "--range", "", "-w", "jsonl"])
