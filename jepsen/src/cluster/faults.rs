@@ -11,7 +11,7 @@ use super::disk::FailingDisk;
 use super::disk::rot;
 use super::disk::throttle::Throttle;
 use super::trace::Tracer;
-use super::{Cluster, Disk, ProcessExit};
+use super::{Cluster, Disk, Exit};
 
 /// New blocks that a failing disk accepts before it fails, in KiB.
 const HEADROOM_KIB: u64 = 2 << 10;
@@ -70,7 +70,7 @@ impl Cluster {
     /// member with it. Returns how the member ended, or `None` if it runs.
     ///
     /// Errors: [`Refused`](super::Refused) if the member does not serve after the copy; it then keeps its disk.
-    pub fn restore_older_copy(&mut self, i: usize) -> Result<Option<ProcessExit>> {
+    pub fn restore_older_copy(&mut self, i: usize) -> Result<Option<Exit>> {
         self.kill(i)?;
         let Some(Disk::Working(disk)) = &self.member(i)?.disk else {
             bail!("{} has a failing disk", self.member(i)?.name);
@@ -107,7 +107,7 @@ impl Cluster {
     /// Blocks the writes of a disk until the power cut.
     pub fn stall_disk(&mut self, i: usize) -> Result<()> {
         let slow = self.member(i)?.bytes_per_second;
-        self.slow_disk(i, STALLED)?;
+        self.slow_disk(i, Some(STALLED))?;
         self.member_mut(i)?.bytes_per_second = slow;
         Ok(())
     }
@@ -127,18 +127,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Fills the disk of a member up to a few KiB.
-    pub fn disk_full(&mut self, i: usize) -> Result<()> {
+    /// Fills the disk of a member up to a few KiB, or frees this space.
+    pub fn disk_full(&mut self, i: usize, full: bool) -> Result<()> {
         let member = self.member_mut(i)?;
-        member.full = true;
-        member.mounted()?.fill()
-    }
-
-    /// Undoes [`Cluster::disk_full`].
-    pub fn disk_free(&mut self, i: usize) -> Result<()> {
-        let member = self.member_mut(i)?;
-        member.full = false;
-        member.mounted()?.free()
+        member.full = full;
+        let disk = member.mounted()?;
+        if full { disk.fill() } else { disk.free() }
     }
 
     /// Moves a member to a disk that fails after about 2 MiB of new blocks: then writes of its file system fail, and so does
@@ -183,15 +177,9 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Limits the write throughput of a member, also after restarts.
-    pub fn slow_disk(&mut self, i: usize, bytes_per_second: u64) -> Result<()> {
-        self.member_mut(i)?.bytes_per_second = Some(bytes_per_second);
-        self.throttle(i)
-    }
-
-    /// Undoes [`Cluster::slow_disk`].
-    pub fn normal_disk(&mut self, i: usize) -> Result<()> {
-        self.member_mut(i)?.bytes_per_second = None;
+    /// Limits the write throughput of a member, also after restarts. `None` ends the limit.
+    pub fn slow_disk(&mut self, i: usize, bytes_per_second: Option<u64>) -> Result<()> {
+        self.member_mut(i)?.bytes_per_second = bytes_per_second;
         self.throttle(i)
     }
 

@@ -43,24 +43,16 @@ impl Cluster {
                 at
             }
         };
-        self.join_at(at)?;
-        Ok(at)
-    }
-
-    fn join_at(&mut self, at: usize) -> Result<()> {
         self.kill(at)?;
         self.named += 1;
         let name = format!("n{}", self.named);
-        let through: Vec<String> = (0..self.members.len())
-            .filter(|i| self.is_member(*i))
-            .map(|i| self.peer(i))
-            .collect();
+        let through: Vec<String> = self.positions().map(|i| self.peer(i)).collect();
         self.replace_disk(at)?;
         let member = self.member_mut(at)?;
         member.name = name.clone();
         member.origin = vec!["--join".to_string(), through.join(",")];
         let (peer, client) = (self.peer(at), self.client(at));
-        self.until(&format!("adding {name}"), CHANGE_PATIENCE, async |api, listed| {
+        self.until(&format!("adding {name}"), async |api, listed| {
             if listed.iter().any(|member| member.name == name) {
                 Ok(true)
             } else {
@@ -69,7 +61,8 @@ impl Cluster {
         })?;
         self.member_mut(at)?.is_member = true;
         self.start(at)?;
-        self.promote(at)
+        self.promote(at)?;
+        Ok(at)
     }
 
     /// Promotes a learner once it has caught up.
@@ -77,17 +70,15 @@ impl Cluster {
     /// Errors: [`Refused`] if the cluster did not do it in time.
     pub fn promote(&mut self, i: usize) -> Result<()> {
         let name = self.member(i)?.name.clone();
-        self.until(
-            &format!("promoting {name}"),
-            CHANGE_PATIENCE,
-            async |api, listed| match listed.iter().find(|member| member.name == name) {
+        self.until(&format!("promoting {name}"), async |api, listed| {
+            match listed.iter().find(|member| member.name == name) {
                 Some(member) if member.voter => Ok(true),
                 _ => {
                     let member = MemberRef::Name(name.clone());
                     api.member_promote(&member).await.map(|()| true)
                 }
-            },
-        )
+            }
+        })
     }
 
     /// Removes a member, and kills it afterwards.
@@ -95,30 +86,18 @@ impl Cluster {
     /// Errors: [`Refused`] if the cluster did not do it in time; the member then continues to run.
     pub fn remove(&mut self, i: usize) -> Result<()> {
         let name = self.member(i)?.name.clone();
-        self.until(
-            &format!("removing {name}"),
-            CHANGE_PATIENCE,
-            async |api, listed| {
-                if listed.iter().any(|member| member.name == name) {
-                    let member = MemberRef::Name(name.clone());
-                    // The removal is complete when the member is not listed any more.
-                    api.member_remove(&member).await.map(|()| false)
-                } else {
-                    Ok(true)
-                }
-            },
-        )?;
+        self.until(&format!("removing {name}"), async |api, listed| {
+            if listed.iter().any(|member| member.name == name) {
+                let member = MemberRef::Name(name.clone());
+                // The removal is complete when the member is not listed any more.
+                api.member_remove(&member).await.map(|()| false)
+            } else {
+                Ok(true)
+            }
+        })?;
         self.kill(i)?;
         self.member_mut(i)?.is_member = false;
         Ok(())
-    }
-
-    /// Replaces a member by a new one with a new name and an empty disk.
-    ///
-    /// Errors: as [`Cluster::remove`] and [`Cluster::join`].
-    pub fn replace(&mut self, i: usize) -> Result<()> {
-        self.remove(i)?;
-        self.join_at(i)
     }
 
     /// Removes members without a position: the cluster has added them after the timeout of the request.
@@ -129,17 +108,15 @@ impl Cluster {
             .filter(|member| member.is_member)
             .map(|member| member.name.clone())
             .collect();
-        self.until(
-            "removing unknown members",
-            CHANGE_PATIENCE,
-            async |api, listed| match listed.iter().find(|member| !known.contains(&member.name)) {
+        self.until("removing unknown members", async |api, listed| {
+            match listed.iter().find(|member| !known.contains(&member.name)) {
                 Some(stranger) => api
                     .member_remove(&MemberRef::Id(stranger.id))
                     .await
                     .map(|()| false),
                 None => Ok(true),
-            },
-        )
+            }
+        })
     }
 
     /// Waits until every running member serves a linearizable read.
@@ -183,10 +160,7 @@ impl Cluster {
     /// Requests the removal of a member once. Returns whether the cluster accepted it.
     pub fn request_removal(&self, i: usize) -> Result<bool> {
         let member = MemberRef::Name(self.member(i)?.name.clone());
-        let endpoints: Vec<String> = (0..self.members.len())
-            .filter(|i| self.is_member(*i))
-            .map(|i| self.client(i))
-            .collect();
+        let endpoints: Vec<String> = self.positions().map(|i| self.client(i)).collect();
         let response = self.api(&endpoints, Duration::from_secs(5), async |api| {
             api.member_remove(&member).await
         })?;
@@ -202,18 +176,19 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns the positions of the members that were added and not removed.
+    pub(super) fn positions(&self) -> impl Iterator<Item = usize> {
+        (0..self.members.len()).filter(|i| self.is_member(*i))
+    }
+
     /// Repeats `attempt` with the current members until it returns true.
     fn until(
         &self,
         what: &str,
-        patience: Duration,
         attempt: impl AsyncFn(&Client, &[Listed]) -> Result<bool, nezha_api::client::ClientError> + Send + Sync,
     ) -> Result<()> {
         let started = Instant::now();
-        let endpoints: Vec<String> = (0..self.members.len())
-            .filter(|i| self.is_member(*i))
-            .map(|i| self.client(i))
-            .collect();
+        let endpoints: Vec<String> = self.positions().map(|i| self.client(i)).collect();
         let done = self.api(&endpoints, Duration::from_secs(5), async |api| {
             loop {
                 let response = match api.member_list().await {
@@ -225,7 +200,7 @@ impl Cluster {
                     Ok(false) => "not complete yet".to_string(),
                     Err(error) => error.to_string(),
                 };
-                if started.elapsed() > patience {
+                if started.elapsed() > CHANGE_PATIENCE {
                     return Err(last);
                 }
                 tokio::time::sleep(PAUSE).await;
@@ -234,7 +209,7 @@ impl Cluster {
         done.map_err(|last| {
             Refused {
                 what: what.to_string(),
-                patience,
+                patience: CHANGE_PATIENCE,
                 last,
             }
             .into()

@@ -79,13 +79,13 @@ impl Spec {
 
 /// An unexpected exit of a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProcessExit {
+pub struct Exit {
     /// Exit code; `None` if a signal ended the process.
     pub code: Option<i32>,
     /// Signal that ended the process.
     pub signal: Option<i32>,
     /// Last lines of the log.
-    pub log_tail: String,
+    pub log: String,
 }
 
 #[derive(Debug)]
@@ -220,11 +220,6 @@ impl Cluster {
         Ok(self.log_file(&self.member(i)?.name))
     }
 
-    /// Number of lines in the log of a member. Very many lines indicate a loop.
-    pub fn log_lines(&self, i: usize) -> Result<usize> {
-        Ok(process::log_of(&self.log_path(i)?).lines().count())
-    }
-
     fn log_file(&self, name: &str) -> PathBuf {
         self.spec.dir.join(format!("{name}.log"))
     }
@@ -270,10 +265,7 @@ impl Cluster {
 
     /// Starts all stopped members that were not removed.
     pub fn start_all(&mut self) -> Result<()> {
-        for i in (0..self.members.len())
-            .filter(|i| self.is_member(*i))
-            .collect::<Vec<_>>()
-        {
+        for i in Vec::from_iter(self.positions()) {
             self.start(i)?;
         }
         Ok(())
@@ -329,7 +321,7 @@ impl Cluster {
     }
 
     /// Returns an unexpected exit of the member once. Afterwards, the member can be started again.
-    pub fn ended(&mut self, i: usize) -> Result<Option<ProcessExit>> {
+    pub fn ended(&mut self, i: usize) -> Result<Option<Exit>> {
         let member = self.member_mut(i)?;
         let Some(process) = &mut member.process else {
             return Ok(None);
@@ -337,10 +329,10 @@ impl Cluster {
         let Some(status) = process.exited()? else {
             return Ok(None);
         };
-        let ended = ProcessExit {
+        let ended = Exit {
             code: status.code(),
             signal: status.signal(),
-            log_tail: process.log_tail(LOG_TAIL_LINES),
+            log: process.log_tail(LOG_TAIL_LINES),
         };
         member.forget_process();
         Ok(Some(ended))

@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use tokio::runtime::Handle;
 
 use super::target_cluster::{Api, Exit, Refused, Side, TargetCluster};
-use crate::cluster::{Cluster, ProcessExit, tls};
+use crate::cluster::{Cluster, tls};
 
 /// Timeout of an API call.
 const CALL_PATIENCE: Duration = Duration::from_secs(2);
@@ -52,20 +52,6 @@ impl LocalCluster {
     }
 }
 
-impl From<ProcessExit> for Exit {
-    fn from(ended: ProcessExit) -> Exit {
-        Exit {
-            code: ended.code,
-            signal: ended.signal,
-            log: ended.log_tail,
-        }
-    }
-}
-
-fn applied<T>(outcome: Result<T>) -> Result<()> {
-    outcome.map(drop)
-}
-
 fn both_members(from: Side, to: Side) -> Result<(usize, usize)> {
     match (from, to) {
         (Side::Member(from), Side::Member(to)) => Ok((from, to)),
@@ -87,8 +73,7 @@ impl TargetCluster for LocalCluster {
     }
 
     fn exit(&mut self, member: usize) -> Result<Option<Exit>> {
-        let ended = self.cluster.ended(member)?;
-        Ok(ended.map(Exit::from))
+        self.cluster.ended(member)
     }
 
     fn start(&mut self, member: usize) -> Result<()> {
@@ -96,7 +81,7 @@ impl TargetCluster for LocalCluster {
     }
 
     fn kill(&mut self, member: usize) -> Result<()> {
-        applied(self.cluster.kill(member))
+        self.cluster.kill(member).map(drop)
     }
 
     fn terminate(&mut self, member: usize) -> Result<Option<Exit>> {
@@ -109,11 +94,11 @@ impl TargetCluster for LocalCluster {
     }
 
     fn pause(&mut self, member: usize) -> Result<()> {
-        applied(self.cluster.pause(member))
+        self.cluster.pause(member).map(drop)
     }
 
     fn resume(&mut self, member: usize) -> Result<()> {
-        applied(self.cluster.resume(member))
+        self.cluster.resume(member).map(drop)
     }
 
     fn start_with_kill_at_install(&mut self, member: usize) -> Result<()> {
@@ -151,11 +136,7 @@ impl TargetCluster for LocalCluster {
 
     fn half_open(&mut self, from: Side, to: Side, stuck: bool) -> Result<()> {
         let (from, to) = both_members(from, to)?;
-        if stuck {
-            self.cluster.network().half_open(from, to)
-        } else {
-            self.cluster.network().half_close(from, to)
-        }
+        self.cluster.network().half_open(from, to, stuck)
     }
 
     fn heal_network(&mut self) -> Result<()> {
@@ -163,38 +144,30 @@ impl TargetCluster for LocalCluster {
     }
 
     fn disk_full(&mut self, member: usize, full: bool) -> Result<()> {
-        if full {
-            self.cluster.disk_full(member)
-        } else {
-            self.cluster.disk_free(member)
-        }
+        self.cluster.disk_full(member, full)
     }
 
     fn disk_errors(&mut self, member: usize, failing: bool) -> Result<()> {
         if failing {
             self.cluster.disk_errors(member)
         } else {
-            applied(self.cluster.disk_sound(member))
+            self.cluster.disk_sound(member).map(drop)
         }
     }
 
     fn slow_disk(&mut self, member: usize, bytes_per_second: Option<u64>) -> Result<()> {
-        match bytes_per_second {
-            Some(bytes_per_second) => self.cluster.slow_disk(member, bytes_per_second),
-            None => self.cluster.normal_disk(member),
-        }
+        self.cluster.slow_disk(member, bytes_per_second)
     }
 
     fn inject_syscall_faults(&mut self, member: usize, injection: Option<&str>) -> Result<()> {
         match injection {
-            Some(injection) => applied(self.cluster.inject(member, injection)),
-            None => applied(self.cluster.stop_injecting(member)),
+            Some(injection) => self.cluster.inject(member, injection).map(drop),
+            None => self.cluster.stop_injecting(member).map(drop),
         }
     }
 
     fn restore_older_copy(&mut self, member: usize) -> Result<Option<Exit>> {
-        let ended = self.cluster.restore_older_copy(member)?;
-        Ok(ended.map(Exit::from))
+        self.cluster.restore_older_copy(member)
     }
 
     fn fail_log_output(&mut self, member: usize, fails: bool) -> Result<Option<Exit>> {

@@ -4,18 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 
-pub use crate::cluster::{Refused, Side};
-
-/// How a process ended unexpectedly.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exit {
-    /// Exit code; `None` if a signal ended the process.
-    pub code: Option<i32>,
-    /// Signal that ended the process.
-    pub signal: Option<i32>,
-    /// Last lines of the log.
-    pub log: String,
-}
+pub use crate::cluster::{Exit, Refused, Side};
 
 /// A cluster into which faults are injected. Positions of members are stable. The default methods are those of an external
 /// cluster, which supports only calls of its API.

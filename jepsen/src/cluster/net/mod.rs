@@ -268,29 +268,10 @@ impl Network {
         self.set_link_faults(from, to, |faults| faults.bandwidth = bytes_per_second)
     }
 
-    /// Discards data from member `from` to member `to`. Connections stay open.
-    pub fn half_open(&self, from: usize, to: usize) -> Result<()> {
-        self.set_link_faults(from, to, |faults| faults.half_open = true)
-    }
-
-    /// Undoes [`Network::half_open`]. Closes connections that have lost data.
-    pub fn half_close(&self, from: usize, to: usize) -> Result<()> {
-        self.set_link_faults(from, to, |faults| faults.half_open = false)
-    }
-
-    /// Holds back data from member `from` to member `to` until [`Network::thaw`], without loss.
-    pub fn freeze(&self, from: usize, to: usize) -> Result<()> {
-        self.set_link_faults(from, to, |faults| faults.frozen = true)
-    }
-
-    /// Undoes [`Network::freeze`].
-    pub fn thaw(&self, from: usize, to: usize) -> Result<()> {
-        self.set_link_faults(from, to, |faults| faults.frozen = false)
-    }
-
-    /// Closes all connections that member `from` has made to member `to`. They may reconnect immediately.
-    pub fn drop_connections(&self, from: usize, to: usize) -> Result<()> {
-        self.set_link_faults(from, to, |faults| faults.generation += 1)
+    /// Starts or ends discarding the data from member `from` to member `to`. Connections stay open. At the
+    /// end, those that have lost data are closed.
+    pub fn half_open(&self, from: usize, to: usize, discards: bool) -> Result<()> {
+        self.set_link_faults(from, to, |faults| faults.half_open = discards)
     }
 
     /// Ends all faults of all links.

@@ -211,21 +211,14 @@ fn delays_half_open_and_frozen_links_are_felt_and_undone() {
     network.delay(0, 1, Duration::ZERO, Duration::ZERO).unwrap();
     assert!(crossing(&mut a, &mut b).unwrap() < delay);
 
-    network.freeze(0, 1).unwrap();
-    assert_eq!(crossing(&mut a, &mut b), None);
-    network.thaw(0, 1).unwrap();
-    b.read_exact(&mut [0]).expect("a frozen link loses nothing");
-
-    network.half_open(0, 1).unwrap();
+    network.half_open(0, 1, true).unwrap();
     assert_eq!(crossing(&mut a, &mut b), None);
     assert!(crossing(&mut b, &mut a).is_some(), "both ends stay open");
-    network.half_close(0, 1).unwrap();
+    network.half_open(0, 1, false).unwrap();
     assert_eq!(a.read(&mut [0]).unwrap_or(0), 0, "what has lost bytes is closed");
 
     let (mut a, mut b) = connect(&network, &listener, 0, 1);
     assert!(crossing(&mut a, &mut b).is_some());
-    network.drop_connections(0, 1).unwrap();
-    assert_eq!(a.read(&mut [0]).unwrap_or(0), 0);
     assert!(network.delay(0, 5, delay, jitter).is_err() && network.cut(0, 5).is_err());
 }
 

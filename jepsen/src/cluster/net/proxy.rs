@@ -1,5 +1,6 @@
-//! A TCP proxy for each directed link between members: implements delay, jitter, bandwidth, half-open and frozen links, because
-//! the kernel may lack the queueing disciplines for them. All proxies share one thread in the hub.
+//! A TCP proxy for each directed link between members: implements delay, jitter, bandwidth and half-open
+//! links, because the kernel may lack the queueing disciplines for them. All proxies share one thread in the
+//! hub.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -44,10 +45,6 @@ pub struct LinkFaults {
     pub bandwidth: Option<u64>,
     /// Whether data is discarded.
     pub half_open: bool,
-    /// Whether data is held back.
-    pub frozen: bool,
-    /// Number of times that the connections in this direction were closed.
-    pub generation: u64,
 }
 
 type Links = HashMap<(usize, usize), LinkSender>;
@@ -181,12 +178,7 @@ impl Proxies {
     /// Ends the faults of all links.
     pub fn reset(&self) {
         for link in self.shapes().values() {
-            link.faults.send_modify(|faults| {
-                *faults = LinkFaults {
-                    generation: faults.generation,
-                    ..LinkFaults::default()
-                };
-            });
+            link.faults.send_replace(LinkFaults::default());
         }
     }
 }
@@ -203,7 +195,7 @@ async fn accept(listener: TcpListener, source: Ipv4Addr, target: SocketAddr, up:
     }
 }
 
-/// Forwards both directions of one connection until it ends or is closed.
+/// Forwards both directions of one connection until it ends.
 async fn forward(caller: TcpStream, source: Ipv4Addr, target: SocketAddr, up: Link, down: Link) {
     let Ok(Ok(called)) = timeout(CONNECT_PATIENCE, connect(source, target)).await else {
         // The member is unreachable. Dropping the connection closes it for the caller.
@@ -212,16 +204,12 @@ async fn forward(caller: TcpStream, source: Ipv4Addr, target: SocketAddr, up: Li
     if caller.set_nodelay(true).is_err() || called.set_nodelay(true).is_err() {
         return;
     }
-    let mut closed = up.faults.clone();
-    let generation = closed.borrow().generation;
     let ((caller_read, caller_write), (called_read, called_write)) =
         (caller.into_split(), called.into_split());
-    tokio::select! {
-        _ = async {
-            tokio::try_join!(pump(caller_read, called_write, up), pump(called_read, caller_write, down))
-        } => {}
-        _ = closed.wait_for(|faults| faults.generation != generation) => {}
-    }
+    let _ = tokio::try_join!(
+        pump(caller_read, called_write, up),
+        pump(called_read, caller_write, down)
+    );
 }
 
 async fn connect(source: Ipv4Addr, target: SocketAddr) -> io::Result<TcpStream> {
@@ -259,13 +247,13 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link) -
                     return Ok(());
                 }
             }
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() && !now.frozen => {
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                 if let Some((_, bytes)) = queue.pop_front() {
                     queued -= bytes.len();
                     if now.half_open { lost = true } else { to.write_all(&bytes).await? }
                 }
             }
-            read = read_some(&mut from, &mut buffer, chunk_bytes), if !ended && !now.frozen && queued < queued_max => {
+            read = read_some(&mut from, &mut buffer, chunk_bytes), if !ended && queued < queued_max => {
                 let bytes = buffer.split().freeze();
                 if read? == 0 {
                     ended = true;
