@@ -9,7 +9,6 @@ use super::member_channel::MemberChannel;
 use crate::v1::cluster_service_client::ClusterServiceClient;
 use crate::v1::kv_service_client::KvServiceClient;
 use crate::v1::lease_service_client::LeaseServiceClient;
-use crate::v1::maintenance_service_client::MaintenanceServiceClient;
 use crate::v1::txn_service_client::TxnServiceClient;
 use crate::v1::watch_service_client::WatchServiceClient;
 use crate::{LARGE_REQUEST_BYTES, MESSAGE_BYTES_MAX};
@@ -39,10 +38,6 @@ pub(crate) fn watch(channel: MemberChannel) -> WatchServiceClient<MemberChannel>
 
 pub(crate) fn cluster(channel: MemberChannel) -> ClusterServiceClient<MemberChannel> {
     ClusterServiceClient::new(channel)
-}
-
-pub(crate) fn maintenance(channel: MemberChannel) -> MaintenanceServiceClient<MemberChannel> {
-    MaintenanceServiceClient::new(channel)
 }
 
 /// Sends the timeout to the server, too (`grpc-timeout`), except with large messages: they may need longer to arrive.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::client::{Client, ClientError, ClientOptions, Condition, FailureKind};
+use nezha_api::client::{Client, ClientError, ClientOptions, Condition, FailureKind, PutResult};
 use nezha_api::errors::{self, LeaderHint, Reason};
 use nezha_api::v1::{Consistency, GetResponse};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -32,6 +32,11 @@ fn client(endpoints: &[&str]) -> Client {
     Client::connect(endpoints, options()).unwrap()
 }
 
+/// Writes a key with a new client.
+async fn put_at(endpoints: &[&str]) -> Result<PutResult, ClientError> {
+    client(endpoints).put("k", "v", Condition::None).await
+}
+
 fn not_leader(endpoint: &str) -> Status {
     errors::not_leader(
         "n1",
@@ -54,17 +59,9 @@ fn value(text: &'static str) -> GetResponse {
 
 #[tokio::test]
 async fn leader_hint_is_followed_and_remembered() {
-    let leader = Server::start(Script {
-        put: respond(|_, _| Ok(written(""))),
-        ..Script::default()
-    })
-    .await;
+    let leader = Server::with_put(respond(|_, _| Ok(written("")))).await;
     let hint = leader.endpoint.clone();
-    let follower = Server::start(Script {
-        put: respond(move |_, _| Err(not_leader(&hint))),
-        ..Script::default()
-    })
-    .await;
+    let follower = Server::with_put(respond(move |_, _| Err(not_leader(&hint)))).await;
     let client = client(&[&follower.endpoint]);
     for _ in 0..3 {
         let put = client.put("k", "v", Condition::None).await.unwrap();
@@ -75,17 +72,9 @@ async fn leader_hint_is_followed_and_remembered() {
 
 #[tokio::test]
 async fn next_request_goes_to_the_leader_in_the_header() {
-    let leader = Server::start(Script {
-        put: respond(|_, _| Ok(written(""))),
-        ..Script::default()
-    })
-    .await;
+    let leader = Server::with_put(respond(|_, _| Ok(written("")))).await;
     let named = leader.endpoint.clone();
-    let follower = Server::start(Script {
-        put: respond(move |_, _| Ok(written(&named))),
-        ..Script::default()
-    })
-    .await;
+    let follower = Server::with_put(respond(move |_, _| Ok(written(&named)))).await;
     let client = client(&[&follower.endpoint]);
     for _ in 0..3 {
         client.put("k", "v", Condition::None).await.unwrap();
@@ -102,15 +91,8 @@ async fn retries_during_an_election() {
             Ok(written(""))
         }
     });
-    let server = Server::start(Script {
-        put,
-        ..Script::default()
-    })
-    .await;
-    client(&[&server.endpoint])
-        .put("k", "v", Condition::None)
-        .await
-        .unwrap();
+    let server = Server::with_put(put).await;
+    put_at(&[&server.endpoint]).await.unwrap();
     assert_eq!(server.puts(), 4);
 }
 
@@ -126,15 +108,8 @@ async fn write_is_retried_if_not_proposed() {
         3 => Err(errors::stopping("n1")),
         _ => Ok(written("")),
     });
-    let server = Server::start(Script {
-        put,
-        ..Script::default()
-    })
-    .await;
-    client(&[&server.endpoint])
-        .put("k", "v", Condition::None)
-        .await
-        .unwrap();
+    let server = Server::with_put(put).await;
+    put_at(&[&server.endpoint]).await.unwrap();
     assert_eq!(server.puts(), 4);
 }
 
@@ -150,15 +125,8 @@ async fn write_with_unknown_outcome_is_not_retried() {
         || Status::unknown("?"),
     ];
     for status in statuses {
-        let failing = Server::start(Script {
-            put: respond(move |_, _| Err(status())),
-            ..Script::default()
-        })
-        .await;
-        let error = client(&[&failing.endpoint])
-            .put("k", "v", Condition::None)
-            .await
-            .expect_err("no response");
+        let failing = Server::with_put(respond(move |_, _| Err(status()))).await;
+        let error = put_at(&[&failing.endpoint]).await.expect_err("no response");
         assert!(
             matches!(error, ClientError::OutcomeUnknown { .. }),
             "{:?}: {error:?}",
@@ -170,11 +138,7 @@ async fn write_with_unknown_outcome_is_not_retried() {
 
 #[tokio::test]
 async fn write_timeout_is_outcome_unknown() {
-    let server = Server::start(Script {
-        put: hang(),
-        ..Script::default()
-    })
-    .await;
+    let server = Server::with_put(hang()).await;
     let options = ClientOptions {
         timeout: Duration::from_secs(1),
         ..options()
@@ -188,11 +152,7 @@ async fn write_timeout_is_outcome_unknown() {
 /// A large value has more time than the timeout, but never more than the deadline.
 #[tokio::test]
 async fn a_large_value_extends_the_timeout_and_not_the_deadline() {
-    let server = Server::start(Script {
-        put: hang(),
-        ..Script::default()
-    })
-    .await;
+    let server = Server::with_put(hang()).await;
     let start = Instant::now();
     let options = ClientOptions {
         timeout: Duration::from_millis(100),
@@ -216,10 +176,9 @@ async fn a_large_value_extends_the_timeout_and_not_the_deadline() {
 
 #[tokio::test]
 async fn write_is_not_retried_shortly_before_the_deadline() {
-    let server = Server::start(Script {
-        put: respond(|_, _| Err(errors::overloaded("n1", "too much in flight", Duration::ZERO))),
-        ..Script::default()
-    })
+    let server = Server::with_put(respond(|_, _| {
+        Err(errors::overloaded("n1", "too much in flight", Duration::ZERO))
+    }))
     .await;
     let options = ClientOptions {
         timeout: Duration::from_millis(600),
@@ -270,15 +229,8 @@ async fn connection_lost_after_sending_is_outcome_unknown() {
 #[tokio::test]
 async fn permanent_error_is_not_retried() {
     let put = respond(|_, _| Err(errors::value_too_large(20, 16)));
-    let server = Server::start(Script {
-        put,
-        ..Script::default()
-    })
-    .await;
-    let error = client(&[&server.endpoint])
-        .put("k", "v", Condition::None)
-        .await
-        .unwrap_err();
+    let server = Server::with_put(put).await;
+    let error = put_at(&[&server.endpoint]).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::ValueTooLarge));
     assert_eq!(error.api_error().unwrap().limit, Some(16));
     assert_eq!(server.puts(), 1);
@@ -287,17 +239,10 @@ async fn permanent_error_is_not_retried() {
 #[tokio::test]
 async fn refused_connection_is_retried_at_another_endpoint() {
     let closed = closed_endpoint().await;
-    let server = Server::start(Script {
-        put: respond(|_, _| Ok(written(""))),
-        ..Script::default()
-    })
-    .await;
+    let server = Server::with_put(respond(|_, _| Ok(written("")))).await;
     // Clients start at a random endpoint: several clients cover both orders.
     for _ in 0..8 {
-        client(&[&closed, &server.endpoint])
-            .put("k", "v", Condition::None)
-            .await
-            .unwrap();
+        put_at(&[&closed, &server.endpoint]).await.unwrap();
     }
     assert_eq!(server.puts(), 8);
 }
@@ -348,11 +293,7 @@ async fn reconnects_after_a_server_restart() {
 
 #[tokio::test]
 async fn read_timeout_is_retried_at_another_endpoint() {
-    let hanging = Server::start(Script {
-        get: hang(),
-        ..Script::default()
-    })
-    .await;
+    let hanging = Server::with_get(hang()).await;
     let named = hanging.endpoint.clone();
     let get = respond(move |_, _| {
         Ok(GetResponse {
@@ -360,11 +301,7 @@ async fn read_timeout_is_retried_at_another_endpoint() {
             ..value("v")
         })
     });
-    let healthy = Server::start(Script {
-        get,
-        ..Script::default()
-    })
-    .await;
+    let healthy = Server::with_get(get).await;
     let options = ClientOptions {
         attempt_timeout: Duration::from_secs(1),
         ..options()
@@ -379,11 +316,7 @@ async fn read_timeout_is_retried_at_another_endpoint() {
 
 #[tokio::test]
 async fn stale_reads_use_the_configured_endpoints() {
-    let leader = Server::start(Script {
-        get: respond(|_, _| Ok(value("new"))),
-        ..Script::default()
-    })
-    .await;
+    let leader = Server::with_get(respond(|_, _| Ok(value("new")))).await;
     let named = leader.endpoint.clone();
     let get = respond(move |_, _| {
         Ok(GetResponse {
@@ -391,11 +324,7 @@ async fn stale_reads_use_the_configured_endpoints() {
             ..value("old")
         })
     });
-    let given = Server::start(Script {
-        get,
-        ..Script::default()
-    })
-    .await;
+    let given = Server::with_get(get).await;
     let client = client(&[&given.endpoint]);
     for _ in 0..2 {
         let get = client.get("k", Consistency::Stale).await.unwrap();
@@ -406,16 +335,8 @@ async fn stale_reads_use_the_configured_endpoints() {
 
 #[tokio::test]
 async fn stale_reads_avoid_a_member_that_is_not_ready() {
-    let not_ready = Server::start(Script {
-        get: respond(|_, _| Err(errors::in_minority("n1"))),
-        ..Script::default()
-    })
-    .await;
-    let ready = Server::start(Script {
-        get: respond(|_, _| Ok(value("v"))),
-        ..Script::default()
-    })
-    .await;
+    let not_ready = Server::with_get(respond(|_, _| Err(errors::in_minority("n1")))).await;
+    let ready = Server::with_get(respond(|_, _| Ok(value("v")))).await;
     let client = client(&[&not_ready.endpoint, &ready.endpoint]);
     for _ in 0..100 {
         client.get("k", Consistency::Stale).await.unwrap();

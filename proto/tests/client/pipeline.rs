@@ -177,11 +177,7 @@ async fn large_values_use_unary_calls() {
 
 #[tokio::test]
 async fn server_without_pipelines_gets_unary_calls() {
-    let server = Server::start(Script {
-        put: respond(|_, _| Ok(written(""))),
-        ..Script::default()
-    })
-    .await;
+    let server = Server::with_put(respond(|_, _| Ok(written("")))).await;
     let client = client(&[&server.endpoint]);
     for _ in 0..3 {
         client.put("k", "v", Condition::None).await.unwrap();

@@ -9,7 +9,7 @@ use nezha_api::errors::{self, Reason};
 use nezha_api::v1::{ResponseHeader, Row, ScanRequest, ScanResponse};
 use tonic::Status;
 
-use crate::support::{Chunks, Script, Server, header, respond};
+use crate::support::{Chunks, Server, header, respond};
 
 fn client(server: &Server) -> Client {
     let options = ClientOptions {
@@ -63,11 +63,7 @@ async fn collect(client: &Client, request: ScanRequest) -> (Vec<Bytes>, Option<C
 #[tokio::test]
 async fn all_chunks_are_returned() {
     let scan = respond(|_, _| Ok(chunks(vec![chunk(5, &["a", "b"], false), chunk(5, &["c"], true)])));
-    let server = Server::start(Script {
-        scan,
-        ..Script::default()
-    })
-    .await;
+    let server = Server::with_scan(scan).await;
     let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
     assert!(error.is_none(), "{error:?}");
     assert_eq!(keys, ["a", "b", "c"]);
@@ -82,11 +78,7 @@ async fn failure_before_the_first_row_is_retried() {
         // Another revision: no row of the old one was returned.
         _ => Ok(chunks(vec![chunk(6, &["a"], true)])),
     });
-    let server = Server::start(Script {
-        scan,
-        ..Script::default()
-    })
-    .await;
+    let server = Server::with_scan(scan).await;
     let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
     assert!(error.is_none(), "{error:?}");
     assert_eq!(keys, ["a"]);
@@ -102,11 +94,7 @@ async fn continues_on_the_same_revision_without_repeating_rows() {
         assert_eq!(request.limit_rows, 8);
         Ok(chunks(vec![chunk(5, &["c"], true)]))
     });
-    let server = Server::start(Script {
-        scan,
-        ..Script::default()
-    })
-    .await;
+    let server = Server::with_scan(scan).await;
     let request = ScanRequest {
         limit_rows: 10,
         ..ScanRequest::default()
@@ -123,11 +111,7 @@ async fn revisions_are_not_mixed() {
         1 => Ok(chunks(vec![chunk(5, &["a", "b"], false)])),
         _ => Ok(chunks(vec![chunk(6, &["c"], true)])),
     });
-    let server = Server::start(Script {
-        scan,
-        ..Script::default()
-    })
-    .await;
+    let server = Server::with_scan(scan).await;
     let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
     assert_eq!(keys, ["a", "b"]);
     let Some(ClientError::ScanInterrupted { at, .. }) = error else {
@@ -142,11 +126,7 @@ async fn expired_scan_has_the_resume_key() {
         let expired = errors::scan_expired("n1", &"a".into());
         Ok(chunks(vec![chunk(5, &["a"], false), Err(expired)]))
     });
-    let server = Server::start(Script {
-        scan,
-        ..Script::default()
-    })
-    .await;
+    let server = Server::with_scan(scan).await;
     let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
     assert_eq!(keys, ["a"]);
     let Some(ClientError::ScanInterrupted { at, .. }) = error else {
@@ -166,11 +146,7 @@ async fn corruption_is_not_retried() {
             "CRC differs",
         ))]))
     });
-    let server = Server::start(Script {
-        scan,
-        ..Script::default()
-    })
-    .await;
+    let server = Server::with_scan(scan).await;
     let (_, error) = collect(&client(&server), ScanRequest::default()).await;
     assert_eq!(error.unwrap().reason(), Some(Reason::DataCorrupt));
     assert_eq!(server.scans(), 1);
@@ -179,11 +155,7 @@ async fn corruption_is_not_retried() {
 #[tokio::test]
 async fn scan_fails_if_every_stream_fails() {
     let scan = respond(|_, _| Ok(chunks(vec![])));
-    let server = Server::start(Script {
-        scan,
-        ..Script::default()
-    })
-    .await;
+    let server = Server::with_scan(scan).await;
     let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
     assert!(keys.is_empty());
     assert!(

@@ -1,6 +1,6 @@
 use crate::client::call::CallKind;
 use crate::client::{Client, ClientError, rpc};
-use crate::v1::{self, ResponseHeader, StatusResponse};
+use crate::v1::{self, ResponseHeader};
 
 /// A member, by id or by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -157,59 +157,5 @@ impl Client {
             })
             .await?;
         Ok(response.leader_id)
-    }
-
-    /// Returns the status of the member at `endpoint`. Not retried.
-    pub async fn status(&self, endpoint: &str) -> Result<(ResponseHeader, StatusResponse), ClientError> {
-        self.request_status(endpoint, false).await
-    }
-
-    /// As [`Client::status`], and also checks whether reads and writes through that member work now.
-    pub async fn service_status(
-        &self,
-        endpoint: &str,
-    ) -> Result<(ResponseHeader, StatusResponse), ClientError> {
-        self.request_status(endpoint, true).await
-    }
-
-    async fn request_status(
-        &self,
-        endpoint: &str,
-        check_service: bool,
-    ) -> Result<(ResponseHeader, StatusResponse), ClientError> {
-        self.call_endpoint(endpoint, CallKind::Read, |connection, timeout| async move {
-            let request = v1::StatusRequest { check_service };
-            rpc::maintenance(connection.channel.clone())
-                .status(rpc::with_timeout(request, timeout))
-                .await
-        })
-        .await
-    }
-
-    /// Purges the Raft log of the member at `endpoint` up to `log_index` (0: all flushed entries); returns the index up
-    /// to which the log is purged now.
-    pub async fn purge(&self, endpoint: &str, log_index: u64) -> Result<u64, ClientError> {
-        let (_, response) = self
-            .call_endpoint(endpoint, CallKind::Write, |connection, timeout| async move {
-                rpc::maintenance(connection.channel.clone())
-                    .purge(rpc::with_timeout(v1::PurgeRequest { log_index }, timeout))
-                    .await
-            })
-            .await?;
-        Ok(response.purged_index)
-    }
-
-    /// Changes the log level of the member at `endpoint`, until its process ends; an empty `level` changes nothing. Returns
-    /// the current level.
-    pub async fn log_level(&self, endpoint: &str, level: &str) -> Result<String, ClientError> {
-        let level = level.to_owned();
-        let (_, response) = self
-            .call_endpoint(endpoint, CallKind::Read, |connection, timeout| async move {
-                rpc::maintenance(connection.channel.clone())
-                    .log_level(rpc::with_timeout(v1::LogLevelRequest { level }, timeout))
-                    .await
-            })
-            .await?;
-        Ok(response.level)
     }
 }

@@ -2,11 +2,10 @@
 
 pub(crate) mod cluster;
 pub(crate) mod etcd;
-pub(crate) mod gc;
-pub(crate) mod hash;
 pub(crate) mod history;
 pub(crate) mod kv;
 pub(crate) mod lease;
+pub(crate) mod maintenance;
 pub(crate) mod scan;
 pub(crate) mod txn;
 pub(crate) mod watch;

@@ -231,6 +231,24 @@ pub struct Server {
 }
 
 impl Server {
+    /// Starts a server that responds only to puts.
+    pub async fn with_put(put: Handler<PutRequest, PutResponse>) -> Server {
+        let script = Script::default();
+        Server::start(Script { put, ..script }).await
+    }
+
+    /// Starts a server that responds only to gets.
+    pub async fn with_get(get: Handler<GetRequest, GetResponse>) -> Server {
+        let script = Script::default();
+        Server::start(Script { get, ..script }).await
+    }
+
+    /// Starts a server that responds only to scans.
+    pub async fn with_scan(scan: Handler<ScanRequest, Chunks>) -> Server {
+        let script = Script::default();
+        Server::start(Script { scan, ..script }).await
+    }
+
     pub async fn start(script: Script) -> Server {
         Server::start_on(TcpListener::bind("127.0.0.1:0").await.unwrap(), script)
     }
