@@ -1,8 +1,7 @@
 //! Goal: the words that are wrong in every sentence of this project do not come back, neither in code nor in documents.
 //! Method: every text file of the repository is searched; a planted sentence is found first.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use crate::tree;
 
 /// Words that are never right here, in lower case, and what to write.
 const WORDS: [(&str, &str); 6] = [
@@ -34,48 +33,19 @@ fn found(text: &str) -> Vec<String> {
     found
 }
 
-/// Text files that belong to the repository.
-fn files(root: &Path) -> Vec<PathBuf> {
-    let listed = Command::new("git")
-        .arg("-C")
-        .arg(root)
-        .args(["ls-files", "-z"])
-        .output();
-    let listed = listed.expect("git lists the files of the repository");
-    assert!(
-        listed.status.success(),
-        "{}",
-        String::from_utf8_lossy(&listed.stderr)
-    );
-    let names = String::from_utf8(listed.stdout).expect("file names are UTF-8");
-    let names = names.split('\0').filter(|name| !name.is_empty());
-    names
-        .map(|name| root.join(name))
-        .filter(|path| {
-            path.extension()
-                .is_some_and(|end| EXTENSIONS.iter().any(|known| end == *known))
-        })
-        // They name the words themselves.
-        .filter(|path| !path.ends_with("tests/architecture/src/words.rs") && !path.ends_with("CHANGELOG.md"))
-        .collect()
-}
-
 #[test]
 fn no_word_is_used_that_is_never_right() {
     let planted = "// Whoever leads.\nlet damages = 1; // the leader\nAnew: the lead, undamaged.";
     let places: Vec<String> = found(planted).iter().map(|line| line[..4].to_owned()).collect();
     assert_eq!(places, ["1: \"", "3: \"", "3: \""], "{:?}", found(planted));
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let root = root.canonicalize().unwrap();
-    let files = files(&root);
+    let mut files = tree::repository();
+    files.retain(|name, _| EXTENSIONS.contains(&name.rsplit('.').next().unwrap()));
+    // They name the words themselves.
+    files.remove("tests/architecture/src/words.rs");
+    files.remove("CHANGELOG.md");
     assert!(files.len() > 300, "only {} files", files.len());
     let mut all = Vec::new();
-    for path in files {
-        // Deleted and not yet committed.
-        let Ok(text) = std::fs::read_to_string(&path) else {
-            continue;
-        };
-        let name = path.strip_prefix(&root).unwrap().display();
+    for (name, text) in files {
         all.extend(found(&text).iter().map(|line| format!("{name}:{line}")));
     }
     assert!(all.is_empty(), "{} lines:\n{}", all.len(), all.join("\n"));
