@@ -55,8 +55,7 @@ async fn traced(conn: &Conn, pid: u32, trace: &Path, request: ScanRequest) -> (V
 #[test]
 fn a_scan_of_keys_reads_no_value() {
     let seed = random::seed("a_scan_of_keys_reads_no_value", 41);
-    let mut cluster = Cluster::new(1);
-    cluster.nodes[0].extra = vec!["--log-segment-bytes".into(), "1MiB".into()];
+    let mut cluster = Cluster::new(1).with_options(&["--log-segment-bytes", "1MiB"]);
     cluster.start_all();
     block_on(cluster.wait_serving());
     let trace = cluster.root().join("reads.trace");
@@ -90,8 +89,7 @@ fn a_scan_without_a_reader_expires_and_is_resumed() {
     const ROWS: usize = 64;
     const VALUE_BYTES: usize = 512 << 10;
     let seed = random::seed("a_scan_without_a_reader_expires_and_is_resumed", 42);
-    let mut cluster = Cluster::new(1);
-    cluster.nodes[0].extra = vec!["--scan-lifetime".into(), "2s".into()];
+    let mut cluster = Cluster::new(1).with_options(&["--scan-lifetime", "2s"]);
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;

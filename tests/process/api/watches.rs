@@ -121,9 +121,10 @@ fn a_watch_on_a_follower_starts_after_the_writes_that_it_has_forwarded() {
 fn watches_that_are_not_read_need_little_memory_and_lose_no_event() {
     const VALUE_BYTES: usize = 256 << 10;
     const PUTS: u8 = 120;
-    let mut cluster = Cluster::new(1).plaintext();
-    cluster.nodes[0].extra.push("--watch-cache-bytes=1MiB".into());
-    let mut cluster = cluster.start_and_serve();
+    let mut cluster = Cluster::new(1)
+        .plaintext()
+        .with_options(&["--watch-cache-bytes=1MiB"])
+        .start_and_serve();
     block_on(async {
         let conn = cluster.nodes[0].conn();
         let mut watches = Vec::new();

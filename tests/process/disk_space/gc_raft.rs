@@ -17,7 +17,7 @@ use crate::harness::collection::{
     assert_filled, collect, collect_all, fill, jobs, logged, with_small_segments,
 };
 use crate::harness::verify::assert_same_on_every_node;
-use crate::harness::{block_on, eventually, random};
+use crate::harness::{block_on, eventually, random, retry};
 
 const HOT: Shape = Shape {
     clients: 8,
@@ -261,10 +261,7 @@ async fn stall_a_transfer(cluster: &mut Cluster, away: usize, leader: usize) -> 
 /// Returns the sorted segments of a node that a snapshot transfer pins, as of the last gc run.
 async fn held_files(cluster: &Cluster, i: usize) -> BTreeSet<String> {
     let conn = cluster.nodes[i].conn();
-    let status = eventually("the gc status", SERVING_PATIENCE, || async {
-        conn.gc_status().await.map_err(|s| s.to_string())
-    })
-    .await;
+    let status = retry("the gc status", || conn.gc_status()).await;
     // The leader pins its log for the receiver for some time after the transfer.
     let of_transfer = |pin: &GcPin| pin.reason == "snapshot" && pin.file.starts_with("value");
     let pins = status.pins.into_iter().filter(of_transfer);

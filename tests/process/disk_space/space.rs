@@ -18,7 +18,7 @@ use crate::harness::client::Conn;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::collection::with_small_segments;
 use crate::harness::process::{program, run};
-use crate::harness::{block_on, eventually, random};
+use crate::harness::{block_on, eventually, random, retry};
 
 const VALUE_BYTES: usize = 9_000;
 const KEYS: u64 = 2_000;
@@ -56,10 +56,8 @@ fn reason(status: &Status) -> Option<Reason> {
 async fn write_round(conn: &Conn, seed: u64, round: u64) {
     let writers = (0..16).map(|writer| async move {
         for n in (writer..KEYS).step_by(16) {
-            eventually("a write to be admitted", SERVING_PATIENCE, || async {
-                conn.put(&key(n), value(seed, n, round))
-                    .await
-                    .map_err(|s| s.to_string())
+            retry("a write to be admitted", || {
+                conn.put(key(n), value(seed, n, round))
             })
             .await;
         }
@@ -147,7 +145,7 @@ fn overwrites_stay_below_the_bound() {
 /// Writes until one write is rejected. Returns the error.
 async fn write_until_refused(conn: &Conn, seed: u64, round: u64) -> Status {
     for n in (0..KEYS).cycle().take(50 * KEYS as usize) {
-        if let Err(status) = conn.put(&key(n), value(seed, n, round)).await {
+        if let Err(status) = conn.put(key(n), value(seed, n, round)).await {
             return status;
         }
     }
@@ -528,8 +526,7 @@ fn large_puts_leave_the_space_for_gc_and_deletes_on_every_member() {
             leave(&cluster, &disks, follower, 5 * MIB + MIB / 2).await;
         }
         eventually("the leader to reject puts", SERVING_PATIENCE, || async {
-            let args = ["--endpoints", &cluster.nodes[leader].client, "status"];
-            let (_, out, _) = run(&program("kvctl"), &args, SERVING_PATIENCE);
+            let (_, out, _) = cluster.nodes[leader].kvctl(&["status"]);
             out.contains("no majority has space").then_some(()).ok_or(out)
         })
         .await;

@@ -12,8 +12,8 @@ use tempfile::TempDir;
 
 use super::addresses::{loopback_host, next_cluster};
 use super::client::Conn;
-use super::process::{Process, kvd, run, tail};
-use super::{block_on, eventually};
+use super::process::{Process, kvd, program, run, tail};
+use super::{block_on, eventually, retry};
 
 /// Time limit until a cluster serves requests. Only matters for a failing test.
 pub const SERVING_PATIENCE: Duration = Duration::from_secs(60);
@@ -124,6 +124,12 @@ impl Node {
         }
     }
 
+    /// Runs kvctl with this node as its endpoint. Returns exit code, stdout and stderr.
+    pub fn kvctl(&self, args: &[&str]) -> (i32, String, String) {
+        let args = [&["--endpoints", &self.client], args].concat();
+        run(&program("kvctl"), &args, SERVING_PATIENCE)
+    }
+
     /// Runs `kvd check` on the data directory. Returns exit code and output.
     pub fn check(&self) -> (i32, String) {
         check(&self.dir)
@@ -187,10 +193,14 @@ impl Cluster {
     }
 
     /// Sets an election timeout that is long enough to keep the leader until it is killed.
-    pub fn steady(mut self) -> Cluster {
+    pub fn steady(self) -> Cluster {
+        self.with_options(&["--election-timeout", STEADY_ELECTION_TIMEOUT])
+    }
+
+    /// Adds options of kvd to all members.
+    pub fn with_options(mut self, options: &[&str]) -> Cluster {
         for node in &mut self.nodes {
-            let option = ["--election-timeout", STEADY_ELECTION_TIMEOUT];
-            node.extra.extend(option.map(String::from));
+            node.extra.extend(options.iter().map(ToString::to_string));
         }
         self
     }
@@ -331,10 +341,7 @@ impl Cluster {
     /// Transfers leadership from `asked` to `to`. Retries, because a voter that lacks an entry rejects leadership.
     pub async fn transfer_leader(&self, asked: usize, to: usize) {
         let (conn, name) = (self.nodes[asked].conn(), &self.nodes[to].name);
-        let leader_id = eventually("a leadership transfer", SERVING_PATIENCE, || async {
-            conn.transfer_leader(name).await.map_err(|s| s.to_string())
-        })
-        .await;
+        let leader_id = retry("a leadership transfer", || conn.transfer_leader(name)).await;
         let header = self.status(to).await.header.expect("every response has a header");
         assert_eq!(leader_id, header.node_id, "the response contains the new leader");
     }
@@ -342,10 +349,7 @@ impl Cluster {
     /// Status of one node, with retries.
     pub async fn status(&self, i: usize) -> StatusResponse {
         let conn = self.nodes[i].conn().patience(Duration::from_secs(2));
-        eventually("a status", SERVING_PATIENCE, || async {
-            conn.status().await.map_err(|s| s.to_string())
-        })
-        .await
+        retry("a status", || conn.status()).await
     }
 
     /// Waits until every started node is ready and has applied all committed entries. The cluster must be idle.

@@ -3,9 +3,9 @@
 use nezha_api::v1::GcStatusResponse;
 
 use super::cluster::{Cluster, SERVING_PATIENCE};
-use super::eventually;
 use super::process::log_of;
 use super::random;
+use super::{eventually, retry};
 
 /// Size of a log segment in these clusters: the minimum of the option.
 pub const SEGMENT_BYTES: u64 = 1 << 20;
@@ -34,10 +34,7 @@ pub async fn collect(cluster: &Cluster, i: usize) -> GcStatusResponse {
 /// Requests a gc run and waits until it has ended, with or without an error.
 pub async fn run(cluster: &Cluster, i: usize) -> GcStatusResponse {
     let conn = cluster.nodes[i].conn();
-    eventually("a requested gc run", SERVING_PATIENCE, || async {
-        conn.gc_run().await.map_err(|s| s.to_string())
-    })
-    .await;
+    retry("a requested gc run", || conn.gc_run()).await;
     eventually("the end of a gc run", SERVING_PATIENCE, || async {
         let status = conn.gc_status().await.map_err(|s| s.to_string())?;
         if status.requested || status.job.is_some() {

@@ -42,3 +42,12 @@ where
         }
     }
 }
+
+/// Repeats a call until it succeeds, at most for [`cluster::SERVING_PATIENCE`].
+pub async fn retry<T, F>(what: &str, call: impl Fn() -> F) -> T
+where
+    F: Future<Output = Result<T, tonic::Status>>,
+{
+    let attempt = || async { call().await.map_err(|status| status.to_string()) };
+    eventually(what, cluster::SERVING_PATIENCE, attempt).await
+}

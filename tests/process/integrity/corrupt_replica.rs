@@ -12,7 +12,7 @@ use nezha_api::v1::StatusResponse;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::collection;
 use crate::harness::random::{seed, value_of};
-use crate::harness::{block_on, eventually};
+use crate::harness::{block_on, eventually, retry};
 use crate::integrity::corruption::{Spot, find, log_files};
 use crate::integrity::replicas::check_replicas;
 
@@ -102,11 +102,10 @@ async fn corrupt(cluster: &mut Cluster, seed: u64) -> (usize, [Spot; 2]) {
 #[test]
 fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
     let seed = seed("a_corrupt_replica_copies_no_corruption_and_can_be_replaced", 32);
-    let mut cluster = Cluster::new(3).steady();
-    for node in &mut cluster.nodes {
-        node.extra
-            .extend(["--log-segment-bytes", "1MiB", "--gc", "manual"].map(String::from));
-    }
+    let mut cluster =
+        Cluster::new(3)
+            .steady()
+            .with_options(&["--log-segment-bytes", "1MiB", "--gc", "manual"]);
     cluster.start_all();
     block_on(async {
         let (at, [sorted, logged]) = corrupt(&mut cluster, seed).await;
@@ -196,10 +195,7 @@ fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
         cluster.wait_caught_up().await;
         let received = std::fs::read_to_string(&cluster.nodes[new].log).unwrap();
         assert!(received.contains("installed a snapshot"), "{received}");
-        eventually("a promotion", SERVING_PATIENCE, || async {
-            asked.promote(&name).await.map(|_| ()).map_err(|s| s.to_string())
-        })
-        .await;
+        retry("a promotion", || asked.promote(&name)).await;
         asked
             .remove_member(&cluster.nodes[at].name.clone())
             .await

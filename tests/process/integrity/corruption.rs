@@ -126,10 +126,7 @@ pub async fn conduct(cluster: &mut Cluster, at: usize, key: &str, right: &[u8], 
 
 /// Starts a cluster with values in sealed and active segments of each node.
 pub fn filled(seed: u64, prepare: impl Fn(&mut Cluster)) -> Cluster {
-    let mut cluster = Cluster::new(3);
-    for node in &mut cluster.nodes {
-        node.extra = vec!["--log-segment-bytes".into(), "1MiB".into()];
-    }
+    let mut cluster = Cluster::new(3).with_options(&["--log-segment-bytes", "1MiB"]);
     prepare(&mut cluster);
     cluster.start_all();
     block_on(async {

@@ -10,9 +10,9 @@ use tonic::Code;
 use crate::api::watches::WatchStream;
 use crate::harness::client::assert_refused;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::process::{planted_kvd, program, run};
+use crate::harness::process::planted_kvd;
 use crate::harness::random::seed;
-use crate::harness::{block_on, eventually};
+use crate::harness::{block_on, eventually, retry};
 use crate::integrity::corruption::{self, find, log_files};
 
 /// Starts a member with the key `k`. Its snapshots lack this key.
@@ -36,10 +36,7 @@ async fn add_voter(cluster: &mut Cluster) {
         .await
         .unwrap();
     node.start();
-    eventually("a promotion", SERVING_PATIENCE, || async {
-        conn.promote(&node.name).await.map_err(|s| s.to_string())
-    })
-    .await;
+    retry("a promotion", || conn.promote(&node.name)).await;
 }
 
 async fn wait_status(cluster: &Cluster, at: usize, is_done: impl Fn(&StatusResponse) -> bool) {
@@ -110,9 +107,7 @@ fn a_member_in_the_minority_neither_leads_nor_serves_reads() {
         assert_eq!(cluster.status(0).await.inconsistency, "");
         cluster.nodes[0].kill();
         cluster.nodes[1].start();
-        let got = eventually("a linearizable read", SERVING_PATIENCE, || async {
-            wrong.get("k").await.map_err(|s| s.to_string())
-        });
+        let got = retry("a linearizable read", || wrong.get("k"));
         assert_eq!(got.await.value, "value");
         assert_eq!(cluster.status(1).await.inconsistency, "");
         assert_eq!(cluster.status(2).await.inconsistency, marked);
@@ -148,8 +143,7 @@ fn without_a_majority_all_members_are_reported() {
             })
             .await;
         }
-        let args = ["--endpoints", &cluster.nodes[0].client, "status"];
-        let (code, out, _) = run(&program("kvctl"), &args, SERVING_PATIENCE);
+        let (code, out, _) = cluster.nodes[0].kvctl(&["status"]);
         assert_eq!((code, out.matches("keep all data").count()), (9, 2), "{out}");
         assert!(!out.contains("replace"), "{out}");
         // An operator can read both copies, and choose one.

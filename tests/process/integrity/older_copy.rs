@@ -8,8 +8,8 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::{block_on, eventually};
+use crate::harness::cluster::Cluster;
+use crate::harness::{block_on, retry};
 
 const REFUSED: i32 = 13;
 const CONFLICT: i32 = 16;
@@ -33,10 +33,7 @@ fn put_back(dir: &Path, copy: &Path) {
 
 async fn value(cluster: &Cluster, i: usize, key: &str) -> Option<String> {
     let conn = cluster.nodes[i].conn();
-    let got = eventually("a linearizable read", SERVING_PATIENCE, || async {
-        conn.get(key).await.map_err(|status| status.to_string())
-    })
-    .await;
+    let got = retry("a linearizable read", || conn.get(key)).await;
     got.found.then(|| String::from_utf8(got.value.to_vec()).unwrap())
 }
 

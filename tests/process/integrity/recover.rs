@@ -10,7 +10,7 @@ use nezha_api::v1::GetResponse;
 use crate::harness::client::Conn;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::process::{kvd, run};
-use crate::harness::{block_on, eventually};
+use crate::harness::{block_on, eventually, retry};
 use crate::integrity::older_copy::copy;
 
 fn recover(dir: &std::path::Path) -> (i32, String) {
@@ -23,10 +23,7 @@ fn recover(dir: &std::path::Path) -> (i32, String) {
 }
 
 async fn get(conn: &Conn, key: &str) -> GetResponse {
-    eventually("a linearizable read", SERVING_PATIENCE, || async {
-        conn.get(key).await.map_err(|status| status.to_string())
-    })
-    .await
+    retry("a linearizable read", || conn.get(key)).await
 }
 
 async fn fill(conn: &Conn) -> Vec<GetResponse> {

@@ -9,7 +9,7 @@ use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::ledger::Ledger;
 use crate::harness::load::Load;
 use crate::harness::process::{program, run};
-use crate::harness::{block_on, eventually, random};
+use crate::harness::{block_on, eventually, random, retry};
 
 /// Timeout of the check. It only matters for a failing test.
 const CHECK_PATIENCE: Duration = Duration::from_secs(120);
@@ -26,11 +26,9 @@ pub fn check_replicas(cluster: &Cluster, args: &[&str]) -> (i32, String) {
 #[test]
 fn replicas_are_equal_while_they_are_written_to() {
     let seed = random::seed("replicas_are_equal_while_they_are_written_to", 31);
-    let mut cluster = Cluster::new(3).steady();
-    for node in &mut cluster.nodes {
-        node.extra
-            .extend(["--log-segment-bytes", "1MiB"].map(String::from));
-    }
+    let mut cluster = Cluster::new(3)
+        .steady()
+        .with_options(&["--log-segment-bytes", "1MiB"]);
     cluster.start_all();
     let ledger = Ledger::new(seed);
     block_on(async {
@@ -39,10 +37,7 @@ fn replicas_are_equal_while_they_are_written_to() {
         load.wait_acknowledged(1_000, SERVING_PATIENCE).await;
         // Gc moves values of this node to sorted segments in the background.
         let collecting = cluster.nodes[0].conn();
-        eventually("a requested gc run", SERVING_PATIENCE, || async {
-            collecting.gc_run().await.map_err(|s| s.to_string())
-        })
-        .await;
+        retry("a requested gc run", || collecting.gc_run()).await;
         for args in [&[][..], &["--keys-only"], &["--prefix", "load/000/00"]] {
             let before = load.acknowledged();
             // A slow disk may make one round of attempts fail, but not all of them.

@@ -266,11 +266,10 @@ fn a_streamed_response_equals_one_that_is_not_streamed() {
 
 #[test]
 fn a_follower_sends_a_large_range_only_with_all_acknowledged_writes() {
-    let mut cluster = Cluster::new(3).steady();
-    for node in &mut cluster.nodes {
-        node.extra.push("--admission-timeout=1s".into());
-    }
-    let mut cluster = cluster.start_and_serve();
+    let mut cluster = Cluster::new(3)
+        .steady()
+        .with_options(&["--admission-timeout=1s"])
+        .start_and_serve();
     block_on(async {
         let leader = cluster.leader().await;
         let (conn, follower) = (cluster.nodes[leader].conn(), (leader + 1) % 3);
@@ -307,9 +306,10 @@ fn a_follower_sends_a_large_range_only_with_all_acknowledged_writes() {
 
 #[test]
 fn a_large_range_waits_for_memory_until_its_deadline() {
-    let mut cluster = Cluster::new(1).plaintext();
-    cluster.nodes[0].extra.push("--admission-timeout=100ms".into());
-    let cluster = cluster.start_and_serve();
+    let cluster = Cluster::new(1)
+        .plaintext()
+        .with_options(&["--admission-timeout=100ms"])
+        .start_and_serve();
     block_on(async {
         let conn = cluster.nodes[0].conn();
         for number in 0..2 {
@@ -382,9 +382,10 @@ fn a_follower_with_a_corrupt_file_serves_large_ranges() {
 fn a_response_ends_with_an_error_after_its_lifetime() {
     const KEYS: usize = 400;
     const VALUE_BYTES: usize = 100_000;
-    let mut cluster = Cluster::new(1).plaintext();
-    cluster.nodes[0].extra.push("--scan-lifetime=3s".into());
-    let cluster = cluster.start_and_serve();
+    let cluster = Cluster::new(1)
+        .plaintext()
+        .with_options(&["--scan-lifetime=3s"])
+        .start_and_serve();
     block_on(async {
         let conn = cluster.nodes[0].conn();
         fill(&conn, KEYS, |_| VALUE_BYTES).await;

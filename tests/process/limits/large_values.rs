@@ -73,11 +73,9 @@ fn a_lagging_follower_gets_values_of_16_mib() {
 fn a_value_of_64_mib_comes_by_the_log_and_by_a_snapshot() {
     const LARGEST: usize = 64 << 20;
     let seed = seed("a_value_of_64_mib_comes_by_the_log_and_by_a_snapshot", 11);
-    let mut cluster = Cluster::new(3).steady();
-    for node in &mut cluster.nodes {
-        node.extra
-            .extend(["--value-bytes-max", "64MiB"].map(String::from));
-    }
+    let mut cluster = Cluster::new(3)
+        .steady()
+        .with_options(&["--value-bytes-max", "64MiB"]);
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;

@@ -104,12 +104,10 @@ fn a_slow_connection_carries_large_values() {
 #[test]
 fn stalled_requests_do_not_keep_the_memory_from_others() {
     const LENGTH: usize = 1_300_000;
-    let mut cluster = Cluster::new(1).plaintext();
-    cluster.nodes[0].extra.extend([
-        "--value-bytes-max=1MiB".to_owned(),
-        "--proposal-bytes-max=6MiB".to_owned(),
-    ]);
-    let cluster = cluster.start_and_serve();
+    let cluster = Cluster::new(1)
+        .plaintext()
+        .with_options(&["--value-bytes-max=1MiB", "--proposal-bytes-max=6MiB"])
+        .start_and_serve();
     block_on(async {
         let address = &cluster.nodes[0].client;
         let mut stalled = Vec::new();

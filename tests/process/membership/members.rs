@@ -13,7 +13,7 @@ use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE, STEADY_CAMPAIGN};
 use crate::harness::ledger::Ledger;
 use crate::harness::load::Load;
 use crate::harness::verify::{assert_holds_on_every_node, faults_of};
-use crate::harness::{block_on, eventually, random};
+use crate::harness::{block_on, eventually, random, retry};
 
 /// Exit code of a member that the cluster rejects.
 const REFUSED: i32 = 13;
@@ -43,10 +43,7 @@ async fn members(cluster: &Cluster, asked: usize) -> Vec<Member> {
 /// Retries a promotion until the learner has caught up sufficiently.
 async fn promote(cluster: &Cluster, asked: usize, name: &str) {
     let conn = cluster.nodes[asked].conn();
-    eventually("a promotion", SERVING_PATIENCE, || async {
-        conn.promote(name).await.map(|_| ()).map_err(|s| s.to_string())
-    })
-    .await;
+    retry("a promotion", || conn.promote(name)).await;
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! heals.
 //! Method: each node runs in its own network namespace. The test cuts links under load and then compares all keys.
 
-use nezha_jepsen::cluster::Network;
+use nezha_jepsen::cluster::{Network, Side};
 
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE, STEADY_CAMPAIGN};
 use crate::harness::ledger::Ledger;
@@ -21,8 +21,10 @@ fn a_node_that_was_cut_off_rejoins() {
         block_on(async {
             cluster.wait_serving().await;
             cut_the_leader(&network, &cluster, &ledger).await;
-            cut_a_follower(&network, &cluster, &ledger).await;
-            deafen_a_follower(&network, &cluster, &ledger).await;
+            // Pre-votes keep a follower that returns from causing an election.
+            isolate_a_follower(&network, &cluster, &ledger, 3, Network::links_of).await;
+            // A node that only sends repeats its elections. Nodes that have a leader must not vote for it.
+            isolate_a_follower(&network, &cluster, &ledger, 4, Network::links_to).await;
             assert_holds_on_every_node(&cluster, &ledger).await;
         });
         cluster.kill_and_check();
@@ -55,17 +57,21 @@ async fn cut_the_leader(network: &Network, cluster: &Cluster, ledger: &Ledger) {
     );
 }
 
-/// The leader stays the same, and the follower catches up after the partition (pre-vote).
-async fn cut_a_follower(network: &Network, cluster: &Cluster, ledger: &Ledger) {
+/// Cuts the `links` of a follower, while the others serve a load. The leader must stay the same, and the
+/// follower must catch up afterwards.
+async fn isolate_a_follower(
+    network: &Network,
+    cluster: &Cluster,
+    ledger: &Ledger,
+    round: u64,
+    links: fn(&Network, usize) -> Vec<(Side, Side)>,
+) {
     let leader = cluster.leader().await;
     let term = cluster.status(leader).await.header.unwrap().term;
-    let away = (leader + 1) % 3;
-    network.cut_all(&network.links_of(away)).unwrap();
-    let others: Vec<_> = (0..3)
-        .filter(|i| *i != away)
-        .map(|i| cluster.nodes[i].conn())
-        .collect();
-    let load = Load::start(others, ledger, 3, 8, random::mixed_size);
+    let away = (leader + 1 + round as usize % 2) % 3;
+    network.cut_all(&links(network, away)).unwrap();
+    let others = (0..3).filter(|i| *i != away).map(|i| cluster.nodes[i].conn());
+    let load = Load::start(others.collect(), ledger, round, 8, random::mixed_size);
     load.wait_acknowledged(1_000, SERVING_PATIENCE).await;
     load.stop().await;
     // Wait until the follower has started an election.
@@ -75,30 +81,6 @@ async fn cut_a_follower(network: &Network, cluster: &Cluster, ledger: &Ledger) {
     let after = cluster.status(cluster.leader().await).await.header.unwrap();
     assert_eq!(
         after.term, term,
-        "the returning follower must not cause an election"
-    );
-}
-
-/// A node that receives no messages repeatedly starts elections. Nodes that still receive the leader's heartbeats must
-/// not grant it their votes.
-async fn deafen_a_follower(network: &Network, cluster: &Cluster, ledger: &Ledger) {
-    let leader = cluster.leader().await;
-    let term = cluster.status(leader).await.header.unwrap().term;
-    let deaf = (leader + 2) % 3;
-    network.cut_all(&network.links_to(deaf)).unwrap();
-    let others: Vec<_> = (0..3)
-        .filter(|i| *i != deaf)
-        .map(|i| cluster.nodes[i].conn())
-        .collect();
-    let load = Load::start(others, ledger, 4, 8, random::mixed_size);
-    load.wait_acknowledged(1_000, SERVING_PATIENCE).await;
-    load.stop().await;
-    tokio::time::sleep(STEADY_CAMPAIGN).await;
-    network.heal_all().unwrap();
-    cluster.wait_caught_up().await;
-    let after = cluster.status(cluster.leader().await).await.header.unwrap();
-    assert_eq!(
-        after.term, term,
-        "no node may grant a vote while the leader is alive"
+        "round {round}: the follower has caused an election"
     );
 }

@@ -186,8 +186,7 @@ fn a_slow_commit_is_reported_with_the_slow_members() {
             })
             .await;
         }
-        let status = ["--endpoints", &cluster.nodes[leader].client, "status"];
-        let (code, out, _) = run(&program("kvctl"), &status, PATIENCE);
+        let (code, out, _) = cluster.nodes[leader].kvctl(&["status"]);
         assert!(
             code == 6 && out.contains("but writes wait: log entry") && out.contains(&slow),
             "{out}"
