@@ -138,9 +138,6 @@ pub struct Config {
     /// 512MiB]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub disk_reserve_bytes: Option<u64>,
-    /// Limit on the rate of gc in bytes per second, 0 for none
-    #[arg(long, hide = true, default_value = "0", value_parser = parse_bytes)]
-    pub gc_bytes_per_second: u64,
     /// Maximum log size kept for a lagging member; a member that needs more receives a snapshot. With --gc
     /// auto, log that no member needs is purged when it exceeds this size
     #[arg(long, value_name = "BYTES", default_value = "4GiB", value_parser = bytes_in(MIB..=u64::MAX))]

@@ -180,7 +180,6 @@ pub(super) fn gc_settings(config: &Config) -> gc::GcSettings {
     let defaults = Limits::default();
     gc::GcSettings {
         automatic: config.gc == GcMode::Auto,
-        bytes_per_second: config.gc_bytes_per_second,
         lagging_log_bytes_max: config.lagging_log_bytes_max,
         limits: Limits {
             space_amplification_max_per_mille: config.space_amplification_max_per_mille,

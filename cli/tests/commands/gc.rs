@@ -71,7 +71,6 @@ fn status_of_each_node() {
     play(&nodes[0], [idle()]);
     let second = GcStatusResponse {
         paused: true,
-        bytes_per_second: 64 << 20,
         last_error: "values/9 is corrupt at offset 4096".into(),
         space: Some(GcSpace {
             state: "stopped".into(),
@@ -106,7 +105,7 @@ fn status_of_each_node() {
          7 jobs finished, 3GiB copied, 21 files deleted"
             .to_owned(),
         "n2: automatic, paused, requested; garbage job, 3 files into level 1: 21MiB of 84MiB copied, 25%, \
-         7MiB/s; rate limit 64MiB/s; space amplification 2.50 (400MiB for 160MiB live); \
+         7MiB/s; space amplification 2.50 (400MiB for 160MiB live); \
          DISK ALMOST FULL: rejecting writes (10MiB free, 512MiB reserved for gc), space stopped, limit 400MiB, \
          20MiB of garbage pinned, 1 write delayed, 3 rejected; unsorted: 300MiB of log (limit 512MiB), 2 files with the \
          same keys (limit 12); 7 jobs finished, 3GiB copied, 21 files deleted; last error: values/9 is corrupt at offset 4096"
@@ -213,7 +212,6 @@ fn status_as_json() {
         "bytes_copied": 3_u64 << 30,
         "files_deleted": 21,
         "last_error": "",
-        "bytes_per_second": 0,
         "space": {
             "state": "normal", "limit_bytes": 1 << 30, "pinned_garbage_bytes": 0, "disk_free_bytes": 0,
             "disk_reserve_bytes": 0, "disk_low": false, "writes_delayed": 0, "writes_rejected": 0,

@@ -52,8 +52,6 @@ pub(super) struct RateInputs {
     pub(super) urgent: bool,
     /// Rate in bytes per second at which gc keeps up with writes.
     pub(super) needed: u64,
-    /// Configured limit in bytes per second; [`UNBOUNDED`] for none.
-    pub(super) ceiling: u64,
 }
 
 /// Invariant: the rate is between [`RATE_MIN`] and 1000 times [`RATE_START`].
@@ -86,7 +84,7 @@ impl RateController {
         };
         if inputs.urgent || !inputs.copying || self.idle >= IDLE_TICKS {
             (self.tick, self.copy, self.pause) = (0, Sample::default(), Sample::default());
-            return inputs.ceiling;
+            return UNBOUNDED;
         }
         match self.tick {
             0 => {}
@@ -103,7 +101,7 @@ impl RateController {
             return 0;
         }
         let rate = self.rate.max(inputs.needed as f64) as u64;
-        rate.min(inputs.ceiling).min(UNBOUNDED - 1)
+        rate.min(UNBOUNDED - 1)
     }
 
     fn adjust(&mut self) {
@@ -131,7 +129,6 @@ mod tests {
         copying: true,
         urgent: false,
         needed: 0,
-        ceiling: UNBOUNDED,
     };
 
     /// Runs cycles in which a group commit takes `copy` nanoseconds while a job copies and `pause` otherwise. Returns the last
@@ -176,14 +173,6 @@ mod tests {
         assert_eq!(
             after_cycles(&mut rate_controller, 3, 1_200_000, 1_000_000, needed),
             3 * start
-        );
-        let ceiling = RateInputs {
-            ceiling: 1000,
-            ..needed
-        };
-        assert_eq!(
-            after_cycles(&mut rate_controller, 3, 1_000_000, 1_000_000, ceiling),
-            1000
         );
     }
 

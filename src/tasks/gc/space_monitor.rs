@@ -11,7 +11,6 @@ use tokio::time::Instant;
 use super::rate_controller::{RateController, RateInputs, Sample, TICK};
 use super::worker::{GcWorker, JobError};
 use crate::space::catch_up_controller::{CatchUpController, CatchUpInputs};
-use crate::space::rate_limiter::UNBOUNDED;
 use crate::space::write_stall::Space;
 use nezha_store::Disk;
 
@@ -134,10 +133,6 @@ impl GcWorker {
             copying: state.running.is_some(),
             urgent: self.write_controller.space().is_urgent(),
             needed,
-            ceiling: match self.settings.bytes_per_second {
-                0 => UNBOUNDED,
-                bytes => bytes,
-            },
         }
     }
 

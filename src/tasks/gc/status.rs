@@ -84,8 +84,6 @@ pub struct Status {
     pub files_deleted: u64,
     /// Error of the last failed job.
     pub last_error: Option<String>,
-    /// Configured rate limit in bytes per second; 0: unlimited.
-    pub bytes_per_second: u64,
     /// Space pressure and disk.
     pub space: Space,
     /// Number of delayed and rejected writes.
@@ -173,7 +171,6 @@ impl GcWorker {
             bytes_copied: state.bytes_copied,
             files_deleted: state.files_deleted,
             last_error: state.last_error.clone(),
-            bytes_per_second: self.settings.bytes_per_second,
             space: self.write_controller.space(),
             write_stalls: self.write_controller.write_stalls(),
             debt,

@@ -41,8 +41,6 @@ pub struct GcSettings {
     /// Jobs start automatically when a limit is exceeded. If false, jobs start only after [`GcWorker::run_now`], and there is
     /// no space limit.
     pub automatic: bool,
-    /// Maximum rate at which a job copies, in bytes per second; 0: unlimited.
-    pub bytes_per_second: u64,
     /// Log kept for a lagging member, in bytes; less while space is short.
     pub lagging_log_bytes_max: u64,
     /// Limits that start a job and bound its size.

@@ -268,7 +268,6 @@ fn gc_response(node: &NodeState, status: gc::Status) -> GcStatusResponse {
         bytes_copied: status.bytes_copied,
         files_deleted: status.files_deleted,
         last_error: status.last_error.unwrap_or_default(),
-        bytes_per_second: status.bytes_per_second,
         space: Some(gc_space(status.space, status.write_stalls)),
         debt: Some(GcDebt {
             l0_bytes: status.debt.l0_bytes,

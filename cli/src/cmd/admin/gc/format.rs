@@ -10,9 +10,6 @@ pub fn summary(status: &GcStatusResponse) -> String {
         Some(job) => format!("{}: {}", self::job(job), progress(job)),
         None => "no running job".into(),
     });
-    if status.bytes_per_second > 0 {
-        parts.push(format!("rate limit {}/s", format_bytes(status.bytes_per_second)));
-    }
     parts.push(match space_amplification(status) {
         Some(ratio) => format!(
             "space amplification {ratio:.2} ({} for {} live)",
