@@ -46,8 +46,8 @@ pub enum HashComparison {
 impl Comparer {
     /// Returns the hash of a range at one log index, for each replica.
     ///
-    /// During writes, members apply at different times. So the index is slightly ahead of all members, and further
-    /// ahead if a member has already passed it.
+    /// During writes, members apply at different times. So the index is slightly ahead of all members, and
+    /// further ahead if a member has already passed it.
     pub async fn hashes(&self, range: &HashRequest) -> Vec<HashResult> {
         let mut lead = LEAD;
         let mut results = Vec::new();
@@ -134,10 +134,11 @@ pub fn compare_hashes(results: &[HashResult]) -> HashComparison {
     }
 }
 
-/// Returns the hash that more than half of the voters have. Each item has whether a member is a voter, and its response.
+/// Returns the hash that more than half of the voters have. Each item has whether a member is a voter, and
+/// its response.
 ///
-/// A voter counts even without a response, because it may have the only correct data. A learner does not count: it may have
-/// received its data from a wrong leader.
+/// A voter counts even without a response, because it may have the only correct data. A learner does not
+/// count: it may have received its data from a wrong leader.
 pub fn majority_hash<'a>(
     members: impl Iterator<Item = (bool, Option<&'a HashResponse>)>,
 ) -> Option<&'a Bytes> {

@@ -120,8 +120,8 @@ pub(super) fn parse_join(list: &str) -> Result<Vec<String>, ConfigError> {
     items(list).map(parse).collect()
 }
 
-/// Returns what is wrong with the name of a member. Valid: 1 to 64 bytes of letters, digits, '-', '_' and '.', so that
-/// it can be a directory name and part of a list.
+/// Returns what is wrong with the name of a member. Valid: 1 to 64 bytes of letters, digits, '-', '_' and
+/// '.', so that it can be a directory name and part of a list.
 pub fn name_problem(name: &str) -> Option<String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.is_empty() || name.len() > 64 || !name.chars().all(fits) || name.starts_with('.') {
@@ -135,7 +135,8 @@ pub fn name_problem(name: &str) -> Option<String> {
         .then(|| "a name of digits only could be mistaken for an id".to_owned())
 }
 
-/// Returns what is wrong with the address `host:port`. Port 0 (chosen by the system) is valid only for listening.
+/// Returns what is wrong with the address `host:port`. Port 0 (chosen by the system) is valid only for
+/// listening.
 pub fn addr_problem(addr: &str, port_zero: bool) -> Option<String> {
     let Some((host, port)) = addr.rsplit_once(':') else {
         return Some("expected HOST:PORT".to_owned());

@@ -1,5 +1,5 @@
-//! Goal: options have the right value, from the right source, and invalid ones are rejected. Method: sources as text,
-//! results compared.
+//! Goal: options have the right value, from the right source, and invalid ones are rejected. Method: sources
+//! as text, results compared.
 
 use std::ffi::OsString;
 use std::time::Duration;

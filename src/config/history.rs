@@ -19,8 +19,8 @@ pub(super) struct HistoryOptions {
     /// Whether the cluster keeps past revisions
     #[arg(long, value_name = "MODE", default_value = "on")]
     history: HistoryMode,
-    /// Limit on the size of the history; above it, the oldest revisions are compacted [default: 1GiB, or about a quarter of the
-    /// current keys and values if that is more; less if disk space is short]
+    /// Limit on the size of the history; above it, the oldest revisions are compacted [default: 1GiB, or
+    /// about a quarter of the current keys and values if that is more; less if disk space is short]
     #[arg(long, value_name = "BYTES", value_parser = |text: &str| parse_size::parse_size(text))]
     history_bytes_max: Option<u64>,
     /// Unit of --auto-compaction-retention, and when to compact

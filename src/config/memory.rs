@@ -2,7 +2,8 @@
 
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
 
-/// Returns the memory of the machine, or the limit of the cgroup of this process if that is less, in bytes; 0 if it is unknown.
+/// Returns the memory of the machine, or the limit of the cgroup of this process if that is less, in bytes; 0
+/// if it is unknown.
 pub(super) fn memory_bytes() -> u64 {
     let Ok(mut system) = System::new() else {
         return 0;

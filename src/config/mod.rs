@@ -1,7 +1,7 @@
 //! Configuration of a node, from flags, environment and TOML file, in this order of precedence.
 //!
-//! To add an option, add one field to [`Config`]. The field defines the flag, its help text, its default, its range,
-//! the environment variable and the key of the file.
+//! To add an option, add one field to [`Config`]. The field defines the flag, its help text, its default, its
+//! range, the environment variable and the key of the file.
 
 mod addresses;
 mod check;

@@ -30,11 +30,12 @@ pub(super) struct TlsOptions {
     /// Allowed host names in client certificates: HOST,...; a certificate must be valid for at least one
     #[arg(long, value_name = "LIST")]
     client_cert_allowed_hostname: Option<String>,
-    /// Without --cert-file: create a certificate at each start. Connections are encrypted, but not authenticated
+    /// Without --cert-file: create a certificate at each start. Connections are encrypted, but not
+    /// authenticated
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     auto_tls: Option<bool>,
-    /// Certificate of this member, for its peer port and for its connections to other members; enables TLS between
-    /// members
+    /// Certificate of this member, for its peer port and for its connections to other members; enables TLS
+    /// between members
     #[arg(long, value_name = "FILE")]
     peer_cert_file: Option<PathBuf>,
     /// Private key of --peer-cert-file
@@ -55,7 +56,8 @@ pub(super) struct TlsOptions {
     /// Allowed host names in certificates of members: HOST,...; a certificate must be valid for at least one
     #[arg(long, value_name = "LIST")]
     peer_cert_allowed_hostname: Option<String>,
-    /// Without --peer-cert-file: create a certificate at each start. Connections are encrypted, but not authenticated
+    /// Without --peer-cert-file: create a certificate at each start. Connections are encrypted, but not
+    /// authenticated
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     peer_auto_tls: Option<bool>,
 }

@@ -1,4 +1,5 @@
-//! Scripted members, for states that a real kvd cannot easily show: errors, gc jobs, and replicas that differ.
+//! Scripted members, for states that a real kvd cannot easily show: errors, gc jobs, and replicas that
+//! differ.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;

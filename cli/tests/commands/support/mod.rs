@@ -58,7 +58,8 @@ impl Output {
         serde_json::from_slice(&self.stdout).unwrap()
     }
 
-    /// Returns the lines of stdout with single spaces between words, because column widths depend on port numbers.
+    /// Returns the lines of stdout with single spaces between words, because column widths depend on port
+    /// numbers.
     pub fn words(&self) -> Vec<String> {
         self.text()
             .lines()
@@ -100,7 +101,8 @@ pub fn kvctl(args: &[&str], env: &[(&str, &str)], input: &[u8]) -> Output {
     }
 }
 
-/// Returns an address with a closed port. Other tests do not use this host, so that none of their servers gets the port.
+/// Returns an address with a closed port. Other tests do not use this host, so that none of their servers
+/// gets the port.
 pub fn closed_endpoint() -> String {
     TcpListener::bind("127.0.0.9:0")
         .unwrap()
