@@ -38,7 +38,7 @@ pub struct AcceptorOptions {
 }
 
 /// Contents of the files.
-#[derive(PartialEq)]
+#[derive(Clone, PartialEq)]
 struct Contents {
     cert: Vec<u8>,
     key: Vec<u8>,
@@ -165,33 +165,48 @@ impl TlsAcceptor {
         if self.options.is_some() {
             let mut read_at = self.read_at.lock().await;
             if read_at.elapsed() >= RELOAD_INTERVAL {
-                let this = self.clone();
+                // Before the reading, which may be slow: the interval limits the age of the contents.
+                let (this, started) = (self.clone(), Instant::now());
                 // It fails only if the process is ending.
                 let _ = tokio::task::spawn_blocking(move || this.reload()).await;
-                *read_at = Instant::now();
+                *read_at = started;
             }
         }
         self.loaded.lock().config.clone()
     }
 
-    /// Loads changed files. If they are invalid, for example because only one of them has been replaced yet, the previous ones
-    /// remain in use. Blocking.
+    /// Loads changed files. If they are invalid, the previous ones remain in use. Blocking.
     fn reload(&self) {
         let Some(options) = &self.options else { return };
-        let changed = options.read().and_then(|contents| {
-            if self.loaded.lock().contents.as_ref() == Some(&contents) {
-                return Ok(None);
-            }
-            options.load(contents).map(Some)
+        let reloaded = options.read().and_then(|contents| {
+            self.load_changed(options, contents.clone()).inspect_err(|_| {
+                // Perhaps only one of certificate and key has been replaced yet. New CAs and revocations
+                // must not wait for the other one.
+                let previous = self.loaded.lock().contents.clone();
+                if let Some(Contents { cert, key, .. }) = previous {
+                    let _ = self.load_changed(
+                        options,
+                        Contents {
+                            cert,
+                            key,
+                            ..contents
+                        },
+                    );
+                }
+            })
         });
-        match changed {
-            Ok(None) => {}
-            Ok(Some(loaded)) => {
-                tracing::info!(cert = %options.cert_file.display(), "loaded changed certificate files");
-                *self.loaded.lock() = loaded;
-            }
-            Err(error) => tracing::warn!(%error, "invalid certificate files, using the previous ones"),
+        if let Err(error) = reloaded {
+            tracing::warn!(%error, "invalid certificate files, using the previous ones");
         }
+    }
+
+    fn load_changed(&self, options: &AcceptorOptions, contents: Contents) -> Result<(), TlsError> {
+        if self.loaded.lock().contents.as_ref() != Some(&contents) {
+            let loaded = options.load(contents)?;
+            tracing::info!(cert = %options.cert_file.display(), "loaded changed certificate files");
+            *self.loaded.lock() = loaded;
+        }
+        Ok(())
     }
 
     /// Runs the handshake of an accepted connection, without a timeout.

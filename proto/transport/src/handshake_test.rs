@@ -251,6 +251,21 @@ async fn changed_files_are_used_without_a_restart() {
     expect(Some(&acceptor), Some(setup.client()), "not from a trusted CA").await;
 }
 
+/// Regression: a server that read its files between the replacement of certificate and key kept its old CAs.
+#[tokio::test]
+async fn a_new_ca_is_trusted_while_certificate_and_key_do_not_match() {
+    let setup = Setup::new();
+    let acceptor = TlsAcceptor::new(setup.server()).unwrap();
+    let added = Authority::new("new CA").unwrap();
+    let old = std::fs::read_to_string(setup.path("ca.pem")).unwrap();
+    std::fs::write(setup.path("ca.pem"), old + &added.pem()).unwrap();
+    setup.write("client", &added.issue("app", &[]).unwrap());
+    let certificate = added.issue("n1", &["localhost"]).unwrap();
+    std::fs::write(setup.path("server.pem"), &certificate.cert).unwrap();
+    tokio::time::sleep(Duration::from_millis(1100)).await;
+    request(Some(&acceptor), Some(setup.client())).await.unwrap();
+}
+
 /// Regression: only the first of several connections used the new files.
 #[tokio::test]
 async fn connections_that_arrive_together_all_use_the_changed_files() {
