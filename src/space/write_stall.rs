@@ -30,6 +30,8 @@ pub struct Space {
     pub disk: Disk,
     /// Mean write rate while no write was delayed, in bytes per second.
     pub unstalled_bytes_per_second: u64,
+    /// [`DiskBudget::admitted_bytes`] before the measurement. `pressure` may lack all later writes.
+    pub admitted_bytes: u64,
 }
 
 impl Space {
@@ -43,12 +45,9 @@ impl Space {
         self.pressure.map_or(SpaceState::Calm, |pressure| pressure.state)
     }
 
-    /// Returns the condition that the space limit sets after `more` bytes were written since the measurement.
-    fn stall_condition(&self, more: u64) -> WriteStallCondition {
-        let Some(pressure) = self
-            .pressure
-            .map(|pressure| pressure.with_file_bytes(pressure.file_bytes + more))
-        else {
+    /// Returns the condition that the space limit sets.
+    fn stall_condition(&self) -> WriteStallCondition {
+        let Some(pressure) = self.pressure else {
             return WriteStallCondition::Normal;
         };
         match pressure.state {
@@ -113,8 +112,6 @@ pub struct WriteStalls {
 pub struct WriteController {
     space: watch::Sender<Space>,
     budget: Arc<DiskBudget>,
-    /// Bytes that `budget` had admitted at the last update of `space`.
-    admitted_at_update: AtomicU64,
     /// Limit of `budget` for puts, from the free space of the follower `fullest_needed`.
     follower_limit: AtomicU64,
     /// Name of the follower with the least free space among those that a majority needs.
@@ -133,11 +130,11 @@ impl WriteController {
             paused: false,
             disk: Disk::unmeasured(disk_reserve_bytes),
             unstalled_bytes_per_second: 0,
+            admitted_bytes: 0,
         };
         WriteController {
             space: watch::Sender::new(space),
             budget,
-            admitted_at_update: AtomicU64::new(0),
             follower_limit: AtomicU64::new(u64::MAX),
             fullest_needed: Mutex::default(),
             next_delayed: Mutex::new(Instant::now()),
@@ -151,6 +148,19 @@ impl WriteController {
         *self.space.borrow()
     }
 
+    /// Returns the space that decides about write stalls: the last measurement, and the writes since then.
+    pub fn current_space(&self) -> Space {
+        let (space, admitted_bytes) = (self.space(), self.budget.admitted_bytes());
+        let more = admitted_bytes.saturating_sub(space.admitted_bytes);
+        Space {
+            pressure: space
+                .pressure
+                .map(|old| old.with_file_bytes(old.file_bytes + more)),
+            admitted_bytes,
+            ..space
+        }
+    }
+
     /// Returns the number of stalled writes.
     pub fn write_stalls(&self) -> WriteStalls {
         WriteStalls {
@@ -161,8 +171,6 @@ impl WriteController {
 
     /// Sets the measured space, and wakes stalled writes.
     pub fn update(&self, space: Space) {
-        self.admitted_at_update
-            .store(self.budget.admitted_bytes(), Ordering::Relaxed);
         self.space.send_replace(space);
     }
 
@@ -171,12 +179,6 @@ impl WriteController {
         let (name, limit) = follower.unwrap_or((String::new(), u64::MAX));
         *self.fullest_needed.lock() = name;
         self.follower_limit.store(limit, Ordering::Relaxed);
-    }
-
-    /// Returns the bytes admitted since the last update.
-    pub fn admitted_bytes(&self) -> u64 {
-        let before = self.admitted_at_update.load(Ordering::Relaxed);
-        self.budget.admitted_bytes().saturating_sub(before)
     }
 
     /// Returns the limit of the [`DiskBudget`] for a write.
@@ -192,7 +194,7 @@ impl WriteController {
         if self.budget.admitted_bytes() + bytes > self.limit(&space.disk, kind) {
             return WriteStallCondition::Stopped;
         }
-        space.stall_condition(self.admitted_bytes())
+        space.stall_condition()
     }
 
     /// Returns why a write of `bytes` is stalled.
@@ -221,12 +223,12 @@ impl WriteController {
 
     /// Whether a write of `bytes` would be admitted now without a delay.
     pub fn admits_now(&self, bytes: u64, kind: WriteKind) -> bool {
-        self.condition(&self.space(), bytes, kind) == WriteStallCondition::Normal
+        self.condition(&self.current_space(), bytes, kind) == WriteStallCondition::Normal
     }
 
     /// Returns why even the smallest put would be rejected now; `None` if it would be admitted.
     pub fn write_stall_cause(&self) -> Option<WriteStallCause> {
-        let space = self.space();
+        let space = self.current_space();
         let is_stopped = self.condition(&space, 1, WriteKind::Put) == WriteStallCondition::Stopped;
         is_stopped.then(|| self.cause(&space, 1, WriteKind::Put))
     }
@@ -243,7 +245,7 @@ impl WriteController {
         let mut waited = false;
         let mut updates = None;
         loop {
-            let mut space = self.space();
+            let mut space = self.current_space();
             let has_slot = match self.condition(&space, bytes, kind) {
                 WriteStallCondition::Normal => true,
                 WriteStallCondition::Delayed { bytes_per_second } => {
@@ -251,7 +253,7 @@ impl WriteController {
                     if let Some(slot) = slot {
                         waited |= slot > Instant::now();
                         tokio::time::sleep_until(slot).await;
-                        space = self.space();
+                        space = self.current_space();
                     }
                     slot.is_some()
                 }
@@ -326,6 +328,7 @@ mod tests {
             paused: false,
             disk: disk.unwrap(),
             unstalled_bytes_per_second: 10 * MIB,
+            admitted_bytes: controller.budget.admitted_bytes(),
         }
     }
 
@@ -392,6 +395,13 @@ mod tests {
             admitted += 1;
         }
         assert!((50..=150).contains(&admitted), "{admitted}");
+        // Regression: the status and the error reported the state of the last measurement.
+        assert!(controller.current_space().state() >= SpaceState::Slow);
+        let error = controller.admit(MIB, WriteKind::Put, Instant::now()).await;
+        assert!(
+            format!("{error:?}").contains("until gc has freed space"),
+            "{error:?}"
+        );
         let controller = new_controller();
         controller.update(space(&controller, 0, 150 * MIB));
         let mut admitted = 0;
@@ -403,6 +413,16 @@ mod tests {
             admitted += 1;
         }
         assert_eq!(admitted, 50);
+    }
+
+    /// Regression: a slow measurement made the controller forget the writes during it.
+    #[tokio::test]
+    async fn writes_during_a_measurement_count() {
+        let controller = new_controller();
+        let measured = space(&controller, 1800 * MIB, 10_000 * MIB);
+        controller.admit(200 * MIB, WriteKind::Put, soon()).await.unwrap();
+        controller.update(measured);
+        assert_eq!(controller.current_space().state(), SpaceState::Refuse);
     }
 
     /// Regression: deletes were rejected too, and only a restart with another reserve helped.

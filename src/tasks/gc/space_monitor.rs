@@ -74,7 +74,8 @@ impl GcWorker {
                 write_rate.record(log_growth.take(self.store.log()), time);
                 let before = self.write_controller.space();
                 if before.state() < SpaceState::Slow {
-                    unstalled_rate.record(self.write_controller.admitted_bytes(), time);
+                    let admitted = self.store.disk_budget().admitted_bytes() - before.admitted_bytes;
+                    unstalled_rate.record(admitted, time);
                 }
                 match self.measure_space(before.disk, unstalled_rate.per_second()).await {
                     Ok(space) => {
@@ -158,6 +159,7 @@ impl GcWorker {
         let (automatic, paused) = (self.settings.automatic, self.state().paused);
         let executor = store.executor().clone();
         let measured = executor.spawn_blocking(move || -> Result<Space, JobError> {
+            let admitted_bytes = store.disk_budget().admitted_bytes();
             let stats = store.segment_stats(purgeable)?;
             let full = store.log().disk_full().is_some();
             let mut total = 0;
@@ -175,6 +177,7 @@ impl GcWorker {
                 paused,
                 disk,
                 unstalled_bytes_per_second,
+                admitted_bytes,
             })
         });
         measured.await?

@@ -171,7 +171,7 @@ impl GcWorker {
             bytes_copied: state.bytes_copied,
             files_deleted: state.files_deleted,
             last_error: state.last_error.clone(),
-            space: self.write_controller.space(),
+            space: self.write_controller.current_space(),
             write_stalls: self.write_controller.write_stalls(),
             debt,
         })
