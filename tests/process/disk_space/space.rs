@@ -66,16 +66,12 @@ async fn write_round(conn: &Conn, seed: u64, round: u64) {
 }
 
 async fn assert_round(cluster: &Cluster, seed: u64, round: u64) {
-    for i in cluster.started() {
-        let conn = cluster.nodes[i].conn();
-        for n in 0..KEYS {
-            let got = conn.get_stale(&key(n)).await.unwrap();
-            assert!(
-                got.value == value(seed, n, round),
-                "{} differs on n{}",
-                key(n),
-                i + 1
-            );
+    let conns = cluster.conns();
+    for n in 0..KEYS {
+        let expected = value(seed, n, round);
+        for i in cluster.started() {
+            let got = conns[i].get_stale(&key(n)).await.unwrap();
+            assert!(got.value == expected, "{} differs on n{}", key(n), i + 1);
         }
     }
 }

@@ -13,8 +13,11 @@ use nezha_jepsen::cluster::trace::{Syscall, SyscallKind, Tracer, durable_by, now
 use crate::harness::cluster::Cluster;
 use crate::harness::{block_on, random};
 
-const CLIENTS: usize = 4;
-const PUTS_PER_CLIENT: usize = 15;
+const CLIENTS: usize = 15;
+const PUTS_PER_CLIENT: usize = 4;
+/// Delays each sync by a second. The trace shows an early acknowledgement only if it reaches the client
+/// within this time, also on a busy machine.
+const DELAY: &str = "fdatasync,fsync:delay_enter=1000000";
 /// Timeout of all puts, including elections. It only matters for a failing test.
 const PUTS_PATIENCE: Duration = Duration::from_secs(60);
 
@@ -31,8 +34,7 @@ pub fn early_acknowledgements(program: PathBuf, env: &[(String, String)], seed: 
     let leader = block_on(cluster.leader());
     let tracers: Vec<Tracer> = (0..3)
         .map(|i| {
-            let delayed = ["fdatasync,fsync:delay_enter=100000"];
-            let injections: &[&str] = if i == leader { &[] } else { &delayed };
+            let injections: &[&str] = if i == leader { &[] } else { &[DELAY] };
             let output = cluster.root().join(format!("n{}.trace", i + 1));
             Tracer::attach(cluster.nodes[i].process().pid(), output, injections).unwrap()
         })

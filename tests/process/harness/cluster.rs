@@ -384,6 +384,17 @@ impl Cluster {
         }
     }
 
+    /// Purges the log of every started node, so that no leader can send earlier entries. The cluster must be
+    /// idle.
+    pub async fn purge_all(&self) {
+        self.wait_caught_up().await;
+        for i in self.started() {
+            // A purge flushes the index, which may take longer than a usual call on a busy disk.
+            let conn = self.nodes[i].conn().patience(SERVING_PATIENCE);
+            conn.purge(0).await.unwrap();
+        }
+    }
+
     /// Kills all nodes and runs `kvd check` on every data directory; all checks must pass.
     pub fn kill_and_check(&mut self) {
         self.kill_all();

@@ -26,8 +26,16 @@ pub fn value_of(seed: u64, key: &[u8], len: usize) -> Vec<u8> {
     let purpose = key.iter().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
         (h ^ u64::from(*b)).wrapping_mul(0x100_0000_01b3)
     });
-    let mut value = vec![0; len];
-    rng(seed, purpose).fill(&mut value[..]);
+    // Xorshift: in the unoptimised tests, the generator of rand fills only 17 MB per second, a tenth of this.
+    let mut state = rng(seed, purpose).random::<u64>() | 1;
+    let mut value = Vec::with_capacity(len.next_multiple_of(8));
+    while value.len() < len {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        value.extend_from_slice(&state.to_le_bytes());
+    }
+    value.truncate(len);
     value
 }
 

@@ -6,6 +6,7 @@
 
 use crate::harness::block_on;
 use crate::harness::cluster::Cluster;
+use crate::harness::membership::wait_logged;
 use crate::harness::random::{seed, value_of};
 
 const VALUE_BYTES: usize = 16 << 20;
@@ -89,11 +90,15 @@ fn a_value_of_64_mib_comes_by_the_log_and_by_a_snapshot() {
                 .put_surely("largest", value.clone())
                 .await;
             if by_snapshot {
-                cluster.nodes[leader].conn().purge(0).await.unwrap();
+                cluster.purge_all().await;
             }
             cluster.start_all();
             cluster.wait_serving().await;
             cluster.wait_caught_up().await;
+            if by_snapshot {
+                // A node writes its log in the background, which a busy disk delays.
+                wait_logged(&cluster.nodes[away], "installed a snapshot").await;
+            }
             for i in 0..3 {
                 let got = cluster.nodes[i].conn().get_stale("largest").await.unwrap();
                 assert!(

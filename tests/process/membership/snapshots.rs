@@ -49,16 +49,12 @@ async fn fill(cluster: &Cluster, leader: usize, seed: u64, numbers: std::ops::Ra
 
 async fn assert_equal_everywhere(cluster: &Cluster, seed: u64, values: usize) {
     cluster.wait_caught_up().await;
-    for (i, node) in cluster.nodes.iter().enumerate() {
-        let conn = node.conn();
-        for n in 0..values {
+    let conns = cluster.conns();
+    for n in 0..values {
+        let value = random::value_of(seed, key(n).as_bytes(), VALUE_BYTES);
+        for (i, conn) in conns.iter().enumerate() {
             let got = conn.get_stale(key(n)).await.unwrap();
-            assert!(
-                got.value == random::value_of(seed, key(n).as_bytes(), VALUE_BYTES),
-                "{} differs on n{}",
-                key(n),
-                i + 1
-            );
+            assert!(got.value == value, "{} differs on n{}", key(n), i + 1);
         }
     }
 }
@@ -105,8 +101,8 @@ async fn one_needs_a_snapshot(cluster: &mut Cluster, seed: u64, values: usize) -
     cluster.wait_caught_up().await;
     cluster.nodes[away].kill();
     fill(cluster, leader, seed, 10..values).await;
-    cluster.nodes[leader].conn().purge(0).await.unwrap();
-    (leader, away)
+    cluster.purge_all().await;
+    (cluster.leader().await, away)
 }
 
 #[test]

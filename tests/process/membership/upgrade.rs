@@ -116,9 +116,7 @@ fn the_feature_level_rises_when_the_last_member_is_upgraded() {
             assert_old_build_refuses(&mut cluster.nodes[joiner], what, old + 1);
             start_next_build(&mut cluster, joiner).await;
             wait_level(&cluster, old + 1).await;
-            for voter in 0..3 {
-                cluster.nodes[voter].conn().purge(0).await.unwrap();
-            }
+            cluster.purge_all().await;
         }
         assert_holds_on_every_node(&cluster, &ledger).await;
     });
