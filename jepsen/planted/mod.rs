@@ -57,6 +57,8 @@ const NAMES: &[&str] = &[
     "stale-read-deposed",
     // A read that arrives during a round uses the result of the previous round instead of the next one.
     "read-index-reused",
+    // A follower reuses a read index that it has requested before the read arrived.
+    "follower-reuses-read-index",
     // The target of a leader transfer does not wait for the leader's log, and a write whose entry was
     // replaced by another leader's entry is reported as applied.
     "write-lost-on-transfer",

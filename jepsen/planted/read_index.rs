@@ -1,22 +1,23 @@
 //! The bugs of linearizable reads, a part of `src/raft/read_index.rs`.
 //!
-//! With both, a leader without a majority continues to serve calls, so that clients can notice them.
+//! With the two bugs of the leader, a leader without a majority continues to serve calls, so that clients can
+//! notice them.
 
 use std::sync::Arc;
 
 use openraft::errors::Fatal;
 use openraft::raft::linearizable_read::{Linearizer, ReadLogId};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
-use super::{QUEUE, Raft, ReadError, ReadPoint, Waiter};
+use super::{QUEUE, Raft, ReadError, RoundResult, Rounds, Waiter};
 use crate::raft::types::TypeConfig;
 
 /// `stale-read-deposed`: read index without confirmation by a quorum. `None` if this node is not the leader,
 /// or has not committed an entry in its term; then the normal path is used.
 ///
 /// Entries that were committed before the call are applied.
-pub(super) async fn unconfirmed(raft: &Raft) -> Result<Option<ReadPoint>, ReadError> {
+pub(super) async fn unconfirmed(raft: &Raft) -> Result<Option<u64>, ReadError> {
     let stopped = |error: Fatal<TypeConfig>| ReadError::Stopped {
         reason: error.to_string(),
     };
@@ -31,56 +32,46 @@ pub(super) async fn unconfirmed(raft: &Raft) -> Result<Option<ReadPoint>, ReadEr
     };
     let unasked = Linearizer::new(me, ReadLogId::from_log_id(committed), None);
     unasked.await_ready(raft).await.map_err(stopped)?;
-    Ok(Some(ReadPoint {
-        log_index: committed.index,
-        term: committed.leader_id.term,
-    }))
+    Ok(Some(committed.index))
 }
 
 #[derive(Default)]
-struct Rounds {
-    last: Option<ReadPoint>,
+struct Seen {
+    last: Option<u64>,
     running: usize,
 }
 
-/// `read-index-reused`: gives reads that arrive during a round the result of the last round, if there is one.
-/// Returns the queue of the other reads.
-pub(super) fn reuse_last_round(mut waiting: mpsc::Receiver<Waiter>) -> mpsc::Receiver<Waiter> {
-    let (queue, others) = mpsc::channel(QUEUE);
-    let rounds = Arc::new(Mutex::new(Rounds::default()));
+/// `read-index-reused` and `follower-reuses-read-index`: gives reads that arrive during a round the result of
+/// the last round, if there is one.
+pub(super) fn reuse_last_round(rounds: Rounds) -> Rounds {
+    let (queue, mut waiting) = mpsc::channel::<Waiter>(QUEUE);
+    let seen = Arc::new(Mutex::new(Seen::default()));
     tokio::spawn(async move {
         let mut reads = Vec::new();
         while waiting.recv_many(&mut reads, QUEUE).await > 0 {
-            let (reads, rounds, queue) = (std::mem::take(&mut reads), rounds.clone(), queue.clone());
+            let (reads, seen, rounds) = (std::mem::take(&mut reads), seen.clone(), rounds.clone());
             tokio::spawn(async move {
-                let result = reuse_or_confirm(&rounds, &queue).await?;
+                let result = reuse_or_join(&seen, &rounds).await;
                 for waiter in reads {
                     let _ = waiter.send(result.clone());
                 }
-                Some(())
             });
         }
     });
-    others
+    Rounds { queue }
 }
 
-/// Returns `None` if the node stops.
-async fn reuse_or_confirm(
-    rounds: &Mutex<Rounds>,
-    queue: &mpsc::Sender<Waiter>,
-) -> Option<Result<ReadPoint, ReadError>> {
+async fn reuse_or_join(seen: &Mutex<Seen>, rounds: &Rounds) -> RoundResult {
     {
-        let mut rounds = rounds.lock();
-        if let Some(last) = rounds.last.filter(|_| rounds.running > 0) {
-            return Some(Ok(last));
+        let mut seen = seen.lock();
+        if let Some(last) = seen.last.filter(|_| seen.running > 0) {
+            return Ok(last);
         }
-        rounds.running += 1;
+        seen.running += 1;
     }
-    let (tx, rx) = oneshot::channel();
-    queue.send(tx).await.ok()?;
-    let result = rx.await.ok()?;
-    let mut rounds = rounds.lock();
-    rounds.running -= 1;
-    rounds.last = result.as_ref().ok().copied();
-    Some(result)
+    let result = rounds.join().await;
+    let mut seen = seen.lock();
+    seen.running -= 1;
+    seen.last = result.as_ref().ok().copied();
+    result
 }

@@ -107,7 +107,7 @@ impl MemberChanges {
     /// Returns the committed members, at or after the call. The local membership may be outdated or uncommitted, and
     /// must not be returned to clients as certain.
     pub async fn agreed_members(&self, deadline: Instant) -> Result<Vec<MemberInfo>, Status> {
-        self.node.read_point(false, deadline).await?;
+        self.node.confirm_leader(deadline).await?;
         let settled = self.node.raft.committed_members();
         match tokio::time::timeout_at(deadline, settled).await {
             Ok(members) => members.map_err(|_| errors::stopping(&self.node.name)),

@@ -11,7 +11,7 @@ use nezha_api::errors::{self, LeaderHint};
 use nezha_api::etcd;
 use nezha_api::v1::ResponseHeader;
 use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use crate::config::Config;
@@ -142,11 +142,6 @@ impl NodeState {
         Ok(())
     }
 
-    /// Whether this node has had no leader for longer than an election takes.
-    pub fn is_leaderless(&self) -> bool {
-        *self.is_leaderless.borrow()
-    }
-
     /// Records the revision in the response to a forwarded call.
     pub fn record_leader_revision(&self, revision: u64) {
         self.leader_revision.fetch_max(revision, Ordering::Relaxed);
@@ -237,33 +232,40 @@ impl NodeState {
     /// Checks that no majority has other keys than this node. Errors: NOT_READY.
     pub fn check_not_minority(&self) -> Result<(), Status> {
         if self.store.is_minority() {
-            return Err(errors::in_minority(&self.name));
+            return Err(self.with_leader(errors::in_minority(&self.name)));
         }
         Ok(())
     }
 
-    /// Waits until this node may serve a read, at most until `deadline`. Returns a revision: the read sees all writes
-    /// up to it.
-    ///
-    /// Errors: NOT_LEADER, NO_LEADER, TIMED_OUT, NOT_READY, STOPPING.
-    pub async fn read_point(&self, stale: bool, deadline: Instant) -> Result<u64, Status> {
+    /// Waits until a majority confirms that this member is the leader, for a read of state that only the
+    /// leader has. Errors: as [`NodeState::as_leader`].
+    pub async fn confirm_leader(&self, deadline: Instant) -> Result<(), Status> {
         self.check_not_minority()?;
-        if stale {
-            self.check_local_read()?;
-            return Ok(self.wait_known_revision(deadline).await);
+        self.as_leader(deadline, self.raft.confirm_leader()).await
+    }
+
+    /// Runs an operation that confirms the leadership. Errors: NOT_LEADER, NO_LEADER, TIMED_OUT, STOPPING.
+    pub async fn as_leader<T>(
+        &self,
+        deadline: Instant,
+        operation: impl Future<Output = Result<T, ReadError>>,
+    ) -> Result<T, Status> {
+        match timeout_at(deadline, operation).await {
+            Ok(result) => result.map_err(|error| self.read_error(&error)),
+            Err(_) => Err(errors::timed_out(&self.name, "a majority to confirm the leader")),
         }
-        let barrier = tokio::time::timeout_at(deadline, self.raft.read_barrier());
-        let Ok(point) = barrier.await else {
-            return Err(errors::timed_out(&self.name, "a majority to confirm the leader"));
-        };
-        match point {
-            Ok(_) => Ok(self.store.index().revision()),
-            Err(ReadError::NotLeader { .. }) => Err(self.not_leader()),
-            Err(ReadError::Unavailable { reason }) => {
-                tracing::debug!(reason, "read barrier failed");
-                Err(errors::not_leader(&self.name, self.leader_info().term, None))
-            }
-            Err(ReadError::Stopped { .. }) => Err(errors::stopping(&self.name)),
+    }
+
+    /// Converts the error of a read barrier to the error for the client.
+    pub fn read_error(&self, error: &ReadError) -> Status {
+        tracing::debug!(%error, "read barrier failed");
+        match error {
+            ReadError::NotLeader | ReadError::Unavailable { .. } => self.not_leader(),
+            ReadError::Lagging => self.with_leader(errors::timed_out(
+                &self.name,
+                "this member to apply the leader's log",
+            )),
+            ReadError::Stopped { .. } => errors::stopping(&self.name),
         }
     }
 
@@ -285,7 +287,7 @@ impl NodeState {
                 had_leader = Instant::now();
             }
             let is_leaderless = had_leader.elapsed() > LEADERLESS_TIMEOUTS * self.election_timeout;
-            if is_leaderless != self.is_leaderless() {
+            if is_leaderless != *self.is_leaderless.borrow() {
                 self.is_leaderless.send_replace(is_leaderless);
             }
             if info != **self.leader.load() {
@@ -348,9 +350,17 @@ impl NodeState {
 
     /// Returns the error NOT_LEADER or NO_LEADER (proposed=false), with the leader that this node knows.
     pub fn not_leader(&self) -> Status {
-        let info = self.leader_info();
-        let other = info.leader.clone().filter(|leader| leader.id != self.node_id);
-        errors::not_leader(&self.name, info.term, other)
+        errors::not_leader(&self.name, self.leader_info().term, self.leader_hint())
+    }
+
+    /// Adds the leader to the error of a call that only this member cannot serve, unless it is the leader.
+    pub fn with_leader(&self, status: Status) -> Status {
+        errors::with_leader(status, self.leader_hint())
+    }
+
+    fn leader_hint(&self) -> Option<LeaderHint> {
+        let leader = self.leader.load().leader.clone();
+        leader.filter(|leader| leader.id != self.node_id)
     }
 
     /// Like [`NodeState::not_leader`], with the leader that Raft returned in its error.
@@ -362,8 +372,14 @@ impl NodeState {
         )
     }
 
-    /// Converts an error of the store to the error for the client, and marks corrupt files.
+    /// Converts an error of the store to the error for the client, and marks corrupt files. A follower names
+    /// the leader, so that clients repeat their read there.
     pub fn store_error(&self, error: &StoreError) -> Status {
+        self.with_leader(self.local_store_error(error))
+    }
+
+    /// Like [`NodeState::store_error`], for a call about this member, which no other member can serve.
+    pub fn local_store_error(&self, error: &StoreError) -> Status {
         if let StoreError::Index(IndexError::Canceled) = error {
             return errors::timed_out(&self.name, "the keys to be read");
         }

@@ -39,7 +39,7 @@ impl NodeState {
         });
     }
 
-    /// Logs a get that was read just now, if it was slow. `confirmed`: when a majority had confirmed the leader.
+    /// Logs a get that was read just now, if it was slow. `confirmed`: when its read index was applied.
     pub fn log_slow_read(&self, arrived: Instant, confirmed: Instant) {
         self.if_slow(arrived, |now, total_ms| {
             tracing::warn!(

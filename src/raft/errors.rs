@@ -36,12 +36,12 @@ pub enum WriteError {
 /// Error of a linearizable read.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ReadError {
-    /// This member is not the leader.
+    /// This member is not the leader, and has received no read index from one.
     #[error("this member is not the leader")]
-    NotLeader {
-        /// Leader, if this member knows it.
-        leader: Option<(NodeId, MemberAddrs)>,
-    },
+    NotLeader,
+    /// This follower has not applied its read index in time.
+    #[error("this member lags behind the leader")]
+    Lagging,
     /// No quorum confirmed that this member is the leader.
     #[error("no quorum confirmed the leadership: {reason}")]
     Unavailable {

@@ -32,7 +32,7 @@ use super::responder::CallbackResponder;
 use super::settings::RaftSettings;
 use super::snapshot::{TransferLimits, TransferTimeouts};
 use super::state_machine::{Raft, StateMachine};
-use super::types::{MemberAddrs, NodeId, ReadPoint, TypeConfig};
+use super::types::{MemberAddrs, NodeId, TypeConfig};
 use super::write_stages::{GroupTimes, StageTimes, WriteStages};
 use crate::watch::Hub;
 use nezha_store::command::feature_level;
@@ -134,6 +134,7 @@ impl RaftHandle {
         })?;
         is_started.store(true, Ordering::Release);
         contact.attach(raft.metrics());
+        let reads = ReadIndex::spawn(raft.clone(), store.clone(), network.clone(), contact.clone());
         peers
             .attach(
                 raft.clone(),
@@ -141,9 +142,9 @@ impl RaftHandle {
                 purge_limit.clone(),
                 network.failures().clone(),
                 contact.clone(),
+                reads.clone(),
             )
             .map_err(StartError::Twice)?;
-        let reads = ReadIndex::spawn(raft.clone(), contact.clone());
         Ok(Self {
             raft,
             store,
@@ -238,10 +239,15 @@ impl RaftHandle {
         rx.await.unwrap_or_else(|_| Err(raft_stopped()))
     }
 
-    /// Waits until a quorum confirms that this member is the leader, and every entry committed before the call is
-    /// applied.
-    pub async fn read_barrier(&self) -> Result<ReadPoint, ReadError> {
-        self.reads.barrier().await
+    /// Waits until this member, in any role, has applied every entry that was committed before the call.
+    pub async fn read_barrier(&self) -> Result<(), ReadError> {
+        self.reads.barrier().await.map(drop)
+    }
+
+    /// Like [`RaftHandle::read_barrier`], but succeeds only if a quorum confirms that this member is the
+    /// leader.
+    pub async fn confirm_leader(&self) -> Result<(), ReadError> {
+        self.reads.confirm_leader().await.map(drop)
     }
 
     /// Adds the identity of this member to a request for the peer port of member `to`.

@@ -18,6 +18,9 @@ use super::types::{NodeId, TypeConfig, Vote};
 /// Number of timeouts for which a member expects the successor of a leader that resigns. An election follows a failed transfer.
 const TRANSFER_TIMEOUTS: u32 = 4;
 
+/// Interval at which a waiting request checks whether there is a new leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+
 /// Contact of this member with its leader, or of this leader with its majority. Clones share it.
 #[derive(Clone)]
 pub(super) struct LeaderContact {
@@ -62,6 +65,24 @@ impl LeaderContact {
                 .is_some_and(|(vote, at)| vote.leader_id.node_id == leader && at.elapsed() <= self.timeout)
         };
         is_confirmed.then_some(leader)
+    }
+
+    /// Like [`LeaderContact::leader`], with the current metrics.
+    pub(super) fn current_leader(&self) -> Option<NodeId> {
+        self.leader(&self.metrics.get()?.borrow_watched())
+    }
+
+    /// Waits until this member has another leader than `leader`, or has had none for two election timeouts.
+    pub(super) async fn wait_replaced(&self, leader: NodeId) {
+        let mut last_seen = Instant::now();
+        loop {
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            match self.current_leader() {
+                Some(current) if current == leader => last_seen = Instant::now(),
+                None if last_seen.elapsed() < self.timeout * 3 / 2 => {}
+                _ => return,
+            }
+        }
     }
 
     fn has_quorum(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {

@@ -1,17 +1,26 @@
-//! Linearizable reads with a read index. One confirmation by a quorum serves all reads that waited when it started.
+//! Linearizable reads with a read index, on any member.
+//!
+//! A round obtains one read index for all reads that waited when it started, and waits until this member has
+//! applied it. In a round of the leader, a quorum confirms the leadership. In a round of a follower or a
+//! learner, the member requests the read index from the leader, which treats the request like a read.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use nezha_store::Store;
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::timeout;
+use tonic::Code;
 
 use super::errors::ReadError;
 use super::leader_contact::LeaderContact;
+use super::network::NetworkFactory;
 use super::state_machine::Raft;
-use super::types::ReadPoint;
+use super::types::NodeId;
 
 planted!(mod "../../jepsen/planted/read_index.rs");
 
@@ -27,32 +36,105 @@ const ATTEMPTS: u32 = 5;
 /// Interval at which a waiting round checks whether this leader has lost its quorum.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
-type Waiter = oneshot::Sender<Result<ReadPoint, ReadError>>;
+/// A follower lags if it applies no entry for this time while a read waits.
+const APPLY_WAIT: Duration = Duration::from_secs(3);
 
-/// Batches reads into rounds. A read never joins a round that has already started. Cheap to clone.
+/// Number of these waits after which a follower lags although it applies entries. Together they exceed the
+/// 7 s after which a busy follower of etcd fails its requests.
+const APPLY_WAITS_MAX: u32 = 3;
+
+/// A read index that this member has applied.
+type RoundResult = Result<u64, ReadError>;
+type Waiter = oneshot::Sender<RoundResult>;
+
+/// The rounds of this member in both roles. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct ReadIndex {
-    queue: mpsc::Sender<Waiter>,
+pub(super) struct ReadIndex {
+    node_id: NodeId,
+    contact: LeaderContact,
+    as_leader: Rounds,
+    as_follower: Rounds,
 }
 
 impl ReadIndex {
-    /// Starts the task that runs the rounds. It ends when the last clone is dropped.
-    pub(super) fn spawn(raft: Raft, contact: LeaderContact) -> Self {
+    /// Starts the tasks that run the rounds. They end when the last clone is dropped.
+    pub(super) fn spawn(
+        raft: Raft,
+        store: Arc<Store>,
+        network: NetworkFactory,
+        contact: LeaderContact,
+    ) -> Self {
+        let node_id = *raft.node_id();
+        let as_leader = Rounds::of_leader(raft.clone(), contact.clone());
+        let follower = Arc::new(Follower {
+            raft,
+            store,
+            network,
+            contact: contact.clone(),
+            as_leader: as_leader.clone(),
+            overdue: AtomicU64::new(0),
+        });
+        Self {
+            node_id,
+            contact,
+            as_leader,
+            as_follower: Rounds::of_follower(follower),
+        }
+    }
+
+    /// Waits until this member has applied every entry that was committed before the call.
+    pub(super) async fn barrier(&self) -> RoundResult {
+        match self.contact.current_leader() {
+            Some(leader) if leader == self.node_id => self.as_leader.join().await,
+            Some(_) => self.as_follower.join().await,
+            None => Err(ReadError::NotLeader),
+        }
+    }
+
+    /// Like [`ReadIndex::barrier`], but succeeds only if a quorum confirms that this member is the leader.
+    pub(super) async fn confirm_leader(&self) -> RoundResult {
+        self.as_leader.join().await
+    }
+}
+
+/// Batches reads into rounds. A read never joins a round that has already started.
+#[derive(Clone)]
+struct Rounds {
+    queue: mpsc::Sender<Waiter>,
+}
+
+impl Rounds {
+    fn of_leader(raft: Raft, contact: LeaderContact) -> Self {
+        let start = move || confirm(raft.clone(), contact.clone());
+        planted!("read-index-reused" => return bugs::reuse_last_round(Self::spawn(start)));
+        Self::spawn(start)
+    }
+
+    fn of_follower(follower: Arc<Follower>) -> Self {
+        let start = move || follower.clone().round();
+        planted!("follower-reuses-read-index" => return bugs::reuse_last_round(Self::spawn(start)));
+        Self::spawn(start)
+    }
+
+    /// Starts the task that calls `start` for each round.
+    fn spawn<F>(start: impl Fn() -> F + Send + 'static) -> Self
+    where
+        F: Future<Output = RoundResult> + Send + 'static,
+    {
         let (queue, mut waiting) = mpsc::channel::<Waiter>(QUEUE);
         let slots = Arc::new(Semaphore::new(ROUNDS_MAX));
-        planted!("read-index-reused" => waiting = bugs::reuse_last_round(waiting));
         tokio::spawn(async move {
             while let Ok(slot) = slots.clone().acquire_owned().await {
-                let mut round = Vec::new();
-                if waiting.recv_many(&mut round, QUEUE).await == 0 {
+                let mut reads = Vec::new();
+                if waiting.recv_many(&mut reads, QUEUE).await == 0 {
                     return;
                 }
-                let (raft, contact) = (raft.clone(), contact.clone());
+                let round = start();
                 tokio::spawn(async move {
-                    let result = confirm(&raft, &contact).await;
+                    let result = round.await;
                     drop(slot);
-                    for waiter in round {
-                        let _ = waiter.send(result.clone());
+                    for read in reads {
+                        let _ = read.send(result.clone());
                     }
                 });
             }
@@ -60,9 +142,8 @@ impl ReadIndex {
         Self { queue }
     }
 
-    /// Waits until a quorum confirms that this member is the leader, and every entry committed before the call is
-    /// applied.
-    pub(crate) async fn barrier(&self) -> Result<ReadPoint, ReadError> {
+    /// Waits for the result of the next round.
+    async fn join(&self) -> RoundResult {
         let (tx, rx) = oneshot::channel();
         let stopped = || ReadError::Stopped {
             reason: "the node is stopping".into(),
@@ -70,6 +151,78 @@ impl ReadIndex {
         self.queue.send(tx).await.map_err(|_| stopped())?;
         rx.await.map_err(|_| stopped())?
     }
+}
+
+/// Runs the rounds of a follower or a learner.
+struct Follower {
+    raft: Raft,
+    store: Arc<Store>,
+    network: NetworkFactory,
+    contact: LeaderContact,
+    as_leader: Rounds,
+    /// The highest read index that was not applied in time. Until it is, reads fail without a wait, so that
+    /// clients that spread their calls over all members are delayed only once.
+    overdue: AtomicU64,
+}
+
+impl Follower {
+    async fn round(self: Arc<Self>) -> RoundResult {
+        if self.store.applied_index() < self.overdue.load(Ordering::Relaxed) {
+            return Err(ReadError::Lagging);
+        }
+        let read_index = self.request_read_index().await?;
+        // The leader sends each new commit index immediately: see OPENRAFT.md.
+        for _ in 0..APPLY_WAITS_MAX {
+            let applied = self.store.applied_index();
+            match timeout(APPLY_WAIT, wait_applied(&self.raft, &self.store, read_index)).await {
+                Ok(result) => return result.map(|()| read_index),
+                Err(_) if self.store.applied_index() == applied => break,
+                Err(_) => {}
+            }
+        }
+        self.overdue.fetch_max(read_index, Ordering::Relaxed);
+        Err(ReadError::Lagging)
+    }
+
+    async fn request_read_index(&self) -> Result<u64, ReadError> {
+        let leader = self.contact.current_leader().ok_or(ReadError::NotLeader)?;
+        if leader == *self.raft.node_id() {
+            // This member was elected while the reads waited for their round.
+            return self.as_leader.join().await;
+        }
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+        let addrs = membership
+            .membership()
+            .get_node(&leader)
+            .ok_or(ReadError::NotLeader)?;
+        let response = tokio::select! {
+            biased;
+            response = self.network.read_index(leader, addrs) => response,
+            // A leader that hangs or is cut off keeps its connections open.
+            () = self.contact.wait_replaced(leader) => return Err(ReadError::NotLeader),
+        };
+        response.map_err(|status| {
+            tracing::debug!(leader, %status, "requesting a read index failed");
+            // This response may overtake the announcement of the transfer.
+            if status.code() == Code::Aborted {
+                self.contact.expect_successor();
+            }
+            ReadError::NotLeader
+        })
+    }
+}
+
+/// Waits until this member has applied the entry `log_index`. Errors: Raft has stopped.
+pub(super) async fn wait_applied(raft: &Raft, store: &Store, log_index: u64) -> Result<(), ReadError> {
+    // The metrics of Raft follow the store with a delay.
+    if store.applied_index() >= log_index {
+        return Ok(());
+    }
+    let wait = raft.wait(None);
+    let applied = wait.applied_index_at_least(Some(log_index), "a read").await;
+    applied.map(drop).map_err(|e| ReadError::Stopped {
+        reason: e.to_string(),
+    })
 }
 
 async fn wait_quorum_lost(contact: &LeaderContact) -> ReadError {
@@ -82,34 +235,28 @@ async fn wait_quorum_lost(contact: &LeaderContact) -> ReadError {
     }
 }
 
-async fn confirm(raft: &Raft, contact: &LeaderContact) -> Result<ReadPoint, ReadError> {
-    planted!("stale-read-deposed" => if let Some(at) = bugs::unconfirmed(raft).await? { return Ok(at) });
+/// Runs a round of the leader.
+async fn confirm(raft: Raft, contact: LeaderContact) -> RoundResult {
+    planted!("stale-read-deposed" => if let Some(at) = bugs::unconfirmed(&raft).await? { return Ok(at) });
     let mut attempt = 1;
     loop {
         let confirmed = tokio::select! {
             biased;
             confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex) => confirmed,
-            error = wait_quorum_lost(contact) => return Err(error),
+            error = wait_quorum_lost(&contact) => return Err(error),
         };
         match confirmed {
             Ok(linearizer) => {
                 let state = linearizer
-                    .await_ready(raft)
+                    .await_ready(&raft)
                     .await
                     .map_err(|e| ReadError::Stopped {
                         reason: e.to_string(),
                     })?;
-                let at = state.read_log_id();
-                let term = raft.metrics().borrow_watched().current_term;
-                return Ok(ReadPoint {
-                    log_index: at.index(),
-                    term,
-                });
+                return Ok(state.read_log_id().index());
             }
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
-                return Err(ReadError::NotLeader {
-                    leader: to.leader_id.zip(to.leader_node),
-                });
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
+                return Err(ReadError::NotLeader);
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(e))) if attempt == ATTEMPTS => {
                 return Err(ReadError::Unavailable {
@@ -127,5 +274,38 @@ async fn confirm(raft: &Raft, contact: &LeaderContact) -> Result<ReadPoint, Read
                 });
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn reads_share_rounds_that_start_after_their_arrival() {
+        const READS: u64 = 200;
+        let started = Arc::new(AtomicU64::new(0));
+        let counter = started.clone();
+        // The read index of a round is its number.
+        let rounds = Rounds::spawn(move || {
+            let number = counter.fetch_add(1, Ordering::Relaxed) + 1;
+            async move {
+                sleep(Duration::from_millis(20)).await;
+                Ok(number)
+            }
+        });
+        let read = async |arrival_ms| {
+            sleep(Duration::from_millis(arrival_ms)).await;
+            let started_before = started.load(Ordering::Relaxed);
+            assert!(
+                rounds.join().await.unwrap() > started_before,
+                "at {arrival_ms} ms"
+            );
+        };
+        join_all((0..READS).map(read)).await;
+        assert!(started.load(Ordering::Relaxed) < READS / 8);
     }
 }

@@ -11,6 +11,7 @@ use openraft::{RaftMetrics, ServerState};
 use super::errors::{AdminError, ReadError};
 use super::handle::RaftHandle;
 use super::network::PeerFailure;
+use super::read_index::wait_applied;
 use super::types::{LogId, MemberAddrs, NodeId, TypeConfig};
 
 /// A member of the cluster.
@@ -97,15 +98,13 @@ impl RaftHandle {
 
     /// Waits until this member has applied the entry `log_index`. Errors: Raft has stopped.
     pub async fn wait_applied(&self, log_index: u64) -> Result<(), ReadError> {
-        // The metrics of Raft follow the store with a delay.
-        if self.store.applied_index() >= log_index {
-            return Ok(());
-        }
-        let wait = self.raft.wait(None);
-        let applied = wait.applied_index_at_least(Some(log_index), "a read").await;
-        applied.map(drop).map_err(|e| ReadError::Stopped {
-            reason: e.to_string(),
-        })
+        wait_applied(&self.raft, &self.store, log_index).await
+    }
+
+    /// Waits until another member has replaced `leader`, or there has been none for longer than an election
+    /// takes.
+    pub async fn wait_leader_replaced(&self, leader: NodeId) {
+        self.contact.wait_replaced(leader).await;
     }
 
     /// Records that the leader is stopping. See [`RaftHandle::is_leader_changing`].

@@ -35,15 +35,6 @@ impl fmt::Display for MemberAddrs {
     }
 }
 
-/// Confirmed read index: every entry up to `log_index` is applied on this member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReadPoint {
-    /// Log index that the read includes.
-    pub log_index: u64,
-    /// Term of this leader.
-    pub term: u64,
-}
-
 /// Type configuration of openraft.
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
 pub struct TypeConfig {}

@@ -22,11 +22,11 @@ mod api {
     mod calls;
     mod clocks;
     mod etcd;
-    mod followers;
+    pub(crate) mod followers;
     mod forwarding;
     pub(crate) mod history;
     mod pipeline;
-    mod reads;
+    pub(crate) mod reads;
     mod scans;
     mod watch_clients;
     pub(crate) mod watches;

@@ -3,6 +3,7 @@
 //! three seeds, and once with the same binary without a bug. The crash tests of the log (crate nezha-vlog) cover
 //! `vote-unordered`. The scenarios of `auto_membership.rs` have no seed, and run without a bug there.
 
+use crate::api::reads::stale_gets_at_a_slow_follower;
 use crate::durability::flush_order::fault_after_cut;
 use crate::durability::sync_trace::early_acknowledgements;
 use crate::durability::uncommitted::visible_uncommitted;
@@ -93,6 +94,17 @@ fn flush_without_log_is_caught_by_a_power_cut() {
     assert_eq!(
         fault_after_cut(planted_kvd(), &with_bug(""), SEEDS[0]),
         None,
+        "failed without the bug"
+    );
+}
+
+#[test]
+fn follower_reuses_read_index_is_caught_by_a_slow_disk() {
+    let stale = stale_gets_at_a_slow_follower(&with_bug("follower-reuses-read-index"));
+    assert_ne!(stale, 0, "bug not detected");
+    assert_eq!(
+        stale_gets_at_a_slow_follower(&with_bug("")),
+        0,
         "failed without the bug"
     );
 }

@@ -28,7 +28,7 @@ pub struct Recipe {
 const SMALL: &[&str] = &["--log-segment-bytes=1MiB", "--space-floor-bytes=8MiB"];
 /// All planted bugs of `kvd` except `vote-unordered`. Clients cannot notice that one, because Raft waits for each vote before
 /// it submits other writes. The crash tests of the log find it.
-pub const RECIPES: [Recipe; 20] = [
+pub const RECIPES: [Recipe; 21] = [
     Recipe {
         bug: "ack-before-fsync",
         about: "writes are acknowledged before they are synced",
@@ -115,6 +115,15 @@ pub const RECIPES: [Recipe; 20] = [
         about: "a read uses the read index of an earlier read",
         workload: "register",
         // A partitioned leader stops reads at about the time when the others elect its successor. A paused one notices it later.
+        only: "pause",
+        kvd: &[],
+        rate: 1500,
+    },
+    Recipe {
+        bug: "follower-reuses-read-index",
+        about: "a follower reuses a read index that it has requested before the read arrived",
+        workload: "register",
+        // A follower that continues after a pause lacks many writes.
         only: "pause",
         kvd: &[],
         rate: 1500,

@@ -261,7 +261,7 @@ fn classify(kind: CallKind, endpoint: &Endpoint, status: &Status, timeout: Durat
     let address = || endpoint.address().to_owned();
     if let Some(reason) = error.reason {
         let safe_to_retry = kind != CallKind::Write || error.proposed == Some(false);
-        if reason.is_transient() && safe_to_retry {
+        if reason.is_transient() && safe_to_retry || is_redirected_read(kind, &error) {
             return AttemptError::Retryable {
                 kind: match reason {
                     Reason::NotLeader | Reason::NoLeader => FailureKind::NoLeader,
@@ -327,6 +327,12 @@ fn classify(kind: CallKind, endpoint: &Endpoint, status: &Status, timeout: Durat
             AttemptError::retryable(FailureKind::Broken, cause)
         }
     }
+}
+
+/// Whether a follower cannot serve a linearizable read, for example from a corrupt file, and names the
+/// leader.
+pub(crate) fn is_redirected_read(kind: CallKind, error: &ApiError) -> bool {
+    kind == CallKind::Read && error.leader.is_some()
 }
 
 /// Returns the error of an attempt without a response.

@@ -17,28 +17,19 @@ const ELECTION_RETRY_DELAY: Duration = Duration::from_millis(100);
 const LIFECYCLE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// This member is not the leader (`Some`), or knows no leader (`None`). Nothing was proposed.
-///
-/// `leader.endpoint` also goes into the trailing metadata [`LEADER_ENDPOINT_TRAILER`].
 pub fn not_leader(node: &str, term: u64, leader: Option<LeaderHint>) -> Status {
     let mut metadata = metadata(node);
     metadata.insert(field::TERM.into(), term.to_string());
     metadata.insert(field::PROPOSED.into(), "false".into());
-    let mut trailers = MetadataMap::new();
-    let (reason, text) = match leader {
-        Some(leader) => {
-            let text = format!(
-                "{node} is not the leader; retry at the leader, member {} at {}",
-                leader.id, leader.endpoint
-            );
-            metadata.insert(field::LEADER_ID.into(), leader.id.to_string());
-            if let Ok(value) = MetadataValue::try_from(leader.endpoint.as_str()) {
-                trailers.insert(LEADER_ENDPOINT_TRAILER, value);
-            }
-            metadata.insert(field::LEADER_ENDPOINT.into(), leader.endpoint);
-            (Reason::NotLeader, text)
-        }
+    let (reason, retry_delay, text) = match &leader {
+        Some(LeaderHint { id, endpoint }) => (
+            Reason::NotLeader,
+            Duration::ZERO,
+            format!("{node} is not the leader; retry at the leader, member {id} at {endpoint}"),
+        ),
         None => (
             Reason::NoLeader,
+            ELECTION_RETRY_DELAY,
             format!(
                 "{node}: no leader: an election is running, or a majority is unreachable; \
                  retry, and check `kvctl status` if this continues"
@@ -46,11 +37,28 @@ pub fn not_leader(node: &str, term: u64, leader: Option<LeaderHint>) -> Status {
         ),
     };
     let mut details = details(reason, metadata);
-    details.set_retry_info(Some(match reason {
-        Reason::NotLeader => Duration::ZERO,
-        _ => ELECTION_RETRY_DELAY,
-    }));
-    Status::with_error_details_and_metadata(reason.code(), text, details, trailers)
+    details.set_retry_info(Some(retry_delay));
+    with_leader(Status::with_error_details(reason.code(), text, details), leader)
+}
+
+/// Adds the leader, at which the client can repeat its call, to an error of this module.
+///
+/// `leader.endpoint` also goes into the trailing metadata [`LEADER_ENDPOINT_TRAILER`].
+pub fn with_leader(status: Status, leader: Option<LeaderHint>) -> Status {
+    let mut details = status.get_error_details();
+    let (Some(leader), Some(mut info)) = (leader, details.error_info().cloned()) else {
+        return status;
+    };
+    let mut trailers = status.metadata().clone();
+    if let Ok(value) = MetadataValue::try_from(leader.endpoint.as_str()) {
+        trailers.insert(LEADER_ENDPOINT_TRAILER, value);
+    }
+    info.metadata
+        .insert(field::LEADER_ID.into(), leader.id.to_string());
+    info.metadata
+        .insert(field::LEADER_ENDPOINT.into(), leader.endpoint);
+    details.set_error_info(info.reason, info.domain, info.metadata);
+    Status::with_error_details_and_metadata(status.code(), status.message(), details, trailers)
 }
 
 /// The write was proposed, and this member does not know whether it takes effect (deadline, lost leadership, lost

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::client::{Client, ClientError, ClientOptions};
-use nezha_api::errors::{self, Reason};
-use nezha_api::v1::{ResponseHeader, Row, ScanRequest, ScanResponse};
+use nezha_api::errors::{self, LeaderHint, Reason};
+use nezha_api::v1::{Consistency, GetResponse, ResponseHeader, Row, ScanRequest, ScanResponse};
 use tonic::Status;
 
-use crate::support::{Chunks, Server, header, respond};
+use crate::support::{Chunks, Script, Server, header, respond};
 
 fn client(server: &Server) -> Client {
     let options = ClientOptions {
@@ -150,6 +150,40 @@ async fn corruption_is_not_retried() {
     let (_, error) = collect(&client(&server), ScanRequest::default()).await;
     assert_eq!(error.unwrap().reason(), Some(Reason::DataCorrupt));
     assert_eq!(server.scans(), 1);
+}
+
+#[tokio::test]
+async fn linearizable_reads_continue_at_the_leader_that_a_corrupt_follower_names() {
+    let leader = Server::start(Script {
+        get: respond(|_, _| {
+            let header = header("");
+            Ok(GetResponse {
+                header,
+                ..GetResponse::default()
+            })
+        }),
+        scan: respond(|_, _| Ok(chunks(vec![chunk(10, &["a"], true)]))),
+        ..Script::default()
+    })
+    .await;
+    let endpoint = leader.endpoint.clone();
+    let corrupt = errors::data_corrupt("n2", "index", 9, "CRC differs");
+    let corrupt = errors::with_leader(corrupt, Some(LeaderHint { id: 1, endpoint }));
+    let in_stream = corrupt.clone();
+    let follower = Server::start(Script {
+        get: respond(move |_, _| Err(corrupt.clone())),
+        scan: respond(move |_, _| Ok(chunks(vec![Err(in_stream.clone())]))),
+        ..Script::default()
+    })
+    .await;
+    let (keys, error) = collect(&client(&follower), ScanRequest::default()).await;
+    assert!(keys == ["a"] && error.is_none(), "{error:?}");
+    client(&follower)
+        .get("a", Consistency::Linearizable)
+        .await
+        .unwrap();
+    let stale = client(&follower).get("a", Consistency::Stale).await;
+    assert_eq!(stale.unwrap_err().reason(), Some(Reason::DataCorrupt));
 }
 
 #[tokio::test]

@@ -135,6 +135,21 @@ impl NetworkFactory {
         Some(response.into_inner().record)
     }
 
+    /// Requests a read index from the leader `target`, without a timeout.
+    pub(in crate::raft) async fn read_index(
+        &self,
+        target: NodeId,
+        node: &MemberAddrs,
+    ) -> Result<u64, Status> {
+        let client = self.client(target, node, ConnectionClass::Control);
+        let mut rpc = client
+            .rpc(client.class)
+            .map_err(|e| Status::unavailable(e.to_string()))?;
+        let response = rpc.read_index(client.request(peer::ReadIndexRequest {})).await?;
+        self.identity.verify(response.metadata(), target)?;
+        Ok(response.into_inner().log_index)
+    }
+
     async fn identify(&self, target: NodeId, addr: &str) -> Option<peer::IdentifyResponse> {
         let channel = self.connections.channel(target, addr, ConnectionClass::Control);
         let mut client = PeerServiceClient::new(channel.ok()?);

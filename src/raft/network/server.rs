@@ -26,6 +26,7 @@ use crate::raft::codec::{
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::log::conflict;
 use crate::raft::log::purge_limit::PurgeLimit;
+use crate::raft::read_index::ReadIndex;
 use crate::raft::snapshot::Snapshot;
 use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
 use crate::raft::state_machine::{Raft, was_removed};
@@ -43,6 +44,7 @@ struct Running {
     purge_limit: PurgeLimit,
     leader_confirmation: LeaderConfirmation,
     contact: LeaderContact,
+    reads: ReadIndex,
 }
 
 /// Implements the peer protocol. Cheap to clone. May be served before Raft has started.
@@ -78,6 +80,7 @@ impl PeerServer {
         purge_limit: PurgeLimit,
         failures: PeerFailures,
         contact: LeaderContact,
+        reads: ReadIndex,
     ) -> Result<(), &'static str> {
         let snapshot_receiver =
             SnapshotReceiver::new(store.clone(), Arc::new(raft.clone()), TransferTimeouts::DEFAULT);
@@ -89,6 +92,7 @@ impl PeerServer {
             purge_limit,
             leader_confirmation,
             contact,
+            reads,
         };
         self.running.set(running).map_err(|_| "Raft was started twice")
     }
@@ -337,6 +341,19 @@ impl PeerService for PeerServer {
             .ok_or_else(|| Status::unavailable("Raft stopped"))?
             .map_err(fatal)?;
         Ok(self.identity.respond(from, append_response(result)))
+    }
+
+    async fn read_index(
+        &self,
+        request: Request<peer::ReadIndexRequest>,
+    ) -> Result<Response<peer::ReadIndexResponse>, Status> {
+        let from = self.identity.check(request.metadata())?;
+        let running = self.running()?;
+        match running.reads.confirm_leader().await {
+            Ok(log_index) => Ok(self.identity.respond(from, peer::ReadIndexResponse { log_index })),
+            Err(error) if running.contact.is_changing() => Err(Status::aborted(error.to_string())),
+            Err(error) => Err(Status::unavailable(error.to_string())),
+        }
     }
 
     async fn vote(

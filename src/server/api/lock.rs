@@ -30,9 +30,8 @@ use super::etcd;
 use super::txn::unconditional_txn;
 use super::watch::read_error;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::forward::StreamReply;
 use crate::server::gate::methods::{LEASE_GRANT, TXN};
-use crate::server::memory::admission::Reply;
+use crate::server::memory::admission::{Reply, StreamReply};
 use crate::watch::{KeyRange, Update, Watch, Watcher};
 
 /// TTL of the lease that a caller without one receives, in seconds, as in etcd.

@@ -14,8 +14,6 @@ use crate::server::memory::admission::{Permit, PermitSlot};
 
 /// Header of the response to a forwarded call: the revision of the leader after the call.
 pub const LEADER_REVISION: &str = "nezha-revision";
-/// Header of a forwarded call with [`CallContext::may_stream`].
-const MAY_STREAM: &str = "nezha-may-stream";
 /// Header of a client that wants the error NOT_LEADER instead of forwarding.
 pub const NO_FORWARD: &str = "nezha-no-forward";
 /// Header of an etcd client that wants an immediate error while there is no leader.
@@ -65,8 +63,6 @@ pub struct CallContext {
     pub is_etcd: bool,
     /// Whether the client has set `hasleader`.
     pub requires_leader: bool,
-    /// Whether the handler returns `too_large_to_forward` instead of a response above 2 MiB: see `txn/streamed.rs`.
-    pub may_stream: bool,
     /// Arrival of the request.
     pub arrived: Instant,
     /// Slightly before the deadline of the caller, so that it receives a specific error instead of its own timeout.
@@ -110,7 +106,6 @@ impl CallContext {
             origin,
             is_etcd,
             requires_leader: metadata.contains_key(HAS_LEADER),
-            may_stream: origin == Origin::Member && set(MAY_STREAM),
             no_forward: set(NO_FORWARD),
             arrived,
             deadline: stated.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT),
@@ -153,7 +148,6 @@ impl CallContext {
             is_etcd: self.is_etcd,
             // As in etcd, an open stream survives an election.
             requires_leader: false,
-            may_stream: false,
             no_forward: self.no_forward,
             arrived,
             deadline: if stated {
@@ -186,10 +180,7 @@ impl CallContext {
         if self.requires_leader {
             metadata.insert(HAS_LEADER, MetadataValue::from_static("true"));
         }
-        if self.may_stream {
-            metadata.insert(MAY_STREAM, MetadataValue::from_static("1"));
-        }
-        // Otherwise the leader uses its default, which is longer for scans.
+        // Otherwise the leader uses its default.
         if self.deadline_stated {
             request.set_timeout(self.deadline.saturating_duration_since(Instant::now()));
         }

@@ -1,10 +1,7 @@
 //! Sends a call to the peer port of the leader, and converts the errors of the connection.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt};
 use nezha_api::client::{Dialer, MemberChannel};
 use nezha_api::codec::SizedCodec;
 use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
@@ -24,12 +21,6 @@ use crate::server::memory::admission::{
     Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, PermitSlot, Reply, UNCOUNTED_BYTES_MAX,
 };
 
-/// Interval at which a forwarded read checks whether there is a new leader.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Result of a call with a stream of responses.
-pub type StreamReply<A> = Result<BoxStream<'static, Result<A, Status>>, Status>;
-
 /// Forwards calls to the leader.
 pub struct Forwarder {
     node: Arc<NodeState>,
@@ -46,33 +37,6 @@ impl Forwarder {
             node,
             responses,
         }
-    }
-
-    /// Sends a call with a stream of responses to the peer port of `leader`. Errors: as [`Forwarder::forward`].
-    pub async fn forward_stream<Q, A>(
-        self: Arc<Self>,
-        leader: LeaderHint,
-        method: &Method<Q>,
-        message: Q,
-        call: CallContext,
-    ) -> StreamReply<A>
-    where
-        Q: Message + 'static,
-        A: Message + Default + 'static,
-    {
-        let access = (method.access)(&message);
-        let (channel, request, path) = self.prepare(&leader, &method.row, message, &call)?;
-        let sending = async {
-            let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
-            grpc.ready()
-                .await
-                .map_err(|error| Status::from_error(error.into()))?;
-            grpc.server_streaming(request, path, SizedCodec::default()).await
-        };
-        let responses = self.wait_response(&leader, access, &call, sending).await?;
-        Ok(responses
-            .map_err(move |status| self.client_error(&leader, access, status))
-            .boxed())
     }
 
     /// Sends a unary call to the peer port of `leader`.
@@ -102,21 +66,16 @@ impl Forwarder {
                 .map_err(|error| Status::from_error(error.into()))?;
             grpc.unary(request, path, SizedCodec::<Q, A>::default()).await
         };
-        let result = self.wait_response(leader, access, call, sending).await;
-        let permit = slot.take();
-        let is_too_slow = result.is_err() && permit.is_some() && Instant::now() >= call.deadline;
-        if is_too_slow && access == Access::LeaderRead && !call.is_etcd {
-            // The response was arriving from the leader. The client may have a faster connection to it.
-            return Err(self.node.not_leader());
-        }
-        let mut response = result?;
+        let sent = Instant::now();
+        let mut response = self.wait_response(leader, access, call, sending).await?;
+        self.node.log_slow_forward(call.arrived, sent, &leader.endpoint);
         if call.is_etcd {
             // In etcd, the header (always field 1) names the member that the client has called. Merging keeps the revision.
             let mut header = Vec::new();
             prost::encoding::message::encode(1, &self.node.etcd_header(0), &mut header);
             response.merge(&header[..]).expect("each response has a header");
         }
-        Ok(Admitted(response, permit))
+        Ok(Admitted(response, slot.take()))
     }
 
     /// Returns connection, request and path of a forwarded call.
@@ -178,7 +137,9 @@ impl Forwarder {
             biased;
             response = tokio::time::timeout_at(call.deadline, sending) => response,
             // A leader that hangs or is cut off keeps its connections open.
-            () = self.wait_successor(leader), if access == Access::LeaderRead => return Err(self.node.not_leader()),
+            () = self.node.raft.wait_leader_replaced(leader.id), if access == Access::LeaderRead => {
+                return Err(self.node.not_leader());
+            }
         };
         match response {
             Ok(Ok(response)) => {
@@ -192,17 +153,6 @@ impl Forwarder {
             }
             Ok(Err(status)) => Err(self.client_error(leader, access, status)),
             Err(_) => Err(no_response(&self.node.name, leader, access)),
-        }
-    }
-
-    /// Waits until this node has another leader than `leader`, or has had none for longer than an election takes.
-    async fn wait_successor(&self, leader: &LeaderHint) {
-        let is_replaced = || match &self.node.leader_info().leader {
-            Some(now) => now.id != leader.id,
-            None => self.node.is_leaderless(),
-        };
-        while !is_replaced() {
-            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         }
     }
 

@@ -12,9 +12,8 @@ use tonic::transport::Endpoint;
 pub const PEER_STREAMS_MAX: u32 = 256;
 /// Timeout of connecting to the leader.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
-/// Flow-control windows of the connection to the leader, in bytes. Scans with slow clients and responses that wait for
-/// admission must not block other calls, so the window of the connection is the sum of the windows of all calls: 32
-/// MiB.
+/// Flow-control windows of the connection to the leader, in bytes. Responses that wait for admission must not
+/// block other calls, so the window of the connection is the sum of the windows of all calls: 32 MiB.
 const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = PEER_STREAMS_MAX * STREAM_WINDOW_BYTES;
 

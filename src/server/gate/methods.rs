@@ -41,9 +41,9 @@ methods! {
     DELETE(v1::DeleteRequest): ["/nezha.v1.KvService/Delete"],
         Both, Value, Write, |_| LeaderWrite;
     GET(v1::GetRequest): ["/nezha.v1.KvService/Get"],
-        Both, Small, Read, |get| get.consistency().into();
+        Client, Small, Read, |_| Local;
     SCAN(v1::ScanRequest): ["/nezha.v1.KvService/Scan"],
-        Both, Small, Read, |scan| scan.consistency().into();
+        Client, Small, Read, |_| Local;
     // Each operation passes the gate as PUT, DELETE or GET.
     PIPELINE(()): ["/nezha.v1.PipelineService/Pipeline"],
         Client, Pipeline, User, |_| Local;
@@ -51,7 +51,7 @@ methods! {
     ETCD_PUT(etcd::PutRequest): ["/etcdserverpb.KV/Put"] json ["kv/put"],
         Both, Value, Write, |_| LeaderWrite;
     RANGE(etcd::RangeRequest): ["/etcdserverpb.KV/Range", "/nezha.v1.TxnService/Range"] json ["kv/range"],
-        Both, Small, Read, |range| Access::read(range.serializable);
+        Client, Small, Read, |_| Local;
     DELETE_RANGE(etcd::DeleteRangeRequest):
         ["/etcdserverpb.KV/DeleteRange", "/nezha.v1.TxnService/DeleteRange"] json ["kv/deleterange"],
         Both, Small, Write, |_| LeaderWrite;
@@ -66,9 +66,9 @@ methods! {
     BUMP_REVISION(v1::BumpRevisionRequest): ["/nezha.v1.HistoryService/BumpRevision"],
         Both, Small, Admin, |_| LeaderWrite;
     VERSIONS(v1::VersionsRequest): ["/nezha.v1.HistoryService/Versions"],
-        Both, Small, Read, |_| LeaderRead;
+        Client, Small, Read, |_| Local;
     REVISION_AT(v1::RevisionAtRequest): ["/nezha.v1.HistoryService/RevisionAt"],
-        Both, Small, User, |_| LeaderRead;
+        Client, Small, User, |_| Local;
 
     LEASE_GRANT(etcd::LeaseGrantRequest):
         ["/etcdserverpb.Lease/LeaseGrant", "/nezha.v1.LeaseService/Grant"] json ["lease/grant"],
@@ -172,16 +172,14 @@ methods! {
         Client, SmallStream, Anybody, |_| Always;
 }
 
-/// As in etcd, a nested transaction counts as a write, and a transaction without operations is linearizable.
+/// As in etcd, a nested transaction counts as a write.
 fn txn_access(txn: &etcd::TxnRequest) -> Access {
-    let mut is_stale = !(txn.success.is_empty() && txn.failure.is_empty());
-    for operation in txn.success.iter().chain(&txn.failure) {
-        match &operation.request {
-            Some(TxnOperation::RequestRange(range)) => is_stale &= range.serializable,
-            _ => return LeaderWrite,
-        }
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    if operations.all(|operation| matches!(operation.request, Some(TxnOperation::RequestRange(_)))) {
+        Local
+    } else {
+        LeaderWrite
     }
-    Access::read(is_stale)
 }
 
 /// A method whose requests have the type `Q`.
@@ -284,25 +282,13 @@ impl Permission {
 pub enum Access {
     /// On the member that has received it, in any state: operators need it to diagnose this member.
     Always,
-    /// On the member that has received it, unless this member is stopping.
+    /// On the member that has received it, unless this member is stopping. A read of keys then waits for
+    /// its read index: see `read_point.rs`.
     Local,
     /// Like `Local`, and only if the member has replayed its log and has the keys of the majority.
     Watch,
-    /// On the leader. The call can be repeated after a broken connection.
+    /// On the leader, which alone has the state. The call can be repeated after a broken connection.
     LeaderRead,
     /// On the leader. After a broken connection, the outcome is unknown.
     LeaderWrite,
-}
-
-impl Access {
-    /// Returns the access of a read.
-    pub fn read(is_stale: bool) -> Access {
-        if is_stale { Local } else { LeaderRead }
-    }
-}
-
-impl From<v1::Consistency> for Access {
-    fn from(consistency: v1::Consistency) -> Access {
-        Access::read(consistency == v1::Consistency::Stale)
-    }
 }

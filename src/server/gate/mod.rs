@@ -7,10 +7,10 @@ pub mod call_context;
 pub mod forward;
 pub mod leader_connection;
 pub mod methods;
+pub mod read_point;
 pub mod watch_connection;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use nezha_api::client::Dialer;
 use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
@@ -21,14 +21,8 @@ use tonic::Status;
 use crate::node_state::NodeState;
 use crate::server::memory::admission::{Budget, Reply};
 use call_context::CallContext;
-use forward::{Forwarder, StreamReply};
+use forward::Forwarder;
 use methods::{Access, Method};
-
-/// Maximum time for which a call of the etcd API waits until its member has started, and again until there is a leader. etcd waits
-/// too, so its clients do not repeat writes. Longer than a normal election, and shorter than Patroni's timeout of 1.7 s.
-pub const LEADER_WAIT: Duration = Duration::from_millis(1500);
-/// Interval at which a waiting call looks for a leader.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Which member serves a call now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,13 +36,13 @@ pub enum Route {
 /// The gate of one member.
 pub struct Gate {
     node: Arc<NodeState>,
-    forwarder: Arc<Forwarder>,
+    forwarder: Forwarder,
 }
 
 impl Gate {
     /// Creates the gate of `node`. `dialer` connects to the leader, and `responses` counts its responses.
     pub fn new(node: Arc<NodeState>, dialer: Dialer, responses: Budget) -> Self {
-        let forwarder = Arc::new(Forwarder::new(node.clone(), dialer, responses));
+        let forwarder = Forwarder::new(node.clone(), dialer, responses);
         Self { node, forwarder }
     }
 
@@ -97,64 +91,21 @@ impl Gate {
         }
     }
 
-    /// Admits a unary call, and serves it with `handler` or forwards it. Waits for a leader as [`Gate::dispatch`] does.
+    /// Admits a unary call, and serves it with `handler` or forwards it. Repeats it if it has found no leader
+    /// and has changed nothing, for as long as [`NodeState::wait_for_leader`] allows.
     ///
     /// Errors: from `handler`, [`Gate::admit`] and [`Forwarder::forward`].
     pub async fn serve<Q, A, F>(
         &self,
         method: &Method<Q>,
-        message: Q,
-        call: CallContext,
+        mut message: Q,
+        mut call: CallContext,
         handler: impl Fn(Q, CallContext) -> F,
     ) -> Reply<A>
     where
         Q: Message + Clone + 'static,
         A: Message + Default + 'static,
         F: Future<Output = Reply<A>>,
-    {
-        let forward = |leader: LeaderHint, message, call: CallContext| async move {
-            let sent = Instant::now();
-            let result = self.forwarder.forward(&leader, method, message, &call).await;
-            result.inspect(|_| self.node.log_slow_forward(call.arrived, sent, &leader.endpoint))
-        };
-        self.dispatch(method, message, call, handler, forward).await
-    }
-
-    /// Like [`Gate::serve`], for a call of `nezha.v1` with a stream of responses. Flow control limits their memory.
-    pub async fn serve_stream<Q, A, F>(
-        &self,
-        method: &Method<Q>,
-        message: Q,
-        call: CallContext,
-        handler: impl Fn(Q, CallContext) -> F,
-    ) -> StreamReply<A>
-    where
-        Q: Message + Clone + 'static,
-        A: Message + Default + 'static,
-        F: Future<Output = StreamReply<A>>,
-    {
-        let forward = |leader, message, call| {
-            self.forwarder
-                .clone()
-                .forward_stream(leader, method, message, call)
-        };
-        self.dispatch(method, message, call, handler, forward).await
-    }
-
-    /// Passes a call to `handler` or to `forward`. Repeats it if it has found no leader and has changed nothing: each call while
-    /// leadership is being transferred, and a call of the etcd API for up to [`LEADER_WAIT`].
-    async fn dispatch<Q, R, F, G>(
-        &self,
-        method: &Method<Q>,
-        mut message: Q,
-        mut call: CallContext,
-        handler: impl Fn(Q, CallContext) -> F,
-        forward: impl Fn(LeaderHint, Q, CallContext) -> G,
-    ) -> Result<R, Status>
-    where
-        Q: Clone,
-        F: Future<Output = Result<R, Status>>,
-        G: Future<Output = Result<R, Status>>,
     {
         let started = Instant::now();
         loop {
@@ -164,23 +115,20 @@ impl Gate {
             let copy = may_repeat.then(|| (message.clone(), call.clone()));
             let result = match route {
                 Ok(Route::Local) => handler(message, call).await,
-                // Boxed, so that the future of a local call stays small.
-                Ok(Route::Forward(leader)) => Box::pin(forward(leader, message, call)).await,
+                Ok(Route::Forward(leader)) => {
+                    // Boxed, so that the future of a local call stays small.
+                    Box::pin(self.forwarder.forward(&leader, method, message, &call)).await
+                }
                 Err(status) => Err(status),
             };
-            (message, call) = match (result, copy) {
-                (Err(status), Some(copy)) if lacks_leader(&status) && self.may_wait(&copy.1, started) => copy,
-                (result, _) => return result,
+            let Some(copy) = copy.filter(|_| result.as_ref().is_err_and(lacks_leader)) else {
+                return result;
             };
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            (message, call) = copy;
+            if !self.node.wait_for_leader(&call, started).await {
+                return result;
+            }
         }
-    }
-
-    /// Whether a call that has looked for a leader since `started` waits any longer.
-    fn may_wait(&self, call: &CallContext, started: Instant) -> bool {
-        let is_expected = call.may_forward() && self.node.raft.is_leader_changing();
-        let is_patient = call.waits_for_leader() && started.elapsed() < LEADER_WAIT;
-        (is_expected || is_patient) && Instant::now() + RETRY_INTERVAL < call.deadline
     }
 }
 

@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use futures::stream::BoxStream;
 use http_body::{Body as HttpBody, Frame};
 use nezha_api::errors;
 use parking_lot::{Mutex, MutexGuard};
@@ -257,6 +258,9 @@ impl<T> From<T> for Admitted<T> {
 
 /// Result of a unary call.
 pub type Reply<T> = Result<Admitted<T>, Status>;
+
+/// Result of a call with a stream of responses.
+pub type StreamReply<T> = Result<BoxStream<'static, Result<T, Status>>, Status>;
 
 type Acquire = Pin<Box<dyn Future<Output = Result<Option<Permit>, Status>> + Send>>;
 

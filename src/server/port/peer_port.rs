@@ -153,6 +153,13 @@ impl PeerService for PeerPort {
         self.server()?.append(request).await
     }
 
+    async fn read_index(
+        &self,
+        request: Request<peer::ReadIndexRequest>,
+    ) -> Result<Response<peer::ReadIndexResponse>, Status> {
+        self.server()?.read_index(request).await
+    }
+
     async fn vote(
         &self,
         request: Request<peer::VoteRequest>,

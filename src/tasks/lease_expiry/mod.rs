@@ -152,9 +152,9 @@ impl Lessor {
     async fn load(&self, term: u64) {
         // `granted` adds the leases of this term. Older ones are applied before the barrier.
         self.state.lock().start_term(term);
-        let Ok(point) = self.raft.read_barrier().await else {
+        if self.raft.confirm_leader().await.is_err() {
             return;
-        };
+        }
         // The barrier does not cover the revocations and checkpoints that this leader has proposed before it lost its majority.
         let mut applied = pin!(self.raft.wait_applied(self.raft.metrics().last_log_index));
         while tokio::time::timeout(INTERVAL, &mut applied).await.is_err() {
@@ -166,7 +166,7 @@ impl Lessor {
             return;
         };
         let metrics = self.raft.metrics();
-        if !metrics.is_leader() || metrics.term != term || point.term != term {
+        if !metrics.is_leader() || metrics.term != term {
             return;
         }
         let now = Instant::now();
@@ -286,7 +286,7 @@ impl Lessor {
     /// Errors: this member is not the leader, or cannot confirm it.
     pub async fn renew(&self, ids: &[i64]) -> Result<Vec<i64>, ReadError> {
         let _renewal = Renewal::start(self, ids);
-        self.raft.read_barrier().await?;
+        self.raft.confirm_leader().await?;
         let (mut ttls, mut checkpointed) = (Vec::with_capacity(ids.len()), Vec::new());
         for &id in ids {
             let lease = self.restart_timer(id).await?;
@@ -333,7 +333,7 @@ impl Lessor {
                 }));
             }
             if !self.raft.metrics().is_leader() {
-                return Err(ReadError::NotLeader { leader: None });
+                return Err(ReadError::NotLeader);
             }
             let _ = tokio::time::timeout(INTERVAL, changed).await;
         }

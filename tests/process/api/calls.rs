@@ -22,7 +22,7 @@ fn point_operations_conditions_and_headers() {
     });
 }
 
-/// Every node accepts writes and linearizable reads, and its response contains the leader.
+/// Every node forwards writes and serves linearizable reads, and its response contains the leader.
 async fn followers_forward(cluster: &Cluster) {
     let leader = cluster.leader().await;
     let leader_id = cluster.status(leader).await.header.unwrap().node_id;

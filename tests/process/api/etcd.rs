@@ -108,9 +108,10 @@ fn a_leader_without_a_majority_reports_no_leader() {
     });
 }
 
-/// Regression: a forwarded read waited for a leader that hangs, although the other members had elected a new one.
+/// Regression: a read at a follower waited for a leader that hangs, although the other members had elected a
+/// new one.
 #[test]
-fn a_forwarded_read_does_not_wait_for_a_replaced_leader() {
+fn a_read_at_a_follower_does_not_wait_for_a_replaced_leader() {
     let mut cluster = Cluster::new(3).plaintext().start_and_serve();
     block_on(async {
         // On a busy machine, the connection to the leader may time out before the election ends.

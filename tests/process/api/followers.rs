@@ -31,7 +31,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const REVISION_WAIT: Duration = Duration::from_secs(1);
 
 /// Delays each sync of the log of a member, and so its apply.
-fn slow_down(cluster: &mut Cluster, member: usize, delay: Duration) -> Tracer {
+pub fn slow_down(cluster: &mut Cluster, member: usize, delay: Duration) -> Tracer {
     let log = log_files(&cluster.nodes[member].dir).pop().expect("a log file");
     let injection = format!("fdatasync:delay_enter={}", delay.as_micros());
     let pid = cluster.nodes[member].process().pid();

@@ -31,7 +31,9 @@ async fn call<A: Message + Default + 'static>(
 /// Whether each member serves an empty request itself.
 fn is_local(path: &str) -> bool {
     let services = ["Maintenance", "PipelineService", "etcdserverpb.Cluster"];
+    let reads = ["/Get", "/Scan", "/Range", "/Txn", "/Versions", "/RevisionAt"];
     services.iter().any(|service| path.contains(service)) && !path.ends_with("/Alarm")
+        || reads.iter().any(|read| path.ends_with(read))
 }
 
 fn needs_leader(result: &Result<(), Status>) -> bool {

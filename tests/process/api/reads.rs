@@ -1,14 +1,25 @@
-//! Goal: a linearizable get does not wait for the writes of other clients.
-//! Method: strace delays each sync of both followers, so that a put takes seconds. A get that starts after the put must end
-//! before it.
+//! Goal: each member serves linearizable reads from its own files. A read waits neither for the writes of
+//! other clients nor for a heartbeat, and a follower that lags sends the client to the leader.
+//! Method: strace delays the syncs of followers, and the tests read from single members without retries.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use etcd_client::Client;
+use futures::future::join_all;
+use nezha_api::ClientOptions;
+use nezha_api::v1::{Consistency, ScanRequest};
 use nezha_jepsen::cluster::trace::Tracer;
+use tonic::Code;
 
+use crate::api::followers::slow_down;
 use crate::harness::block_on;
+use crate::harness::client::assert_refused;
 use crate::harness::cluster::Cluster;
+use crate::harness::process::planted_kvd;
+use crate::operations::monitoring::http;
+
+/// Time without progress after which a follower refuses reads.
+const APPLY_WAIT: Duration = Duration::from_secs(3);
 
 #[test]
 fn a_get_does_not_wait_for_the_disks_of_the_followers() {
@@ -40,4 +51,96 @@ fn a_get_does_not_wait_for_the_disks_of_the_followers() {
         assert!(!put.is_finished(), "a get waited for the put");
         put.await.unwrap().unwrap();
     });
+}
+
+#[test]
+fn a_follower_reads_each_acknowledged_write_without_waiting_for_a_heartbeat() {
+    const WRITES: u32 = 40;
+    const HEARTBEAT: Duration = Duration::from_secs(1);
+    let option = format!("--heartbeat-interval={HEARTBEAT:?}");
+    let cluster = Cluster::new(3)
+        .steady()
+        .with_options(&[&option])
+        .start_and_serve();
+    block_on(async {
+        let leader = cluster.leader().await;
+        let (writer, reader) = (
+            cluster.nodes[leader].conn(),
+            cluster.nodes[(leader + 1) % 3].conn(),
+        );
+        let reader_id = reader.status().await.unwrap().header.unwrap().node_id;
+        let mut waited = Duration::ZERO;
+        for number in 0..WRITES {
+            writer.put("key", number.to_string()).await.unwrap();
+            let began = Instant::now();
+            let got = reader.get("key").await.unwrap();
+            waited += began.elapsed();
+            assert_eq!(got.value, number.to_string());
+            assert_eq!(got.header.unwrap().node_id, reader_id);
+        }
+        assert!(waited < WRITES * HEARTBEAT / 5, "{waited:?}");
+    });
+}
+
+#[test]
+fn a_follower_that_lags_sends_the_client_to_the_leader() {
+    let mut cluster = Cluster::new(3).steady().plaintext().start_and_serve();
+    block_on(async {
+        let leader = cluster.leader().await;
+        let at = (leader + 1) % 3;
+        let (writer, follower) = (cluster.nodes[leader].conn(), cluster.nodes[at].conn());
+        let endpoint = cluster.nodes[at].client.clone();
+        cluster.wait_caught_up().await;
+
+        let tracer = slow_down(&mut cluster, at, 20 * APPLY_WAIT);
+        writer.put("key", "new").await.unwrap();
+        let refused = assert_refused(follower.get("key").await, Code::Unavailable, "TIMED_OUT");
+        assert!(
+            refused.message.contains("to apply the leader's log"),
+            "{refused:?}"
+        );
+        assert_eq!(refused.leader.unwrap().endpoint, cluster.nodes[leader].client);
+
+        // Further reads do not wait.
+        let began = Instant::now();
+        let scanned = follower.scan(ScanRequest::default()).await;
+        assert_refused(scanned, Code::Unavailable, "TIMED_OUT");
+        assert!(began.elapsed() < APPLY_WAIT);
+        let mut etcd = Client::connect([&endpoint], None).await.unwrap();
+        let error = etcd.get("key", None).await.unwrap_err().to_string();
+        assert!(error.contains("etcdserver: request timed out"), "{error}");
+        assert_eq!(http(&endpoint, "/readyz").await.0, 503);
+        let client = nezha_api::Client::connect([&endpoint], ClientOptions::default()).unwrap();
+        let got = client.get("key", Consistency::Linearizable).await.unwrap();
+        assert_eq!(got.found.unwrap().value, "new");
+
+        drop(tracer);
+        cluster.wait_caught_up().await;
+        assert_eq!(follower.get("key").await.unwrap().value, "new");
+    });
+}
+
+/// Sends overlapping gets to a follower that has not applied the last write yet. Returns how many of them
+/// miss this write. `env` enables a planted bug.
+pub fn stale_gets_at_a_slow_follower(env: &[(String, String)]) -> usize {
+    let mut cluster = Cluster::new(3).steady();
+    for node in &mut cluster.nodes {
+        (node.program, node.env) = (planted_kvd(), env.to_vec());
+    }
+    let mut cluster = cluster.start_and_serve();
+    block_on(async {
+        let leader = cluster.leader().await;
+        let at = (leader + 1) % 3;
+        let (writer, follower) = (cluster.nodes[leader].conn(), cluster.nodes[at].conn());
+        cluster.wait_caught_up().await;
+        assert!(!follower.get("key").await.unwrap().found);
+        let _tracer = slow_down(&mut cluster, at, APPLY_WAIT / 4);
+        writer.put("key", "value").await.unwrap();
+        let get = async |number: u32| {
+            tokio::time::sleep(number * APPLY_WAIT / 60).await;
+            follower.get("key").await.unwrap().found
+        };
+        let found = join_all((0..10).map(get)).await;
+        found.into_iter().filter(|found| !found).count()
+    })
 }

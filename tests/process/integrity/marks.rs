@@ -71,8 +71,9 @@ fn a_member_in_the_minority_neither_leads_nor_serves_reads() {
             "{ended}"
         );
         assert_no_transfer(&cluster, 2, "other keys than the majority").await;
-        cluster.wait_node_serving(2).await;
-        assert_eq!(wrong.get("k").await.unwrap().value, "value", "from the leader");
+        let refused = assert_refused(wrong.get("k").await, Code::Unavailable, "NOT_READY");
+        let leader = cluster.leader().await;
+        assert_eq!(refused.leader.unwrap().endpoint, cluster.nodes[leader].client);
 
         // The mark does not depend on the majority that has set it.
         cluster.nodes[1].kill();
@@ -83,7 +84,7 @@ fn a_member_in_the_minority_neither_leads_nor_serves_reads() {
             marked.contains("n1, n2") && marked.contains("replace this member"),
             "{marked}"
         );
-        cluster.wait_node_serving(2).await;
+        wait_status(&cluster, 2, |status| status.ready).await;
         let scan = ScanRequest {
             consistency: Consistency::Stale.into(),
             ..ScanRequest::default()
@@ -94,6 +95,7 @@ fn a_member_in_the_minority_neither_leads_nor_serves_reads() {
             ..RangeRequest::default()
         };
         for read in [
+            wrong.get("k").await.map(drop),
             wrong.get_stale("k").await.map(drop),
             wrong.scan(scan).await.map(drop),
             KvClient::new(wrong.channel()).range(range).await.map(drop),
@@ -102,13 +104,20 @@ fn a_member_in_the_minority_neither_leads_nor_serves_reads() {
             assert_eq!(read.unwrap_err().code(), Code::Unavailable);
         }
 
-        // Only the wrong member has the last write, so only it can be elected. It hands over before it serves a read.
+        // Only the wrong member has the last write, so only it can be elected. It serves no read, and hands
+        // over.
         cluster.nodes[0].conn().put_surely("last", "write").await;
         assert_eq!(cluster.status(0).await.inconsistency, "");
         cluster.nodes[0].kill();
         cluster.nodes[1].start();
-        let got = retry("a linearizable read", || wrong.get("k"));
+        let correct = cluster.nodes[1].conn();
+        let got = eventually("a linearizable read", SERVING_PATIENCE, || async {
+            assert!(wrong.get("k").await.is_err());
+            correct.get("k").await.map_err(|s| s.to_string())
+        });
         assert_eq!(got.await.value, "value");
+        correct.put_surely("next", "write").await;
+        assert_eq!(cluster.leader().await, 1);
         assert_eq!(cluster.status(1).await.inconsistency, "");
         assert_eq!(cluster.status(2).await.inconsistency, marked);
 

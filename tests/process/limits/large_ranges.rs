@@ -11,17 +11,18 @@ use nezha_api::etcd::compare::{CompareTarget, TargetUnion};
 use nezha_api::etcd::kv_client::KvClient;
 use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use nezha_api::etcd::request_op::Request as Operation;
-use nezha_api::etcd::{Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest};
-use nezha_jepsen::cluster::trace::Tracer;
+use nezha_api::etcd::response_op::Response as OperationResponse;
+use nezha_api::etcd::{Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 use tower::ServiceExt;
 
+use crate::api::followers::slow_down;
 use crate::harness::block_on;
 use crate::harness::client::Conn;
 use crate::harness::cluster::Cluster;
@@ -175,13 +176,14 @@ fn each_member_sends_a_range_of_any_size_with_little_memory() {
     });
 }
 
-/// Returns a request to which the leader responds with a message that it has encoded completely.
-fn not_streamed<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request
-        .metadata_mut()
-        .insert("nezha-forwarded", "1".parse().unwrap());
-    request
+/// Runs the reads of `txn` in a transaction that counts as a write, so that its response is not streamed.
+async fn not_streamed(client: &mut KvClient<Channel>, mut txn: TxnRequest) -> TxnResponse {
+    let nested = txn_of([Operation::RequestTxn(TxnRequest::default())]).success;
+    txn.success.extend(nested.clone());
+    txn.failure.extend(nested);
+    let mut response = client.txn(txn).await.unwrap().into_inner();
+    response.responses.pop();
+    response
 }
 
 #[test]
@@ -214,12 +216,14 @@ fn a_streamed_response_equals_one_that_is_not_streamed() {
         let mut client = client(&conn);
         for range in &ranges {
             let streamed = client.range(range.clone()).await.unwrap().into_inner();
-            let whole = client
-                .range(not_streamed(range.clone()))
-                .await
-                .unwrap()
-                .into_inner();
-            assert!(streamed == whole, "{range:?}");
+            let txn = txn_of([Operation::RequestRange(range.clone())]);
+            let TxnResponse {
+                header, responses, ..
+            } = not_streamed(&mut client, txn).await;
+            let Some(OperationResponse::ResponseRange(whole)) = responses[0].response.clone() else {
+                panic!("not the response to a range");
+            };
+            assert!(streamed == RangeResponse { header, ..whole }, "{range:?}");
         }
         let single = |key| RangeRequest {
             key,
@@ -239,7 +243,7 @@ fn a_streamed_response_equals_one_that_is_not_streamed() {
         for (txn, succeeds) in [(succeeding, true), (failing, false)] {
             let streamed = client.txn(txn.clone()).await.unwrap().into_inner();
             assert_eq!((streamed.succeeded, streamed.responses.len()), (succeeds, 9));
-            assert!(streamed == client.txn(not_streamed(txn)).await.unwrap().into_inner());
+            assert!(streamed == not_streamed(&mut client, txn).await);
         }
 
         let mut http = TcpStream::connect(&cluster.nodes[0].client).await.unwrap();
@@ -266,41 +270,16 @@ fn a_streamed_response_equals_one_that_is_not_streamed() {
 
 #[test]
 fn a_follower_sends_a_large_range_only_with_all_acknowledged_writes() {
-    let mut cluster = Cluster::new(3)
-        .steady()
-        .with_options(&["--admission-timeout=1s"])
-        .start_and_serve();
+    let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
         let leader = cluster.leader().await;
         let (conn, follower) = (cluster.nodes[leader].conn(), (leader + 1) % 3);
         fill(&conn, 4, |_| 1 << 20).await;
         cluster.wait_caught_up().await;
-        let (pid, output) = (
-            cluster.nodes[follower].process().pid(),
-            cluster.root().join("trace"),
-        );
-        let slow_disk = Tracer::attach(pid, output, &["fdatasync:delay_enter=8000000"]).unwrap();
+        let _slow_disk = slow_down(&mut cluster, follower, Duration::from_millis(500));
         conn.put(key(0), "new").await.unwrap();
-        let mut follower = client(&cluster.nodes[follower].conn());
-        let small = RangeRequest {
-            limit: 1,
-            ..all_keys()
-        };
-        assert_eq!(
-            follower.range(small).await.unwrap().into_inner().kvs[0].value,
-            "new"
-        );
-        let error = follower.range(all_keys()).await.map(drop).unwrap_err();
-        assert_eq!(
-            (error.code(), error.message()),
-            (Code::Unavailable, "etcdserver: request timed out")
-        );
-        drop(slow_disk);
-        cluster.wait_caught_up().await;
-        assert_eq!(
-            follower.range(all_keys()).await.unwrap().into_inner().kvs[0].value,
-            "new"
-        );
+        let range = client(&cluster.nodes[follower].conn()).range(all_keys()).await;
+        assert_eq!(range.unwrap().into_inner().kvs[0].value, "new");
     });
 }
 

@@ -123,6 +123,7 @@ fn transactions_that_wait_for_a_leader_share_one_budget() {
     cluster.nodes[0].start();
     block_on(async {
         let txn = Txn::new().when(vec![Compare::version("", CompareOp::Equal, 0); 99_000]);
+        let txn = txn.and_then([TxnOp::put("key", "", None)]);
         eventually("a refused transaction", SERVING_PATIENCE, || async {
             let send = |_| async {
                 connect(&cluster)

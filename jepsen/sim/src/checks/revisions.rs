@@ -1,7 +1,8 @@
 //! R22: a client checks that the revisions of one member do not go back.
 //!
-//! A follower learns a revision from a forwarded call before it has applied that revision. Its next stale get or progress
-//! notification must still have it, unless the member has waited for it in vain, or was restarted.
+//! A follower learns a revision from a forwarded write before it has applied that revision. Its next stale
+//! get or progress notification must still have it, unless the member has waited for it in vain, or was
+//! restarted.
 
 use std::ops::Range;
 use std::sync::Arc;

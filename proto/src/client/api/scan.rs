@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use super::kv::read_kind;
-use crate::client::call::{describe_status, full_jitter, is_transport_error};
+use crate::client::call::{describe_status, full_jitter, is_redirected_read, is_transport_error};
 use crate::client::connection::Connection;
 use crate::client::endpoint::Endpoint;
 use crate::client::{Client, ClientError, EndpointFailure, FailureKind, ScanPosition, rpc};
@@ -230,9 +230,10 @@ impl Scan {
             self.client.inner.pool.failed(endpoint);
             return Ok(describe_status(status));
         }
+        let kind = read_kind(self.request.consistency());
         match error.reason {
             Some(Reason::ScanExpired) => Err(self.interrupted(endpoint, FailureKind::Broken, error.message)),
-            Some(reason) if reason.is_transient() => {
+            Some(reason) if reason.is_transient() || is_redirected_read(kind, &error) => {
                 if let Some(leader) = &error.leader {
                     self.client.inner.pool.set_leader(
                         leader.id,

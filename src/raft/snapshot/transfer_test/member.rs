@@ -274,6 +274,13 @@ impl PeerService for SnapshotOnlyService {
         unimplemented()
     }
 
+    async fn read_index(
+        &self,
+        _: Request<peer::ReadIndexRequest>,
+    ) -> Result<Response<peer::ReadIndexResponse>, Status> {
+        unimplemented()
+    }
+
     async fn read_record(
         &self,
         _: Request<peer::ReadRecordRequest>,

@@ -33,7 +33,7 @@ impl EtcdCluster {
         call: CallContext,
     ) -> Reply<MemberListResponse> {
         if request.linearizable {
-            self.node.read_point(false, call.deadline).await?;
+            self.node.confirm_leader(call.deadline).await?;
         }
         let members = self.node.raft.metrics().members;
         let members = members.into_iter().map(|member| Member {

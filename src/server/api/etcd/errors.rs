@@ -26,6 +26,8 @@ pub fn convert(status: Status) -> Status {
         Reason::Overloaded => (Code::ResourceExhausted, "too many requests"),
         Reason::WriteStalled | Reason::NoSpace => (Code::ResourceExhausted, "mvcc: database space exceeded"),
         Reason::CorruptCluster => (Code::DataLoss, "corrupt cluster"),
+        // etcd's clients repeat a read at another member only after this code.
+        Reason::DataCorrupt if details.leader.is_some() => return Status::unavailable(status.message()),
         Reason::KeyEmpty => (Code::InvalidArgument, "key is not provided"),
         Reason::KeyNotFound => (Code::InvalidArgument, "key not found"),
         Reason::LeaseNotFound => (Code::NotFound, "requested lease not found"),
@@ -53,4 +55,20 @@ pub fn convert(status: Status) -> Status {
 
 pub fn error(code: Code, text: &str) -> Status {
     Status::new(code, format!("etcdserver: {text}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use nezha_api::errors::{self, LeaderHint};
+
+    use super::*;
+
+    #[test]
+    fn only_the_corruption_of_a_follower_makes_clients_try_another_member() {
+        let corrupt = errors::data_corrupt("n2", "index", 9, "CRC differs");
+        assert_eq!(convert(corrupt.clone()).code(), Code::DataLoss);
+        let endpoint = "n1:7379".to_owned();
+        let at_follower = errors::with_leader(corrupt, Some(LeaderHint { id: 1, endpoint }));
+        assert_eq!(convert(at_follower).code(), Code::Unavailable);
+    }
 }

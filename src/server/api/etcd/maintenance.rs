@@ -47,7 +47,7 @@ impl EtcdMaintenance {
         ) else {
             return Err(errors::invalid_request("alarm", "unknown alarm or action"));
         };
-        self.node().read_point(false, call.deadline).await?;
+        self.node().confirm_leader(call.deadline).await?;
         let active = self.node().store.index().state().alarms;
         let alarm = AlarmMember {
             member_id: request.member_id,

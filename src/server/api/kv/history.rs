@@ -50,7 +50,7 @@ impl KvHandler {
     /// Lists the versions of a key.
     pub async fn versions(&self, request: VersionsRequest, call: CallContext) -> Reply<VersionsResponse> {
         validate::key(&request.key)?;
-        self.node.read_point(false, call.deadline).await?;
+        self.node.read_point(false, &call).await?;
         let node = self.node.clone();
         let read = self.read_at(request.revision, &call, move |view, revision| {
             let versions = HistoryReader::new(view).versions(&request.key, revision, VERSIONS_MAX + 1)?;
@@ -73,7 +73,7 @@ impl KvHandler {
         request: RevisionAtRequest,
         call: CallContext,
     ) -> Reply<RevisionAtResponse> {
-        self.node.read_point(false, call.deadline).await?;
+        self.node.read_point(false, &call).await?;
         let read = self.read_at(0, &call, move |view, _| {
             let reader = HistoryReader::new(view);
             let start_ms = Some(reader.start_ms()?).filter(|_| view.state().history.is_on());

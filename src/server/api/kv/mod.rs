@@ -42,7 +42,7 @@ struct KvLimits {
     scan_lifetime: Duration,
     /// Approximate size of a message of a scan.
     scan_chunk_bytes: u64,
-    /// Maximum wait for a scan slot, for disk space, or for the log of the leader.
+    /// Maximum wait for a scan slot or for disk space.
     admission_timeout: Duration,
     scans_max: usize,
 }

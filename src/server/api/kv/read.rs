@@ -74,7 +74,7 @@ impl KvHandler {
     /// in flight.
     pub async fn get(&self, request: GetRequest, call: CallContext) -> Reply<GetResponse> {
         let is_stale = validate::get(&request)?;
-        let revision = self.node.read_point(is_stale, call.deadline).await?;
+        let revision = self.node.read_point(is_stale, &call).await?;
         let (confirmed, super_version) = (Instant::now(), self.node.store.super_version());
         let mut read = if request.revision != 0 {
             Box::pin(self.get_past(request, &call)).await?

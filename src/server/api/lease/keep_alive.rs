@@ -13,8 +13,8 @@ use tonic::{Status, Streaming};
 
 use crate::server::api::{Services, etcd};
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::forward::StreamReply;
 use crate::server::gate::methods::{KEEP_ALIVE_STREAM, RENEW};
+use crate::server::memory::admission::StreamReply;
 use crate::tasks::lease_expiry::RENEWALS_MAX;
 
 type Batch = Vec<LeaseKeepAliveResponse>;

@@ -18,7 +18,6 @@ use tonic::Status;
 
 use super::kv::KvHandler;
 use super::refusal::refusal_status;
-use crate::raft::ReadError;
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::admission::{Admitted, Reply};
 use crate::tasks::lease_expiry::{Lessor, RENEWALS_MAX, TTL_MAX, TTL_MIN};
@@ -48,7 +47,7 @@ impl LeaseHandler {
         read: impl Fn(&dyn IndexView) -> Result<T, IndexError> + Send + 'static,
     ) -> Result<T, Status> {
         let node = &self.kv.node;
-        node.read_point(false, call.deadline).await?;
+        node.confirm_leader(call.deadline).await?;
         let loaded = tokio::time::timeout_at(call.deadline, self.lessor.wait_loaded()).await;
         if loaded != Ok(true) {
             return Err(node.not_leader());
@@ -131,12 +130,10 @@ impl LeaseHandler {
         let node = &self.kv.node;
         // Before the renewal: if a lease ends later, its deletes have a higher revision.
         let header = Some(node.local_etcd_header());
-        match tokio::time::timeout_at(call.deadline, self.lessor.renew(&request.ids)).await {
-            Ok(Ok(ttls)) => Ok(RenewResponse { header, ttls }.into()),
-            Ok(Err(ReadError::Stopped { .. })) => Err(errors::stopping(&node.name)),
-            Ok(Err(ReadError::NotLeader { .. } | ReadError::Unavailable { .. })) => Err(node.not_leader()),
-            Err(_) => Err(errors::timed_out(&node.name, "a majority to confirm the leader")),
-        }
+        let ttls = node
+            .as_leader(call.deadline, self.lessor.renew(&request.ids))
+            .await?;
+        Ok(RenewResponse { header, ttls }.into())
     }
 
     /// Returns the remaining time of a lease, and its keys if they are requested.

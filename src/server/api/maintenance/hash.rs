@@ -82,7 +82,7 @@ impl Hasher {
             }
             HashError::Refused(refusal) => refusal_status(refusal),
             HashError::Canceled => errors::timed_out(&node.name, "the rest of the range"),
-            HashError::Store(error) => node.store_error(&error),
+            HashError::Store(error) => node.local_store_error(&error),
         })?;
         let agreement = match node.store.marks().difference() {
             Some(found) if found.is_minority => Agreement::Minority,

@@ -132,7 +132,17 @@ impl MaintenanceHandler {
             .gate
             .serve(&CHECK_LEADER, CheckLeaderRequest {}, call, handler);
         let read_error = match tokio::time::timeout_at(deadline, checked).await {
-            Ok(Ok(response)) => return response.0,
+            Ok(Ok(Admitted(mut status, _))) => {
+                // The leader does not know whether this member can apply a read index.
+                let mut call = CallContext::internal(Duration::ZERO);
+                call.deadline = deadline;
+                if status.read_error.is_empty()
+                    && let Err(error) = self.node.read_point(false, &call).await
+                {
+                    status.read_error = error.message().to_owned();
+                }
+                return status;
+            }
             Ok(Err(status)) => status.message().to_owned(),
             Err(_) => "no response from the leader".to_owned(),
         };
@@ -144,7 +154,7 @@ impl MaintenanceHandler {
 
     /// The part of [`MaintenanceHandler::check_service`] that runs on the leader.
     pub async fn check_leader(&self, _: CheckLeaderRequest, _: CallContext) -> Reply<StatusResponse> {
-        let confirmed = self.node.read_point(false, Instant::now() + CONFIRM_WAIT).await;
+        let confirmed = self.node.confirm_leader(Instant::now() + CONFIRM_WAIT).await;
         let write_error = self.kv.write_error();
         Ok(Admitted::from(StatusResponse {
             read_error: confirmed.err().map_or_else(String::new, |_| {
@@ -381,7 +391,7 @@ impl MaintenanceHandler {
         let gc = self.gc.clone();
         let asked = node.store.executor().spawn_blocking(move || gc.status()).await;
         let asked = asked.map_err(|e| errors::internal(&node.name, &e.to_string(), false))?;
-        let status = asked.map_err(|error| node.store_error(&error))?;
+        let status = asked.map_err(|error| node.local_store_error(&error))?;
         Ok(Admitted::from(gc_response(node, status)))
     }
 

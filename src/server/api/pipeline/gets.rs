@@ -59,13 +59,13 @@ async fn serve(
     let mut gets = Vec::new();
     while queue.recv_many(&mut gets, ROUND_MAX).await > 0 {
         let (kv, responses, gets) = (kv.clone(), responses.clone(), std::mem::take(&mut gets));
-        let deadlines = gets.iter().map(|get| get.call.deadline);
-        let until = deadlines.max().expect("a batch is not empty");
+        let latest = gets.iter().max_by_key(|get| get.call.deadline);
+        let call = latest.expect("a batch is not empty").call.clone();
         if is_stale {
             // The waits of several batches for a revision must not add up.
-            tokio::spawn(async move { read(&kv, &responses, gets, kv.node.read_point(true, until).await) });
+            tokio::spawn(async move { read(&kv, &responses, gets, kv.node.read_point(true, &call).await) });
         } else {
-            let revision = kv.node.read_point(false, until).await;
+            let revision = kv.node.read_point(false, &call).await;
             // In a separate task, so that the next batch can already request its read index.
             tokio::spawn(async move { read(&kv, &responses, gets, revision) });
         }

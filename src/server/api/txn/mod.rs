@@ -3,6 +3,7 @@
 //! This module validates requests, limits their memory and creates responses. `store/txn/` evaluates them.
 
 mod range_budget;
+mod read;
 mod response;
 mod streamed;
 pub(crate) mod validate;
@@ -10,13 +11,11 @@ pub(crate) mod validate;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use nezha_api::errors::{self, ApiError, Reason};
 use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
-    TxnRequest, TxnResponse,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RequestOp, TxnRequest, TxnResponse,
 };
 use nezha_vlog::format::BODY_LEN_MAX;
 use tonic::Status;
@@ -27,7 +26,7 @@ use crate::config::Config;
 use crate::node_state::NodeState;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{Access, TXN};
-use crate::server::memory::admission::{Admitted, Budget, Permit, Reply, UNCOUNTED_BYTES_MAX};
+use crate::server::memory::admission::{Admitted, Budget, Permit, Reply};
 use nezha_store::txn;
 use nezha_store::txn::{
     CommandResult, CountCache, PrepareError, PreparedTxn, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal,
@@ -35,7 +34,7 @@ use nezha_store::txn::{
 use nezha_store::{ApplyResult, command};
 
 use range_budget::{RangeBudget, returned_ranges};
-pub use streamed::{ResponseType, streamed_log_index};
+pub use read::TxnReply;
 
 /// Maximum number of attempts of a transaction whose compared values change while it is proposed.
 const ATTEMPTS_MAX: usize = 64;
@@ -64,13 +63,6 @@ pub fn unconditional_txn(operations: impl IntoIterator<Item = TxnOperation>) -> 
         success: operations.map(|request| RequestOp { request }).collect(),
         ..TxnRequest::default()
     }
-}
-
-/// Returns the transaction that is equivalent to a call of Range.
-pub fn range_txn(mut request: RangeRequest) -> TxnRequest {
-    // As in etcd, except within a transaction.
-    request.revision = request.revision.max(0);
-    unconditional_txn([TxnOperation::RequestRange(request)])
 }
 
 /// Returns the memory of the lists of a transaction, without keys and values, in bytes.
@@ -131,30 +123,21 @@ impl TxnHandler {
     ///
     /// Errors: OVERLOADED, without a wait, because the lists are already in memory.
     pub fn admit_lists(&self, txn: &TxnRequest) -> Result<Permit, Status> {
-        // The router and the forwarder may each keep a copy.
+        // The gate and a reader thread may each keep a copy.
         let bytes = 3 * list_bytes(txn) as u64;
         let permit = self.decoded_lists.try_acquire(bytes);
         permit.ok_or_else(|| self.decoded_lists.overloaded(bytes))
     }
 
-    /// Runs a transaction.
+    /// Runs a transaction. Its response is not streamed.
     pub async fn txn(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
         validate::txn(&request, self.max_txn_ops)?;
-        self.run(request, call).await
-    }
-
-    /// Reads a range.
-    pub async fn range(self: &Arc<Self>, request: RangeRequest, call: CallContext) -> Reply<RangeResponse> {
-        validate::range(&request)?;
-        if let Some(read) = self.try_read_key(&request, &call).await? {
-            return Ok(read);
+        if (TXN.access)(&request) == Access::LeaderWrite {
+            return self.write(request, call).await;
         }
-        let Admitted(mut txn, permit) = self.run(range_txn(request), call).await?;
-        let Some(OperationResponse::ResponseRange(only)) = txn.responses.remove(0).response else {
-            unreachable!("a response has the type of its operation")
-        };
-        let header = txn.header;
-        Ok(Admitted(RangeResponse { header, ..only }, permit))
+        self.node.read_point(read::is_stale(&request), &call).await?;
+        let read = self.read_keys(request, false, &call).await?;
+        self.txn_response(read.result, read.permit, &call).await
     }
 
     /// Writes a key.
@@ -162,7 +145,7 @@ impl TxnHandler {
         validate::put(&request)?;
         let lease = request.lease;
         let txn = unconditional_txn([TxnOperation::RequestPut(request)]);
-        let written = self.run(txn, call).await;
+        let written = self.write(txn, call).await;
         let Admitted(mut txn, permit) = written.map_err(|status| self.put_error(status, lease))?;
         let Some(OperationResponse::ResponsePut(only)) = txn.responses.remove(0).response else {
             unreachable!("a response has the type of its operation")
@@ -179,7 +162,7 @@ impl TxnHandler {
     ) -> Reply<DeleteRangeResponse> {
         validate::key(&request.key)?;
         let txn = unconditional_txn([TxnOperation::RequestDeleteRange(request)]);
-        let Admitted(mut txn, permit) = self.run(txn, call).await?;
+        let Admitted(mut txn, permit) = self.write(txn, call).await?;
         let Some(OperationResponse::ResponseDeleteRange(only)) = txn.responses.remove(0).response else {
             unreachable!("a response has the type of its operation")
         };
@@ -196,63 +179,9 @@ impl TxnHandler {
         status
     }
 
-    /// Reads a single key, if this member has its index entry and its value in memory.
-    async fn try_read_key(
-        &self,
-        request: &RangeRequest,
-        call: &CallContext,
-    ) -> Result<Option<Admitted<RangeResponse>>, Status> {
-        if !request.range_end.is_empty() || request.revision > 0 || txn::has_filters(request) {
-            return Ok(None);
-        }
-        self.node.read_point(request.serializable, call.deadline).await?;
-        let super_version = self.node.store.super_version();
-        let found = super_version.index().try_get_at_revision(&request.key);
-        let Some((revision, entry)) = found.map_err(|error| self.node.store_error(&error.into()))? else {
-            return Ok(None);
-        };
-        let mut response = RangeResponse {
-            header: Some(self.node.etcd_header(revision)),
-            count: i64::from(entry.is_some()),
-            ..RangeResponse::default()
-        };
-        let mut permit = None;
-        if let Some(entry) = entry.filter(|_| !request.count_only) {
-            let mut value = Bytes::new();
-            if !request.keys_only {
-                if entry.value_len() as u64 > UNCOUNTED_BYTES_MAX {
-                    permit = self.kv.responses.try_acquire(entry.value_len() as u64);
-                    if permit.is_none() {
-                        return Ok(None);
-                    }
-                }
-                let read = super_version.try_read(&entry, &request.key);
-                match read.map_err(|error| self.node.store_error(&error))? {
-                    Some(read) => value = read,
-                    None => return Ok(None),
-                }
-            }
-            response.kvs.push(entry.key_value(request.key.clone(), value));
-        }
-        Ok(Some(Admitted(response, permit)))
-    }
-
-    /// Runs a transaction whose structure is valid.
-    async fn run(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
+    /// Runs a transaction that writes, and whose structure is valid.
+    async fn write(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
         validate::sizes(&request, self.kv.value_bytes_max())?;
-        let access = (TXN.access)(&request);
-        if access != Access::LeaderWrite {
-            self.node
-                .read_point(access == Access::Local, call.deadline)
-                .await?;
-            for operation in request.success.iter().chain(&request.failure) {
-                if let Some(TxnOperation::RequestRange(range)) = &operation.request {
-                    self.node.check_applied(range.revision.cast_unsigned())?;
-                }
-            }
-            let (result, permit) = self.read_txn(request, &call, false).await?;
-            return self.txn_response(result, permit, &call).await;
-        }
         let permit = self.admit_ranges(&request, &call).await?;
         let result = self.write_txn(request, &call).await?;
         let response = self.txn_response(result, permit, &call).await;
@@ -293,72 +222,6 @@ impl TxnHandler {
             }
         }
         unreachable!("the last reservation has the maximum size")
-    }
-
-    /// Runs a transaction that only reads. Also returns the reservation for its ranges. `is_streamed`: the response will be streamed.
-    ///
-    /// Errors: also [`streamed::too_large_to_forward`] above 2 MiB if `call.may_stream` is set.
-    async fn read_txn(
-        &self,
-        request: TxnRequest,
-        call: &CallContext,
-        is_streamed: bool,
-    ) -> Result<(CommandResult, Option<Permit>), Status> {
-        let has_ranges = !returned_ranges(&request).is_empty();
-        let reservations = self.range_budget.reservations(Access::LeaderRead);
-        // Small ranges must not wait for the slow clients of streamed responses.
-        for (step, (share, bytes)) in reservations.into_iter().enumerate().skip(is_streamed.into()) {
-            let permit = if is_streamed {
-                // etcd's Go client does not repeat a call after OVERLOADED.
-                Some(share.acquire_until(bytes, call.deadline).await?)
-            } else if has_ranges || step > 0 {
-                Some(share.acquire(bytes, call.deadline).await?)
-            } else {
-                // Reads of a few single keys do not wait behind ranges.
-                None
-            };
-            let mut memory = RangeMemory::new(bytes);
-            memory.counts_values = call.may_stream;
-            let read = self.read_within(request.clone(), memory, call).await?;
-            if !is_too_large(&read) {
-                return Ok((read.map_err(|failure| self.failure_status(failure))?, permit));
-            }
-            if call.may_stream {
-                return Err(streamed::too_large_to_forward(self.node.store.applied_index()));
-            }
-        }
-        Err(self.failure_status(Failure::Range(RangeError::TooLarge(RANGES_BYTES_MAX))))
-    }
-
-    /// Runs a transaction that only reads, within `memory`.
-    async fn read_within(
-        &self,
-        request: TxnRequest,
-        memory: RangeMemory,
-        call: &CallContext,
-    ) -> Result<Result<CommandResult, Failure>, Status> {
-        let super_version = self.node.store.super_version();
-        let counts = self.counts.clone();
-        let read = self.kv.on_cancelable_reader(call, move |is_canceled| {
-            for _ in 0..ATTEMPTS_MAX {
-                let prepared = txn::prepare(request.clone(), &super_version, is_canceled);
-                let prepared = prepared.map_err(Failure::Prepare)?;
-                match txn::read(
-                    &prepared.txn,
-                    &super_version,
-                    &counts,
-                    memory.clone(),
-                    is_canceled,
-                )
-                .map_err(Failure::Range)?
-                {
-                    Err(Refusal::Conflict) => {}
-                    result => return result.map_err(Failure::Refused),
-                }
-            }
-            Err(Failure::Refused(Refusal::Conflict))
-        });
-        read.await
     }
 
     async fn write_txn(

@@ -40,9 +40,10 @@ impl RangeBudget {
 
     /// Returns the reservations that a call tries in this order: the share, and the number of bytes.
     pub fn reservations(&self, access: Access) -> [(&Budget, u64); 3] {
-        let small = match access {
-            Access::Always | Access::Local | Access::Watch | Access::LeaderRead => &self.small_reads,
-            Access::LeaderWrite => &self.small_writes,
+        let small = if access == Access::LeaderWrite {
+            &self.small_writes
+        } else {
+            &self.small_reads
         };
         [
             (small, SMALL_BYTES),

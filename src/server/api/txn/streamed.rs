@@ -1,11 +1,7 @@
 //! Sends the response to a large read while it reads the values. The length of the message follows from the index entries. (I12)
 //!
-//! The member that the client has called reads the values, also if it is a follower. A started response therefore fails only
-//! if this member fails, and clients repeat a read after a broken connection.
-//!
-//! 1. The read is routed like all others. The leader confirms its leadership, and reads the keys. If keys and values exceed 2 MiB, the
-//!    smallest reservation of `range_budget`, it stops, and returns [`too_large_to_forward`] with its applied log index.
-//! 2. [`TxnHandler::stream`] waits until this member has applied this index, and reads again.
+//! A response is large if its keys and values exceed 2 MiB, the smallest reservation of `range_budget`. Once
+//! it has started, it fails only if this member fails, and clients repeat a read after a broken connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +9,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use nezha_api::codec::field_len;
 use nezha_api::errors::{self, Reason};
-use nezha_api::etcd::{RangeResponse, ResponseHeader, TxnRequest, TxnResponse};
+use nezha_api::etcd::{RangeResponse, ResponseHeader, TxnResponse};
 use nezha_transport::PROGRESS_TIMEOUT;
 use prost::Message;
 use prost::encoding::{self, WireType};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::TxnHandler;
+use super::read::KeysRead;
 use super::response::inner_header;
 use crate::server::api::etcd;
 use crate::server::gate::call_context::CallContext;
@@ -37,8 +34,6 @@ pub(super) const STREAMED_BYTES_MAX: u64 = 256 << 20;
 const PIECE_BYTES: usize = 256 << 10;
 /// Memory of a response besides its keys and two copies of its largest value: a piece, and the batches of its [`ValueReader`].
 const RESPONSE_OVERHEAD_BYTES: u64 = 1 << 20;
-/// Metadata of the error [`too_large_to_forward`].
-const LOG_INDEX: &str = "nezha-log-index";
 
 // Numbers of fields: `kvs` of `RangeResponse`, `responses` of `TxnResponse`, and `response_range` of `ResponseOp`.
 const KVS_FIELD: u32 = 2;
@@ -47,58 +42,32 @@ const RESPONSE_RANGE_FIELD: u32 = 1;
 
 /// The type of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ResponseType {
+pub(super) enum ResponseType {
     /// `RangeResponse`; the transaction has exactly one range.
     Range,
     /// `TxnResponse`.
     Txn,
 }
 
-/// Returns the internal error that makes the called member stream the response after it has applied `log_index`.
-pub(super) fn too_large_to_forward(log_index: u64) -> Status {
-    let mut status = errors::refused(Reason::LimitExceeded, "response too large to forward");
-    status.metadata_mut().insert(LOG_INDEX, log_index.into());
-    status
-}
-
-/// Returns the log index of a [`too_large_to_forward`]; `None` for other errors.
-pub fn streamed_log_index(status: &Status) -> Option<u64> {
-    status.metadata().get(LOG_INDEX)?.to_str().ok()?.parse().ok()
-}
-
 impl TxnHandler {
-    /// Waits until this member has applied `log_index`, then runs a valid read-only transaction. Returns the body of the response.
+    /// Starts to send the values of `read`, and returns the body of the response.
     ///
-    /// Errors: TIMED_OUT if this member lags; OVERLOADED; LIMIT_EXCEEDED above 2 GiB; those of the transaction. If a value is corrupt or
-    /// the client is too slow, the body ends with an error.
-    pub async fn stream(
-        self: Arc<Self>,
-        request: TxnRequest,
+    /// Errors: OVERLOADED; LIMIT_EXCEEDED above 2 GiB. If a value is corrupt or the client is too slow, the
+    /// body ends with an error.
+    pub(super) async fn stream(
+        self: &Arc<Self>,
+        read: KeysRead,
         response_type: ResponseType,
-        log_index: u64,
         mut call: CallContext,
     ) -> Result<Body, Status> {
-        let (node, until) = (&self.node, self.kv.admission_deadline(&call));
-        node.check_not_minority()?;
-        match timeout_at(until, node.raft.wait_applied(log_index)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(errors::stopping(&node.name)),
-            Err(_) => {
-                return Err(errors::timed_out(
-                    &node.name,
-                    "this member to apply the leader's log",
-                ));
-            }
-        }
         // The response keeps gc from deleting files, like a scan.
         let expiry = Instant::now() + self.scan_lifetime;
         call.deadline = call.deadline.min(expiry);
-        let (result, key_permit) = self.read_txn(request, &call, true).await?;
         // The request is no longer in memory. Writes and a graceful stop wait for its permit.
         call.permit = None;
-        let header = node.etcd_header(result.revision);
+        let header = self.node.etcd_header(read.result.revision);
         // Runs on a blocking thread, because a million keys would delay Raft.
-        let layout = move || (Layout::new(result, header, response_type), key_permit);
+        let layout = move || (Layout::new(read.result, header, response_type), read.permit);
         let (layout, mut key_permit) = self.kv.on_reader(&call, layout).await?;
         if layout.len > RESPONSE_BYTES_MAX {
             let text = format!(
@@ -115,7 +84,7 @@ impl TxnHandler {
         // The Rust client waits beyond its stated deadline while bytes arrive. Other clients cancel the call at their deadline.
         call.deadline = expiry;
         let (writer, body) = ResponseWriter::new();
-        tokio::spawn(self.send(layout, writer, permit.with(key_permit), call));
+        tokio::spawn(self.clone().send(layout, writer, permit.with(key_permit), call));
         Ok(body)
     }
 
@@ -134,7 +103,9 @@ impl TxnHandler {
         };
         let status = tokio::select! {
             biased;
-            result = self.write(layout, &mut writer, permit, &call) => result.err().unwrap_or_else(|| Status::ok("")),
+            result = self.write_layout(layout, &mut writer, permit, &call) => {
+                result.err().unwrap_or_else(|| Status::ok(""))
+            }
             () = sleep_until(call.deadline) => timed_out("--scan-lifetime"),
             () = wait_stalled(&sent, PROGRESS_TIMEOUT) => timed_out("no progress"),
         };
@@ -146,7 +117,7 @@ impl TxnHandler {
         writer.finish(status).await;
     }
 
-    async fn write(
+    async fn write_layout(
         &self,
         layout: Layout,
         writer: &mut ResponseWriter,

@@ -23,6 +23,7 @@ use tower::service_fn;
 
 use crate::metrics::calls::CallMetrics;
 use crate::server::api::pipeline;
+use crate::server::api::txn::TxnReply;
 use crate::server::gate::call_context::{Arrival, CallContext, ENCODING, Origin, is_etcd, upload_deadline};
 use crate::server::gate::methods::Size;
 use crate::server::memory::admission::{
@@ -46,14 +47,6 @@ pub(super) type ResponseFuture = BoxFuture<Response<Body>, Infallible>;
 /// The body of a streamed response, in the extensions of a response with an empty message.
 #[derive(Clone)]
 struct StreamedBody(Arc<Mutex<Option<Body>>>);
-
-/// Returns the response to a unary call whose handler writes `body` itself.
-pub(super) fn streamed_response<A: Default>(body: Body) -> tonic::Response<A> {
-    let mut response = tonic::Response::new(A::default());
-    let body = StreamedBody(Arc::new(Mutex::new(Some(body))));
-    response.extensions_mut().insert(body);
-    response
-}
 
 /// Returns the limit of the requests of a method. `requests` counts their bytes.
 pub(super) fn request_limit(size: Size, requests: &Budget, value_bytes_max: u64) -> MessageLimit {
@@ -233,11 +226,19 @@ pub(super) trait UnaryResponse {
     fn into_response(self) -> tonic::Response<Self::Message>;
 }
 
-impl<A> UnaryResponse for tonic::Response<A> {
+impl<A: Default> UnaryResponse for TxnReply<A> {
     type Message = A;
 
-    fn into_response(self) -> Self {
-        self
+    fn into_response(self) -> tonic::Response<A> {
+        match self {
+            TxnReply::Whole(admitted) => admitted.into_response(),
+            TxnReply::Streamed(body) => {
+                let mut response = tonic::Response::new(A::default());
+                let body = StreamedBody(Arc::new(Mutex::new(Some(body))));
+                response.extensions_mut().insert(body);
+                response
+            }
+        }
     }
 }
 

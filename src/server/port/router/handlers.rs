@@ -3,26 +3,25 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use futures::{StreamExt, TryStreamExt};
-use nezha_api::etcd::{AlarmRequest, AlarmResponse};
+use nezha_api::etcd::{AlarmRequest, AlarmResponse, TxnRequest, TxnResponse};
 use nezha_api::v1::pipeline_service_server::PipelineServiceServer;
 use nezha_api::v1::{ScanRequest, ScanResponse};
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
 use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
 use super::grpc_call::{GrpcCall, ResponseFuture, request_limit};
-use super::large_reads;
 use crate::server::api::Services;
 use crate::server::api::health::HealthHandler;
 use crate::server::api::lease::keep_alive;
 use crate::server::api::lock::LockCall;
 use crate::server::api::pipeline::PipelineHandler;
+use crate::server::api::txn::TxnReply;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::forward::StreamReply;
 use crate::server::gate::methods::{self, Access, Method, Row};
-use crate::server::memory::admission::{MessageLimit, Reply};
+use crate::server::memory::admission::{MessageLimit, Reply, StreamReply};
 
 /// The handler of one method.
 #[derive(Clone)]
@@ -89,10 +88,13 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Handle
         MOVE_LEADER => etcd_maintenance.move_leader,
     }
     all.add(&methods::RANGE, |services, call| {
-        call.unary(|request, call| large_reads::range(services, request, call))
+        call.unary(|request, call| async move {
+            services.gate.admit(&methods::RANGE, &request, &call)?;
+            services.txn.range(request, call).await
+        })
     });
     all.add(&methods::TXN, |services, call| {
-        call.unary(|request, call| large_reads::txn(services, request, call))
+        call.unary(|request, call| txn(services, request, call))
     });
     all.add(&methods::ALARM, |services, call| {
         call.unary(|request, call| alarm(services, request, call))
@@ -209,18 +211,26 @@ async fn alarm(services: Arc<Services>, request: AlarmRequest, call: CallContext
     Ok(reply)
 }
 
+/// The leader runs a transaction that writes. This member runs the others, and may stream their responses.
+async fn txn(
+    services: Arc<Services>,
+    request: TxnRequest,
+    call: CallContext,
+) -> Result<TxnReply<TxnResponse>, Status> {
+    let Services { gate, txn, .. } = &*services;
+    let _lists = txn.admit_lists(&request)?;
+    if (methods::TXN.access)(&request) == Access::Local {
+        gate.admit(&methods::TXN, &request, &call)?;
+        return txn.read_only_txn(request, call).await;
+    }
+    let handler = |request, call| txn.txn(request, call);
+    let reply = gate.serve(&methods::TXN, request, call, handler).await;
+    reply.map(TxnReply::Whole)
+}
+
 async fn scan(services: Arc<Services>, request: ScanRequest, call: CallContext) -> StreamReply<ScanResponse> {
-    let handler = |request, call| services.kv.scan(request, call);
-    let chunks = services
-        .gate
-        .serve_stream(&methods::SCAN, request, call, handler)
-        .await?;
-    // The leader chooses the revision of a scan after it has sent the headers of the response.
-    let node = services.kv.node.clone();
-    let record = move |chunk: &ScanResponse| {
-        node.record_leader_revision(chunk.header.as_ref().map_or(0, |header| header.revision));
-    };
-    Ok(chunks.inspect_ok(record).boxed())
+    services.gate.admit(&methods::SCAN, &request, &call)?;
+    services.kv.scan(request, call).await
 }
 
 /// Returns the services that all gRPC servers have: `grpc.health.v1` and `grpc.reflection`.

@@ -3,7 +3,6 @@
 mod addressee;
 mod grpc_call;
 mod handlers;
-mod large_reads;
 mod peer;
 
 use std::collections::HashMap;
@@ -23,8 +22,8 @@ use tonic::{Code, Status};
 use crate::metrics::calls::CallMetrics;
 use crate::server::api::Services;
 use crate::server::api::etcd;
-use crate::server::gate::LEADER_WAIT;
 use crate::server::gate::call_context::{ENCODING, Origin, is_etcd};
+use crate::server::gate::read_point::LEADER_WAIT;
 use crate::server::http::endpoints::HttpEndpoints;
 use crate::server::http::gateway::Gateway;
 use grpc_call::{GrpcCall, ResponseFuture};

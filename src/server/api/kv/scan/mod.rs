@@ -26,8 +26,7 @@ use super::read::metadata;
 use super::{KvHandler, validate};
 use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::forward::StreamReply;
-use crate::server::memory::admission::Permit;
+use crate::server::memory::admission::{Permit, StreamReply};
 use nezha_store::history::HistoryReader;
 use nezha_store::index::{IndexEntry, IndexError, ScanRange};
 use nezha_store::txn::check_revision;
@@ -73,7 +72,7 @@ impl KvHandler {
     ) -> StreamReply<ScanResponse> {
         let range = validate::range(&request)?;
         let is_stale = validate::is_stale(request.consistency)?;
-        self.node.read_point(is_stale, call.deadline).await?;
+        self.node.read_point(is_stale, &call).await?;
         self.node.check_applied(request.revision)?;
         let wait = self.admission_deadline(&call);
         let slot = tokio::time::timeout_at(wait, self.scans.clone().acquire_owned()).await;

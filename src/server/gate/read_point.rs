@@ -1,0 +1,58 @@
+//! Decides how long a call waits: for a leader, and until this member may read its own files.
+
+use std::time::Duration;
+
+use nezha_api::errors;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+use super::call_context::CallContext;
+use crate::node_state::NodeState;
+use crate::raft::ReadError;
+
+/// Maximum time for which a call of the etcd API waits until its member has started, and again until there is
+/// a leader. etcd waits too, so its clients do not repeat writes. Longer than a normal election, and shorter
+/// than Patroni's timeout of 1.7 s.
+pub const LEADER_WAIT: Duration = Duration::from_millis(1500);
+/// Interval at which a waiting call looks for a leader.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+impl NodeState {
+    /// Waits until this member may serve a read. Returns a revision: the read sees all writes up to it. A
+    /// linearizable read waits for a leader like a forwarded call.
+    ///
+    /// Errors: NOT_LEADER, NO_LEADER, TIMED_OUT, NOT_READY, STOPPING. Those of a follower name the leader.
+    pub async fn read_point(&self, is_stale: bool, call: &CallContext) -> Result<u64, Status> {
+        self.check_not_minority()?;
+        if is_stale {
+            self.check_local_read()?;
+            return Ok(self.wait_known_revision(call.deadline).await);
+        }
+        let started = Instant::now();
+        loop {
+            let error = match timeout_at(call.deadline, self.raft.read_barrier()).await {
+                Ok(Ok(())) => return Ok(self.store.index().revision()),
+                Ok(Err(error)) => error,
+                Err(_) => return Err(self.with_leader(errors::timed_out(&self.name, "a read index"))),
+            };
+            let lacks_leader = matches!(error, ReadError::NotLeader | ReadError::Unavailable { .. });
+            if !lacks_leader || !self.wait_for_leader(call, started).await {
+                return Err(self.read_error(&error));
+            }
+            self.check_not_stopping()?;
+        }
+    }
+
+    /// Pauses a call that has looked for a leader since `started`. Returns `false` if it waits no longer.
+    /// Each call waits while leadership is being transferred, and a call of the etcd API for up to
+    /// [`LEADER_WAIT`].
+    pub async fn wait_for_leader(&self, call: &CallContext, started: Instant) -> bool {
+        let is_expected = call.may_forward() && self.raft.is_leader_changing();
+        let is_patient = call.waits_for_leader() && started.elapsed() < LEADER_WAIT;
+        let may_wait = (is_expected || is_patient) && Instant::now() + RETRY_INTERVAL < call.deadline;
+        if may_wait {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        may_wait
+    }
+}
