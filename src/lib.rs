@@ -43,5 +43,4 @@ pub mod internals {
     pub use crate::node::Node;
     pub use crate::platform::{Accept, Accepted, Io, Platform, SimulatedNetwork, Transport};
     pub use crate::raft::{RaftHandle, RaftStatus, ServerState};
-    pub use nezha_api::etcd::AlarmMember;
 }

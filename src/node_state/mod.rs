@@ -224,8 +224,8 @@ impl NodeState {
         } else if marks.is_corrupt() {
             Some("a file has corrupt records, see `kvctl status`")
         } else {
-            let state = self.store.index().state();
-            state.has_alarm(etcd::AlarmType::Corrupt).then_some(CORRUPT_ALARM)
+            let alarms = self.store.alarms();
+            alarms.has(etcd::AlarmType::Corrupt).then_some(CORRUPT_ALARM)
         }
     }
 

@@ -19,6 +19,7 @@ pub mod index;
 mod integrity;
 mod read;
 mod snapshot;
+pub mod system;
 #[cfg(test)]
 mod tests;
 pub mod txn;
@@ -37,10 +38,11 @@ use tokio::sync::Notify;
 
 use crate::data_dir::{DataDir, io_error};
 use crate::index::{Engine, Index, IndexEntry};
+use crate::system::Alarms;
 
 #[cfg(any(test, debug_assertions))]
 pub use apply::apply_entries;
-pub use apply::{ApplyContext, ApplyResult, Change, Relocation, check_alarms};
+pub use apply::{ApplyContext, ApplyResult, Change, Relocation};
 pub use disk_budget::{Disk, DiskBudget, PendingWrite, WriteKind};
 pub use error::{StoreError, caused_by_no_space};
 pub use executor::{Executor, JoinError, SimulatedExecutor, Work};
@@ -103,6 +105,8 @@ pub struct Store {
     options: StoreOptions,
     log: Log,
     super_version: ArcSwap<SuperVersion>,
+    /// Copy of the alarms of the live index, so that async workers can check them for each write.
+    alarms: ArcSwap<Alarms>,
     remote_records: RemoteRecords,
     /// Notified by [`Store::set_difference`].
     difference_changed: Notify,
@@ -168,6 +172,7 @@ impl Store {
             options,
             log,
             next_value_segment: AtomicU64::new(first_free_value_segment(&super_version)),
+            alarms: ArcSwap::from_pointee(Alarms::read(super_version.index())?),
             super_version: ArcSwap::from_pointee(super_version),
             remote_records,
             difference_changed: Notify::new(),
@@ -198,6 +203,11 @@ impl Store {
     /// Returns the live index. To read values too, use [`Store::super_version`].
     pub fn index(&self) -> Arc<dyn Index> {
         Arc::clone(&self.super_version.load().index)
+    }
+
+    /// Returns the active alarms. Never blocks.
+    pub fn alarms(&self) -> Arc<Alarms> {
+        self.alarms.load_full()
     }
 
     /// Returns the log.
@@ -310,6 +320,7 @@ impl Store {
             return Err(StoreError::InvalidSnapshot { reason });
         }
         let super_version = staged.super_version();
+        let alarms = Alarms::read(super_version.index())?;
         let purged = self.log.purged();
         assert!(
             purged.is_none_or(|purged| purged.index <= applied.index),
@@ -322,6 +333,7 @@ impl Store {
         staged.keep();
         self.next_value_segment
             .fetch_max(first_free_value_segment(&super_version), Ordering::Relaxed);
+        self.alarms.store(Arc::new(alarms));
         let old = self.super_version.swap(super_version);
         self.obsolete_files().push(old, Vec::new());
         self.apply_barrier.release(applied.index);

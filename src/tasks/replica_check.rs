@@ -1,4 +1,4 @@
-//! Compares keys and history of this member with those of the voters, slowly and in the background, so that inconsistent
+//! Compares keys, history and system table of this member with those of the voters, slowly and in the background, so that inconsistent
 //! replicas are found while others still have the right data.
 //!
 //! The majority of the hashes decides, and leadership does not matter. Each member marks only itself. It repeats a range while the
@@ -24,7 +24,8 @@ use nezha_store::Difference;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Delay between two ranges while a marked member agrees with the majority.
 const CLEARING_INTERVAL: Duration = Duration::from_millis(100);
-/// Keys, and changes of the history, per range. Values are not read, because checksums protect them.
+/// Keys, changes of the history, and rows of the system table per range. Values are not read, because
+/// checksums protect them.
 const RANGE_KEYS: u64 = 20_000;
 /// Maximum time for the members to reach the log index at which they are compared.
 const WAIT_MS: u64 = 1_000;
@@ -51,13 +52,15 @@ pub struct ReplicaCheck {
     ahead: u64,
 }
 
-/// Progress through all keys and the whole history. The shorter of the two starts again until the other is complete.
+/// Progress through keys, history and system table. The shorter ones start again until all are complete.
 #[derive(Default)]
 struct Pass {
     start: Bytes,
     history_start: u64,
     /// The revision at the start of the pass. The history may grow faster than it is compared.
     history_end: Option<u64>,
+    system_start: Bytes,
+    has_all_rows: bool,
     has_all_keys: bool,
     has_all_history: bool,
     /// Whether the current range has differed. The pass must then start again.
@@ -74,11 +77,13 @@ impl Pass {
             Bytes::new()
         };
         self.history_start = ours.history_next;
+        self.system_start = ours.system_next.clone();
+        self.has_all_rows |= ours.system_next.is_empty();
         let revision = ours.header.as_ref().map_or(0, |header| header.revision);
         let history_end = *self.history_end.get_or_insert(revision);
         self.has_all_keys |= !has_more_keys;
         self.has_all_history |= !(1..=history_end).contains(&ours.history_next);
-        let is_clean = self.has_all_keys && self.has_all_history && !self.has_differed;
+        let is_clean = self.has_all_keys && self.has_all_history && self.has_all_rows && !self.has_differed;
         if is_clean || self.has_differed {
             *self = Pass::default();
         }
@@ -151,7 +156,7 @@ impl Comparison {
         Difference {
             is_minority,
             description: format!(
-                "current or past keys differ from those of {names} at log index {index}; {consequence}"
+                "keys, history, leases or alarms differ from those of {names} at log index {index}; {consequence}"
             ),
         }
     }
@@ -248,6 +253,7 @@ impl ReplicaCheck {
             keys_only: true,
             limit_keys: RANGE_KEYS,
             history_start: self.pass.history_start.max(1),
+            system_start: Some(self.pass.system_start.clone()),
             ..HashRequest::default()
         };
         let theirs = clients.into_iter().map(|client| {
@@ -347,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_is_clean_only_with_all_keys_and_the_whole_history() {
+    fn a_pass_is_clean_only_with_all_keys_changes_and_rows() {
         let range = |keys, history_next| HashResponse {
             header: Some(ResponseHeader {
                 revision: 100,
@@ -366,6 +372,11 @@ mod tests {
             !pass.advance(&range(1, 0)),
             "the difference may be in another range now"
         );
+        assert!(pass.advance(&range(1, 0)));
+        let mut more_rows = range(1, 0);
+        more_rows.system_next = "row".into();
+        assert!(!pass.advance(&more_rows));
+        assert_eq!(pass.system_start, "row");
         assert!(pass.advance(&range(1, 0)));
     }
 }

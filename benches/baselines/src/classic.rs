@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nezha_store::index::{
-    AppliedState, Engine, Index, IndexEntry, IndexEntryMeta, IndexError, IndexView, Lease, ScanRange,
+    AppliedState, Engine, Index, IndexEntry, IndexEntryMeta, IndexError, IndexView, RowVisitor, ScanRange,
     ValueLocation, WriteSet,
 };
 use nezha_vlog::{LogId, SegmentId};
@@ -168,9 +168,9 @@ impl Index for ClassicIndex {
         Ok(None)
     }
 
-    /// A classic store has no leases.
-    fn lease(&self, _: i64) -> Result<Option<Lease>, IndexError> {
-        Ok(None)
+    fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
+        let found = self.db.get(format::system_key(key));
+        Ok(found.map_err(|e| failure("get", &self.dir, &e))?.map(Bytes::from))
     }
 
     fn state(&self) -> AppliedState {
@@ -199,6 +199,7 @@ impl Index for ClassicIndex {
                     let ValueLocation::Inline(value) = &entry.location else {
                         unreachable!("the value is in a segment: {entry:?}")
                     };
+                    assert_eq!(entry.lease, 0, "a classic store has no keys with leases");
                     let meta = entry.meta();
                     batch.put(format::outline_key(key), format::encode_outline(&meta));
                     batch.put(format::row_key(key), format::encode_row(&meta, value));
@@ -207,6 +208,12 @@ impl Index for ClassicIndex {
                     batch.delete(format::outline_key(key));
                     batch.delete(format::row_key(key));
                 }
+            }
+        }
+        for (key, value) in &set.system {
+            match value {
+                Some(value) => batch.put(format::system_key(key), value),
+                None => batch.delete(format::system_key(key)),
             }
         }
         batch.put(format::KEY_STATE, format::encode_state(&set.state));
@@ -319,16 +326,25 @@ impl IndexView for ClassicView<'_> {
         rows.status().map_err(|e| failure("scan", &self.index.dir, &e))
     }
 
-    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
-        self.index.lease(id)
+    fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
+        let found = self.snapshot.get(format::system_key(key));
+        Ok(found
+            .map_err(|e| failure("get", &self.index.dir, &e))?
+            .map(Bytes::from))
     }
 
-    fn leases(&self) -> Result<Vec<(i64, Lease)>, IndexError> {
-        Ok(Vec::new())
-    }
-
-    fn lease_keys(&self, _: i64) -> Result<Vec<Bytes>, IndexError> {
-        Ok(Vec::new())
+    fn scan_system(&self, start: &[u8], end: &[u8], visit: &mut RowVisitor<'_>) -> Result<(), IndexError> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_range(format::system_key(start)..format::system_key(end));
+        let mut rows = self.snapshot.raw_iterator_opt(options);
+        rows.seek_to_first();
+        while rows
+            .item()
+            .is_some_and(|(key, value)| visit(&key[1..], value).is_continue())
+        {
+            rows.next();
+        }
+        rows.status().map_err(|e| failure("scan", &self.index.dir, &e))
     }
 }
 

@@ -5,11 +5,11 @@
 //! key           value
 //! 00 'F'        format      "NZHACLS\0", version u64
 //! 00 's'        state       applied id, installed_at id, revision, max_node_id, keys, live_bytes,
-//!                           next_value_segment, feature_level, number of alarms, member and type of each
-//!                           alarm
+//!                           next_value_segment, feature_level
 //! 00 'm'        membership  log id, encoded membership to the end
 //! 01 key...     meta     create_revision, mod_revision, version, value length
 //! 02 key...     row         create_revision, mod_revision, version, value to the end
+//! 03 key...     a row of the system table
 //!
 //! id: present (0 or 1), term, node, index; all numbers are u64
 //! ```
@@ -21,12 +21,11 @@
 //! not read that value, and a read needs only the row.
 
 use bytes::{Buf, BufMut, Bytes};
-use nezha::internals::AlarmMember;
 use nezha_store::index::{AppliedState, IndexEntry, IndexEntryMeta, ValueLocation};
 use nezha_vlog::LogId;
 
 /// Other versions are rejected.
-pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 4;
 pub(super) const KEY_FORMAT: &[u8] = b"\x00F";
 pub(super) const KEY_STATE: &[u8] = b"\x00s";
 pub(super) const KEY_MEMBERSHIP: &[u8] = b"\x00m";
@@ -38,6 +37,7 @@ pub(super) const END_OF_ROWS: &[u8] = b"\x03";
 pub(super) const ROW_HEAD_BYTES: usize = 3 * 8;
 
 const OUTLINES: u8 = 1;
+const SYSTEM: u8 = 3;
 const MAGIC: &[u8; 8] = b"NZHACLS\0";
 
 /// A truncated or otherwise invalid record.
@@ -54,6 +54,10 @@ pub(super) fn row_key(key: &[u8]) -> Vec<u8> {
 
 pub(super) fn outline_key(key: &[u8]) -> Vec<u8> {
     prefixed(OUTLINES, key)
+}
+
+pub(super) fn system_key(key: &[u8]) -> Vec<u8> {
+    prefixed(SYSTEM, key)
 }
 
 fn prefixed(first: u8, key: &[u8]) -> Vec<u8> {
@@ -143,11 +147,6 @@ pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
     out.put_u64_le(state.live_bytes);
     out.put_u64_le(state.next_value_segment);
     out.put_u64_le(state.feature_level.into());
-    out.put_u64_le(state.alarms.len() as u64);
-    for alarm in &state.alarms {
-        out.put_u64_le(alarm.member_id);
-        out.put_u64_le(alarm.alarm as u64);
-    }
     out
 }
 
@@ -174,12 +173,6 @@ pub(super) fn decode_state(
         out.live_bytes = fields.number()?;
         out.next_value_segment = fields.number()?;
         out.feature_level = fields.number()? as u32;
-        for _ in 0..fields.number()? {
-            out.alarms.push(AlarmMember {
-                member_id: fields.number()?,
-                alarm: fields.number()? as i32,
-            });
-        }
         fields.end()?;
     }
     if let Some(bytes) = membership {
@@ -259,10 +252,6 @@ mod tests {
             next_value_segment: 7,
             feature_level: 9,
             history: Default::default(),
-            alarms: vec![AlarmMember {
-                member_id: 8,
-                alarm: 1,
-            }],
         }
     }
 

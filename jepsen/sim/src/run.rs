@@ -198,6 +198,7 @@ impl Runner<'_> {
             keys_max: 0,
             revision: 0,
             history_start: 1,
+            system_start: Some(bytes::Bytes::new()),
         };
         let mut first: Option<[u8; 32]> = None;
         let members: Vec<Arc<Host>> = self.members().cloned().collect();

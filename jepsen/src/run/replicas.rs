@@ -45,9 +45,13 @@ pub fn compare(runtime: &Handle, members: &[(String, String)]) -> Result<Replica
         client,
         endpoints,
     };
+    let request = HashRequest {
+        system_start: Some(Default::default()),
+        ..HashRequest::default()
+    };
     let started = Instant::now();
     loop {
-        let results = runtime.block_on(comparer.hashes(&HashRequest::default()));
+        let results = runtime.block_on(comparer.hashes(&request));
         let texts: Vec<String> = members.iter().zip(&results).map(describe).collect();
         return Ok(match compare_hashes(&results) {
             HashComparison::Equal => Replicas::Equal {

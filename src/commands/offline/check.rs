@@ -11,14 +11,16 @@ use nezha_vlog::{LogId, SegmentId};
 use super::check_history::check_history;
 use super::records::Records;
 use super::{CheckReport, HistoryReport, IndexReport, LogReport, OfflineError, StoppedNode, ValuesReport};
-use nezha_store::index::{AppliedState, IndexEntry, IndexError, ScanItem, ScanRange, ValueLocation};
-use nezha_store::{LogFacts, check_order, check_segments};
+use nezha_store::index::{
+    AppliedState, IndexEntry, IndexError, IndexView, SYSTEM_END, ScanItem, ScanRange, ValueLocation,
+};
+use nezha_store::{LogFacts, check_order, check_segments, system};
 
 /// Verifies all files in the data directory of a stopped node, without changing them.
 ///
 /// Checks all frames, records and checksums of the log and of the value segments, the record of each index entry
 /// (same key and log index), and the totals that the index stores: keys, live bytes, and live bytes per segment. Checks the
-/// history in the same way.
+/// history in the same way, and decodes each row of the system table.
 /// Errors: the directory cannot be read at all. Corruption is in the report.
 /// Blocking: locks the directory and reads all files. Memory: constant.
 pub fn check(dir: &Path) -> Result<CheckReport, OfflineError> {
@@ -33,6 +35,7 @@ pub fn check(dir: &Path) -> Result<CheckReport, OfflineError> {
         values: ValuesReport::default(),
         index: IndexReport::default(),
         history: HistoryReport::default(),
+        system: BTreeMap::new(),
         problems: Vec::new(),
         problems_total: 0,
     };
@@ -215,7 +218,10 @@ fn check_index(
         }
         ControlFlow::Continue(())
     });
-    match scanned.and_then(|()| check_history(stopped.index.as_ref(), &mut records, &mut live, report)) {
+    let checked = scanned
+        .and_then(|()| check_history(stopped.index.as_ref(), &mut records, &mut live, report))
+        .and_then(|()| stopped.index.with_view(|view| check_system(view, report))?);
+    match checked {
         Ok(()) => compare_counts(&state, &found, &live, &stopped.index.live_bytes(), dir, report),
         // The totals of an incomplete scan are not comparable.
         Err(IndexError::Corruption { file, offset, reason }) => report.problem(&file, offset, reason),
@@ -223,6 +229,16 @@ fn check_index(
     }
     found.applied = state.applied.map(|id| id.to_string());
     report.index = found;
+}
+
+fn check_system(view: &dyn IndexView, report: &mut CheckReport) -> Result<(), IndexError> {
+    view.scan_system(b"", SYSTEM_END, &mut |key, value| {
+        match system::describe(key, value) {
+            Ok(row) => *report.system.entry(row.table).or_default() += 1,
+            Err(error) => report.problem(view.dir(), 0, error),
+        }
+        ControlFlow::Continue(())
+    })
 }
 
 /// Checks the metadata of an index entry.

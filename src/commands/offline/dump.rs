@@ -12,7 +12,8 @@ use serde::Serialize;
 
 use super::{OfflineError, StoppedNode};
 use nezha_store::history::HistoryReader;
-use nezha_store::index::{IndexError, IndexView, ScanItem, ScanRange, ValueLocation};
+use nezha_store::index::{IndexError, IndexView, SYSTEM_END, ScanItem, ScanRange, ValueLocation};
+use nezha_store::system::{self, RowText};
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,7 +24,8 @@ pub enum DumpFormat {
     JsonLines,
 }
 
-/// Writes all frames and records of the log, all records of the value segments, all index entries and the history to `out`.
+/// Writes all frames and records of the log, all records of the value segments, all index entries,
+/// the system table and the history to `out`.
 ///
 /// Keys are escaped. Values are printed as length and CRC-32. Corruption is printed where it occurs.
 /// Blocking: locks the directory and reads all files. Memory: constant.
@@ -66,19 +68,29 @@ pub fn dump(dir: &Path, format: DumpFormat, out: &mut dyn Write) -> Result<(), O
     }
     stopped.index.scan(&ScanRange::all(), &mut |item| {
         printer.line(&index_line(item));
-        if printer.failed.is_some() {
-            ControlFlow::Break(())
-        } else {
-            ControlFlow::Continue(())
-        }
+        printer.control_flow()
     })?;
-    stopped
-        .index
-        .with_view(|view| print_history(view, &mut printer))??;
+    stopped.index.with_view(|view| {
+        print_system(view, &mut printer)?;
+        print_history(view, &mut printer)
+    })??;
     match printer.failed {
         Some(error) => Err(error.into()),
         None => Ok(out.flush()?),
     }
+}
+
+fn print_system(view: &dyn IndexView, printer: &mut Printer<'_>) -> Result<(), IndexError> {
+    view.scan_system(b"", SYSTEM_END, &mut |key, value| {
+        printer.line(&match system::describe(key, value) {
+            Ok(row) => Line::Row(row),
+            Err(error) => Line::Corruption {
+                location: view.dir().display().to_string(),
+                reason: error.to_string(),
+            },
+        });
+        printer.control_flow()
+    })
 }
 
 fn print_history(view: &dyn IndexView, printer: &mut Printer<'_>) -> Result<(), IndexError> {
@@ -177,6 +189,7 @@ enum Line {
         version: u64,
         lease: i64,
     },
+    Row(RowText),
     History {
         oldest_revision: u64,
         bytes: u64,
@@ -268,6 +281,7 @@ impl fmt::Display for Line {
                     "index: applied {applied}, revision {revision}, {keys} keys, {live_bytes} live bytes, installed at {installed}"
                 )
             }
+            Line::Row(row) => write!(f, "system: {row}"),
             Line::History {
                 oldest_revision,
                 bytes,
@@ -314,6 +328,14 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
+    /// Ends a scan after an error.
+    fn control_flow(&self) -> ControlFlow<()> {
+        match self.failed {
+            Some(_) => ControlFlow::Break(()),
+            None => ControlFlow::Continue(()),
+        }
+    }
+
     fn line(&mut self, line: &Line) {
         if self.failed.is_some() {
             return;

@@ -216,6 +216,34 @@ fn an_intact_directory_passes_and_is_not_changed() {
 }
 
 #[test]
+fn rows_of_the_system_table_are_checked_and_printed() {
+    let planted = Planted::new();
+    let lease = |id: u8, value: &'static [u8]| (vec![2, 0, 0, 0, 0, 0, 0, 0, id].into(), Some(value.into()));
+    planted.change(|index| WriteSet {
+        system: vec![lease(7, b"\x08\x3c"), lease(8, b"\x08")],
+        ..unchanged(index)
+    });
+    let report = planted.check();
+    assert_eq!(
+        (report.system["leases"], report.problems_total),
+        (1, 1),
+        "{report}"
+    );
+    for (format, row) in [
+        (DumpFormat::Text, "system: leases 7: Lease { ttl: 60,"),
+        (
+            DumpFormat::JsonLines,
+            r#"{"item":"row","table":"leases","key":"7","#,
+        ),
+    ] {
+        let mut out = Vec::new();
+        dump(planted.path(), format, &mut out).unwrap();
+        let text = String::from_utf8(out).unwrap();
+        assert!(text.contains(row) && text.contains("invalid row"), "{text}");
+    }
+}
+
+#[test]
 fn wrong_live_bytes_are_found() {
     let planted = Planted::new();
     let (_, _, at, _) = planted.placed(true);

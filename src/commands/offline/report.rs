@@ -1,5 +1,6 @@
 //! Report of `kvd check`, as text (Display) and JSON (Serialize).
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -29,6 +30,8 @@ pub struct CheckReport {
     pub index: IndexReport,
     /// The history.
     pub history: HistoryReport,
+    /// Number of rows in the system table, by the name of their table.
+    pub system: BTreeMap<&'static str, u64>,
     /// The first 1000 problems.
     pub problems: Vec<Problem>,
     /// Number of all problems.
@@ -183,6 +186,9 @@ impl fmt::Display for CheckReport {
             f,
             "history  from revision {oldest_revision}, {changes} changes, {bytes} bytes"
         )?;
+        for (table, rows) in &self.system {
+            writeln!(f, "system   {table}: {rows} rows")?;
+        }
         for Problem { file, offset, reason } in &self.problems {
             writeln!(f, "PROBLEM  {} offset {offset}: {reason}", file.display())?;
         }

@@ -94,7 +94,7 @@ impl ChunkStager {
             )));
         }
         // SnapshotStager checks each record again, but could not remove the records before a corrupt one.
-        for item in chunk.items.iter().filter(|item| item.granted.is_none()) {
+        for item in chunk.items.iter().filter(|item| item.row.is_none()) {
             nezha_vlog::decode_record(item.record.clone()).map_err(|e| corrupt(e.to_string()))?;
         }
         Ok(())
@@ -125,7 +125,6 @@ impl ChunkStager {
             membership: self.header.membership.clone(),
             max_node_id: self.header.max_node_id,
             revision: self.header.revision,
-            alarms: self.header.alarms.clone(),
             feature_level: self.header.feature_level,
             history: prost::Message::decode(self.header.history.clone()).map_err(failed)?,
             ..AppliedState::default()

@@ -29,7 +29,6 @@ use prost::Message;
 use crate::raft::log::catch_up_limiter::CatchUpLimiter;
 use crate::space::rate_limiter::{RateLimiter, UNBOUNDED};
 use nezha_store::history::PastChange;
-use nezha_store::index::Lease;
 use nezha_store::{SnapshotKey, SnapshotStager, StoreError};
 
 pub(super) use builder::SnapshotBuilder;
@@ -105,7 +104,7 @@ fn chunk_checksum(number: u64, items: &[peer::SnapshotItem]) -> Option<u32> {
             ..item.clone()
         };
         hasher.update(&metadata.encode_to_vec());
-        if item.granted.is_none() {
+        if item.row.is_none() {
             hasher.update(item.record.get(..4)?);
         }
     }
@@ -114,16 +113,8 @@ fn chunk_checksum(number: u64, items: &[peer::SnapshotItem]) -> Option<u32> {
 
 /// Adds an item of a received snapshot to a staged store.
 fn stage_item(stager: &mut SnapshotStager, item: peer::SnapshotItem) -> Result<(), StoreError> {
-    if let Some(granted) = item.granted {
-        let lease = Lease {
-            ttl: granted.ttl,
-            grant_index: granted.grant_index,
-            remaining_ttl: granted.remaining_ttl,
-            keys: 0,
-            key_bytes: 0,
-        };
-        stager.push_lease(item.lease, lease);
-        return Ok(());
+    if let Some(row) = item.row {
+        return stager.push_row(row.key, row.value);
     }
     let key = SnapshotKey {
         create_revision: item.create_revision,

@@ -385,7 +385,6 @@ fn header(vote: &Vote, stream: &SnapshotStream) -> peer::SnapshotHeader {
         max_node_id: state.max_node_id,
         revision: state.revision,
         feature_level: state.feature_level,
-        alarms: state.alarms.clone(),
         history: prost::Message::encode_to_vec(&state.history).into(),
         acknowledged: 0,
     }

@@ -16,7 +16,7 @@ use crate::raft::snapshot::stage_item;
 use crate::raft::types::{NodeId, SnapshotMeta, TypeConfig};
 use nezha_store::Executor;
 use nezha_store::history::HistoryReader;
-use nezha_store::index::{AppliedState, IndexEntry, IndexView, Lease, ScanRange, ValueLocation};
+use nezha_store::index::{AppliedState, IndexEntry, IndexView, SYSTEM_END, ScanRange, ValueLocation};
 use nezha_store::{SnapshotPin, StagedSnapshot, Store, StoreError, SuperVersion, ValueReader};
 
 /// Maximum size of a chunk in bytes, as [`item_bytes`] counts them. A larger record gets its own chunk.
@@ -205,13 +205,11 @@ fn check_no_difference(super_version: &SuperVersion) -> Result<(), StoreError> {
     })
 }
 
-fn lease_item(id: i64, lease: &Lease) -> peer::SnapshotItem {
+fn row_item(key: &[u8], value: &[u8]) -> peer::SnapshotItem {
     peer::SnapshotItem {
-        lease: id,
-        granted: Some(peer::SnapshotLease {
-            ttl: lease.ttl,
-            grant_index: lease.grant_index,
-            remaining_ttl: lease.remaining_ttl,
+        row: Some(peer::SnapshotRow {
+            key: Bytes::copy_from_slice(key),
+            value: Bytes::copy_from_slice(value),
         }),
         ..peer::SnapshotItem::default()
     }
@@ -230,14 +228,14 @@ struct ChunkReader<'a> {
 }
 
 impl ChunkReader<'_> {
-    /// Reads leases, keys and history, and sends all chunks except the last one. Breaks if the transfer was aborted.
+    /// Reads system table, keys and history, and sends all chunks except the last one. Breaks if the transfer was aborted.
     fn read_all(&mut self, view: &dyn IndexView) -> Result<ControlFlow<()>, StoreError> {
-        if view
-            .leases()?
-            .iter()
-            .try_for_each(|(id, lease)| self.add(lease_item(*id, lease)))
-            .is_break()
-        {
+        let mut added = ControlFlow::Continue(());
+        view.scan_system(b"", SYSTEM_END, &mut |key, value| {
+            added = self.add(row_item(key, value));
+            added
+        })?;
+        if added.is_break() {
             return Ok(ControlFlow::Break(()));
         }
         let mut sent = Ok(ControlFlow::Continue(()));
@@ -292,7 +290,7 @@ impl ChunkReader<'_> {
                 version: row.entry.version,
                 lease: row.entry.lease,
                 record,
-                granted: None,
+                row: None,
                 change: self.changes.pop_front().flatten(),
             };
             if self.add(item).is_break() {
@@ -304,7 +302,8 @@ impl ChunkReader<'_> {
 
     /// Adds an item, and sends the chunk before if the item does not fit. Breaks if the transfer was aborted.
     fn add(&mut self, item: peer::SnapshotItem) -> ControlFlow<()> {
-        let bytes = item_bytes(&item.record);
+        let bytes =
+            item_bytes(&item.record) + item.row.as_ref().map_or(0, prost::Message::encoded_len) as u64;
         if self.bytes + bytes > CHUNK_BYTES && !self.items.is_empty() {
             let items = std::mem::take(&mut self.items);
             self.bytes = 0;

@@ -462,7 +462,7 @@ fn alarms_also_refuse_writes_of_one_key_and_have_a_limit() {
         }
         let another = change(activate, 100, AlarmType::Nospace);
         assert_eq!(machine.request(another).err(), Some(Refusal::TooManyAlarms));
-        assert_eq!(machine.node.store.index().state().alarms.len(), 100);
+        assert_eq!(machine.node.store.alarms().active.len(), 100);
     });
 }
 

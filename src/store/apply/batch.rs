@@ -8,9 +8,10 @@ use nezha_vlog::{LogId, SegmentId};
 
 use super::change::Change;
 use crate::history::{HistoryWriter, PastChange};
-use crate::index::{AppliedState, Index, IndexEntry, IndexEntryMeta, IndexError, Lease, ScanRange, WriteSet};
+use crate::index::{AppliedState, Index, IndexEntry, IndexEntryMeta, IndexError, ScanRange, WriteSet};
+use crate::system::SystemBatch;
 
-/// The keys and leases that a batch reads or writes.
+/// The keys and rows that a batch reads or writes.
 pub(super) struct Batch<'a> {
     pub(super) index: &'a dyn Index,
     pub(super) state: AppliedState,
@@ -27,8 +28,7 @@ pub(super) struct Batch<'a> {
     slot_of: HashMap<Bytes, usize>,
     /// All slots in the order of their keys; updated by [`Batch::live_keys`].
     by_key: Vec<usize>,
-    leases: HashMap<i64, LeaseSlot>,
-    lease_keys: HashMap<(i64, Bytes), bool>,
+    pub(super) system: SystemBatch<'a>,
     pub(super) live_delta: BTreeMap<SegmentId, i64>,
 }
 
@@ -40,11 +40,6 @@ pub(super) struct KeySlot {
     /// The complete index entry. Valid only if the key was changed, or if the batch lists changes.
     pub(super) entry: Option<IndexEntry>,
     pub(super) is_changed: bool,
-}
-
-struct LeaseSlot {
-    lease: Option<Lease>,
-    is_changed: bool,
 }
 
 impl<'a> Batch<'a> {
@@ -66,8 +61,7 @@ impl<'a> Batch<'a> {
             slots: Vec::new(),
             slot_of: HashMap::new(),
             by_key: Vec::new(),
-            leases: HashMap::new(),
-            lease_keys: HashMap::new(),
+            system: SystemBatch::new(index),
             live_delta: BTreeMap::new(),
         };
         batch.read(&keys.cloned().collect::<Vec<_>>())?;
@@ -165,67 +159,15 @@ impl<'a> Batch<'a> {
         live.map(|slot| slot.key.clone()).collect()
     }
 
-    /// Attaches a key to a lease, or detaches it.
-    pub(super) fn attach(&mut self, id: i64, key: &Bytes, attached: bool) -> Result<(), IndexError> {
-        if id == 0 {
-            return Ok(());
-        }
-        self.lease_keys.insert((id, key.clone()), attached);
-        let Some(mut lease) = self.lease(id)? else {
-            return Ok(());
-        };
-        let bytes = key.len() as u64;
-        if attached {
-            lease.keys += 1;
-            lease.key_bytes += bytes;
-        } else {
-            lease.keys -= 1;
-            lease.key_bytes -= bytes;
-        }
-        self.set_lease(id, Some(lease));
-        Ok(())
-    }
-
-    /// Returns the lease with this id.
-    pub(super) fn lease(&mut self, id: i64) -> Result<Option<Lease>, IndexError> {
-        if let Some(slot) = self.leases.get(&id) {
-            return Ok(slot.lease);
-        }
-        let lease = self.index.lease(id)?;
-        let slot = LeaseSlot {
-            lease,
-            is_changed: false,
-        };
-        self.leases.insert(id, slot);
-        Ok(lease)
-    }
-
-    /// Creates, changes or deletes a lease.
-    pub(super) fn set_lease(&mut self, id: i64, lease: Option<Lease>) {
-        let slot = LeaseSlot {
-            lease,
-            is_changed: true,
-        };
-        self.leases.insert(id, slot);
-    }
-
     pub(super) fn into_write_set(mut self) -> WriteSet {
         let history = self.take_history_writes();
         let entries = self.slots.into_iter();
-        let leases = self.leases.into_iter();
-        let lease_keys = self.lease_keys.into_iter();
         WriteSet {
             entries: entries
                 .filter(|slot| slot.is_changed)
                 .map(|slot| (slot.key, slot.entry))
                 .collect(),
-            leases: leases
-                .filter(|(_, slot)| slot.is_changed)
-                .map(|(id, slot)| (id, slot.lease))
-                .collect(),
-            lease_keys: lease_keys
-                .map(|((id, key), attached)| (id, key, attached))
-                .collect(),
+            system: self.system.into_writes(),
             history,
             live_delta: self.live_delta,
             state: self.state,

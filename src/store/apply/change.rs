@@ -7,6 +7,7 @@ use nezha_vlog::{RecordRef, SegmentId, record_len};
 
 use super::batch::Batch;
 use crate::index::{AppliedState, IndexEntry, IndexEntryMeta, IndexError, ValueLocation};
+use crate::system::lease;
 
 /// A put or a delete that has taken effect.
 ///
@@ -62,8 +63,8 @@ impl Batch<'_> {
         account(&mut self.state, &mut self.live_delta, key, before, after);
         let [old_lease, new_lease] = [before, after].map(|meta| meta.map_or(0, |meta| meta.lease));
         if old_lease != new_lease {
-            self.attach(old_lease, key, false)?;
-            self.attach(new_lease, key, true)?;
+            lease::attach(&mut self.system, old_lease, key, false)?;
+            lease::attach(&mut self.system, new_lease, key, true)?;
         }
         Ok(())
     }

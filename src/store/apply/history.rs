@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 
 use nezha_api::log::SetHistoryLimit;
 
-use super::alarm::check_alarms;
 use super::batch::Batch;
 use crate::history::{HistoryReader, PastChange};
 use crate::index::{Bucket, HistoryWrites, IndexError};
+use crate::system::alarm;
 use crate::txn::{CommandError, Refusal, check_revision};
 
 /// Number of buckets in a history that has reached its limit.
@@ -93,7 +93,7 @@ impl Batch<'_> {
 
     /// Makes the revisions below `revision` unreadable, and drops the buckets that contain only such revisions. Needs its own batch.
     pub(super) fn compact(&mut self, revision: i64) -> Result<(), CommandError> {
-        check_alarms(&self.state, false)?;
+        alarm::check(&mut self.system, false)?;
         check_revision(revision, &self.state)?;
         let (revision, compacted) = (revision.cast_unsigned(), self.state.compacted());
         if revision <= compacted && compacted > 0 {
@@ -121,13 +121,13 @@ impl Batch<'_> {
 
     /// Raises the revision of a store without keys to at least `revision`, and drops the whole history, so that the revisions in the
     /// history stay consecutive. Needs its own batch.
-    pub(super) fn bump_revision(&mut self, revision: u64) -> Result<(), Refusal> {
-        check_alarms(&self.state, false)?;
+    pub(super) fn bump_revision(&mut self, revision: u64) -> Result<(), CommandError> {
+        alarm::check(&mut self.system, false)?;
         if revision > BUMPED_REVISION_MAX {
-            return Err(Refusal::RevisionTooHigh);
+            return Err(Refusal::RevisionTooHigh.into());
         }
         if self.state.keys > 0 {
-            return Err(Refusal::NotEmpty);
+            return Err(Refusal::NotEmpty.into());
         }
         self.state.revision = self.state.revision.max(revision);
         self.shrink_history(0);

@@ -3,14 +3,12 @@
 //! Both take the same lock, so that neither overwrites a change of the other (I6). The effect of an entry depends on the log
 //! alone, and is the same with every index engine and on every replica (I11).
 
-mod alarm;
 #[cfg(test)]
 mod apply_test;
 pub(crate) mod barrier;
 mod batch;
 mod change;
 mod history;
-mod lease;
 mod relocate;
 mod txn;
 
@@ -25,10 +23,10 @@ use parking_lot::MutexGuard;
 
 use super::command::feature_level;
 use super::index::{Index, IndexError};
+use super::system::{Alarms, alarm, lease};
 use super::txn::{CommandError, CommandResult, PinnedView, RangeRead, Refusal, TxnResult};
 use super::{Store, SuperVersion, command};
 
-pub use alarm::check_alarms;
 use batch::Batch;
 pub use change::Change;
 pub(crate) use change::account;
@@ -100,6 +98,13 @@ impl Store {
                 |result| pin_for_response(&super_version, result),
             )?);
             self.apply_barrier.release(self.applied_index());
+        }
+        if requests
+            .iter()
+            .flatten()
+            .any(|request| matches!(**request, Request::Alarm(_)))
+        {
+            self.alarms.store(Arc::new(Alarms::read(super_version.index())?));
         }
         Ok(results)
     }
@@ -228,10 +233,14 @@ fn apply_entry(
             };
             return applier.apply(txn);
         }
-        Some(Request::LeaseGrant(grant)) => lease::grant(batch, grant)?,
-        Some(Request::LeaseRevoke(revoke)) => lease::revoke(batch, revoke)?,
-        Some(Request::LeaseCheckpoint(checkpoint)) => lease::checkpoint(batch, checkpoint)?,
-        Some(Request::Alarm(alarm)) => alarm::apply(&mut batch.state, alarm)?,
+        Some(Request::LeaseGrant(grant)) => lease::grant(&mut batch.system, grant, entry.log_id.index)?,
+        Some(Request::LeaseRevoke(revoke)) => {
+            for key in lease::revoke(&mut batch.system, revoke)? {
+                batch.change_key(&key, None)?;
+            }
+        }
+        Some(Request::LeaseCheckpoint(checkpoint)) => lease::checkpoint(&mut batch.system, checkpoint)?,
+        Some(Request::Alarm(alarm)) => alarm::apply(&mut batch.system, alarm)?,
         Some(Request::ClockMs(clock_ms)) => batch.set_clock(*clock_ms),
         Some(Request::SetHistoryLimit(limit)) => batch.set_history_limit(limit)?,
         Some(Request::Compact(revision)) => batch.compact(*revision)?,

@@ -8,10 +8,10 @@ use nezha_api::log::operation::Operation;
 use nezha_api::log::{Put, Txn};
 use nezha_vlog::RecordRef;
 
-use super::alarm::check_alarms;
 use super::batch::Batch;
 use crate::history::HistoryReader;
 use crate::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
+use crate::system::{alarm, lease};
 use crate::txn::{
     Branch, CommandError, OperationResult, Overlay, Pair, PendingRange, RangeMemory, RangeRead, Refusal,
     Step, TxnResult, TxnState, Visitor, check_revision, collect_range, key_range,
@@ -87,7 +87,7 @@ pub(super) struct TxnApplier<'b, 'a> {
 impl TxnApplier<'_, '_> {
     pub(super) fn apply(mut self, txn: &Txn) -> Result<TxnResult, CommandError> {
         let has_put = self.records.iter().any(|record| !record.is_delete);
-        check_alarms(&self.batch.state, has_put)?;
+        alarm::check(&mut self.batch.system, has_put)?;
         planted!("txn-compares-own-write" => return self.apply_comparing_own_write(txn));
         let branch = Branch::choose(txn, self.batch)?;
         self.check(&branch)?;
@@ -129,7 +129,7 @@ impl TxnApplier<'_, '_> {
             }
         }
         if put.lease != 0 {
-            let lease = self.batch.lease(put.lease)?.ok_or(Refusal::LeaseNotFound)?;
+            let lease = lease::get(&mut self.batch.system, put.lease)?.ok_or(Refusal::LeaseNotFound)?;
             let is_full = lease.keys >= DELETED_KEYS_MAX || lease.key_bytes >= DELETED_KEY_BYTES_MAX;
             if is_full && current.is_none_or(|meta| meta.lease != put.lease) {
                 return Err(Refusal::LeaseFull.into());

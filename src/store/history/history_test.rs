@@ -514,6 +514,7 @@ fn the_hash_covers_old_values_and_ends_at_its_revision() {
             keys_max: 0,
             revision: 3,
             history_start,
+            system_start: None,
         };
         store.node.store.hash(&options, &mut || true).unwrap().digest
     };

@@ -4,19 +4,17 @@
 //! ```text
 //! key                     value
 //! 00 'F'                  format     "NZHAIDX\0", version u32
-//! 00 'S'                  state      version u8 = 3, applied opt, installed_at opt, revision u64, max_node_id u64, keys u64,
-//!                                    live_bytes u64, next_value_segment u64, feature_level u32, number of alarms u16, alarms,
+//! 00 'S'                  state      version u8 = 4, applied opt, installed_at opt, revision u64, max_node_id u64, keys u64,
+//!                                    live_bytes u64, next_value_segment u64, feature_level u32,
 //!                                    length of the history state u32, `HistoryState` as protobuf
-//! 00 'M'                  membership version u8 = 3, log id opt, encoded membership to the end
+//! 00 'M'                  membership version u8 = 4, log id opt, encoded membership to the end
 //! 00 'L' segment u64      live bytes of the segment u64; absent when 0
 //! 00 'H' bucket u64 segment u64      the part of these bytes that belongs to the bucket u64; absent when 0
 //! 01 key...               entry
 //! 02 bucket key...        a row of the history, see `store/history/format.rs`; the bucket is a big-endian u64
-//! 03 lease u64            lease      version u8 = 3, ttl, grant_index, remaining_ttl, keys, key_bytes: varints
-//! 04 lease u64 key...     empty: the key belongs to the lease
+//! 03 table u8 key...      a row of the system table, see `store/system/`
 //!
 //! opt: present u8 (0 or 1), term u64, node u64, index u64 (zeros when absent)
-//! alarm: member u64, type u32 as in etcd
 //!
 //! entry  format u8: version 2 in the high half. Bit 0: inline; bit 1: the value is in a value segment; bit 2: the key has a lease
 //!        varints: create_revision, mod_revision, version of the key, log_index, lease (if it has one)
@@ -25,14 +23,13 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes};
-use nezha_api::etcd::AlarmMember;
 use nezha_vlog::{LogId, SegmentId, ValueRef};
 use prost::Message;
 use prost::encoding::decode_varint;
 
-use super::{AppliedState, BucketSegment, HistoryState, IndexEntry, Lease, ValueLocation};
+use super::{AppliedState, BucketSegment, HistoryState, IndexEntry, ValueLocation};
 
-pub(super) const VERSION: u32 = 5;
+pub(super) const VERSION: u32 = 6;
 
 pub(super) const KEY_FORMAT: &[u8] = b"\x00F";
 pub(super) const KEY_STATE: &[u8] = b"\x00S";
@@ -44,11 +41,10 @@ pub(super) const PREFIX_KEYS: u8 = 0x01;
 /// Exclusive upper bound of all user keys.
 pub(super) const END_OF_KEYS: &[u8] = b"\x02";
 const PREFIX_HISTORY: &[u8] = END_OF_KEYS;
-pub(super) const PREFIX_LEASES: &[u8] = b"\x03";
-const PREFIX_LEASE_KEYS: u8 = 0x04;
+const PREFIX_SYSTEM: &[u8] = b"\x03";
 
 const MAGIC: &[u8; 8] = b"NZHAIDX\0";
-const STATE_VERSION: u8 = 3;
+const STATE_VERSION: u8 = 4;
 const ENTRY_VERSION: u8 = 2 << 4;
 const INLINE: u8 = 1;
 const IN_VALUE_SEGMENT: u8 = 2;
@@ -235,50 +231,8 @@ fn varint(bytes: &mut &[u8], what: &'static str) -> Result<u64, DecodeError> {
     decode_varint(bytes).map_err(|_| DecodeError::Number(what))
 }
 
-/// Returns the key of the record of a lease.
-pub(super) fn lease_id_key(id: i64) -> Vec<u8> {
-    let mut out = PREFIX_LEASES.to_vec();
-    out.put_i64_le(id);
-    out
-}
-
-pub(super) fn decode_lease_id(mut id: &[u8]) -> Result<i64, DecodeError> {
-    expect_len("lease id", id.len(), 8)?;
-    Ok(id.get_i64_le())
-}
-
-/// Returns the key of the record that attaches `key` to a lease.
-pub(super) fn lease_key(lease: i64, key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(9 + key.len());
-    out.put_u8(PREFIX_LEASE_KEYS);
-    out.put_i64_le(lease);
-    out.put_slice(key);
-    out
-}
-
-pub(super) fn encode_lease(lease: &Lease) -> Vec<u8> {
-    let mut out = vec![STATE_VERSION];
-    encode_varint(lease.ttl.cast_unsigned(), &mut out);
-    encode_varint(lease.grant_index, &mut out);
-    encode_varint(lease.remaining_ttl.cast_unsigned(), &mut out);
-    encode_varint(lease.keys, &mut out);
-    encode_varint(lease.key_bytes, &mut out);
-    out
-}
-
-pub(super) fn decode_lease(mut bytes: &[u8]) -> Result<Lease, DecodeError> {
-    const WHAT: &str = "lease";
-    let version = bytes.try_get_u8().map_err(|_| DecodeError::Number(WHAT))?;
-    expect_tag("lease version", version, STATE_VERSION)?;
-    let lease = Lease {
-        ttl: varint(&mut bytes, WHAT)?.cast_signed(),
-        grant_index: varint(&mut bytes, WHAT)?,
-        remaining_ttl: varint(&mut bytes, WHAT)?.cast_signed(),
-        keys: varint(&mut bytes, WHAT)?,
-        key_bytes: varint(&mut bytes, WHAT)?,
-    };
-    expect_len("rest of a lease", bytes.len(), 0)?;
-    Ok(lease)
+pub(super) fn system_key(key: &[u8]) -> Vec<u8> {
+    [PREFIX_SYSTEM, key].concat()
 }
 
 pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
@@ -292,12 +246,6 @@ pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
     out.put_u64_le(state.live_bytes);
     out.put_u64_le(state.next_value_segment);
     out.put_u32_le(state.feature_level);
-    // Apply limits their number.
-    out.put_u16_le(state.alarms.len() as u16);
-    for alarm in &state.alarms {
-        out.put_u64_le(alarm.member_id);
-        out.put_i32_le(alarm.alarm);
-    }
     out.put_u32_le(state.history.encoded_len() as u32);
     out.extend(state.history.encode_to_vec());
     out
@@ -334,18 +282,9 @@ pub(super) fn decode_state(
         out.live_bytes = bytes.get_u64_le();
         out.next_value_segment = bytes.get_u64_le();
         out.feature_level = bytes.get_u32_le();
-        let alarms = usize::from(bytes.get_u16_le());
-        let invalid = DecodeError::Number("history state");
-        let mut history = bytes.get(alarms * ALARM_BYTES..).ok_or(invalid)?;
-        let len = history.try_get_u32_le().map_err(|_| invalid)?;
-        expect_len("history state", history.len(), len as usize)?;
-        out.history = HistoryState::decode(history).map_err(|_| invalid)?;
-        out.alarms = (0..alarms)
-            .map(|_| AlarmMember {
-                member_id: bytes.get_u64_le(),
-                alarm: bytes.get_i32_le(),
-            })
-            .collect();
+        let len = bytes.get_u32_le();
+        expect_len("history state", bytes.len(), len as usize)?;
+        out.history = HistoryState::decode(bytes).map_err(|_| DecodeError::Number("history state"))?;
     }
     if let Some(mut bytes) = membership {
         if bytes.len() < 1 + LOG_ID_BYTES {
@@ -363,8 +302,7 @@ pub(super) fn decode_state(
 }
 
 const LOG_ID_BYTES: usize = 25;
-const STATE_BYTES: usize = 1 + 2 * LOG_ID_BYTES + 5 * 8 + 4 + 2;
-const ALARM_BYTES: usize = 12;
+const STATE_BYTES: usize = 1 + 2 * LOG_ID_BYTES + 5 * 8 + 4 + 4;
 
 fn put_log_id(out: &mut Vec<u8>, log_id: Option<LogId>) {
     out.put_u8(u8::from(log_id.is_some()));

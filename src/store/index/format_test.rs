@@ -63,20 +63,6 @@ fn state() -> AppliedState {
             buckets: vec![crate::index::Bucket { first: 5, bytes: 6 }],
             clock_steps: Vec::new(),
         },
-        alarms: vec![AlarmMember {
-            member_id: 7,
-            alarm: 2,
-        }],
-    }
-}
-
-fn lease() -> Lease {
-    Lease {
-        ttl: 60,
-        grant_index: 9,
-        remaining_ttl: 5,
-        keys: 256,
-        key_bytes: 300,
     }
 }
 
@@ -84,13 +70,11 @@ fn lease() -> Lease {
 fn golden_bytes() {
     assert_eq!(hex(&encode_entry(&at())), "2405070209110382028b14");
     assert_eq!(hex(&encode_entry(&inline())), "2101010102616263");
-    assert_eq!(hex(&encode_lease(&lease())), "033c09058002ac02");
-    assert_eq!(hex(&lease_id_key(17)), "031100000000000000");
-    assert_eq!(hex(&lease_key(17, b"k")), "0411000000000000006b");
+    assert_eq!(hex(&system_key(b"\x02k")), "03026b");
     assert_eq!(
         hex(&encode_state(&state())),
         concat!(
-            "03",
+            "04",
             "01020000000000000001000000000000000900000000000000",
             "00000000000000000000000000000000000000000000000000",
             "0800000000000000",
@@ -99,18 +83,16 @@ fn golden_bytes() {
             "f401000000000000",
             "0100000000000080",
             "06000000",
-            "0100",
-            "070000000000000002000000",
             "0e000000",
             "08011002180320042a0408051006"
         )
     );
     assert_eq!(
         hex(&encode_membership(&state())),
-        concat!("03", "01010000000000000001000000000000000000000000000000", "6d6d")
+        concat!("04", "01010000000000000001000000000000000000000000000000", "6d6d")
     );
     assert_eq!(hex(&live_key(SegmentId::new(3))), "004c0300000000000000");
-    assert_eq!(hex(&encode_format()), "4e5a48414944580005000000");
+    assert_eq!(hex(&encode_format()), "4e5a48414944580006000000");
 }
 
 #[test]
@@ -118,7 +100,6 @@ fn round_trips() {
     for entry in [at(), inline()] {
         assert_eq!(decode_entry(&encode_entry(&entry)), Ok(entry));
     }
-    assert_eq!(decode_lease(&encode_lease(&lease())), Ok(lease()));
     assert_eq!(
         decode_state(Some(&encode_state(&state())), Some(&encode_membership(&state()))),
         Ok(state())
@@ -137,10 +118,6 @@ fn every_truncation_is_rejected() {
     let entry = encode_entry(&at());
     for len in 0..entry.len() {
         assert!(decode_entry(&entry[..len]).is_err(), "entry of {len} bytes");
-    }
-    let encoded = encode_lease(&lease());
-    for len in 0..encoded.len() {
-        assert!(decode_lease(&encoded[..len]).is_err(), "lease of {len} bytes");
     }
     let encoded = encode_state(&state());
     for len in 0..encoded.len() {

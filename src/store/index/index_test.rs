@@ -565,7 +565,7 @@ fn the_format_is_checked() {
             error,
             IndexError::UnknownFormat {
                 found: 7,
-                supported: 5,
+                supported: 6,
                 ..
             }
         ),

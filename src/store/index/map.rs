@@ -1,6 +1,6 @@
 //! The index engine for tests and simulations: an ordered map in memory, with explicit flushes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::live_bytes::LiveBytes;
 use super::{
-    AppliedState, BucketSegment, Index, IndexEntry, IndexError, IndexView, Lease, ScanRange, WriteSet,
+    AppliedState, BucketSegment, Index, IndexEntry, IndexError, IndexView, RowVisitor, ScanRange, WriteSet,
 };
 
 /// An ordered map in memory. Clones share it.
@@ -33,10 +33,9 @@ struct Inner {
 #[derive(Debug, Default, Clone)]
 struct Image {
     entries: BTreeMap<Bytes, IndexEntry>,
-    leases: BTreeMap<i64, Lease>,
-    lease_keys: BTreeSet<(i64, Bytes)>,
     live: LiveBytes,
-    /// Shared with the views, which are copies of the image.
+    /// This and the history are shared with the views, which are copies of the image.
+    system: Arc<BTreeMap<Bytes, Bytes>>,
     history: Arc<BTreeMap<(u64, Bytes), Bytes>>,
     history_value_bytes: LiveBytes<BucketSegment>,
     state: AppliedState,
@@ -51,18 +50,11 @@ impl Image {
                 None => self.entries.remove(&key),
             };
         }
-        for (id, lease) in set.leases {
-            match lease {
-                Some(lease) => self.leases.insert(id, lease),
-                None => self.leases.remove(&id),
+        for (key, value) in set.system {
+            match value {
+                Some(value) => Arc::make_mut(&mut self.system).insert(key, value),
+                None => Arc::make_mut(&mut self.system).remove(&key),
             };
-        }
-        for (lease, key, attached) in set.lease_keys {
-            if attached {
-                self.lease_keys.insert((lease, key));
-            } else {
-                self.lease_keys.remove(&(lease, key));
-            }
         }
         self.history_value_bytes
             .set(self.history_value_bytes.after(&set.history.value_delta));
@@ -105,12 +97,16 @@ impl IndexView for Image {
         Ok(())
     }
 
-    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
-        Ok(self.leases.get(&id).copied())
+    fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
+        Ok(self.system.get(key).cloned())
     }
 
-    fn leases(&self) -> Result<Vec<(i64, Lease)>, IndexError> {
-        Ok(self.leases.iter().map(|(id, lease)| (*id, *lease)).collect())
+    fn scan_system(&self, start: &[u8], end: &[u8], visit: &mut RowVisitor<'_>) -> Result<(), IndexError> {
+        let bounds = (Bound::Included(start), Bound::Excluded(end));
+        let mut rows = self.system.range::<[u8], _>(bounds);
+        // The visitor may stop early.
+        let _ = rows.try_for_each(|(key, value)| visit(key, value));
+        Ok(())
     }
 
     fn seek_history(
@@ -131,14 +127,6 @@ impl IndexView for Image {
 
     fn dir(&self) -> &Path {
         Path::new("index")
-    }
-
-    fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, IndexError> {
-        let keys = self.lease_keys.range((lease, Bytes::new())..);
-        Ok(keys
-            .take_while(|(id, _)| *id == lease)
-            .map(|(_, key)| key.clone())
-            .collect())
     }
 }
 
@@ -206,8 +194,8 @@ impl Index for MapIndex {
             .collect())
     }
 
-    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
-        Ok(self.lock().current.leases.get(&id).copied())
+    fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
+        self.lock().current.system_row(key)
     }
 
     fn state(&self) -> AppliedState {

@@ -1,6 +1,7 @@
 //! The key index: maps each key to the location of its value.
 //!
-//! It also contains the state that must be consistent with the keys: applied log id, membership, live bytes per segment, counts.
+//! It also contains the state that must be consistent with the keys: applied log id, membership, live bytes per segment, counts,
+//! and the rows of the system table (`store/system/`).
 //! The trait [`Index`] has two engines: [`RocksIndex`] in the node, and [`MapIndex`] in tests and simulations. `store/apply/`
 //! implements the commands for both. The engines have no write-ahead log, because the Raft log replaces it. After a crash, an
 //! engine contains an exact prefix of its commits (I3, I8).
@@ -22,7 +23,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use nezha_api::codec::field_len;
-use nezha_api::etcd::{AlarmMember, AlarmType, KeyValue};
+use nezha_api::etcd::KeyValue;
 use nezha_vlog::{LogId, SegmentId, ValueRef, record_len};
 use prost::Message;
 
@@ -38,6 +39,12 @@ pub use rocks::{RocksIndex, RocksOptions, block_cache};
 
 /// First id of a value segment. The high bit distinguishes value segments from log segments.
 pub const FIRST_VALUE_SEGMENT: u64 = (1 << 63) | 1;
+
+/// Exclusive upper bound of all keys of the system table, whose first byte is the id of a table.
+pub const SYSTEM_END: &[u8] = &[u8::MAX];
+
+/// Receives the key and the value of a row of the system table.
+pub type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// Location of a live value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,21 +143,6 @@ pub struct IndexEntryMeta {
     pub segment: Option<SegmentId>,
 }
 
-/// A lease, which deletes its keys when it ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lease {
-    /// Granted time to live in seconds.
-    pub ttl: i64,
-    /// Raft log index of the grant. It distinguishes leases that had the same id one after the other.
-    pub grant_index: u64,
-    /// Remaining time in seconds at the last checkpoint; 0: the whole TTL.
-    pub remaining_ttl: i64,
-    /// Number of its keys.
-    pub keys: u64,
-    /// Sum of the lengths of its keys in bytes.
-    pub key_bytes: u64,
-}
-
 /// State that is committed atomically with the index entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedState {
@@ -175,8 +167,6 @@ pub struct AppliedState {
     pub next_value_segment: u64,
     /// Feature level of the cluster: the leader proposes no entries that need a higher one. It never decreases.
     pub feature_level: u32,
-    /// Active alarms of the etcd API, which limit what all members accept.
-    pub alarms: Vec<AlarmMember>,
     /// Which past revisions the index keeps.
     pub history: HistoryState,
 }
@@ -194,7 +184,6 @@ impl Default for AppliedState {
             live_bytes: 0,
             next_value_segment: FIRST_VALUE_SEGMENT,
             feature_level: feature_level::FIRST,
-            alarms: Vec::new(),
             history: HistoryState::default(),
         }
     }
@@ -216,11 +205,6 @@ impl AppliedState {
         let first = self.history.buckets.first();
         first.map_or(self.revision + 1, |bucket| bucket.first.max(self.compacted()))
     }
-
-    /// Whether an alarm of this type is active for any member.
-    pub fn has_alarm(&self, alarm: AlarmType) -> bool {
-        self.alarms.iter().any(|active| active.alarm() == alarm)
-    }
 }
 
 /// One atomic change of an index.
@@ -228,10 +212,8 @@ impl AppliedState {
 pub struct WriteSet {
     /// Keys and their new entries; `None` deletes the key. Each key occurs at most once.
     pub entries: Vec<(Bytes, Option<IndexEntry>)>,
-    /// Leases by id and their new state; `None` deletes the lease. Each id occurs at most once.
-    pub leases: Vec<(i64, Option<Lease>)>,
-    /// Lease id, key, and whether the key belongs to the lease from now on.
-    pub lease_keys: Vec<(i64, Bytes, bool)>,
+    /// Keys of the system table and their new values; `None` deletes the row. Each key occurs at most once.
+    pub system: Vec<(Bytes, Option<Bytes>)>,
     /// Changes of the history.
     pub history: HistoryWrites,
     /// Change of the live bytes per segment, which include the values of the history. Inline values do not count.
@@ -373,6 +355,12 @@ pub enum IndexError {
         /// Log index of the entry.
         log_index: u64,
     },
+    /// A row of the system table cannot be decoded, or belongs to an unknown table.
+    #[error("invalid row \"{key}\" in the system table")]
+    InvalidRow {
+        /// Id of the table and key of the row, escaped.
+        key: String,
+    },
     /// The caller of a read no longer waits for it.
     #[error("the read was canceled")]
     Canceled,
@@ -401,14 +389,12 @@ pub trait IndexView: Send + Sync {
         visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
     ) -> Result<(), IndexError>;
 
-    /// Returns the lease with this id.
-    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError>;
+    /// Returns the value of a row of the system table.
+    fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError>;
 
-    /// Returns all leases by id.
-    fn leases(&self) -> Result<Vec<(i64, Lease)>, IndexError>;
-
-    /// Returns the keys of a lease, in ascending order.
-    fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, IndexError>;
+    /// Visits the rows of the system table from `start` up to but excluding `end`, until `visit` breaks.
+    /// `start` must not be above `end`.
+    fn scan_system(&self, start: &[u8], end: &[u8], visit: &mut RowVisitor<'_>) -> Result<(), IndexError>;
 
     /// Returns key and value of the first row of a bucket at or after `key`; with `reverse`, of the last row at or before it.
     fn seek_history(
@@ -459,8 +445,8 @@ pub trait Index: Send + Sync {
         CacheStats::default()
     }
 
-    /// Returns the lease with this id.
-    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError>;
+    /// Returns the value of a row of the system table.
+    fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError>;
 
     /// Returns the state after the last commit.
     fn state(&self) -> AppliedState;

@@ -12,7 +12,7 @@ use crate::Store;
 use crate::apply::barrier::PauseError;
 use crate::error::StoreError;
 use crate::history::HistoryReader;
-use crate::index::{IndexEntry, IndexView, ScanRange};
+use crate::index::{IndexEntry, IndexView, SYSTEM_END, ScanRange};
 use crate::read::super_version::SuperVersion;
 use crate::txn::{Refusal, check_revision};
 
@@ -33,6 +33,9 @@ pub struct HashOptions {
     pub revision: u64,
     /// Also hash the changes of all keys from this revision on, about `keys_max` of them; 0: none.
     pub history_start: u64,
+    /// Also hash up to `keys_max` rows of the system table, from this key on. They have no revisions, so such
+    /// hashes are comparable only at the same log index.
+    pub system_start: Option<Bytes>,
 }
 
 /// Hash of a key range, and the state that it covers.
@@ -54,6 +57,8 @@ pub struct RangeHash {
     pub compacted: u64,
     /// First revision whose changes were not hashed because of the limit; 0: none.
     pub history_next: u64,
+    /// First row of the system table that was not hashed because of the limit; empty: none.
+    pub system_next: Bytes,
 }
 
 /// Why a hash was not computed.
@@ -174,6 +179,9 @@ impl Store {
             if options.history_start != 0 && view.state().history.is_on() {
                 hasher.add_history(view)?;
             }
+            if let Some(start) = &options.system_start {
+                hasher.add_system(view, start)?;
+            }
             Ok(RangeHash {
                 digest: hasher.hash.finish(),
                 ..hasher.result
@@ -236,6 +244,29 @@ impl RangeHasher<'_> {
             self.add(&change.key, change.old.as_ref())?;
         }
         Ok(())
+    }
+
+    fn add_system(&mut self, view: &dyn IndexView, start: &[u8]) -> Result<(), HashError> {
+        let (mut count, mut is_canceled) = (0, false);
+        let scanned = view.scan_system(start.min(SYSTEM_END), SYSTEM_END, &mut |key, value| {
+            is_canceled = (self.is_canceled)();
+            if is_canceled || (1..=count).contains(&self.options.keys_max) {
+                self.result.system_next = Bytes::copy_from_slice(key);
+                return ControlFlow::Break(());
+            }
+            count += 1;
+            for field in [key, value] {
+                self.hash.sha.update((field.len() as u64).to_le_bytes());
+                self.hash.sha.update(field);
+            }
+            ControlFlow::Continue(())
+        });
+        scanned.map_err(StoreError::from)?;
+        if is_canceled {
+            Err(HashError::Canceled)
+        } else {
+            Ok(())
+        }
     }
 
     fn add(&mut self, key: &[u8], entry: Option<&IndexEntry>) -> Result<(), HashError> {

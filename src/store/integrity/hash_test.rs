@@ -8,6 +8,10 @@ use std::ops::ControlFlow;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use nezha_api::etcd::alarm_request::AlarmAction;
+use nezha_api::etcd::{AlarmRequest, AlarmType};
+use nezha_api::log::LeaseGrant;
+use nezha_api::log::request::Request;
 use nezha_gc::plan::{GcJob, GcReason};
 use nezha_vlog::fs::CrashFs;
 use rand::SeedableRng;
@@ -35,6 +39,7 @@ fn options_at(applied_index: u64) -> HashOptions {
         keys_max: 0,
         revision: 0,
         history_start: 1,
+        system_start: Some(Bytes::new()),
     }
 }
 
@@ -105,6 +110,91 @@ fn hash_depends_on_every_field() {
             "change {at}"
         );
     }
+}
+
+/// Returns a node that has applied `requests`.
+fn after(requests: impl IntoIterator<Item = Request>) -> Node {
+    let mut node = open(&CrashFs::new(), &Arc::default());
+    for (index, request) in (1..).zip(requests) {
+        node.append(
+            index,
+            nezha_vlog::Payload::Command(command::request(request).seal(index)),
+        );
+    }
+    let entries = node.store.log().entries_without_values(1..node.last() + 1, 0);
+    node.store
+        .apply(entries.unwrap(), &ApplyContext::default())
+        .unwrap();
+    node
+}
+
+fn grant(id: i64, ttl: i64) -> Request {
+    Request::LeaseGrant(LeaseGrant { id, ttl })
+}
+
+/// Regression: the hash covered neither.
+#[test]
+fn replicas_that_differ_only_in_a_lease_or_an_alarm_differ() {
+    let alarm = |member_id| {
+        Request::Alarm(AlarmRequest {
+            action: AlarmAction::Activate.into(),
+            member_id,
+            alarm: AlarmType::Nospace.into(),
+        })
+    };
+    let requests = [
+        Request::ClockMs(1),
+        grant(1, 60),
+        grant(2, 60),
+        grant(1, 61),
+        alarm(1),
+        alarm(2),
+    ];
+    let without_rows = HashOptions {
+        system_start: None,
+        ..options_at(1)
+    };
+    for (options, is_covered) in [(options_at(1), true), (without_rows, false)] {
+        let digest = |request: &Request| hash(&after([request.clone()]).store, &options).digest;
+        for one in &requests {
+            for other in &requests {
+                assert_eq!(
+                    digest(one) != digest(other),
+                    is_covered && one != other,
+                    "{one:?}, {other:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn pages_of_the_system_table_cover_each_row_once() {
+    let pages = |changed: i64| {
+        let node = after((1..=5).map(|id| grant(id, 60 + i64::from(id == changed))));
+        let mut options = HashOptions {
+            keys_max: 2,
+            ..options_at(0)
+        };
+        [false, false, true].map(|is_last| {
+            let page = hash(&node.store, &options);
+            assert_eq!(page.system_next.is_empty(), is_last);
+            options.system_start = Some(page.system_next);
+            page.digest
+        })
+    };
+    for (changed, page) in (1..).zip([0, 0, 1, 1, 2]) {
+        let (ours, theirs) = (pages(0), pages(changed));
+        assert!(
+            (0..3).all(|at| (ours[at] != theirs[at]) == (at == page)),
+            "lease {changed}"
+        );
+    }
+    let beyond = HashOptions {
+        system_start: Some(vec![u8::MAX; 2].into()),
+        ..options_at(0)
+    };
+    assert!(hash(&after([grant(1, 60)]).store, &beyond).system_next.is_empty());
 }
 
 #[test]

@@ -15,10 +15,10 @@ use crate::apply::account;
 use crate::data_dir::DataDir;
 use crate::error::StoreError;
 use crate::history::{HistoryWriter, PastChange};
-use crate::index::{AppliedState, Bucket, Engine, Index, IndexEntry, Lease, ValueLocation, WriteSet};
+use crate::index::{AppliedState, Bucket, Engine, Index, IndexEntry, ValueLocation, WriteSet};
 use crate::read::super_version::RemoteRecords;
 use crate::read::super_version::SuperVersion;
-use crate::{Store, StoreOptions, open_super_version};
+use crate::{Store, StoreOptions, open_super_version, system};
 
 /// Limits of one write of the index: this many times `relocate_keys`, or this many bytes.
 const BATCH_RELOCATIONS: usize = 8;
@@ -68,8 +68,7 @@ pub struct SnapshotStager {
     state: AppliedState,
     entries: Vec<(Bytes, Option<IndexEntry>)>,
     entries_bytes: usize,
-    leases: BTreeMap<i64, Lease>,
-    lease_keys: Vec<(i64, Bytes, bool)>,
+    system: Vec<(Bytes, Option<Bytes>)>,
     live_delta: BTreeMap<SegmentId, i64>,
     history: HistoryWriter,
     segment: Option<SegmentWriter>,
@@ -104,8 +103,7 @@ impl Store {
             },
             entries: Vec::new(),
             entries_bytes: 0,
-            leases: BTreeMap::new(),
-            lease_keys: Vec::new(),
+            system: Vec::new(),
             live_delta: BTreeMap::new(),
             history: HistoryWriter::default(),
             segment: None,
@@ -116,33 +114,24 @@ impl Store {
 }
 
 impl SnapshotStager {
-    /// Adds a lease. All leases come before the keys, which are counted again.
-    pub fn push_lease(&mut self, id: i64, lease: Lease) {
-        let lease = Lease {
-            keys: 0,
-            key_bytes: 0,
-            ..lease
-        };
-        self.leases.insert(id, lease);
+    /// Adds a row of the system table.
+    ///
+    /// Errors: `InvalidSnapshot` if this build cannot decode it.
+    pub fn push_row(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
+        system::describe(&key, &value).map_err(|e| invalid(e.to_string()))?;
+        self.entries_bytes += 2 * size_of::<Bytes>() + key.len() + value.len();
+        self.system.push((key, Some(value)));
+        self.write_if_full()
     }
 
     /// Adds the next key.
     ///
-    /// Errors: `InvalidSnapshot` if the record is corrupt or a delete, if the keys do not ascend, or if the lease is missing.
+    /// Errors: `InvalidSnapshot` if the record is corrupt or a delete, or if the keys do not ascend.
     pub fn push(&mut self, key: SnapshotKey) -> Result<(), StoreError> {
         if !self.state.history.buckets.is_empty() {
             return Err(invalid("a key follows the history".to_owned()));
         }
         let (key, entry) = self.write_value(key)?;
-        let lease = entry.lease;
-        if lease != 0 {
-            let Some(counts) = self.leases.get_mut(&lease) else {
-                return Err(invalid(format!("a key has the unknown lease {lease}")));
-            };
-            counts.keys += 1;
-            counts.key_bytes += key.len() as u64;
-            self.lease_keys.push((lease, key.clone(), true));
-        }
         account(
             &mut self.state,
             &mut self.live_delta,
@@ -234,7 +223,7 @@ impl SnapshotStager {
     fn write_if_full(&mut self) -> Result<(), StoreError> {
         let entries_max = self.options.relocate_keys * BATCH_RELOCATIONS;
         if self.entries.len() >= entries_max || self.entries_bytes >= BATCH_BYTES_MAX {
-            self.commit(Vec::new())?;
+            self.commit()?;
         }
         if self
             .segment
@@ -269,8 +258,7 @@ impl SnapshotStager {
             next_value_segment: self.state.next_value_segment,
             ..sent
         };
-        let leases = std::mem::take(&mut self.leases).into_iter();
-        self.commit(leases.map(|(id, lease)| (id, Some(lease))).collect())?;
+        self.commit()?;
         self.index.flush()?;
         let SnapshotStager {
             data,
@@ -320,15 +308,14 @@ impl SnapshotStager {
         Ok(())
     }
 
-    fn commit(&mut self, leases: Vec<(i64, Option<Lease>)>) -> Result<(), StoreError> {
+    fn commit(&mut self) -> Result<(), StoreError> {
         self.entries_bytes = 0;
         let entries = std::mem::take(&mut self.entries);
         let history = self.history.take(&mut self.live_delta);
         let live_delta = std::mem::take(&mut self.live_delta);
         Ok(self.index.commit(WriteSet {
             entries,
-            leases,
-            lease_keys: std::mem::take(&mut self.lease_keys),
+            system: std::mem::take(&mut self.system),
             history,
             live_delta,
             state: self.state.clone(),

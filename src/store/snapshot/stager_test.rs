@@ -293,15 +293,7 @@ fn invalid_snapshots_are_rejected() {
 fn empty_snapshot_can_be_installed() {
     let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
     let (node_before, _) = old_node(&fs, &engine);
-    let alarms = vec![nezha_api::etcd::AlarmMember {
-        member_id: 2,
-        alarm: 1,
-    }];
-    let meta = AppliedState {
-        alarms: alarms.clone(),
-        ..meta()
-    };
-    let staged = node_before.store.stage().unwrap().finish(meta).unwrap();
+    let staged = node_before.store.stage().unwrap().finish(meta()).unwrap();
     node_before.store.install(&staged).unwrap();
     drop(staged);
     assert!(node_before.rows().is_empty());
@@ -309,7 +301,7 @@ fn empty_snapshot_can_be_installed() {
     let node = node(&fs, &engine);
     assert!(node.rows().is_empty());
     let state = node.store.index().state();
-    assert_eq!((state.applied, state.alarms), (Some(id(SNAPSHOT_AT)), alarms));
+    assert_eq!(state.applied, Some(id(SNAPSHOT_AT)));
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::config::HistoryConfig;
 use crate::raft::{RaftHandle, ServerState, WriteError};
 use crate::space::{Space, WriteController};
 use limit::{LimitController, lowest_limit};
-use nezha_store::{Store, check_alarms, command};
+use nezha_store::{Store, command};
 use schedule::Schedule;
 
 /// Interval between two checks.
@@ -80,7 +80,7 @@ impl Compactor {
         } else if state.history.needs_clock(clock_ms) {
             self.write(Request::ClockMs(clock_ms)).await?;
         }
-        if check_alarms(&state, false).is_err() {
+        if self.store.alarms().check(false).is_err() {
             return Ok(());
         }
         let mut revision = expired.unwrap_or(0);

@@ -1,4 +1,4 @@
-//! The lessor: revokes expired leases. Raft replicates the leases (`store/apply/lease.rs`), but only the leader tracks when they
+//! The lessor: revokes expired leases. Raft replicates the leases (`store/system/lease.rs`), but only the leader tracks when they
 //! expire. It revokes a lease by a request in the log.
 //!
 //! A lease lasts at least its TTL, counted from the time at which the client sent the last acknowledged keep-alive:
@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::raft::{RaftHandle, ReadError};
-use nezha_store::index::Lease;
+use nezha_store::system::Lease;
 use nezha_store::txn::Refusal;
 use nezha_store::{Store, command};
 use timers::{Timers, seconds_to_duration};
@@ -204,7 +204,7 @@ impl Lessor {
 
     /// Proposes to revoke the leases that have expired. Does nothing while the alarm CORRUPT is active.
     fn revoke_expired(self: &Arc<Self>, now: Instant) {
-        if self.store.index().state().has_alarm(AlarmType::Corrupt) {
+        if self.store.alarms().has(AlarmType::Corrupt) {
             return;
         }
         let expired = self.state.lock().timers.take_expired(now, REVOKES_MAX);

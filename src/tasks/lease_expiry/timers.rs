@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use nezha_store::index::Lease;
+use nezha_store::system::Lease;
 
 /// Expiry of each lease.
 #[derive(Default)]

@@ -48,7 +48,7 @@ impl EtcdMaintenance {
             return Err(errors::invalid_request("alarm", "unknown alarm or action"));
         };
         self.node().confirm_leader(call.deadline).await?;
-        let active = self.node().store.index().state().alarms;
+        let active = self.node().store.alarms().active.clone();
         let alarm = AlarmMember {
             member_id: request.member_id,
             alarm: request.alarm,
@@ -91,7 +91,7 @@ impl EtcdMaintenance {
         let node = self.node();
         let metrics = node.raft.metrics();
         let leader = metrics.leader.map_or(0, |(id, _)| id);
-        let mut alarms = node.store.index().state().alarms;
+        let mut alarms = node.store.alarms().active.clone();
         self.maintenance.add_local_alarms(&mut alarms);
         // In the text format of protobuf, as in etcd.
         let mut errors: Vec<String> = alarms
@@ -129,6 +129,9 @@ impl EtcdMaintenance {
     }
 
     /// Returns a hash of the keys, the values and the history of this member.
+    ///
+    /// It omits the system table: clients compare members at the same revision, which leases and alarms do not
+    /// change.
     pub async fn hash(&self, _: HashRequest, call: CallContext) -> Reply<HashResponse> {
         let HashKvResponse { header, hash, .. } = self.hash_kv(HashKvRequest::default(), call).await?.0;
         Ok(HashResponse { header, hash }.into())

@@ -24,7 +24,7 @@ use crate::server::gate::call_context::CallContext;
 use crate::server::memory::admission::Budget;
 use crate::space::{WriteController, WriteStallCause};
 use nezha_store::txn::Refusal;
-use nezha_store::{PendingWrite, WriteKind, check_alarms};
+use nezha_store::{PendingWrite, WriteKind};
 
 use index_lookups::IndexLookups;
 pub use read::{KeyRead, TryRead};
@@ -110,10 +110,10 @@ impl KvHandler {
         if let Some(cause) = self.write_controller.write_stall_cause() {
             return Some(self.no_space(cause));
         }
-        let state = self.node.store.index().state();
+        let alarms = self.node.store.alarms();
         let alarm = [AlarmType::Nospace, AlarmType::Corrupt]
             .into_iter()
-            .find(|alarm| state.has_alarm(*alarm))?;
+            .find(|alarm| alarms.has(*alarm))?;
         Some(refusal_status(Refusal::Alarm(alarm)))
     }
 
@@ -129,7 +129,7 @@ impl KvHandler {
     async fn space_for(&self, command: &Command, call: &CallContext) -> Result<PendingWrite, Status> {
         if command.has_puts() {
             // Apply would refuse the write, but its values would still fill the log.
-            check_alarms(&self.node.store.index().state(), true).map_err(refusal_status)?;
+            self.node.store.alarms().check(true).map_err(refusal_status)?;
         }
         let until = self.admission_deadline(call);
         let admitted = self

@@ -99,6 +99,7 @@ impl Hasher {
             bytes: hashed.bytes,
             last_key: hashed.last_key,
             history_next: hashed.history_next,
+            system_next: hashed.system_next,
             compacted_revision: hashed.compacted,
         })
     }
@@ -119,6 +120,7 @@ fn hash_options(request: HashRequest, call: &CallContext) -> Result<HashOptions,
         keys_max: request.limit_keys,
         revision: request.revision,
         history_start: request.history_start,
+        system_start: request.system_start,
         range: validate::range(&ScanRequest {
             prefix: request.prefix,
             start: request.start,

@@ -165,7 +165,7 @@ impl MaintenanceHandler {
         to.gauge(
             "nezha_alarms",
             "Number of alarms that clients have activated.",
-            state.alarms.len() as u64,
+            store.alarms().active.len() as u64,
         );
         to.gauge("nezha_keys", "Number of keys.", state.keys);
         to.gauge(

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::apply::batch::Batch;
-use crate::index::Lease;
 use crate::txn::LEVELS_MAX;
 
 /// Returns a transaction with `levels` levels of nested transactions.
@@ -80,14 +79,9 @@ fn a_full_lease_accepts_only_its_own_keys() {
         machine.txn(attached("a")).unwrap();
         let index = machine.node.store.index();
         let mut batch = Batch::load(index.as_ref(), [].into_iter(), false).unwrap();
-        let lease = batch.lease(7).unwrap().unwrap();
-        batch.set_lease(
-            7,
-            Some(Lease {
-                keys: 1_000_000,
-                ..lease
-            }),
-        );
+        let mut full = index.lease(7).unwrap().unwrap();
+        full.keys = 1_000_000;
+        lease::set(&mut batch.system, 7, Some(full));
         index.commit(batch.into_write_set()).unwrap();
 
         assert_eq!(machine.txn(attached("b")).err(), Some(Refusal::LeaseFull));

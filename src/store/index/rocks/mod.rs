@@ -24,13 +24,11 @@ use rocksdb::{
 
 use super::format::{self, DecodeError};
 use super::live_bytes::LiveBytes;
-use super::{
-    AppliedState, BucketSegment, CacheStats, Index, IndexEntry, IndexError, IndexView, Lease, WriteSet,
-};
+use super::{AppliedState, BucketSegment, CacheStats, Index, IndexEntry, IndexError, IndexView, WriteSet};
 
 use crate::command::feature_level;
 use errors::{decode_error, engine_error};
-use view::{RocksView, decode_entry, decode_lease};
+use view::{RocksView, decode_entry};
 
 const FAMILY: &str = "default";
 
@@ -292,8 +290,11 @@ impl Index for RocksIndex {
         }
     }
 
-    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
-        decode_lease(&self.dir, self.db.get_pinned(format::lease_id_key(id)))
+    fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
+        let found = self.db.get(format::system_key(key));
+        Ok(found
+            .map_err(|e| engine_error("get", &self.dir, &e))?
+            .map(Bytes::from))
     }
 
     fn state(&self) -> AppliedState {
@@ -332,17 +333,10 @@ impl Index for RocksIndex {
                 None => batch.delete(format::user_key(key)),
             }
         }
-        for (id, lease) in &set.leases {
-            match lease {
-                Some(lease) => batch.put(format::lease_id_key(*id), format::encode_lease(lease)),
-                None => batch.delete(format::lease_id_key(*id)),
-            }
-        }
-        for (lease, key, attached) in &set.lease_keys {
-            if *attached {
-                batch.put(format::lease_key(*lease, key), b"");
-            } else {
-                batch.delete(format::lease_key(*lease, key));
+        for (key, value) in &set.system {
+            match value {
+                Some(value) => batch.put(format::system_key(key), value),
+                None => batch.delete(format::system_key(key)),
             }
         }
         for (bucket, key, value) in &set.history.rows {

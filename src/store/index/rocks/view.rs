@@ -5,20 +5,16 @@ use std::path::Path;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rocksdb::{DB, DBPinnableSlice, DBRawIterator, IteratorMode, ReadOptions};
+use rocksdb::{DB, DBRawIterator, ReadOptions};
 
 use super::errors::{decode_error, engine_error};
 use crate::index::format;
-use crate::index::format::DecodeError;
-use crate::index::{AppliedState, IndexEntry, IndexError, IndexView, Lease, ScanRange};
+use crate::index::{AppliedState, IndexEntry, IndexError, IndexView, RowVisitor, ScanRange};
 
 /// After this many rows, about 1 MiB of the index, a scan stops filling the block cache, which reads of single keys need, and
 /// starts to read ahead.
 pub(super) const LONG_SCAN_ROWS: u64 = 10_000;
 const LONG_SCAN_READAHEAD_BYTES: usize = 256 << 10;
-
-/// A key without its prefix, and its value.
-type RawPair = (Bytes, Box<[u8]>);
 
 /// A RocksDB snapshot.
 pub(super) struct RocksView<'a> {
@@ -28,20 +24,6 @@ pub(super) struct RocksView<'a> {
     pub(super) history_rows: Mutex<Option<DBRawIterator<'a>>>,
     pub(super) snapshot: rocksdb::Snapshot<'a>,
     pub(super) state: AppliedState,
-}
-
-impl RocksView<'_> {
-    /// Returns all records whose key starts with `prefix`, without the prefix.
-    fn records(&self, prefix: &[u8]) -> Result<Vec<RawPair>, IndexError> {
-        let mut options = ReadOptions::default();
-        options.set_iterate_range(rocksdb::PrefixRange(prefix));
-        let records = self.snapshot.iterator_opt(IteratorMode::Start, options);
-        let found = records.map(|record| {
-            let (key, value) = record.map_err(|e| engine_error("scan", self.dir, &e))?;
-            Ok((Bytes::from(key).slice(prefix.len()..), value))
-        });
-        found.collect()
-    }
 }
 
 impl IndexView for RocksView<'_> {
@@ -100,20 +82,25 @@ impl IndexView for RocksView<'_> {
         rows.status().map_err(|e| engine_error("scan", self.dir, &e))
     }
 
-    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
-        decode_lease(self.dir, self.snapshot.get_pinned(format::lease_id_key(id)))
+    fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
+        let found = self.snapshot.get(format::system_key(key));
+        Ok(found
+            .map_err(|e| engine_error("get", self.dir, &e))?
+            .map(Bytes::from))
     }
 
-    fn leases(&self) -> Result<Vec<(i64, Lease)>, IndexError> {
-        let records = self.records(format::PREFIX_LEASES)?;
-        records
-            .into_iter()
-            .map(|(id, lease)| {
-                let id = format::decode_lease_id(&id)?;
-                Ok((id, format::decode_lease(&lease)?))
-            })
-            .collect::<Result<_, DecodeError>>()
-            .map_err(|e| decode_error(self.dir, e))
+    fn scan_system(&self, start: &[u8], end: &[u8], visit: &mut RowVisitor<'_>) -> Result<(), IndexError> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_range(format::system_key(start)..format::system_key(end));
+        let mut rows = self.snapshot.raw_iterator_opt(options);
+        rows.seek_to_first();
+        while rows
+            .item()
+            .is_some_and(|(key, value)| visit(&key[1..], value).is_continue())
+        {
+            rows.next();
+        }
+        rows.status().map_err(|e| engine_error("scan", self.dir, &e))
     }
 
     fn seek_history(
@@ -154,20 +141,6 @@ impl IndexView for RocksView<'_> {
     fn dir(&self) -> &Path {
         self.dir
     }
-
-    fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, IndexError> {
-        let records = self.records(&format::lease_key(lease, b""))?;
-        Ok(records.into_iter().map(|(key, _)| key).collect())
-    }
-}
-
-pub(super) fn decode_lease(
-    dir: &Path,
-    found: Result<Option<DBPinnableSlice<'_>>, rocksdb::Error>,
-) -> Result<Option<Lease>, IndexError> {
-    let found = found.map_err(|e| engine_error("get", dir, &e))?;
-    let lease = found.map(|bytes| format::decode_lease(&bytes)).transpose();
-    lease.map_err(|e| decode_error(dir, e))
 }
 
 pub(super) fn decode_entry(dir: &Path, bytes: &[u8]) -> Result<IndexEntry, IndexError> {

@@ -56,6 +56,7 @@ pub(super) fn check_past(store: &Store, model: &Model, rng: &mut StdRng, events:
         keys_max: 0,
         revision: 0,
         history_start: 1,
+        system_start: Some(Bytes::new()),
     };
     store.hash(&options, &mut || true).unwrap().digest
 }

@@ -10,7 +10,7 @@ use nezha_vlog::fs::{DiskSpace, File, Fs};
 use nezha_vlog::{LogId, SegmentId};
 
 use super::recorder::{Action, Recorder, Target};
-use crate::index::{AppliedState, Engine, Index, IndexEntry, IndexError, IndexView, Lease, WriteSet};
+use crate::index::{AppliedState, Engine, Index, IndexEntry, IndexError, IndexView, WriteSet};
 
 /// File system that reports its steps.
 #[derive(Debug)]
@@ -158,8 +158,8 @@ impl Index for StepIndex {
         self.index.try_get_at_revision(key)
     }
 
-    fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
-        self.index.lease(id)
+    fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
+        self.index.system_row(key)
     }
 
     fn state(&self) -> AppliedState {

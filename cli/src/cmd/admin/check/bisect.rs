@@ -24,6 +24,7 @@ pub async fn first_inconsistency(
 ) -> Option<DifferingKey> {
     let (mut range, mut keys) = (range.clone(), keys);
     range.history_start = 0;
+    range.system_start = None;
     while keys > 1 {
         range.limit_keys = keys / 2;
         let results = comparer.hashes(&range).await;

@@ -24,8 +24,7 @@ Examples:
 Compares the hashes of all members at one log index, also during writes. Each member reads and
 verifies all its values, which can take long; --keys-only is fast, but does not find a value that
 differs with the same revision and length. If replicas are inconsistent, finds the first key that
-differs. Without --prefix, the hashes include the history. If they differ but all keys are equal, the
-histories differ.
+differs. Without --prefix, the hashes include the history, leases and alarms.
 Exits with 0 if all replicas are equal, 9 if two are inconsistent, 8 if a member has corrupt values
 and the others are equal, 10 if a member does not respond or has no common log index, 3, 4 or 5 if
 the list of members is unavailable.
@@ -58,6 +57,7 @@ pub async fn run(context: &Context, args: ReplicasArgs) -> Result<(), CliError> 
         prefix: context.key(args.prefix.as_deref().unwrap_or_default())?.into(),
         keys_only: args.keys_only,
         history_start: args.prefix.is_none().into(),
+        system_start: args.prefix.is_none().then(Default::default),
         ..HashRequest::default()
     };
     let timeout = context.time_left(HASH_TIMEOUT);
@@ -266,7 +266,9 @@ impl ReplicasReport {
             let key = context.encoding.encode(&found.key);
             text.push_str(&format!("First key that differs: {key} ({difference})\n"));
         } else if self.comparison == HashComparison::Inconsistent {
-            text.push_str("The first key that differs was not found, because the data has changed since.\n");
+            text.push_str(
+                "No key differs now: the history, leases or alarms differ, or the data has changed.\n",
+            );
         }
         text
     }

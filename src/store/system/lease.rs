@@ -1,0 +1,163 @@
+//! Leases, and the keys that belong to them. `tasks/lease_expiry/` decides when they expire.
+#![allow(clippy::big_endian_bytes, reason = "rows are in the order of their ids")]
+
+use bytes::Bytes;
+use nezha_api::log::{LeaseCheckpoint, LeaseGrant, LeaseRevoke};
+
+use super::alarm;
+use super::row::{self, Row, SystemBatch};
+use crate::index::{Index, IndexError, IndexView};
+use crate::txn::{CommandError, Refusal};
+
+/// A lease, which deletes its keys when it ends. The key of the row is its id, big-endian.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Lease {
+    /// Granted time to live in seconds.
+    #[prost(int64, tag = "1")]
+    pub ttl: i64,
+    /// Raft log index of the grant. It distinguishes leases that had the same id one after the other.
+    #[prost(uint64, tag = "2")]
+    pub grant_index: u64,
+    /// Remaining time in seconds at the last checkpoint; 0: the whole TTL.
+    #[prost(int64, tag = "3")]
+    pub remaining_ttl: i64,
+    /// Number of its keys.
+    #[prost(uint64, tag = "4")]
+    pub keys: u64,
+    /// Sum of the lengths of its keys in bytes.
+    #[prost(uint64, tag = "5")]
+    pub key_bytes: u64,
+}
+
+impl Row for Lease {
+    const TABLE: u8 = 2;
+    const NAME: &str = "leases";
+
+    fn describe_key(key: &[u8]) -> Option<String> {
+        Some(format!("{:x}", decode_id(key)?))
+    }
+}
+
+/// States that a key belongs to a lease. The key of the row is the id of the lease, followed by this key.
+#[derive(Clone, Copy, prost::Message)]
+pub(super) struct LeaseKey {}
+
+impl Row for LeaseKey {
+    const TABLE: u8 = 3;
+    const NAME: &str = "lease-keys";
+
+    fn describe_key(key: &[u8]) -> Option<String> {
+        let (id, key) = key.split_at_checked(size_of::<i64>())?;
+        Some(format!("{:x} \"{}\"", decode_id(id)?, key.escape_ascii()))
+    }
+}
+
+fn decode_id(key: &[u8]) -> Option<i64> {
+    key.try_into().ok().map(i64::from_be_bytes)
+}
+
+impl dyn Index + '_ {
+    /// Returns the lease with this id. Blocking.
+    pub fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
+        row::get(&id.to_be_bytes(), |key| self.system_row(key))
+    }
+}
+
+impl dyn IndexView + '_ {
+    /// Returns the lease with this id.
+    pub fn lease(&self, id: i64) -> Result<Option<Lease>, IndexError> {
+        row::get(&id.to_be_bytes(), |key| self.system_row(key))
+    }
+
+    /// Returns all leases with their ids.
+    pub fn leases(&self) -> Result<Vec<(i64, Lease)>, IndexError> {
+        row::list(self, b"", |id, lease| Some((decode_id(id)?, lease)))
+    }
+
+    /// Returns the keys of a lease, in ascending order.
+    pub fn lease_keys(&self, id: i64) -> Result<Vec<Bytes>, IndexError> {
+        let key = |key: &[u8], _: LeaseKey| Some(Bytes::copy_from_slice(key));
+        row::list(self, &id.to_be_bytes(), key)
+    }
+}
+
+/// Returns the lease with this id, during apply.
+pub(crate) fn get(rows: &mut SystemBatch<'_>, id: i64) -> Result<Option<Lease>, IndexError> {
+    rows.get(&id.to_be_bytes())
+}
+
+/// Creates, changes or deletes a lease.
+pub(crate) fn set(rows: &mut SystemBatch<'_>, id: i64, lease: Option<Lease>) {
+    rows.set(&id.to_be_bytes(), lease);
+}
+
+pub(crate) fn grant(
+    rows: &mut SystemBatch<'_>,
+    grant: &LeaseGrant,
+    log_index: u64,
+) -> Result<(), CommandError> {
+    alarm::check(rows, true)?;
+    if get(rows, grant.id)?.is_some() {
+        return Err(Refusal::LeaseExists.into());
+    }
+    let lease = Lease {
+        ttl: grant.ttl,
+        grant_index: log_index,
+        ..Lease::default()
+    };
+    set(rows, grant.id, Some(lease));
+    Ok(())
+}
+
+/// Deletes a lease, and returns its keys, which the caller must delete. Needs its own batch.
+pub(crate) fn revoke(rows: &mut SystemBatch<'_>, revoke: &LeaseRevoke) -> Result<Vec<Bytes>, CommandError> {
+    alarm::check(rows, false)?;
+    let lease = get(rows, revoke.id)?;
+    if lease.is_none_or(|lease| ![0, lease.grant_index].contains(&revoke.grant_index)) {
+        return Err(Refusal::LeaseNotFound.into());
+    }
+    set(rows, revoke.id, None);
+    Ok(rows.index.view()?.lease_keys(revoke.id)?)
+}
+
+/// Records the remaining time of leases.
+pub(crate) fn checkpoint(rows: &mut SystemBatch<'_>, checkpoint: &LeaseCheckpoint) -> Result<(), IndexError> {
+    for changed in &checkpoint.leases {
+        let lease = get(rows, changed.id)?;
+        if let Some(mut lease) = lease.filter(|lease| lease.grant_index == changed.grant_index) {
+            lease.remaining_ttl = changed.remaining_ttl;
+            set(rows, changed.id, Some(lease));
+        }
+    }
+    Ok(())
+}
+
+/// Attaches a key to a lease, or detaches it. Does nothing for the id 0.
+pub(crate) fn attach(
+    rows: &mut SystemBatch<'_>,
+    id: i64,
+    key: &[u8],
+    attached: bool,
+) -> Result<(), IndexError> {
+    if id == 0 {
+        return Ok(());
+    }
+    rows.set(
+        &[&id.to_be_bytes(), key].concat(),
+        attached.then_some(LeaseKey {}),
+    );
+    // A revoked lease is deleted before its keys.
+    let Some(mut lease) = get(rows, id)? else {
+        return Ok(());
+    };
+    let bytes = key.len() as u64;
+    if attached {
+        lease.keys += 1;
+        lease.key_bytes += bytes;
+    } else {
+        lease.keys -= 1;
+        lease.key_bytes -= bytes;
+    }
+    set(rows, id, Some(lease));
+    Ok(())
+}

@@ -1,0 +1,79 @@
+//! The system table: all replicated state besides keys, history and the applied state.
+//!
+//! It is an ordered map from (table, key) to bytes. Index engines, apply's batch, snapshots and hashes treat
+//! its rows as opaque. A new kind of state needs one file in this folder, with a type that implements `Row`
+//! and the functions that apply its requests, and one line in `TABLES`.
+
+pub(crate) mod alarm;
+pub(crate) mod lease;
+mod row;
+
+use crate::index::IndexError;
+
+pub use alarm::Alarms;
+pub use lease::Lease;
+pub use row::RowText;
+pub(crate) use row::SystemBatch;
+
+use row::{Row, invalid_row};
+
+/// Returns the text of a row from its key within the table and its value; `None` if it is invalid.
+type Describe = fn(&[u8], &[u8]) -> Option<RowText>;
+
+/// All tables, by id. The ids are part of the formats of index, snapshots and hashes.
+const TABLES: [(u8, Describe); 3] = [table::<Alarms>(), table::<Lease>(), table::<lease::LeaseKey>()];
+
+const fn table<R: Row>() -> (u8, Describe) {
+    (R::TABLE, row::describe::<R>)
+}
+
+/// Decodes a row of any table. `key` starts with the id of the table.
+///
+/// Errors: `InvalidRow` if the table is unknown, or cannot decode the row.
+pub fn describe(key: &[u8], value: &[u8]) -> Result<RowText, IndexError> {
+    let described = key.split_first().and_then(|(table, key)| {
+        let (_, describe) = TABLES.iter().find(|(id, _)| id == table)?;
+        describe(key, value)
+    });
+    described.ok_or_else(|| invalid_row(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::index::SYSTEM_END;
+
+    #[test]
+    fn ids_of_tables_ascend() {
+        let ids = TABLES.iter().map(|(id, _)| *id).chain([SYSTEM_END[0]]);
+        assert!(ids.is_sorted_by(|a, b| a < b));
+    }
+
+    #[test]
+    fn golden_rows() {
+        let text = |key: &[u8], value: &[u8]| describe(key, value).ok().map(|row| row.to_string());
+        let (alarms, lease) = (
+            b"\x0a\x04\x08\x07\x10\x02",
+            b"\x08\x3c\x10\x09\x18\x05\x20\x01\x28\x03",
+        );
+        let id = |table: u8, rest: &[u8]| [&[table, 0, 0, 0, 0, 0, 0, 1, 0x11], rest].concat();
+        assert_eq!(
+            text(&[1], alarms).unwrap(),
+            "alarms: Alarms { active: [AlarmMember { member_id: 7, alarm: Corrupt }] }"
+        );
+        assert_eq!(
+            text(&id(2, b""), lease).unwrap(),
+            "leases 111: Lease { ttl: 60, grant_index: 9, remaining_ttl: 5, keys: 1, key_bytes: 3 }"
+        );
+        assert_eq!(
+            text(&id(3, b"key"), b"").unwrap(),
+            "lease-keys 111 \"key\": LeaseKey"
+        );
+
+        assert_eq!(text(&[], b""), None, "no table");
+        assert_eq!(text(&[99], b""), None, "unknown table");
+        assert_eq!(text(&[2, 0], lease), None, "short id");
+        assert_eq!(text(&id(2, b""), &lease[..9]), None, "truncated value");
+        assert_eq!(text(&id(3, b"key"), lease), None, "unknown fields");
+    }
+}

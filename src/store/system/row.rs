@@ -1,0 +1,141 @@
+//! Reads and writes the rows of the system table as Rust types.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::index::{Index, IndexError, IndexView};
+
+/// The value of a row, as a protobuf message. Hashes compare its encoding, so it must not contain a hash map.
+/// A new table or field needs a new feature level.
+pub(crate) trait Row: Message + Default + fmt::Debug {
+    /// Id of the table.
+    const TABLE: u8;
+    /// Name of the table, for `kvd check` and `kvd dump`.
+    const NAME: &str;
+
+    /// Returns the text of a key for `kvd dump`; `None` if the key is invalid.
+    fn describe_key(key: &[u8]) -> Option<String>;
+}
+
+/// A row as text.
+#[derive(Debug, serde::Serialize)]
+pub struct RowText {
+    /// Name of the table.
+    pub table: &'static str,
+    /// The key within the table; empty if the table has only one row.
+    pub key: String,
+    /// The value.
+    pub value: String,
+}
+
+impl fmt::Display for RowText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let space = if self.key.is_empty() { "" } else { " " };
+        write!(f, "{}{space}{}: {}", self.table, self.key, self.value)
+    }
+}
+
+pub(super) fn describe<R: Row>(key: &[u8], value: &[u8]) -> Option<RowText> {
+    // The decoder skips unknown fields, which then makes the row shorter.
+    let row = R::decode(value)
+        .ok()
+        .filter(|row| row.encoded_len() == value.len())?;
+    Some(RowText {
+        table: R::NAME,
+        key: R::describe_key(key)?,
+        value: format!("{row:?}"),
+    })
+}
+
+pub(super) fn invalid_row(key: &[u8]) -> IndexError {
+    let key = key.escape_ascii().to_string();
+    IndexError::InvalidRow { key }
+}
+
+fn full_key<R: Row>(key: &[u8]) -> Vec<u8> {
+    [&[R::TABLE], key].concat()
+}
+
+fn decode<R: Row>(key: &[u8], value: &[u8]) -> Result<R, IndexError> {
+    R::decode(value).map_err(|_| invalid_row(key))
+}
+
+/// Returns the row with `key`. `read` is `system_row` of an index or of a view.
+pub(super) fn get<R: Row>(
+    key: &[u8],
+    read: impl FnOnce(&[u8]) -> Result<Option<Bytes>, IndexError>,
+) -> Result<Option<R>, IndexError> {
+    let key = full_key::<R>(key);
+    read(&key)?.map(|value| decode(&key, &value)).transpose()
+}
+
+/// Returns the rows whose keys start with `prefix`, in ascending order. `convert` receives the rest of each
+/// key, and returns `None` if it is invalid.
+pub(super) fn list<R: Row, T>(
+    view: &dyn IndexView,
+    prefix: &[u8],
+    convert: impl Fn(&[u8], R) -> Option<T>,
+) -> Result<Vec<T>, IndexError> {
+    let start = full_key::<R>(prefix);
+    // An exact end, so that the scan does not step over the deleted rows after the prefix.
+    let last = start.iter().rposition(|byte| *byte != u8::MAX);
+    let mut end = start[..=last.expect("the id of a table is below 255")].to_vec();
+    *end.last_mut().expect("it contains the id") += 1;
+    let (mut rows, mut failed) = (Vec::new(), None);
+    view.scan_system(&start, &end, &mut |key, value| {
+        match R::decode(value)
+            .ok()
+            .and_then(|row| convert(&key[start.len()..], row))
+        {
+            Some(row) => rows.push(row),
+            None => failed = Some(invalid_row(key)),
+        }
+        ControlFlow::Continue(())
+    })?;
+    failed.map_or(Ok(rows), Err)
+}
+
+/// The rows that a batch of log entries has read or written. Reads see the earlier writes of the batch.
+pub(crate) struct SystemBatch<'a> {
+    pub(super) index: &'a dyn Index,
+    slots: BTreeMap<Vec<u8>, Slot>,
+}
+
+struct Slot {
+    value: Option<Bytes>,
+    is_changed: bool,
+}
+
+impl<'a> SystemBatch<'a> {
+    pub(crate) fn new(index: &'a dyn Index) -> SystemBatch<'a> {
+        let slots = BTreeMap::new();
+        SystemBatch { index, slots }
+    }
+
+    /// Returns a row. Reads it from the index at most once.
+    pub(super) fn get<R: Row>(&mut self, key: &[u8]) -> Result<Option<R>, IndexError> {
+        get(key, |key| {
+            if !self.slots.contains_key(key) {
+                let (value, is_changed) = (self.index.system_row(key)?, false);
+                self.slots.insert(key.to_vec(), Slot { value, is_changed });
+            }
+            Ok(self.slots[key].value.clone())
+        })
+    }
+
+    /// Writes a row; `None` deletes it.
+    pub(super) fn set<R: Row>(&mut self, key: &[u8], row: Option<R>) {
+        let (value, is_changed) = (row.map(|row| row.encode_to_vec().into()), true);
+        self.slots.insert(full_key::<R>(key), Slot { value, is_changed });
+    }
+
+    /// Returns the changed rows, for [`crate::index::WriteSet`].
+    pub(crate) fn into_writes(self) -> Vec<(Bytes, Option<Bytes>)> {
+        let changed = self.slots.into_iter().filter(|(_, slot)| slot.is_changed);
+        changed.map(|(key, slot)| (key.into(), slot.value)).collect()
+    }
+}
