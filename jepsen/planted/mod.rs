@@ -62,7 +62,7 @@ const NAMES: &[&str] = &[
     // The target of a leader transfer does not wait for the leader's log, and a write whose entry was
     // replaced by another leader's entry is reported as applied.
     "write-lost-on-transfer",
-    // The last chunk of a snapshot is not sent if it is incomplete.
+    // A snapshot lacks its last batch of values.
     "snapshot-misses-last",
     // A scan uses a new SuperVersion for each chunk.
     "scan-two-revisions",

@@ -4,7 +4,10 @@
 //! through openraft's traits on [`CrashFs`] and [`MapEngine`], a power failure, and a comparison with a model. A failed
 //! test prints its seed; `NEZHA_SEED=n` repeats it.
 
+mod openraft_suite;
+
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,11 +16,9 @@ use futures::StreamExt;
 use nezha_vlog::fs::{CrashFs, Fs};
 use nezha_vlog::{Command, Options, Writer};
 use openraft::EntryPayload;
-use openraft::StorageError;
 use openraft::entry::RaftEntry;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
-use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::OneshotReceiverOf;
 use parking_lot::Mutex;
@@ -25,14 +26,16 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 
+use super::drop_on_blocking::DropOnBlocking;
 use super::log::storage::LogStore;
 use super::log::writer::LogWriter;
+use super::snapshot::SnapshotData;
 use super::state_machine::{FlushPolicy, StateMachine};
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use crate::test_seeds::{PrintSeedOnPanic, seeds};
 use crate::watch::Hub;
 use nezha_store::data_dir::DataDir;
-use nezha_store::index::{Engine, MapEngine, RocksEngine, RocksOptions};
+use nezha_store::index::MapEngine;
 use nezha_store::{Store, StoreOptions};
 
 fn small_segments() -> StoreOptions {
@@ -161,40 +164,16 @@ pub(super) fn run<F: Future>(test: F) -> F::Output {
         .block_on(test)
 }
 
-struct Builder {
-    rocks: bool,
-}
-
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
-        let dir = tempfile::tempdir().unwrap();
-        let data = Arc::new(DataDir::open(dir.path()).unwrap());
-        let engine: Arc<dyn Engine> = if self.rocks {
-            Arc::new(RocksEngine::new(&RocksOptions::default()))
-        } else {
-            Arc::new(MapEngine::default())
-        };
-        let (store, writer, _) = Store::open(data, engine, small_segments()).unwrap();
-        let durable = LogWriter::spawn(store.log(), writer, store.executor())
-            .unwrap()
-            .durable();
-        let store = Arc::new(store);
-        // Without a store that limits purges, because the suite purges entries that it never applied.
-        let log = LogStore::new(store.log().clone(), durable, 128, None);
-        let hub = Arc::new(Hub::new(store.clone(), 0));
-        let machine = StateMachine::new(store, hub, FlushPolicy::default(), log.stages());
-        Ok((dir, log, machine))
+/// Imports an outgoing snapshot into `store`, as a transfer does.
+pub(super) async fn stage(sent: SnapshotData, store: &Store) -> SnapshotData {
+    let SnapshotData::SnapshotStream(mut stream) = sent else {
+        panic!("not an outgoing snapshot")
+    };
+    let mut import = store.import().unwrap();
+    while let Some(chunk) = stream.next_chunk().await.unwrap() {
+        import.write_all(&chunk).unwrap();
     }
-}
-
-#[test]
-fn openraft_suite_with_the_map_engine() {
-    run(Suite::test_all(Builder { rocks: false })).unwrap();
-}
-
-#[test]
-fn openraft_suite_with_rocksdb() {
-    run(Suite::test_all(Builder { rocks: true })).unwrap();
+    SnapshotData::StagedSnapshot(DropOnBlocking::new(store.executor(), import.finish().unwrap()))
 }
 
 /// I1, I2: after a power failure, all acknowledged entries exist, the others are a prefix, and no truncated entry
@@ -449,9 +428,10 @@ fn an_installed_snapshot_is_the_senders_state() {
             .unwrap()
             .unwrap();
         receiver.apply_to(0).await;
+        let staged = stage(snapshot.snapshot, &receiver.store).await;
         receiver
             .machine
-            .install_snapshot(&snapshot.meta, snapshot.snapshot)
+            .install_snapshot(&snapshot.meta, staged)
             .await
             .unwrap();
         assert_eq!(receiver.values(), sender.values());

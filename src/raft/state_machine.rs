@@ -13,7 +13,6 @@ use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
 use super::codec::{decode_membership, entry_to_vlog, log_id_from_vlog, max_node_id, stored_membership};
-use super::drop_on_blocking::DropOnBlocking;
 use super::errors::stop_unsupported;
 use super::log::writer::to_io;
 use super::snapshot::{Snapshot, SnapshotBuilder, SnapshotData, SnapshotStream};
@@ -277,19 +276,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
-        let staged = match snapshot {
-            SnapshotData::StagedSnapshot(staged) => staged,
-            // Only in tests, where sender and receiver share a process. Otherwise the peer service has staged the
-            // snapshot.
-            SnapshotData::SnapshotStream(stream) => {
-                DropOnBlocking::new(self.store.executor(), stream.stage(&self.store).await?)
-            }
-            SnapshotData::Metadata => {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidInput,
-                    "cannot install a snapshot that has only metadata",
-                ));
-            }
+        let SnapshotData::StagedSnapshot(staged) = snapshot else {
+            return Err(io::Error::other("only a staged snapshot can be installed"));
         };
         let started = Instant::now();
         self.log_barrier().await?;

@@ -8,9 +8,7 @@ use nezha_vlog::fs::CrashFs;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::time::timeout;
 
-use super::drop_on_blocking::DropOnBlocking;
-use super::raft_test::{MemberAddrs, log_id, put, run};
-use super::snapshot::SnapshotData;
+use super::raft_test::{MemberAddrs, log_id, put, run, stage};
 use super::types::Vote;
 
 /// Longer than any call that does not wait for space.
@@ -63,17 +61,13 @@ fn the_state_machine_waits_for_space_if_it_needs_any() {
         let mut sender = with_entries(50).await;
         sender.apply_to(49).await;
         let sent = sender.machine.get_current_snapshot().await.unwrap().unwrap();
-        let SnapshotData::SnapshotStream(stream) = sent.snapshot else {
-            panic!("not a stream")
-        };
         let mut node = with_entries(5).await;
-        let staged = stream.stage(&node.store).await.unwrap();
+        let staged = stage(sent.snapshot, &node.store).await;
         node.fs.fill(0);
         node.apply_to(4).await;
         let mut builder = node.machine.get_snapshot_builder().await;
         builder.build_snapshot().await.unwrap();
         assert!(node.machine.get_current_snapshot().await.unwrap().is_some());
-        let staged = SnapshotData::StagedSnapshot(DropOnBlocking::new(node.store.executor(), staged));
         let fs = node.fs.clone();
         let (store, mut machine) = (node.store.clone(), node.machine);
         let meta = sent.meta.clone();

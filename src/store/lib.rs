@@ -53,8 +53,10 @@ pub use integrity::hash::{HashError, HashOptions};
 pub use integrity::marks::{CorruptFile, Difference, Marks};
 pub use read::super_version::SuperVersion;
 pub use read::value_reader::{ValueReader, ValueRow};
+pub use snapshot::export::export;
+pub use snapshot::import::SnapshotImport;
 pub use snapshot::pins::{SnapshotPin, SnapshotPins};
-pub use snapshot::stager::{SnapshotKey, SnapshotStager, StagedSnapshot};
+pub use snapshot::stager::StagedSnapshot;
 
 use apply::barrier::ApplyBarrier;
 use gc::obsolete_files::ObsoleteFiles;

@@ -9,9 +9,8 @@ use nezha_vlog::{Command, Entry, LogId, Payload, RecordRef, SegmentId, ValueRef,
 
 use super::*;
 use nezha_store::apply_entries;
-use nezha_store::index::AppliedState;
-use nezha_store::index::{IndexEntry, RocksEngine, ValueLocation, WriteSet};
-use nezha_store::{SnapshotKey, Store, StoreOptions};
+use nezha_store::index::{IndexEntry, MapEngine, RocksEngine, ValueLocation, WriteSet};
+use nezha_store::{Store, StoreOptions, export};
 
 fn id(index: u64) -> LogId {
     LogId {
@@ -28,6 +27,30 @@ fn options() -> StoreOptions {
         log,
         ..StoreOptions::default()
     }
+}
+
+/// Installs a snapshot with 20 keys at log index 100.
+fn install_snapshot(store: &Store) {
+    let dir = tempfile::tempdir().unwrap();
+    let data = Arc::new(DataDir::open(dir.path()).unwrap());
+    let (source, ..) = Store::open(data, Arc::new(MapEngine::default()), options()).unwrap();
+    let mut set = unchanged(source.index().as_ref());
+    (set.state.applied, set.state.revision) = (Some(id(100)), 50);
+    for number in 0..20u8 {
+        let entry = IndexEntry {
+            location: ValueLocation::Inline(vec![number; 10 * usize::from(number)].into()),
+            create_revision: 1,
+            mod_revision: 50,
+            version: 1,
+            lease: 0,
+            log_index: 50,
+        };
+        set.entries.push((format!("a-{number:02}").into(), Some(entry)));
+    }
+    source.index().commit(set).unwrap();
+    let mut import = store.import().unwrap();
+    export(&source.super_version(), &mut import, |_| ()).unwrap();
+    store.install(&import.finish().unwrap()).unwrap();
 }
 
 /// A data directory with keys from a snapshot (in value segments), then keys in several log segments, some inline, some
@@ -56,28 +79,7 @@ impl Planted {
             committed: true,
         };
         log.save_vote(vote, Box::new(|done| done.unwrap())).unwrap();
-        let mut staging = store.stage().unwrap();
-        for number in 0..20u8 {
-            let key = format!("a-{number:02}");
-            staging
-                .push(SnapshotKey {
-                    create_revision: 1,
-                    mod_revision: 50,
-                    version: 1,
-                    lease: 0,
-                    record: encode_record(50, key.as_bytes(), &vec![number; 10 * usize::from(number)]),
-                })
-                .unwrap();
-        }
-        let meta = AppliedState {
-            applied: Some(id(100)),
-            membership_log_id: None,
-            membership: Bytes::new(),
-            max_node_id: 3,
-            revision: 50,
-            ..AppliedState::default()
-        };
-        store.install(&staging.finish(meta).unwrap()).unwrap();
+        install_snapshot(&store);
         log.purge(id(100), Box::new(|done| done.unwrap())).unwrap();
         for index in 101..140u64 {
             let key = format!("b-{:02}", index % 15);

@@ -1,15 +1,14 @@
 //! Transfer of Raft snapshots between members.
 //!
-//! The sender ([`SnapshotSender`]) streams the state in key order as numbered chunks with checksums. It keeps the chunks
+//! The sender ([`SnapshotSender`]) streams the export of its store as numbered chunks with checksums. It keeps the chunks
 //! that the receiver has not acknowledged: a [`send_window::SendWindow`] controls the flow and bounds the memory of both sides. The
-//! receiver ([`SnapshotReceiver`]) verifies each chunk, writes it into a staged store next to the live one, and acknowledges
+//! receiver ([`SnapshotReceiver`]) verifies each chunk, imports it into a staged store next to the live one, and acknowledges
 //! the number of staged chunks. If the connection breaks, the sender reconnects within the same call and continues after
 //! the staged chunks. The transfer itself has no timeout: the connection ends if the other member is lost.
 //!
 //! Raft installs the staged store when it is complete.
 
 mod builder;
-mod chunk_stager;
 mod receiver;
 mod send_window;
 mod sender;
@@ -21,15 +20,11 @@ mod transfer_test;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use nezha_api::peer;
 use parking_lot::Mutex;
-use prost::Message;
 
 use crate::raft::log::catch_up_limiter::CatchUpLimiter;
 use crate::space::rate_limiter::{RateLimiter, UNBOUNDED};
-use nezha_store::history::PastChange;
-use nezha_store::{SnapshotKey, SnapshotStager, StoreError};
 
 pub(super) use builder::SnapshotBuilder;
 pub(super) use receiver::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses};
@@ -94,52 +89,12 @@ impl TransferLimits {
     }
 }
 
-/// Checksum of a chunk, as `SnapshotChunk` in peer.proto defines it. None: the record of a key is shorter than its checksum.
-fn chunk_checksum(number: u64, items: &[peer::SnapshotItem]) -> Option<u32> {
+/// Checksum of a chunk, as `SnapshotChunk` in peer.proto defines it.
+fn chunk_checksum(number: u64, data: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&number.to_le_bytes());
-    for item in items {
-        let metadata = peer::SnapshotItem {
-            record: Bytes::new(),
-            ..item.clone()
-        };
-        hasher.update(&metadata.encode_to_vec());
-        if item.row.is_none() {
-            hasher.update(item.record.get(..4)?);
-        }
-    }
-    Some(hasher.finalize())
-}
-
-/// Adds an item of a received snapshot to a staged store.
-fn stage_item(stager: &mut SnapshotStager, item: peer::SnapshotItem) -> Result<(), StoreError> {
-    if let Some(row) = item.row {
-        return stager.push_row(row.key, row.value);
-    }
-    let key = SnapshotKey {
-        create_revision: item.create_revision,
-        mod_revision: item.mod_revision,
-        version: item.version,
-        lease: item.lease,
-        record: item.record,
-    };
-    let Some(change) = item.change else {
-        return stager.push(key);
-    };
-    let record = nezha_vlog::decode_record(key.record.clone());
-    let past = PastChange {
-        revision: change.revision,
-        key: record
-            .map_err(|e| StoreError::InvalidSnapshot {
-                reason: e.to_string(),
-            })?
-            .key,
-        position: change.position,
-        time_ms: change.time_ms,
-        is_delete: change.is_delete,
-        old: None,
-    };
-    stager.push_change(change.bucket, past, (key.version != 0).then_some(key))
+    hasher.update(data);
+    hasher.finalize()
 }
 
 fn part(part: peer::snapshot_part::Part) -> peer::SnapshotPart {

@@ -4,9 +4,11 @@
 //! the task; the newest connection replaces the earlier ones. The task ends when the snapshot is installed, when another
 //! transfer replaces it, or after an idle timeout.
 
+use std::io::Write;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use nezha_api::peer;
@@ -18,16 +20,15 @@ use tokio::time::{Instant, interval, sleep_until, timeout};
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tonic::Status;
 
-use super::chunk_stager::{ChunkStager, StageError};
-use super::{TransferTimeouts, response};
-use crate::raft::codec::{check_sequence, log_id_from_peer, vote_from_peer, vote_to_peer};
+use super::{TransferTimeouts, chunk_checksum, response};
+use crate::raft::codec::{check_sequence, vote_from_peer, vote_to_peer};
 use crate::raft::drop_on_blocking::DropOnBlocking;
 use crate::raft::errors::stop_unsupported;
-use crate::raft::snapshot::stream::{Snapshot, SnapshotData};
-use crate::raft::types::{NodeId, Vote};
-use nezha_store::JoinError;
-use nezha_store::Store;
+use crate::raft::snapshot::stream::{Snapshot, SnapshotData, snapshot_meta};
+use crate::raft::types::{NodeId, SnapshotMeta, Vote};
 use nezha_store::command::feature_level;
+use nezha_store::index::AppliedState;
+use nezha_store::{JoinError, SnapshotImport, Store};
 
 /// Messages that arrive on one connection.
 pub(in crate::raft) type SnapshotParts =
@@ -35,6 +36,8 @@ pub(in crate::raft) type SnapshotParts =
 /// Responses on one connection.
 pub(in crate::raft) type SnapshotResponses =
     Pin<Box<dyn Stream<Item = Result<peer::SnapshotResponse, Status>> + Send>>;
+
+type Import = DropOnBlocking<SnapshotImport>;
 
 /// Messages of a connection that are received while the previous one is processed.
 const PARTS_AHEAD: usize = 1;
@@ -133,8 +136,6 @@ impl SnapshotReceiver {
         };
         let malformed = |error: std::io::Error| Status::invalid_argument(error.to_string());
         let vote = vote_from_peer(header.vote).map_err(malformed)?;
-        let last = header.last_log_id.map(log_id_from_peer);
-        check_sequence(&vote, last.as_ref(), &[]).map_err(malformed)?;
         if let Err(error) = feature_level::check("the snapshot of the leader", header.feature_level) {
             stop_unsupported(self.shared.store.executor(), &error);
             return Err(Status::failed_precondition(error.to_string()));
@@ -205,7 +206,7 @@ impl SnapshotReceiver {
             connections,
         });
         drop(active);
-        tokio::spawn(transfer.run(header));
+        tokio::spawn(transfer.run());
         Ok(())
     }
 }
@@ -215,7 +216,7 @@ fn failed(error: impl std::fmt::Display) -> Status {
     Status::failed_precondition(error.to_string())
 }
 
-fn to_status<T>(result: Result<Result<T, StageError>, JoinError>) -> Result<T, Status> {
+fn to_status<T>(result: Result<Result<T, impl std::fmt::Display>, JoinError>) -> Result<T, Status> {
     result.map_err(failed)?.map_err(failed)
 }
 
@@ -252,13 +253,13 @@ struct Transfer {
 }
 
 impl Transfer {
-    async fn run(mut self, header: peer::SnapshotHeader) {
+    async fn run(mut self) {
         tracing::info!(
             from = self.from,
             transfer_id = self.transfer_id,
             "receiving a snapshot"
         );
-        match self.receive(header).await {
+        match self.receive().await {
             Ok(vote) => self.report_done(vote).await,
             Err(status) => {
                 tracing::warn!(
@@ -274,81 +275,111 @@ impl Transfer {
     }
 
     /// Receives, stages and installs the snapshot. Errors: why the transfer failed; the staged store is closed.
-    async fn receive(&mut self, header: peer::SnapshotHeader) -> Result<Vote, Status> {
+    async fn receive(&mut self) -> Result<Vote, Status> {
         let started = Instant::now();
         let store = self.shared.store.clone();
         let executor = store.executor().clone();
-        let opening = executor.spawn_blocking(move || ChunkStager::open(&store, header));
-        let mut stager = DropOnBlocking::new(&executor, to_status(self.with_keep_alive(opening).await)?);
-        self.respond(Progress::Staged(0));
-        let end = loop {
-            let part = match self.next_part().await {
-                Ok(part) => part,
+        let opening = executor.spawn_blocking(move || store.import());
+        let mut import = DropOnBlocking::new(&executor, to_status(self.with_keep_alive(opening).await)?);
+        let (mut chunks, mut bytes) = (0, 0);
+        loop {
+            self.respond(Progress::Staged(chunks));
+            match self.next_chunk(chunks).await {
+                Ok(Some(data)) => {
+                    (chunks, bytes) = (chunks + 1, bytes + data.len());
+                    import = self.stage(import, data).await?;
+                }
+                Ok(None) => break,
                 Err(status) => {
-                    stager.close().await;
+                    import.close().await;
                     return Err(status);
                 }
-            };
-            match part {
-                Some(Part::Chunk(chunk)) => {
-                    let mut owned = stager.into_inner();
-                    let drop_executor = executor.clone();
-                    let staging = executor.spawn_blocking(move || {
-                        let result = owned.stage(chunk);
-                        (DropOnBlocking::new(&drop_executor, owned), result)
-                    });
-                    // The sender keeps obsolete files until the transfer ends, so it must not wait for a disk that hangs.
-                    let progress = self.shared.timeouts.progress;
-                    let staged = timeout(progress, self.with_keep_alive(staging)).await;
-                    let staged = staged
-                        .map_err(|_| failed(format!("the disk has not written a chunk for {progress:?}")))?;
-                    let (returned, result) = staged.map_err(failed)?;
-                    stager = returned;
-                    match result {
-                        Ok(()) => self.respond(Progress::Staged(stager.chunks())),
-                        Err(error @ StageError::CorruptChunk { .. }) => {
-                            tracing::warn!(from = self.from, %error, "corrupt snapshot chunk, requesting it again");
-                            self.disconnect(Status::data_loss(error.to_string()));
-                        }
-                        Err(error @ StageError::UnexpectedChunk { .. }) => {
-                            self.disconnect(Status::invalid_argument(error.to_string()));
-                        }
-                        Err(error @ StageError::Failed(_)) => {
-                            stager.close().await;
-                            return Err(failed(error));
-                        }
-                    }
-                }
-                Some(Part::KeepAlive(_)) => self.respond(self.progress),
-                Some(Part::End(end)) => break end,
-                Some(Part::Header(_)) | None => self.disconnect(Status::invalid_argument(
-                    "a snapshot consists of header, chunks and end, in this order",
-                )),
+            }
+        }
+        self.respond(Progress::Installing(peer::SnapshotKeepAlive {}));
+        let staged_seconds = started.elapsed().as_secs_f64();
+        let drop_executor = executor.clone();
+        let finishing = executor.spawn_blocking(move || {
+            import
+                .into_inner()
+                .finish()
+                .map(|staged| DropOnBlocking::new(&drop_executor, staged))
+        });
+        let staged = to_status(self.with_keep_alive(finishing).await)?;
+        let meta = match self.check_installable(&staged.state()) {
+            Ok(meta) => meta,
+            Err(status) => {
+                staged.close().await;
+                return Err(status);
             }
         };
-        self.respond(Progress::Installing(peer::SnapshotKeepAlive {}));
-        let (records, bytes) = stager.records();
-        let staged_seconds = started.elapsed().as_secs_f64();
-        let finishing = executor.spawn_blocking(move || stager.into_inner().finish(&end));
-        let snapshot = to_status(self.with_keep_alive(finishing).await)?;
-        if self.new_connections.is_closed() {
-            if let SnapshotData::StagedSnapshot(staged) = snapshot.snapshot {
-                staged.close().await;
-            }
-            return Err(Status::cancelled("replaced by another snapshot transfer"));
-        }
         tracing::info!(
             from = self.from,
             transfer_id = self.transfer_id,
-            records,
             bytes,
             staged_seconds,
             seconds = started.elapsed().as_secs_f64(),
             reconnects = self.reconnects,
             "received a snapshot, installing it"
         );
-        let installing = self.shared.installer.install(self.vote, snapshot);
+        let snapshot = SnapshotData::StagedSnapshot(staged);
+        let installing = self
+            .shared
+            .installer
+            .install(self.vote, Snapshot { meta, snapshot });
         self.with_keep_alive(installing).await
+    }
+
+    /// Returns the verified bytes of chunk `expected`; None at the end. Errors: the transfer has failed.
+    async fn next_chunk(&mut self, expected: u64) -> Result<Option<Bytes>, Status> {
+        loop {
+            match self.next_part().await? {
+                Some(Part::Chunk(chunk)) if chunk.number == expected => {
+                    if chunk.checksum == chunk_checksum(expected, &chunk.data) {
+                        return Ok(Some(chunk.data));
+                    }
+                    tracing::warn!(
+                        from = self.from,
+                        expected,
+                        "corrupt snapshot chunk, requesting it again"
+                    );
+                    self.disconnect(Status::data_loss(format!(
+                        "checksum mismatch in chunk {expected}"
+                    )));
+                }
+                Some(Part::KeepAlive(_)) => self.respond(self.progress),
+                Some(Part::End(_)) => return Ok(None),
+                Some(Part::Chunk(_) | Part::Header(_)) | None => {
+                    let text = format!("expected chunk {expected} or the end of the snapshot");
+                    self.disconnect(Status::invalid_argument(text));
+                }
+            }
+        }
+    }
+
+    /// Writes a chunk to the staged store. Errors: the transfer has failed.
+    async fn stage(&mut self, import: Import, data: Bytes) -> Result<Import, Status> {
+        let executor = self.shared.store.executor().clone();
+        let staging = self.shared.store.executor().spawn_blocking(move || {
+            let mut import = import.into_inner();
+            import
+                .write_all(&data)
+                .map(|()| DropOnBlocking::new(&executor, import))
+        });
+        // The sender keeps obsolete files until the transfer ends, so it must not wait for a disk that hangs.
+        let progress = self.shared.timeouts.progress;
+        let staged = timeout(progress, self.with_keep_alive(staging)).await;
+        to_status(staged.map_err(|_| failed(format!("the disk has not written a chunk for {progress:?}")))?)
+    }
+
+    /// Returns the metadata of the staged snapshot. Errors: it must not be passed to Raft.
+    fn check_installable(&self, state: &AppliedState) -> Result<SnapshotMeta, Status> {
+        if self.new_connections.is_closed() {
+            return Err(Status::cancelled("replaced by another snapshot transfer"));
+        }
+        let meta = snapshot_meta(state).map_err(failed)?;
+        check_sequence(&self.vote, meta.last_log_id.as_ref(), &[]).map_err(failed)?;
+        Ok(meta)
     }
 
     /// Repeats the last response on new connections, because the sender may not have received it.

@@ -4,23 +4,14 @@ use std::collections::VecDeque;
 
 use nezha_api::peer::SnapshotChunk;
 
-use crate::raft::snapshot::stream::item_bytes;
-
 /// Maximum number of unacknowledged chunks.
 pub(super) const WINDOW_CHUNKS: usize = 8;
-/// Unacknowledged bytes at which no further chunk is read. One chunk is always allowed, whatever its size.
-pub(super) const WINDOW_BYTES: u64 = 8 << 20;
 
 /// Chunks that may have to be sent again, numbered without gaps.
 #[derive(Debug, Default)]
 pub(super) struct SendWindow {
     chunks: VecDeque<SnapshotChunk>,
-    bytes: u64,
     acknowledged: u64,
-}
-
-fn bytes(chunk: &SnapshotChunk) -> u64 {
-    chunk.items.iter().map(|item| item_bytes(&item.record)).sum()
 }
 
 impl SendWindow {
@@ -36,7 +27,7 @@ impl SendWindow {
 
     /// Whether no further chunk may be pushed.
     pub(super) fn is_full(&self) -> bool {
-        self.chunks.len() >= WINDOW_CHUNKS || self.bytes >= WINDOW_BYTES
+        self.chunks.len() >= WINDOW_CHUNKS
     }
 
     /// Adds the next chunk.
@@ -47,7 +38,6 @@ impl SendWindow {
             self.next_number(),
             "chunks are numbered without gaps"
         );
-        self.bytes += bytes(&chunk);
         self.chunks.push_back(chunk);
     }
 
@@ -67,38 +57,25 @@ impl SendWindow {
             ));
         }
         let advanced = staged > self.acknowledged;
-        while self.acknowledged < staged {
-            let chunk = self.chunks.pop_front().expect("checked above");
-            self.bytes -= bytes(&chunk);
-            self.acknowledged += 1;
-        }
+        self.chunks.drain(..(staged - self.acknowledged) as usize);
+        self.acknowledged = staged;
         Ok(advanced)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use nezha_api::peer::SnapshotItem;
-
     use super::*;
-
-    fn chunk(number: u64, len: usize) -> SnapshotChunk {
-        SnapshotChunk {
-            number,
-            items: vec![SnapshotItem {
-                record: vec![0; len].into(),
-                ..SnapshotItem::default()
-            }],
-            checksum: 0,
-        }
-    }
 
     #[test]
     fn acknowledgements_free_a_full_window() {
         let mut window = SendWindow::default();
         for number in 0..WINDOW_CHUNKS as u64 {
             assert!(!window.is_full());
-            window.push(chunk(number, 10));
+            window.push(SnapshotChunk {
+                number,
+                ..SnapshotChunk::default()
+            });
         }
         assert!(window.is_full());
         assert_eq!(window.acknowledge(0), Ok(false));
@@ -113,14 +90,5 @@ mod tests {
         assert!(window.chunk(window.next_number()).is_none());
         assert!(window.acknowledge(2).is_err(), "three were acknowledged");
         assert!(window.acknowledge(9).is_err(), "never sent");
-    }
-
-    #[test]
-    fn a_chunk_may_be_larger_than_the_window() {
-        let mut window = SendWindow::default();
-        window.push(chunk(0, 2 * WINDOW_BYTES as usize - 64));
-        assert!(window.is_full());
-        window.acknowledge(1).unwrap();
-        assert!(!window.is_full());
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use bytes::Bytes;
 use nezha_api::peer;
 use nezha_api::peer::snapshot_part::Part;
 use nezha_api::peer::snapshot_response::Progress;
@@ -44,11 +45,9 @@ pub(in crate::raft) struct SnapshotSender<'a> {
     header: peer::SnapshotHeader,
     stream: SnapshotStream,
     window: SendWindow,
-    /// Set at the end of the stream.
-    end: Option<peer::SnapshotEnd>,
-    items: u64,
+    /// The stream has no more chunks.
+    is_read: bool,
     bytes: u64,
-    checksum: crc32fast::Hasher,
     /// The receiver has responded at least once. Only then are failed connections replaced.
     has_responded: bool,
     /// When the first connection failed after the last progress. A chunk that was read, staged or installed is progress.
@@ -85,7 +84,12 @@ impl<'a> SnapshotSender<'a> {
         vote: &Vote,
         stream: SnapshotStream,
     ) -> Self {
-        let header = header(vote, &stream);
+        let header = peer::SnapshotHeader {
+            vote: Some(vote_to_peer(vote)),
+            transfer_id: rand::random(),
+            acknowledged: 0,
+            feature_level: stream.feature_level,
+        };
         let now = Instant::now();
         Self {
             client,
@@ -93,10 +97,8 @@ impl<'a> SnapshotSender<'a> {
             header,
             stream,
             window: SendWindow::default(),
-            end: None,
-            items: 0,
+            is_read: false,
             bytes: 0,
-            checksum: crc32fast::Hasher::new(),
             has_responded: false,
             failing_since: None,
             next_read_at: now,
@@ -149,7 +151,7 @@ impl<'a> SnapshotSender<'a> {
         let (parts, outbound) = mpsc::channel(1);
         let header = peer::SnapshotHeader {
             acknowledged: self.window.acknowledged(),
-            ..self.header.clone()
+            ..self.header
         };
         parts
             .try_send(part(Part::Header(header)))
@@ -172,7 +174,7 @@ impl<'a> SnapshotSender<'a> {
             let keep_alive_at = connection.last_sent + timeouts.keep_alive;
             let can_send = !connection.is_send_closed && (self.has_part(&connection) || now >= keep_alive_at);
             let can_read = connection.next_chunk.is_some()
-                && self.end.is_none()
+                && !self.is_read
                 && !self.window.is_full()
                 && now >= self.next_read_at;
             let timers = [keep_alive_at, self.next_read_at];
@@ -208,7 +210,7 @@ impl<'a> SnapshotSender<'a> {
     }
 
     fn has_part(&self, connection: &OutgoingStream) -> bool {
-        let has_end = self.end.is_some() && !connection.end_sent;
+        let has_end = self.is_read && !connection.end_sent;
         connection
             .next_chunk
             .is_some_and(|next| has_end || next < self.window.next_number())
@@ -220,36 +222,27 @@ impl<'a> SnapshotSender<'a> {
         if let Some(chunk) = self.window.chunk(next) {
             return Some(Part::Chunk(chunk.clone()));
         }
-        let end = self.end.filter(|_| !connection.end_sent)?;
-        Some(Part::End(end))
+        (self.is_read && !connection.end_sent).then_some(Part::End(peer::SnapshotEnd {}))
     }
 
-    /// Adds a chunk to the window, or sets `end`.
-    fn on_read(&mut self, read: io::Result<Option<Vec<peer::SnapshotItem>>>) -> Result<(), ConnectionError> {
+    /// Adds a chunk to the window, or sets `is_read`.
+    fn on_read(&mut self, read: io::Result<Option<Bytes>>) -> Result<(), ConnectionError> {
         let read_failed = |error: io::Error| {
             // A replica with corrupt files cannot send snapshots, but must not stop because of it.
             tracing::error!(%error, "reading the snapshot failed, aborting the transfer");
             ConnectionError::Abort(StreamingError::Unreachable(Unreachable::new(&error)))
         };
         self.failing_since = None;
-        let Some(items) = read.map_err(read_failed)? else {
-            self.end = Some(peer::SnapshotEnd {
-                chunks: self.window.next_number(),
-                items: self.items,
-                checksum: self.checksum.clone().finalize(),
-            });
+        let Some(data) = read.map_err(read_failed)? else {
+            self.is_read = true;
             return Ok(());
         };
-        let number = self.window.next_number();
-        let checksum = chunk_checksum(number, &items)
-            .ok_or_else(|| read_failed(invalid_data("snapshot record too short")))?;
-        let bytes: u64 = items.iter().map(|item| item.record.len() as u64).sum();
-        self.items += items.len() as u64;
+        let (number, bytes) = (self.window.next_number(), data.len() as u64);
         self.bytes += bytes;
-        self.checksum.update(&checksum.to_le_bytes());
+        let checksum = chunk_checksum(number, &data);
         self.window.push(peer::SnapshotChunk {
             number,
-            items,
+            data,
             checksum,
         });
         self.next_read_at = Instant::from_std(self.limits.request(bytes));
@@ -352,40 +345,19 @@ impl<'a> SnapshotSender<'a> {
     }
 
     fn log_finished(&self, vote: &Vote) {
-        let event = match self.end {
-            Some(_) => "sent a snapshot",
-            None => "snapshot no longer needed by the receiver",
+        let event = if self.is_read {
+            "sent a snapshot"
+        } else {
+            "snapshot no longer needed by the receiver"
         };
         tracing::info!(
             peer = self.client.target(),
             transfer_id = self.header.transfer_id,
-            records = self.items,
             bytes = self.bytes,
             seconds = self.started.elapsed().as_secs_f64(),
             reconnects = self.reconnects,
             %vote,
             "{event}"
         );
-    }
-}
-
-fn header(vote: &Vote, stream: &SnapshotStream) -> peer::SnapshotHeader {
-    let state = stream.state();
-    let to_peer = |id: &nezha_vlog::LogId| peer::LogId {
-        term: id.term,
-        node: id.node,
-        index: id.index,
-    };
-    peer::SnapshotHeader {
-        vote: Some(vote_to_peer(vote)),
-        last_log_id: state.applied.as_ref().map(to_peer),
-        membership_log_id: state.membership_log_id.as_ref().map(to_peer),
-        membership: state.membership.clone(),
-        transfer_id: rand::random(),
-        max_node_id: state.max_node_id,
-        revision: state.revision,
-        feature_level: state.feature_level,
-        history: prost::Message::encode_to_vec(&state.history).into(),
-        acknowledged: 0,
     }
 }

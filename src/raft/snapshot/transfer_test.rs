@@ -22,6 +22,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::send_window::WINDOW_CHUNKS;
+use super::stream::CHUNK_BYTES;
 use super::{SnapshotResponses, TransferLimits, TransferTimeouts, response};
 use crate::raft::log::catch_up_limiter::CatchUpLimiter;
 use crate::raft::log::purge_limit::PurgeLimit;
@@ -31,10 +32,10 @@ use crate::raft::types::{self, Vote};
 
 use member::{Accept, CorruptField, Fault, Member, identity, serve, serve_member, vote};
 
-/// Number of values of the sender. A chunk contains ten.
+/// Number of values of the sender.
 const VALUES: u64 = 300;
 const VALUE_BYTES: usize = 100_000;
-const CHUNKS: u64 = VALUES / 10;
+const CHUNKS: u64 = (VALUES as usize * VALUE_BYTES).div_ceil(CHUNK_BYTES) as u64;
 
 /// Long enough for a busy machine. They expire only if a test fails.
 const TIMEOUTS: TransferTimeouts = TransferTimeouts {
@@ -126,10 +127,10 @@ fn a_transfer_continues_after_each_disconnect() {
 fn a_corrupt_chunk_is_rejected_and_sent_again() {
     run(async {
         let faults = [
-            Fault::Corrupt(0, CorruptField::Value),
-            Fault::Corrupt(2, CorruptField::Revision),
+            Fault::Corrupt(0, CorruptField::Data),
+            Fault::Corrupt(2, CorruptField::Data),
             Fault::Corrupt(2, CorruptField::Checksum),
-            Fault::Corrupt(CHUNKS - 1, CorruptField::Value),
+            Fault::Corrupt(CHUNKS - 1, CorruptField::Data),
         ];
         let member = transfers(TIMEOUTS, &faults).await;
         let arrived = member.arrived();
@@ -151,7 +152,7 @@ fn a_transfer_without_progress_is_aborted_and_not_installed() {
             receiver(),
             timeouts,
             3,
-            &[Fault::Corrupt(4, CorruptField::Value); 10_000],
+            &[Fault::Corrupt(4, CorruptField::Data); 10_000],
         );
         let addr = serve_member(&member).await;
         let error = send(&mut node, &addr, unlimited(timeouts)).await.unwrap_err();
@@ -300,8 +301,8 @@ fn the_sender_never_exceeds_the_window() {
                                 respond(Progress::Staged(acknowledged)).await.unwrap();
                             }
                             Part::KeepAlive(_) => {}
-                            Part::End(end) => {
-                                assert!(full > 3 && end.chunks == CHUNKS);
+                            Part::End(_) => {
+                                assert!(full > 3 && next == CHUNKS);
                                 respond(Progress::Done(crate::raft::codec::vote_to_peer(&vote(3))))
                                     .await
                                     .unwrap();
@@ -335,7 +336,7 @@ fn the_rate_limit_is_respected() {
         .await
         .unwrap();
         // The sender does not wait after the last chunk, and the rate limit allows a small burst at the start.
-        let waited_for = (CHUNKS - 1) * 10 * VALUE_BYTES as u64;
+        let waited_for = (CHUNKS - 1) * CHUNK_BYTES as u64;
         let least = waited_for as f64 / rate as f64 - 0.1;
         assert!(started.elapsed().as_secs_f64() >= least, "{least} s");
         assert!(values(&member.store) == node.values(), "the same bytes");

@@ -1,5 +1,12 @@
-//! The parts of a Raft snapshot that need no network: a sender pins its log, and a receiver stages a new store.
+//! Export and import of the whole replicated state as a stream of bytes. `raft/snapshot/` transports it.
+//!
+//! An import builds a staged store next to the live one, and [`crate::Store::install`] switches to it.
 
+pub mod export;
+mod format;
+pub mod import;
+#[cfg(test)]
+mod import_test;
 pub mod pins;
 pub mod stager;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Builds the store of a received snapshot, while the old store is still live.
+//! Builds the store of an imported snapshot, while the old store is still live.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,6 +11,7 @@ use nezha_gc::plan::{LEVEL_BOTTOM, LEVEL_HISTORY};
 use nezha_vlog::{Log, LogId, SegmentId, decode_record};
 use parking_lot::Mutex;
 
+use super::format::KeyMeta;
 use crate::apply::account;
 use crate::data_dir::DataDir;
 use crate::error::StoreError;
@@ -24,41 +25,12 @@ use crate::{Store, StoreOptions, open_super_version, system};
 const BATCH_RELOCATIONS: usize = 8;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// A key of a snapshot.
-#[derive(Debug, Clone)]
-pub struct SnapshotKey {
-    /// As in [`IndexEntry`].
-    pub create_revision: u64,
-    /// As in [`IndexEntry`].
-    pub mod_revision: u64,
-    /// As in [`IndexEntry`].
-    pub version: u64,
-    /// As in [`IndexEntry`].
-    pub lease: i64,
-    /// The value record, as in the log.
-    pub record: Bytes,
-}
-
-impl SnapshotKey {
-    /// Creates the key whose index entry is `entry`. `record`: see [`SnapshotKey::record`].
-    #[cfg(test)]
-    pub fn new(entry: &IndexEntry, record: Bytes) -> SnapshotKey {
-        SnapshotKey {
-            create_revision: entry.create_revision,
-            mod_revision: entry.mod_revision,
-            version: entry.version,
-            lease: entry.lease,
-            record,
-        }
-    }
-}
-
-/// Writes the files of a snapshot that is being received.
+/// Writes the files of a snapshot that is being imported.
 ///
 /// If it is dropped before [`SnapshotStager::finish`], [`Store::delete_obsolete_files`] deletes its files.
 ///
 /// Memory: one batch of index entries, and the write buffer of one value segment. Blocking: every method.
-pub struct SnapshotStager {
+pub(crate) struct SnapshotStager {
     data: Arc<DataDir>,
     engine: Arc<dyn Engine>,
     log: Log,
@@ -79,7 +51,7 @@ pub struct SnapshotStager {
 
 impl Store {
     /// Creates a store for a new snapshot. Each call uses a new directory.
-    pub fn stage(&self) -> Result<SnapshotStager, StoreError> {
+    pub(crate) fn stage(&self) -> Result<SnapshotStager, StoreError> {
         let number = self.next_store_number();
         let dir_guard = StoreDirGuard {
             number,
@@ -117,21 +89,21 @@ impl SnapshotStager {
     /// Adds a row of the system table.
     ///
     /// Errors: `InvalidSnapshot` if this build cannot decode it.
-    pub fn push_row(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
+    pub(crate) fn push_row(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
         system::describe(&key, &value).map_err(|e| invalid(e.to_string()))?;
         self.entries_bytes += 2 * size_of::<Bytes>() + key.len() + value.len();
         self.system.push((key, Some(value)));
         self.write_if_full()
     }
 
-    /// Adds the next key.
+    /// Adds the next key with its value record.
     ///
     /// Errors: `InvalidSnapshot` if the record is corrupt or a delete, or if the keys do not ascend.
-    pub fn push(&mut self, key: SnapshotKey) -> Result<(), StoreError> {
+    pub(crate) fn push(&mut self, meta: KeyMeta, record: Bytes) -> Result<(), StoreError> {
         if !self.state.history.buckets.is_empty() {
             return Err(invalid("a key follows the history".to_owned()));
         }
-        let (key, entry) = self.write_value(key)?;
+        let (key, entry) = self.write_value(meta, record)?;
         account(
             &mut self.state,
             &mut self.live_delta,
@@ -144,14 +116,15 @@ impl SnapshotStager {
         self.write_if_full()
     }
 
-    /// Adds the next change of the history, which follows all keys. `old` becomes its old index entry.
+    /// Adds the next change of the history, which follows all keys. `old` provides its key and
+    /// its old index entry.
     ///
     /// Errors: as [`SnapshotStager::push`].
-    pub fn push_change(
+    pub(crate) fn push_change(
         &mut self,
         bucket: u64,
         mut change: PastChange,
-        old: Option<SnapshotKey>,
+        old: Option<(KeyMeta, Bytes)>,
     ) -> Result<(), StoreError> {
         if self
             .state
@@ -166,10 +139,10 @@ impl SnapshotStager {
                 bytes: 0,
             });
         }
-        change.old = old
-            .map(|old| self.write_value(old))
-            .transpose()?
-            .map(|(_, entry)| entry);
+        if let Some((meta, record)) = old {
+            let (key, entry) = self.write_value(meta, record)?;
+            (change.key, change.old) = (key, Some(entry));
+        }
         self.state.history.buckets.last_mut().expect("added above").bytes += change.bytes();
         self.entries_bytes += size_of::<PastChange>() + change.key.len();
         planted!("snapshot-misses-history" => return self.write_if_full());
@@ -178,14 +151,13 @@ impl SnapshotStager {
     }
 
     /// Verifies a record, writes it to a segment unless its value is short, and returns its key and its index entry.
-    fn write_value(&mut self, key: SnapshotKey) -> Result<(Bytes, IndexEntry), StoreError> {
-        let SnapshotKey {
+    fn write_value(&mut self, meta: KeyMeta, bytes: Bytes) -> Result<(Bytes, IndexEntry), StoreError> {
+        let KeyMeta {
             create_revision,
             mod_revision,
             version,
             lease,
-            record: bytes,
-        } = key;
+        } = meta;
         let record = decode_record(bytes.clone()).map_err(|e| invalid(e.to_string()))?;
         if record.is_delete {
             return Err(invalid("it contains a delete record".to_owned()));
@@ -214,7 +186,7 @@ impl SnapshotStager {
             lease,
             log_index: record.log_index,
         };
-        // Copy the key: a slice would keep a whole chunk of the transfer in memory.
+        // Copy the key: a slice would keep the whole record in memory.
         let key = Bytes::copy_from_slice(&record.key);
         self.entries_bytes += key.len() + if inline { record.value.len() } else { 0 };
         Ok((key, entry))
@@ -237,7 +209,7 @@ impl SnapshotStager {
 
     /// Completes and syncs the store, and opens it, so that the install is fast. `sent` is the state of the sender; its
     /// counts and segment ids are ignored.
-    pub fn finish(mut self, sent: AppliedState) -> Result<StagedSnapshot, StoreError> {
+    pub(crate) fn finish(mut self, sent: AppliedState) -> Result<StagedSnapshot, StoreError> {
         self.finish_segment()?;
         let Some(applied) = sent.applied else {
             let reason = "it has no log id".to_owned();
@@ -346,6 +318,11 @@ impl StagedSnapshot {
         self.applied
     }
 
+    /// Returns the applied state of the snapshot.
+    pub fn state(&self) -> AppliedState {
+        self.super_version.index.state()
+    }
+
     pub(crate) fn super_version(&self) -> Arc<SuperVersion> {
         Arc::clone(&self.super_version)
     }
@@ -385,6 +362,6 @@ impl Drop for StoreDirGuard {
     }
 }
 
-fn invalid(reason: String) -> StoreError {
+pub(super) fn invalid(reason: String) -> StoreError {
     StoreError::InvalidSnapshot { reason }
 }

@@ -8,6 +8,8 @@ use nezha_vlog::{SegmentId, encode_record};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::format::KeyMeta;
+use super::stager::SnapshotStager;
 use crate::index::AppliedState;
 use crate::index::{MapEngine, RocksEngine, RocksOptions, ValueLocation};
 use crate::tests::store_test::{Node, Rows, id, options, rows};
@@ -28,16 +30,20 @@ pub(crate) fn meta() -> AppliedState {
     }
 }
 
-/// Returns a key whose `mod_revision` is the log index of its record.
-fn key(create_revision: u64, version: u64, record: Bytes) -> SnapshotKey {
-    let log_index = nezha_vlog::decode_record(record.clone()).map_or(7, |record| record.log_index);
-    SnapshotKey {
+/// Stages a key whose `mod_revision` is the log index of its record.
+fn push(
+    stager: &mut SnapshotStager,
+    create_revision: u64,
+    version: u64,
+    record: Bytes,
+) -> Result<(), StoreError> {
+    let meta = KeyMeta {
         create_revision,
-        mod_revision: log_index,
+        mod_revision: nezha_vlog::decode_record(record.clone()).map_or(7, |record| record.log_index),
         version,
         lease: 0,
-        record,
-    }
+    };
+    stager.push(meta, record)
 }
 
 pub(crate) fn snapshot(seed: u64, count: u64) -> Rows {
@@ -60,7 +66,12 @@ pub(crate) fn snapshot(seed: u64, count: u64) -> Rows {
 pub(crate) fn stage(store: &Store, rows: &Rows) -> Result<StagedSnapshot, StoreError> {
     let mut staging = store.stage()?;
     for (key, (value, revision)) in rows {
-        staging.push(self::key(revision - 5, 2, encode_record(*revision, key, value)))?;
+        push(
+            &mut staging,
+            revision - 5,
+            2,
+            encode_record(*revision, key, value),
+        )?;
     }
     staging.finish(meta())
 }
@@ -204,9 +215,7 @@ fn dropped_snapshots_are_deleted() {
     let (node, old_rows) = old_node(&fs, &engine);
     let staged = stage(&node.store, &snapshot(1, 10)).unwrap();
     let mut staging = node.store.stage().unwrap();
-    staging
-        .push(key(1, 1, encode_record(1, b"a", &[1; 100])))
-        .unwrap();
+    push(&mut staging, 1, 1, encode_record(1, b"a", &[1; 100])).unwrap();
     drop(staged);
     drop(staging);
     assert_eq!(node.store.data().stores().unwrap().len(), 3);
@@ -251,7 +260,7 @@ fn invalid_snapshots_are_rejected() {
         let mut staging = node.store.stage().unwrap();
         let result = items
             .iter()
-            .try_for_each(|(created, version, bytes)| staging.push(key(*created, *version, bytes.clone())));
+            .try_for_each(|(created, version, bytes)| push(&mut staging, *created, *version, bytes.clone()));
         assert!(
             matches!(result, Err(StoreError::InvalidSnapshot { .. })),
             "{result:?}"

@@ -43,8 +43,7 @@ pub(super) enum Fault {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CorruptField {
-    Value,
-    Revision,
+    Data,
     Checksum,
 }
 
@@ -200,14 +199,12 @@ impl Member {
 }
 
 fn corrupt(chunk: &mut peer::SnapshotChunk, field: CorruptField) {
-    let item = chunk.items.last_mut().unwrap();
     match field {
-        CorruptField::Value => {
-            let mut bytes = item.record.to_vec();
+        CorruptField::Data => {
+            let mut bytes = chunk.data.to_vec();
             *bytes.last_mut().unwrap() ^= 1;
-            item.record = bytes.into();
+            chunk.data = bytes.into();
         }
-        CorruptField::Revision => item.create_revision ^= 1,
         CorruptField::Checksum => chunk.checksum ^= 1,
     }
 }

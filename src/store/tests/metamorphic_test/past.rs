@@ -1,6 +1,7 @@
 //! Compares the past revisions of a replica with the model, and copies them in snapshots.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::ops::ControlFlow;
 use std::time::Instant;
 
@@ -9,10 +10,10 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::model::Model;
-use super::{Events, row, visit};
+use super::{Events, row};
 use crate::history::HistoryReader;
 use crate::index::{IndexEntry, ScanRange};
-use crate::{HashOptions, SnapshotKey, Store, StoreError};
+use crate::{HashOptions, Store, export};
 
 /// Reads the oldest revision and a random one with scans and gets. Returns the hash of keys and history.
 pub(super) fn check_past(store: &Store, model: &Model, rng: &mut StdRng, events: &mut Events) -> [u8; 32] {
@@ -62,26 +63,8 @@ pub(super) fn check_past(store: &Store, model: &Model, rng: &mut StdRng, events:
 }
 
 /// Installs a snapshot of `source`, as a transfer does.
-pub(super) fn receive(store: &Store, source: &Store) -> Result<(), StoreError> {
-    let super_version = source.super_version();
-    let state = super_version.index().state();
-    let with_value = |key: &[u8], entry: &IndexEntry| {
-        let value = super_version.read(entry, key).unwrap();
-        SnapshotKey::new(entry, nezha_vlog::encode_record(entry.log_index, key, &value))
-    };
-    let mut keys = Vec::new();
-    visit(&super_version, &ScanRange::all(), &mut |key, entry| {
-        keys.push(with_value(&key, &entry))
-    });
-    let mut stager = store.stage()?;
-    keys.into_iter().try_for_each(|key| stager.push(key))?;
-    for change in super_version
-        .index()
-        .with_view(|view| Vec::from_iter(HistoryReader::new(view).changes(0..u64::MAX)))?
-    {
-        let change = change?;
-        let old = change.old.as_ref().map(|old| with_value(&change.key, old));
-        stager.push_change(state.history.bucket_of(change.revision).unwrap(), change, old)?;
-    }
-    store.install(&stager.finish(state)?)
+pub(super) fn receive(store: &Store, source: &Store) -> Result<(), Box<dyn Error>> {
+    let mut import = store.import()?;
+    export(&source.super_version(), &mut import, |_| ())?;
+    Ok(store.install(&import.finish()?)?)
 }

@@ -23,6 +23,7 @@ use crate::gc::gc_test::{inputs, job, purge};
 use crate::gc::{GcStep, rewrite};
 use crate::index::AppliedState;
 use crate::index::{ScanItem, ScanRange};
+use crate::snapshot::stager::SnapshotStager;
 use crate::snapshot::stager_test::{meta, snapshot, stage};
 use crate::tests::seeds::{PrintSeedOnPanic, seeds};
 use crate::*;
@@ -258,7 +259,7 @@ fn send(sender: &Subject, receiver: &Subject) -> SnapshotStager {
             Some(record) => record,
             None => encode_record(entry.log_index, &key, &super_version.read(&entry, &key).unwrap()),
         };
-        staging.push(SnapshotKey::new(&entry, record)).unwrap();
+        staging.push((&entry).into(), record).unwrap();
         ControlFlow::Continue(())
     };
     super_version.index().scan(&ScanRange::all(), &mut visit).unwrap();

@@ -1,0 +1,130 @@
+//! Writes the replicated state of a store as a snapshot.
+
+use std::collections::VecDeque;
+use std::io::{self, Write};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nezha_vlog::encode_record;
+
+use super::format::{Change, FrameWriter, Item, KeyMeta, Row};
+use crate::error::StoreError;
+use crate::history::HistoryReader;
+use crate::index::{AppliedState, IndexEntry, IndexView, SYSTEM_END, ScanRange, ValueLocation};
+use crate::read::super_version::SuperVersion;
+use crate::read::value_reader::ValueReader;
+
+/// Keeps the position of a change without an old value in the [`ValueReader`].
+const NO_VALUE: IndexEntry = IndexEntry {
+    location: ValueLocation::Inline(Bytes::new()),
+    create_revision: 0,
+    mod_revision: 0,
+    version: 0,
+    lease: 0,
+    log_index: 0,
+};
+
+/// Writes a snapshot of the current state of `super_version` to `out`, which should be buffered.
+///
+/// Calls `on_state` as soon as this state is pinned; later entries do not change the snapshot.
+///
+/// Errors: of `out`; a [`StoreError`] if a record is corrupt, or if the store differs from other replicas.
+/// Blocking: reads all values. Memory: a [`ValueReader`].
+pub fn export(
+    super_version: &Arc<SuperVersion>,
+    out: impl Write,
+    on_state: impl FnOnce(&AppliedState),
+) -> io::Result<()> {
+    let view = super_version.index().view().map_err(failed)?;
+    on_state(view.state());
+    // A copy of wrong keys could replace correct keys, and then outvote the last correct member.
+    if let Some(difference) = super_version.marks().difference() {
+        let reason = difference.description;
+        return Err(failed(StoreError::InvalidSnapshot { reason }));
+    }
+    let mut exporter = Exporter {
+        frames: FrameWriter::start(out)?,
+        values: ValueReader::local(Arc::clone(super_version)),
+        changes: VecDeque::new(),
+    };
+    exporter.write_all(&*view)?;
+    exporter.frames.finish()
+}
+
+fn failed(error: impl Into<StoreError>) -> io::Error {
+    io::Error::other(error.into())
+}
+
+/// Ends a scan after an error.
+fn until_error(result: &io::Result<()>) -> ControlFlow<()> {
+    match result {
+        Ok(()) => ControlFlow::Continue(()),
+        Err(_) => ControlFlow::Break(()),
+    }
+}
+
+struct Exporter<W> {
+    frames: FrameWriter<W>,
+    values: ValueReader,
+    /// For each row in `values`, the change that has replaced it; `None` for a current key.
+    changes: VecDeque<Option<Change>>,
+}
+
+impl<W: Write> Exporter<W> {
+    fn write_all(&mut self, view: &dyn IndexView) -> io::Result<()> {
+        self.frames.write(&Item::State(view.state().into()), &[])?;
+        let mut written = Ok(());
+        let scanned = view.scan_system(b"", SYSTEM_END, &mut |key, value| {
+            let (key, value) = (key.to_vec(), value.to_vec());
+            written = self.frames.write(&Item::Row(Row { key, value }), &[]);
+            until_error(&written)
+        });
+        scanned.map_err(failed).and(written)?;
+        let mut written = Ok(());
+        let scanned = view.scan(&ScanRange::all(), &mut |key, entry| {
+            written = self.push(key, entry, None);
+            until_error(&written)
+        });
+        scanned.map_err(failed).and(written)?;
+        for past in HistoryReader::new(view).changes(0..u64::MAX) {
+            let past = past.map_err(failed)?;
+            let change = Change {
+                revision: past.revision,
+                position: past.position,
+                time_ms: past.time_ms,
+                is_delete: past.is_delete,
+                old: past.old.as_ref().map(KeyMeta::from),
+                created_key: past
+                    .old
+                    .as_ref()
+                    .map_or_else(|| past.key.to_vec(), |_| Vec::new()),
+            };
+            self.push(past.key, past.old.unwrap_or(NO_VALUE), Some(change))?;
+        }
+        planted!("snapshot-misses-last" => return Ok(()));
+        self.values.submit();
+        self.write_read_values()
+    }
+
+    fn push(&mut self, key: Bytes, entry: IndexEntry, change: Option<Change>) -> io::Result<()> {
+        self.values.push(key, entry);
+        self.changes.push_back(change);
+        self.write_read_values()
+    }
+
+    /// Writes the rows whose values were read. Only inline values are encoded; other records are copied.
+    fn write_read_values(&mut self) -> io::Result<()> {
+        while let Some(row) = self.values.pop().map_err(failed)? {
+            let change = self.changes.pop_front().flatten();
+            let record = match (&change, &row.record) {
+                (Some(Change { old: None, .. }), _) => Bytes::new(),
+                (_, Some(record)) => record.clone(),
+                (_, None) => encode_record(row.entry.log_index, &row.key, &row.value()),
+            };
+            let item = change.map_or(Item::Key((&row.entry).into()), Item::Change);
+            self.frames.write(&item, &record)?;
+        }
+        Ok(())
+    }
+}
