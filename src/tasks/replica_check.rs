@@ -1,5 +1,5 @@
-//! Compares keys, history and system table of this member with those of the voters, slowly and in the background, so that inconsistent
-//! replicas are found while others still have the right data.
+//! Compares keys, history and system table of this member with those of the voters, slowly and in the
+//! background, so that inconsistent replicas are found while others still have the right data.
 //!
 //! The majority of the hashes decides, and leadership does not matter. Each member marks only itself. It repeats a range while the
 //! range differs, and clears its mark only after a whole pass in which it has agreed with the majority.
@@ -156,7 +156,8 @@ impl Comparison {
         Difference {
             is_minority,
             description: format!(
-                "keys, history, leases or alarms differ from those of {names} at log index {index}; {consequence}"
+                "keys, history, leases or alarms differ from those of {names} at log index {index}; \
+                 {consequence}"
             ),
         }
     }

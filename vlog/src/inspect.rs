@@ -6,6 +6,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::entry::record::{Record, decode_record};
 use crate::error::{DecodeError, Error};
 use crate::format::{
@@ -41,6 +43,8 @@ pub enum Item {
         offset: u64,
         /// Header of the frame.
         header: FrameHeader,
+        /// See [`crate::Command::request`]; empty if the frame has no command.
+        request: Bytes,
     },
     /// A verified value record of the previous frame.
     Record {
@@ -361,6 +365,7 @@ impl Inspector<'_> {
                 segment: id,
                 offset: at,
                 header: frame.header.clone(),
+                request: frame.command.request.clone(),
             });
             if let Err(reason) = content.apply(&frame.header, frame.record_count(), at) {
                 self.report_corruption(id, at, reason);

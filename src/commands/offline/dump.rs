@@ -5,12 +5,14 @@ use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::path::Path;
 
+use bytes::Bytes;
 use nezha_vlog::format::{FrameHeader, FrameKind, segment_path};
 use nezha_vlog::inspect::{self, Item};
 use nezha_vlog::{Record, ValueRef};
 use serde::Serialize;
 
 use super::{OfflineError, StoppedNode};
+use nezha_store::command::decode_request;
 use nezha_store::history::HistoryReader;
 use nezha_store::index::{IndexError, IndexView, SYSTEM_END, ScanItem, ScanRange, ValueLocation};
 use nezha_store::system::{self, RowText};
@@ -149,6 +151,8 @@ enum Line {
         log_id: String,
         flag: bool,
         body_bytes: u32,
+        /// Header and request of a command that has them.
+        request: Option<String>,
     },
     Record {
         offset: u64,
@@ -237,9 +241,11 @@ impl fmt::Display for Line {
                 log_id,
                 flag,
                 body_bytes,
+                request,
             } => {
                 let flag = if *flag { " (flag set)" } else { "" };
-                write!(f, "{offset:>12}   {kind} {log_id}{flag}, {body_bytes} bytes")
+                write!(f, "{offset:>12}   {kind} {log_id}{flag}, {body_bytes} bytes")?;
+                request.iter().try_for_each(|request| write!(f, ": {request}"))
             }
             Line::Record {
                 offset,
@@ -362,7 +368,12 @@ fn log_line(log_dir: &Path, item: Item) -> Line {
             frames: group.frames,
             durable_before: group.durable_before,
         },
-        Item::Frame { offset, header, .. } => frame_line(offset, &header),
+        Item::Frame {
+            offset,
+            header,
+            request,
+            ..
+        } => frame_line(offset, &header, &request),
         Item::Record {
             value_ref, record, ..
         } => record_line(value_ref, &record),
@@ -394,7 +405,7 @@ fn log_line(log_dir: &Path, item: Item) -> Line {
     }
 }
 
-fn frame_line(offset: u64, header: &FrameHeader) -> Line {
+fn frame_line(offset: u64, header: &FrameHeader, request: &Bytes) -> Line {
     let kind = match header.kind {
         FrameKind::Blank => "blank",
         FrameKind::Membership => "membership",
@@ -410,6 +421,10 @@ fn frame_line(offset: u64, header: &FrameHeader) -> Line {
         log_id: header.log_id.to_string(),
         flag: header.flag,
         body_bytes: header.body_len,
+        request: (!request.is_empty()).then(|| match decode_request(request, header.log_id.index) {
+            Ok((header, request)) => format!("{header:?}, {request:?}"),
+            Err(error) => error.to_string(),
+        }),
     }
 }
 

@@ -33,8 +33,8 @@ pub enum SnapshotData {
 
 /// Outgoing snapshot: a consistent state of all keys and values, read by its own thread while it is sent.
 ///
-/// Memory: [`CHUNKS_AHEAD`] chunks, an incomplete one, and that of [`export`]. Dropping it ends the thread and unpins the
-/// files and log entries.
+/// Memory: [`CHUNKS_AHEAD`] chunks, an incomplete one, and that of [`export`]. Dropping it ends the thread
+/// and unpins the files and log entries.
 pub struct SnapshotStream {
     /// Feature level of the cluster in the snapshot.
     pub(super) feature_level: u32,
@@ -111,7 +111,8 @@ pub(super) fn snapshot_meta(state: &AppliedState) -> io::Result<SnapshotMeta> {
     })
 }
 
-/// Passes written bytes to a [`SnapshotStream`]. Blocks while its channel is full, and fails once it is dropped.
+/// Passes written bytes to a [`SnapshotStream`]. Blocks while its channel is full, and fails once it is
+/// dropped.
 struct ChunkWriter {
     executor: Executor,
     chunks: mpsc::Sender<io::Result<Bytes>>,

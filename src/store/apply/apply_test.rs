@@ -472,16 +472,12 @@ fn requests_of_a_later_version_are_never_skipped() {
     let too_new = format!("needs feature level {next}");
     let raise = command::request(raise(next, 0));
     for (request, text) in [
-        // Field 99, as a request and within a grant of a lease.
-        (
-            &[1, 0, 0, 0, 0x9a, 0x06, 0][..],
-            "unknown request or field in log entry 1",
-        ),
-        (
-            &[1, 0, 0, 0, 0x12, 5, 0x08, 7, 0x98, 0x06, 1],
-            "unknown request or field",
-        ),
-        (&[next as u8, 0, 0, 0, 0x12, 2, 0x08, 7], &too_new),
+        // Field 99, as a request, within a grant of a lease, and in the header.
+        (&[0, 0x9a, 0x06, 0][..], "unknown request or field in log entry 1"),
+        (&[0, 0x12, 5, 0x08, 7, 0x98, 0x06, 1], "unknown request or field"),
+        (&[3, 0x98, 0x06, 1, 0x12, 2, 0x08, 7], "unknown request or field"),
+        // The level is reported before unknown fields.
+        (&[5, 0x08, next as u8, 0x98, 0x06, 1, 0x12, 2, 0x08, 7], &too_new),
         (raise.request(), &too_new),
     ] {
         Machine::each(|mut machine| {

@@ -1,14 +1,16 @@
 //! Feature levels: which kinds of log entries this build supports. `tasks/upgrade.rs` raises the level of a cluster.
 //!
-//! All replicas must apply an entry in the same way. So each new request, each new field of a request, and each change of their
-//! effect needs a new level: increment [`LEVEL_MAX`], and return the new level from [`needed_by`].
+//! All replicas must apply an entry in the same way. So each new request, each new field of a request or
+//! of the header, and each change of their effect needs a new level: increment [`LEVEL_MAX`], and return
+//! the new level from [`needed_by`].
 
 use nezha_api::log::request::Request;
 
-/// Level of a new cluster, and of all entries without a request. Level 1 had no history, and was never released.
-pub const FIRST: u32 = 2;
+/// Level of a new cluster, and of all commands whose header states no level. Lower levels were never
+/// released.
+pub const FIRST: u32 = 3;
 /// Highest level that this build can apply.
-const LEVEL_MAX: u32 = 2;
+const LEVEL_MAX: u32 = 3;
 
 /// Data needs a newer build.
 #[derive(Debug, thiserror::Error)]

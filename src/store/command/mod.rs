@@ -1,7 +1,11 @@
 //! Encodes and decodes the commands in the Raft log.
 //!
 //! Each write of keys is a transaction. A transaction that only puts or deletes one key has a compact form without a request.
-//! Other commands have a request: the feature level that it needs (u32, little-endian), then a `nezha.log.v1.Request`.
+//! In all other commands, the bytes that the log calls the request are:
+//!
+//! ```text
+//! length of the header (varint; 0: none), `nezha.log.v1.Header`, `nezha.log.v1.Request`
+//! ```
 
 pub mod feature_level;
 
@@ -13,16 +17,13 @@ use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use nezha_api::etcd::{self, DeleteRangeRequest, RangeRequest};
 use nezha_api::log::operation::Operation;
 use nezha_api::log::request::Request;
-use nezha_api::log::{self, Put, Txn};
+use nezha_api::log::{self, Header, Put, Txn};
 use nezha_vlog::{Command, RecordRef};
 use prost::Message;
 
 use super::index::IndexError;
 use super::txn::{CommandResult, OperationResult, RangeRead};
 use crate::KEY_BYTES_MAX;
-
-/// Length of the feature level at the start of a request.
-const LEVEL_BYTES: usize = size_of::<u32>();
 
 /// The request that the compact form of a put stands for.
 static PLAIN_PUT: LazyLock<Request> = LazyLock::new(|| {
@@ -139,16 +140,42 @@ fn single_key_txn(key: &Bytes, write: Operation, precondition: Option<u64>) -> T
 }
 
 fn encode(request: Request, values: &[(Bytes, Bytes)]) -> Command {
-    let mut bytes = Vec::with_capacity(LEVEL_BYTES + request.encoded_len());
-    bytes.extend(feature_level::needed_by(&request).to_le_bytes());
+    let level = feature_level::needed_by(&request);
+    let header = Header {
+        feature_level: if level > feature_level::FIRST { level } else { 0 },
+    };
+    let mut bytes = header.encode_length_delimited_to_vec();
+    bytes.reserve(request.encoded_len());
     request.encode(&mut bytes);
     Command::with_request(&bytes, values)
 }
 
 /// Returns the feature level that a command with this request needs.
 pub fn needed_level(request: &[u8]) -> u32 {
-    let level = request.first_chunk().copied();
-    level.map_or(feature_level::FIRST, u32::from_le_bytes)
+    // A plain put must not pay for an error of the decoder.
+    let header = (!request.is_empty()).then(|| Header::decode_length_delimited(request));
+    let stated = header
+        .and_then(Result::ok)
+        .map_or(0, |header| header.feature_level);
+    stated.max(feature_level::FIRST)
+}
+
+/// Decodes the request of the command at `log_index`, which is not in the compact form.
+///
+/// Errors: `UnsupportedLevel`; `UnknownRequest` if header or request have a field that this build does not
+/// know.
+pub fn decode_request(bytes: &Bytes, log_index: u64) -> Result<(Header, Request), IndexError> {
+    feature_level::check("a log entry", needed_level(bytes))?;
+    let unknown = || IndexError::UnknownRequest { log_index };
+    let mut rest = bytes.clone();
+    let header = Header::decode_length_delimited(&mut rest).map_err(|_| unknown())?;
+    let request = log::Request::decode(rest)
+        .ok()
+        .and_then(|decoded| decoded.request);
+    // The decoder skips unknown fields, which then makes a message shorter.
+    let header_len = prost::length_delimiter_len(header.encoded_len()) + header.encoded_len();
+    let request = request.filter(|request| header_len + request.encoded_len() == bytes.len());
+    Ok((header, request.ok_or_else(unknown)?))
 }
 
 /// Returns the request of the command at `log_index`. Errors: `UnsupportedLevel`, `UnknownRequest`.
@@ -164,11 +191,26 @@ pub(super) fn decode(
         let delete = single_key_txn(&record.key, delete_key(&record.key), None);
         return Ok(Cow::Owned(Request::Txn(delete)));
     }
-    feature_level::check("a log entry", needed_level(request))?;
-    let message = request.slice(LEVEL_BYTES.min(request.len())..);
-    match log::Request::decode(message.clone()).map(|decoded| decoded.request) {
-        // The decoder skips unknown fields, which then makes the request shorter.
-        Ok(Some(decoded)) if decoded.encoded_len() == message.len() => Ok(Cow::Owned(decoded)),
-        _ => Err(IndexError::UnknownRequest { log_index }),
+    Ok(Cow::Owned(decode_request(request, log_index)?.1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_writes_have_neither_header_nor_request() {
+        // The counts of the command (6 bytes), the header of the record (24), key and value.
+        assert_eq!(put("key".into(), "value".into(), 0, None).size(), 6 + 24 + 3 + 5);
+        assert_eq!(delete(&"key".into(), None).size(), 6 + 24 + 3);
+    }
+
+    #[test]
+    fn the_header_is_optional() {
+        assert_eq!(request(Request::Compact(7)).request(), [0, 0x48, 7]);
+        for (bytes, feature_level) in [(&[0, 0x48, 7][..], 0), (&[2, 0x08, 3, 0x48, 7], 3)] {
+            let decoded = decode_request(&Bytes::copy_from_slice(bytes), 1).unwrap();
+            assert_eq!(decoded, (Header { feature_level }, Request::Compact(7)));
+        }
     }
 }

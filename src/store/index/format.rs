@@ -4,9 +4,10 @@
 //! ```text
 //! key                     value
 //! 00 'F'                  format     "NZHAIDX\0", version u32
-//! 00 'S'                  state      version u8 = 4, applied opt, installed_at opt, revision u64, max_node_id u64, keys u64,
-//!                                    live_bytes u64, next_value_segment u64, feature_level u32,
-//!                                    length of the history state u32, `HistoryState` as protobuf
+//! 00 'S'                  state      version u8 = 4, applied opt, installed_at opt, revision u64,
+//!                                    max_node_id u64, keys u64, live_bytes u64, next_value_segment u64,
+//!                                    feature_level u32, length of the history state u32,
+//!                                    `HistoryState` as protobuf
 //! 00 'M'                  membership version u8 = 4, log id opt, encoded membership to the end
 //! 00 'L' segment u64      live bytes of the segment u64; absent when 0
 //! 00 'H' bucket u64 segment u64      the part of these bytes that belongs to the bucket u64; absent when 0

@@ -1,10 +1,10 @@
 //! The key index: maps each key to the location of its value.
 //!
-//! It also contains the state that must be consistent with the keys: applied log id, membership, live bytes per segment, counts,
-//! and the rows of the system table (`store/system/`).
-//! The trait [`Index`] has two engines: [`RocksIndex`] in the node, and [`MapIndex`] in tests and simulations. `store/apply/`
-//! implements the commands for both. The engines have no write-ahead log, because the Raft log replaces it. After a crash, an
-//! engine contains an exact prefix of its commits (I3, I8).
+//! It also contains the state that must be consistent with the keys: applied log id, membership, live bytes
+//! per segment, counts, and the rows of the system table (`store/system/`). The trait [`Index`] has two
+//! engines: [`RocksIndex`] in the node, and [`MapIndex`] in tests and simulations. `store/apply/` implements
+//! the commands for both. The engines have no write-ahead log, because the Raft log replaces it. After a
+//! crash, an engine contains an exact prefix of its commits (I3, I8).
 
 mod engine;
 mod format;

@@ -9,9 +9,9 @@
 //!
 //! The items are the state, the rows of the system table, the keys, the changes of the history, and the end.
 //!
-//! A checksum is the CRC-32 of all earlier frames and of its own frame so far, so that it also reveals missing
-//! and reordered frames. It omits other checksums. Of a record it covers only the first four bytes: they are the
-//! record's own checksum, which the stager verifies.
+//! A checksum is the CRC-32 of all earlier frames and of its own frame so far, so that it also reveals
+//! missing and reordered frames. It omits other checksums. Of a record it covers only the first four bytes:
+//! they are the record's own checksum, which the stager verifies.
 
 use std::io::{self, Write};
 
@@ -224,7 +224,8 @@ enum Part {
 }
 
 impl FrameReader {
-    /// Consumes `input` up to the end of the next frame, and returns item and record; `None` if it needs more.
+    /// Consumes `input` up to the end of the next frame, and returns item and record; `None` if it needs
+    /// more.
     ///
     /// Errors: why the bytes are invalid.
     pub(super) fn read(&mut self, input: &mut &[u8]) -> Result<Option<(Item, Bytes)>, String> {

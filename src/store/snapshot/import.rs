@@ -14,8 +14,8 @@ use crate::index::{AppliedState, IndexError};
 
 /// Receives the bytes of a snapshot in pieces of any length, for example from [`io::copy`].
 ///
-/// A write fails with a [`StoreError`], which is `InvalidSnapshot` with the offset of the frame if the bytes are
-/// corrupt. All later calls then fail too. If this is dropped before [`SnapshotImport::finish`],
+/// A write fails with a [`StoreError`], which is `InvalidSnapshot` with the offset of the frame if the bytes
+/// are corrupt. All later calls then fail too. If this is dropped before [`SnapshotImport::finish`],
 /// [`Store::delete_obsolete_files`] deletes its files.
 ///
 /// Memory: one value, one batch of index entries, and a write buffer. Blocking: every method, and the drop.

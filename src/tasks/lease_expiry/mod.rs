@@ -1,5 +1,5 @@
-//! The lessor: revokes expired leases. Raft replicates the leases (`store/system/lease.rs`), but only the leader tracks when they
-//! expire. It revokes a lease by a request in the log.
+//! The lessor: revokes expired leases. Raft replicates the leases (`store/system/lease.rs`), but only the
+//! leader tracks when they expire. It revokes a lease by a request in the log.
 //!
 //! A lease lasts at least its TTL, counted from the time at which the client sent the last acknowledged keep-alive:
 //!

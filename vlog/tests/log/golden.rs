@@ -232,6 +232,7 @@ fn layouts_equal_their_golden_files() {
                 segment,
                 offset,
                 header,
+                ..
             } if segment.get() == 1 && !seen.contains(&(header.kind, header.log_id)) => {
                 seen.push((header.kind, header.log_id));
                 let bytes = slice(*offset, header.frame_len());

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use nezha_api::etcd::compare::{CompareResult, TargetUnion};
 use nezha_api::log::operation::Operation;
-use nezha_api::log::{Compare, Request, Txn, request};
+use nezha_api::log::request::Request;
+use nezha_api::log::{Compare, Txn};
+use nezha_store::command::decode_request;
 use nezha_store::index::IndexEntry;
 use nezha_vlog::{Command, LogId, Payload, Record};
-use prost::Message;
 
 /// Value and metadata of a key, as clients see them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,10 +127,9 @@ impl Model {
     }
 
     fn request(&mut self, command: &Command, log_index: u64) {
-        // Skips the feature level.
-        let request = Request::decode(&command.request()[4..]).expect("a member has applied the request");
-        match request.request.expect("a member has applied the request") {
-            request::Request::Txn(txn) => {
+        let decoded = decode_request(&Bytes::copy_from_slice(command.request()), log_index);
+        match decoded.expect("a member has applied the request").1 {
+            Request::Txn(txn) => {
                 let values: Vec<Record> = command.records().collect();
                 let mut steps = Vec::new();
                 self.choose(&txn, &mut steps);
@@ -155,10 +155,10 @@ impl Model {
                 }
                 self.changes -= u64::from(!is_changed);
             }
-            request::Request::LeaseGrant(grant) => {
+            Request::LeaseGrant(grant) => {
                 self.leases.entry(grant.id).or_insert(log_index);
             }
-            request::Request::LeaseRevoke(revoke) => {
+            Request::LeaseRevoke(revoke) => {
                 let grant_index = self.leases.get(&revoke.id).copied();
                 if grant_index.is_some_and(|at| [0, at].contains(&revoke.grant_index)) {
                     self.leases.remove(&revoke.id);
@@ -166,13 +166,11 @@ impl Model {
                     self.changes -= u64::from(!self.delete(|_, row| row.lease == revoke.id));
                 }
             }
-            request::Request::LeaseCheckpoint(_) | request::Request::RaiseFeatureLevel(_) => {}
+            Request::LeaseCheckpoint(_) | Request::RaiseFeatureLevel(_) => {}
             // The model keeps all versions.
-            request::Request::ClockMs(_)
-            | request::Request::SetHistoryLimit(_)
-            | request::Request::Compact(_) => {}
-            request::Request::Alarm(_) => unreachable!("simulated clients do not change alarms"),
-            request::Request::BumpRevision(_) => unreachable!("simulated clients do not bump the revision"),
+            Request::ClockMs(_) | Request::SetHistoryLimit(_) | Request::Compact(_) => {}
+            Request::Alarm(_) => unreachable!("simulated clients do not change alarms"),
+            Request::BumpRevision(_) => unreachable!("simulated clients do not bump the revision"),
         }
     }
 

@@ -130,8 +130,8 @@ impl EtcdMaintenance {
 
     /// Returns a hash of the keys, the values and the history of this member.
     ///
-    /// It omits the system table: clients compare members at the same revision, which leases and alarms do not
-    /// change.
+    /// It omits the system table: clients compare members at the same revision, which leases and alarms do
+    /// not change.
     pub async fn hash(&self, _: HashRequest, call: CallContext) -> Reply<HashResponse> {
         let HashKvResponse { header, hash, .. } = self.hash_kv(HashKvRequest::default(), call).await?.0;
         Ok(HashResponse { header, hash }.into())
