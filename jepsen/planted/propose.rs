@@ -1,4 +1,4 @@
-//! `write-lost-on-transfer`, a part of `src/raft/handle.rs`.
+//! `write-lost-on-transfer`, a part of `src/raft/handle/mod.rs`.
 
 use nezha_store::ApplyResult;
 use nezha_vlog::Command;

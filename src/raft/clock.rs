@@ -10,8 +10,8 @@ use std::time::Duration;
 use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
 
-use super::responder::CallbackResponder;
 use super::state_machine::Raft;
+use super::types::responder::CallbackResponder;
 use nezha_store::{Store, command};
 
 /// Minimum time between two entries with the time. The time of a change is at most this much too early.

@@ -6,32 +6,21 @@
 //! locations, once they are durable on this node) -> `state_machine` -> callback of the caller.
 
 mod clock;
-mod codec;
 mod drop_on_blocking;
-mod errors;
 mod handle;
 mod leader_contact;
 mod log;
-mod membership;
 mod network;
-mod pending_commit;
 mod read_index;
-mod remote_records;
-mod responder;
 mod settings;
 mod snapshot;
 mod state_machine;
-mod status;
 mod types;
-mod wait_for_space;
-mod write_stages;
 
 #[cfg(test)]
 mod raft_test;
-#[cfg(test)]
-mod wait_for_space_test;
 
-pub use errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
+pub use handle::status::{MemberDisk, MemberInfo, RaftStatus};
 pub use handle::{Purgeable, RaftHandle};
 pub use log::conflict::EXIT_CONFLICT;
 pub use log::force_new_cluster::force_new_cluster;
@@ -39,7 +28,7 @@ pub use log::writer::EXIT_LOG_FAILED;
 pub use network::{EXIT_REFUSED, PeerIdentity, PeerServer};
 pub use openraft::ServerState;
 pub use settings::RaftSettings;
-pub use status::{MemberDisk, MemberInfo, RaftStatus};
+pub use types::errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
 pub use types::{MemberAddrs, NodeId};
 
 planted!(mod "../../jepsen/planted/raft.rs");

@@ -16,11 +16,11 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::errors::ReadError;
 use super::leader_contact::LeaderContact;
 use super::network::NetworkFactory;
 use super::state_machine::Raft;
 use super::types::NodeId;
+use super::types::errors::ReadError;
 
 planted!(mod "../../jepsen/planted/read_index.rs");
 

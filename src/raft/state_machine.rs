@@ -12,13 +12,15 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
-use super::codec::{decode_membership, entry_to_vlog, log_id_from_vlog, max_node_id, stored_membership};
-use super::errors::stop_unsupported;
+use super::log::wait_for_space::{SpaceRetry, retry_until_space};
+use super::log::write_stages::WriteStages;
 use super::log::writer::to_io;
 use super::snapshot::{Snapshot, SnapshotBuilder, SnapshotData, SnapshotStream};
+use super::types::codec::{
+    decode_membership, entry_to_vlog, log_id_from_vlog, max_node_id, stored_membership,
+};
+use super::types::errors::stop_unsupported;
 use super::types::{LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig};
-use super::wait_for_space::{SpaceRetry, retry_until_space};
-use super::write_stages::WriteStages;
 use crate::metrics::APPLY_SECONDS;
 use crate::watch::Hub;
 use nezha_store::index::IndexError;

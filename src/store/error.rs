@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::integrity::consistency::Inconsistency;
+use super::index::consistency::Inconsistency;
 use crate::data_dir::{DataDirError, REPLACE_NODE};
 use crate::index::IndexError;
 

@@ -10,13 +10,13 @@ extern crate nezha_vlog;
 mod apply;
 pub mod command;
 pub mod data_dir;
-mod disk_budget;
 mod error;
 mod executor;
 pub mod gc;
+mod hash;
 pub mod history;
 pub mod index;
-mod integrity;
+mod marks;
 mod read;
 mod snapshot;
 pub mod system;
@@ -43,14 +43,15 @@ use crate::system::Alarms;
 #[cfg(any(test, debug_assertions))]
 pub use apply::apply_entries;
 pub use apply::{ApplyContext, ApplyResult, Change, Relocation};
-pub use disk_budget::{Disk, DiskBudget, PendingWrite, WriteKind};
+pub use data_dir::disk_budget::{Disk, DiskBudget, PendingWrite, WriteKind};
 pub use error::{StoreError, caused_by_no_space};
 pub use executor::{Executor, JoinError, SimulatedExecutor, Work};
 pub use gc::obsolete_files::PinnedBy;
 pub use gc::segment_stats::StoreStats;
-pub use integrity::consistency::{Inconsistency, LogFacts, check_order, check_segments};
-pub use integrity::hash::{HashError, HashOptions};
-pub use integrity::marks::{CorruptFile, Difference, Marks};
+pub use hash::{HashError, HashOptions};
+pub use index::KEY_BYTES_MAX;
+pub use index::consistency::{Inconsistency, LogFacts, check_order, check_segments};
+pub use marks::{CorruptFile, Difference, Marks};
 pub use read::super_version::SuperVersion;
 pub use read::value_reader::{ValueReader, ValueRow};
 pub use snapshot::export::export;
@@ -62,9 +63,6 @@ use apply::barrier::ApplyBarrier;
 use gc::obsolete_files::ObsoleteFiles;
 use read::super_version::{ReadRemote, RemoteRecords};
 use snapshot::stager::AbandonedStores;
-
-/// Maximum key size in bytes.
-pub const KEY_BYTES_MAX: u64 = 8 << 10;
 
 /// Settings of a store.
 #[derive(Debug, Clone)]
@@ -385,8 +383,8 @@ fn check_consistency(super_version: &SuperVersion) -> Result<(), Inconsistency> 
         at_applied,
         has_vote: log.vote().is_some(),
     };
-    integrity::consistency::check_order(&state, &facts)?;
-    integrity::consistency::check_segments(super_version.index.live_bytes(), |segment| {
+    index::consistency::check_order(&state, &facts)?;
+    index::consistency::check_segments(super_version.index.live_bytes(), |segment| {
         super_version.segment_bytes(segment)
     })
 }

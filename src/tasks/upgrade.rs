@@ -10,7 +10,7 @@ use nezha_api::log::request::Request;
 use crate::raft::{NodeId, RaftHandle, ServerState};
 use nezha_store::Store;
 use nezha_store::command;
-use nezha_store::command::feature_level;
+use nezha_store::index::feature_level;
 
 /// Interval at which the leader requests the levels of the members.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -5,8 +5,8 @@
 
 use openraft::raft::AppendEntriesRequest;
 
-use crate::raft::codec::{log_id_to_vlog, vote_to_vlog};
 use crate::raft::types::TypeConfig;
+use crate::raft::types::codec::{log_id_to_vlog, vote_to_vlog};
 use nezha_store::Store;
 
 /// Exit code if the leader's log contradicts an entry that is committed on this member.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nezha_vlog::{self as vlog, Error, Payload, Writer};
 
-use crate::raft::codec::encode_membership;
+use crate::raft::types::codec::encode_membership;
 use crate::raft::types::{MemberAddrs, Membership, NodeId};
 use nezha_store::Store;
 

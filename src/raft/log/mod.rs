@@ -8,4 +8,8 @@ pub mod purge_limit;
 mod purge_test;
 pub mod reader;
 pub mod storage;
+pub mod wait_for_space;
+#[cfg(test)]
+mod wait_for_space_test;
+pub mod write_stages;
 pub mod writer;

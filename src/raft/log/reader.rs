@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::catch_up_limiter::{CatchUpLimiter, REPLICATION_BYTES};
 use super::writer::to_io;
-use crate::raft::codec::{entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vlog};
+use crate::raft::types::codec::{entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vlog};
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
 use nezha_store::Executor;
 use nezha_store::{Store, StoreError};

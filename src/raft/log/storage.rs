@@ -15,9 +15,9 @@ use tokio::sync::{oneshot, watch};
 use super::catch_up_limiter::CatchUpLimiter;
 use super::reader::{FirstCorruption, LogReader};
 use super::writer::to_io;
-use crate::raft::codec::{entry_to_vlog, log_id_from_vlog, log_id_to_vlog, vote_to_vlog};
+use crate::raft::log::write_stages::WriteStages;
+use crate::raft::types::codec::{entry_to_vlog, log_id_from_vlog, log_id_to_vlog, vote_to_vlog};
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
-use crate::raft::write_stages::WriteStages;
 use nezha_store::Store;
 
 /// Log storage of openraft.

@@ -9,7 +9,7 @@ use std::time::Instant;
 use nezha_vlog::{Error, Log, Seq, Writer};
 use tokio::sync::watch;
 
-use crate::raft::write_stages::GroupTimes;
+use crate::raft::log::write_stages::GroupTimes;
 use nezha_store::Executor;
 
 /// Exit code after a failed write or sync of the log (I7).

@@ -27,14 +27,14 @@ use super::failures::PeerFailures;
 use super::identity::PeerIdentity;
 use super::inflights::Inflights;
 use crate::metrics::{PEER_ROUND_TRIP_SECONDS, PEER_SEND_FAILURES};
-use crate::raft::codec::{
-    append_result, entry_bytes, entry_to_peer, invalid_data, log_id_to_peer, vote_from_message,
-    vote_to_message, vote_to_peer,
-};
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::log::purge_limit::PurgeLimit;
 use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotTransport};
 use crate::raft::snapshot::{SnapshotSender, TransferLimits};
+use crate::raft::types::codec::{
+    append_result, entry_bytes, entry_to_peer, invalid_data, log_id_to_peer, vote_from_message,
+    vote_to_message, vote_to_peer,
+};
 use crate::raft::types::{MemberAddrs, NodeId, TypeConfig, Vote};
 
 /// Maximum bytes in flight to one follower. One request is always allowed.

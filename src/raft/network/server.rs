@@ -20,9 +20,6 @@ use super::failures::PeerFailures;
 use super::heartbeat::LeaderConfirmation;
 use super::identity::PeerIdentity;
 use crate::config::addr_problem;
-use crate::raft::codec::{
-    check_sequence, entry_from_peer, log_id_from_peer, log_id_to_peer, vote_from_peer, vote_to_peer,
-};
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::log::conflict;
 use crate::raft::log::purge_limit::PurgeLimit;
@@ -30,10 +27,13 @@ use crate::raft::read_index::ReadIndex;
 use crate::raft::snapshot::Snapshot;
 use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
 use crate::raft::state_machine::{Raft, was_removed};
+use crate::raft::types::codec::{
+    check_sequence, entry_from_peer, log_id_from_peer, log_id_to_peer, vote_from_peer, vote_to_peer,
+};
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
 use nezha_store::Store;
-use nezha_store::command::feature_level;
 use nezha_store::data_dir::RecordError;
+use nezha_store::index::feature_level;
 
 /// State that exists after Raft has started. Until then, only `Identify` and `AnnounceStart` work.
 #[derive(Clone)]

@@ -21,13 +21,13 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tonic::Status;
 
 use super::{TransferTimeouts, chunk_checksum, response};
-use crate::raft::codec::{check_sequence, vote_from_peer, vote_to_peer};
 use crate::raft::drop_on_blocking::DropOnBlocking;
-use crate::raft::errors::stop_unsupported;
 use crate::raft::snapshot::stream::{Snapshot, SnapshotData, snapshot_meta};
+use crate::raft::types::codec::{check_sequence, vote_from_peer, vote_to_peer};
+use crate::raft::types::errors::stop_unsupported;
 use crate::raft::types::{NodeId, SnapshotMeta, Vote};
-use nezha_store::command::feature_level;
 use nezha_store::index::AppliedState;
+use nezha_store::index::feature_level;
 use nezha_store::{JoinError, SnapshotImport, Store};
 
 /// Messages that arrive on one connection.

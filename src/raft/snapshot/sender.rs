@@ -14,8 +14,8 @@ use tonic::{Code, Status, Streaming};
 
 use super::send_window::SendWindow;
 use super::{TransferLimits, chunk_checksum, part};
-use crate::raft::codec::{invalid_data, vote_from_peer, vote_to_peer};
 use crate::raft::snapshot::stream::SnapshotStream;
+use crate::raft::types::codec::{invalid_data, vote_from_peer, vote_to_peer};
 use crate::raft::types::{NodeId, TypeConfig, Vote};
 
 /// First and longest pause before a reconnect. It doubles after each failure.

@@ -303,7 +303,7 @@ fn the_sender_never_exceeds_the_window() {
                             Part::KeepAlive(_) => {}
                             Part::End(_) => {
                                 assert!(full > 3 && next == CHUNKS);
-                                respond(Progress::Done(crate::raft::codec::vote_to_peer(&vote(3))))
+                                respond(Progress::Done(crate::raft::types::codec::vote_to_peer(&vote(3))))
                                     .await
                                     .unwrap();
                             }

@@ -3,6 +3,7 @@
 pub mod cluster;
 pub mod etcd;
 pub mod health;
+pub mod keep_alive;
 pub mod kv;
 pub mod lease;
 pub mod lock;

@@ -21,7 +21,7 @@ use nezha_api::log::request::Request;
 use nezha_vlog::{Command, Entry, Payload, RecordRef};
 use parking_lot::MutexGuard;
 
-use super::command::feature_level;
+use super::index::feature_level;
 use super::index::{Index, IndexError};
 use super::system::{Alarms, alarm, lease};
 use super::txn::{CommandError, CommandResult, PinnedView, RangeRead, Refusal, TxnResult};

@@ -11,6 +11,7 @@
 mod checksummed_file;
 #[cfg(test)]
 mod data_dir_test;
+pub(crate) mod disk_budget;
 mod error;
 mod identity;
 mod lock;

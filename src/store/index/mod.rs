@@ -6,7 +6,9 @@
 //! the commands for both. The engines have no write-ahead log, because the Raft log replaces it. After a
 //! crash, an engine contains an exact prefix of its commits (I3, I8).
 
+pub(crate) mod consistency;
 mod engine;
+pub mod feature_level;
 mod format;
 mod history_clock;
 mod history_state;
@@ -27,15 +29,18 @@ use nezha_api::etcd::KeyValue;
 use nezha_vlog::{LogId, SegmentId, ValueRef, record_len};
 use prost::Message;
 
-use super::command::feature_level;
+use super::index::feature_level;
 
-use super::command::feature_level::UnsupportedLevel;
+use super::index::feature_level::UnsupportedLevel;
 
 pub use engine::{Engine, MapEngine, RocksEngine};
 pub(super) use format::{decode_entry, encode_varint, put_entry};
 pub use history_state::{Bucket, BucketSegment, HistoryState, HistoryWrites};
 pub use map::MapIndex;
 pub use rocks::{RocksIndex, RocksOptions, block_cache};
+
+/// Maximum key size in bytes.
+pub const KEY_BYTES_MAX: u64 = 8 << 10;
 
 /// First id of a value segment. The high bit distinguishes value segments from log segments.
 pub const FIRST_VALUE_SEGMENT: u64 = (1 << 63) | 1;

@@ -11,7 +11,7 @@ use nezha_vlog::{Log, SegmentBytes, SegmentId, encode_record};
 use crate::error::StoreError;
 use crate::history::HistoryReader;
 use crate::index::{Index, IndexEntry, ValueLocation};
-use crate::integrity::marks::Marks;
+use crate::marks::Marks;
 
 /// Returns the verified record of an index entry and its key from another member; `None` if no member returns it. Blocking.
 pub type ReadRemote = Box<dyn Fn(&IndexEntry, &[u8]) -> Option<Bytes> + Send + Sync>;

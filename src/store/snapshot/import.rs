@@ -7,9 +7,9 @@ use bytes::Bytes;
 use super::format::{FrameReader, Item};
 use super::stager::{SnapshotStager, StagedSnapshot, invalid};
 use crate::Store;
-use crate::command::feature_level;
 use crate::error::StoreError;
 use crate::history::PastChange;
+use crate::index::feature_level;
 use crate::index::{AppliedState, IndexError};
 
 /// Receives the bytes of a snapshot in pieces of any length, for example from [`io::copy`].

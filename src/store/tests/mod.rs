@@ -1,5 +1,7 @@
 //! Tests of the whole store.
 
+mod corruption_test;
+mod hash_test;
 pub mod metamorphic_test;
 #[cfg(debug_assertions)]
 mod planted_bugs_test;

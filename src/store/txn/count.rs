@@ -13,9 +13,9 @@ use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use parking_lot::Mutex;
 
 use super::range::{RangeError, has_filters, key_range};
-use crate::KEY_BYTES_MAX;
 use crate::StoreError;
 use crate::history::HistoryReader;
+use crate::index::KEY_BYTES_MAX;
 use crate::index::{AppliedState, IndexError, IndexView, ScanRange};
 
 /// Maximum number of cached counts. Each has at most two keys of maximum length.

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use nezha_api::etcd::RangeRequest;
 use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 
-use crate::KEY_BYTES_MAX;
 use crate::StoreError;
 use crate::history::HistoryReader;
+use crate::index::KEY_BYTES_MAX;
 use crate::index::{IndexEntry, IndexView, ScanRange, ValueLocation};
 
 /// Maximum memory for the ranges of a transaction, in bytes.

@@ -340,7 +340,7 @@ impl MaintenanceHandler {
             purged_index: metrics.purged,
             snapshot_index: metrics.snapshot,
             feature_level: state.feature_level,
-            feature_level_max: nezha_store::command::feature_level::supported(),
+            feature_level_max: nezha_store::index::feature_level::supported(),
             keys: state.keys,
             live_bytes: state.live_bytes,
             disk_bytes,

@@ -15,7 +15,7 @@ use tower::Service;
 use super::grpc_call::{GrpcCall, ResponseFuture, request_limit};
 use crate::server::api::Services;
 use crate::server::api::health::HealthHandler;
-use crate::server::api::lease::keep_alive;
+use crate::server::api::keep_alive;
 use crate::server::api::lock::LockCall;
 use crate::server::api::pipeline::PipelineHandler;
 use crate::server::api::txn::TxnReply;

@@ -26,7 +26,7 @@ use super::format::{self, DecodeError};
 use super::live_bytes::LiveBytes;
 use super::{AppliedState, BucketSegment, CacheStats, Index, IndexEntry, IndexError, IndexView, WriteSet};
 
-use crate::command::feature_level;
+use crate::index::feature_level;
 use errors::{decode_error, engine_error};
 use view::{RocksView, decode_entry};
 

@@ -74,7 +74,7 @@ fn comments_are_checked_and_literals_are_not() {
 
 #[test]
 fn a_folder_under_the_wrong_parent_is_found() {
-    let text = "```\nsrc/  a\n  index/  b\n    etcd/  c\nvlog/  d\n  format.rs  e\n```";
+    let text = "```\nsrc/  a\n  index/  b\n    etcd/  c\nvlog/  d\n  format/  e\n```";
     assert_eq!(
         planted("ARCHITECTURE.md", text, ""),
         ["ARCHITECTURE.md:4: stale path src/index/etcd"]

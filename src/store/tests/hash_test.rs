@@ -17,8 +17,8 @@ use nezha_vlog::fs::CrashFs;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::hash::{RangeHash, StateHash};
 use crate::gc::rewrite;
+use crate::hash::{RangeHash, StateHash};
 use crate::index::{MapEngine, ScanRange, ValueLocation};
 use crate::tests::store_test::{Node, options};
 use crate::*;

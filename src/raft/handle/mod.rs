@@ -1,5 +1,10 @@
 //! [`RaftHandle`]: the interface of this module for the server.
 
+pub mod membership;
+pub mod pending_commit;
+pub mod remote_records;
+pub mod status;
+
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,28 +23,28 @@ use tokio::time::{Instant, timeout};
 use tonic::metadata::MetadataMap;
 
 use super::clock::LogClock;
-use super::errors::{AdminError, ReadError, StartError, WriteError, leader_of};
+use super::handle::pending_commit::OldestUncommitted;
 use super::leader_contact::LeaderContact;
 use super::log::catch_up_limiter::CatchUpLimiter;
 use super::log::purge_limit::PurgeLimit;
 use super::log::reader::FirstCorruption;
 use super::log::storage::LogStore;
+use super::log::write_stages::{GroupTimes, StageTimes, WriteStages};
 use super::log::writer::LogWriter;
 use super::network::{NetworkFactory, PeerServer};
-use super::pending_commit::OldestUncommitted;
 use super::read_index::ReadIndex;
-use super::responder::CallbackResponder;
 use super::settings::RaftSettings;
 use super::snapshot::{TransferLimits, TransferTimeouts};
 use super::state_machine::{Raft, StateMachine};
+use super::types::errors::{AdminError, ReadError, StartError, WriteError, leader_of};
+use super::types::responder::CallbackResponder;
 use super::types::{MemberAddrs, NodeId, TypeConfig};
-use super::write_stages::{GroupTimes, StageTimes, WriteStages};
 use crate::watch::Hub;
-use nezha_store::command::feature_level;
+use nezha_store::index::feature_level;
 use nezha_store::txn::Refusal;
 use nezha_store::{ApplyResult, Store, command};
 
-planted!(mod "../../jepsen/planted/propose.rs");
+planted!(mod "../../../jepsen/planted/propose.rs");
 
 /// Maximum time to wait for Raft to stop before the log is closed.
 const STOP_WAIT: Duration = Duration::from_secs(5);

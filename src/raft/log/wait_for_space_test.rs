@@ -8,8 +8,8 @@ use nezha_vlog::fs::CrashFs;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::time::timeout;
 
-use super::raft_test::{MemberAddrs, log_id, put, run, stage};
-use super::types::Vote;
+use crate::raft::raft_test::{MemberAddrs, log_id, put, run, stage};
+use crate::raft::types::Vote;
 
 /// Longer than any call that does not wait for space.
 const SHORT_WAIT: Duration = Duration::from_millis(300);

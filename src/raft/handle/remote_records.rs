@@ -10,7 +10,7 @@ use nezha_api::{peer, transfer_time};
 use nezha_vlog::verify_record;
 use tokio::time::timeout;
 
-use super::handle::RaftHandle;
+use super::RaftHandle;
 use nezha_store::index::IndexEntry;
 
 /// Maximum time until a member returns a small record.

@@ -1,7 +1,5 @@
 //! Serves the lease calls of both APIs on the leader.
 
-pub mod keep_alive;
-
 use std::sync::Arc;
 use std::time::Duration;
 

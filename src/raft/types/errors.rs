@@ -1,17 +1,17 @@
-//! Errors of [`super::RaftHandle`].
+//! Errors of [`crate::raft::RaftHandle`].
 
 use std::io;
 
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, ForwardToLeader, RaftError};
 
-use super::types::{MemberAddrs, NodeId, TypeConfig};
+use super::{MemberAddrs, NodeId, TypeConfig};
 use nezha_store::Executor;
 
 /// Exit code if this build cannot use the data of its member.
 pub const EXIT_DATA_REFUSED: i32 = 12;
 
 /// Ends the process because a log entry or a snapshot needs a newer build. Skipping it would make the replicas differ.
-pub(super) fn stop_unsupported(executor: &Executor, error: &dyn std::error::Error) {
+pub fn stop_unsupported(executor: &Executor, error: &dyn std::error::Error) {
     tracing::error!("{error}");
     crate::platform::exit(executor, EXIT_DATA_REFUSED);
 }
@@ -101,11 +101,11 @@ pub enum StartError {
     Twice(&'static str),
 }
 
-pub(super) fn leader_of(forward: &ForwardToLeader<TypeConfig>) -> Option<(NodeId, MemberAddrs)> {
+pub fn leader_of(forward: &ForwardToLeader<TypeConfig>) -> Option<(NodeId, MemberAddrs)> {
     forward.leader_id.zip(forward.leader_node.clone())
 }
 
-pub(super) fn admin_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> AdminError {
+pub fn admin_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> AdminError {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(to)) => AdminError::NotLeader {
             leader: leader_of(&to),

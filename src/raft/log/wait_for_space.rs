@@ -34,7 +34,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const REFUSAL_MAX: Duration = Duration::from_secs(30);
 
 /// The wait of one operation for disk space. Logs its start and its end.
-pub(super) struct SpaceRetry {
+pub struct SpaceRetry {
     store: Arc<Store>,
     operation: &'static str,
     is_waiting: bool,
@@ -43,7 +43,7 @@ pub(super) struct SpaceRetry {
 }
 
 impl SpaceRetry {
-    pub(super) fn new(store: &Arc<Store>, operation: &'static str) -> Self {
+    pub fn new(store: &Arc<Store>, operation: &'static str) -> Self {
         Self {
             store: store.clone(),
             operation,
@@ -55,7 +55,7 @@ impl SpaceRetry {
     /// Pauses before the next attempt of an operation that has failed with `error`.
     ///
     /// Errors: `error`, if waiting for space does not help.
-    pub(super) async fn pause(&mut self, error: StoreError) -> io::Result<()> {
+    pub async fn pause(&mut self, error: StoreError) -> io::Result<()> {
         if !error.is_no_space() {
             return Err(io::Error::other(error));
         }
@@ -93,7 +93,7 @@ impl Drop for SpaceRetry {
 }
 
 /// Runs `attempt` on a blocking thread, and repeats it while the disk is full.
-pub(super) async fn retry_until_space<T: Send + 'static>(
+pub async fn retry_until_space<T: Send + 'static>(
     store: &Arc<Store>,
     operation: &'static str,
     attempt: impl Fn() -> Result<T, StoreError> + Clone + Send + 'static,

@@ -1,5 +1,9 @@
 //! Type parameters of openraft.
 
+pub mod codec;
+pub mod errors;
+pub mod responder;
+
 use std::fmt;
 
 use nezha_vlog::Command;
@@ -8,7 +12,7 @@ use openraft::impls::{BoxedErrorSource, InlineBatch, TokioRuntime};
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, OptionalSend, RaftTypeConfig};
 
-use super::responder::CallbackResponder;
+use super::types::responder::CallbackResponder;
 use nezha_store::ApplyResult;
 
 /// Id of a member. Ids are never reused, not even after the member was removed.

@@ -11,7 +11,7 @@ use openraft::impls::leader_id_adv::LeaderId;
 use openraft::raft::{StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse};
 use prost::Message;
 
-use super::types::{Entry, LogId, MemberAddrs, Membership, StoredMembership, TypeConfig, Vote};
+use super::{Entry, LogId, MemberAddrs, Membership, StoredMembership, TypeConfig, Vote};
 
 /// Error for invalid bytes from disk or network.
 pub(crate) fn invalid_data(what: impl std::fmt::Display) -> io::Error {

@@ -8,9 +8,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
 
-use super::handle::RaftHandle;
-use super::types::TypeConfig;
-use super::write_stages::WriteStages;
+use super::RaftHandle;
+use crate::raft::log::write_stages::WriteStages;
+use crate::raft::types::TypeConfig;
 
 /// Time without a response to a heartbeat after which a member counts as absent, and not as slow.
 const ABSENT_AFTER: Duration = Duration::from_secs(3);
@@ -57,7 +57,7 @@ impl fmt::Display for PendingCommit {
 
 /// Index of the oldest uncommitted entry, and when it was appended. Cheap to clone.
 #[derive(Clone, Default)]
-pub(super) struct OldestUncommitted(Arc<Mutex<Option<(u64, Instant)>>>);
+pub struct OldestUncommitted(Arc<Mutex<Option<(u64, Instant)>>>);
 
 impl OldestUncommitted {
     /// Returns the index of the oldest uncommitted entry, and when it was appended.

@@ -98,7 +98,7 @@ pub struct GroupTimes {
 }
 
 impl GroupTimes {
-    pub(super) fn record(&self, took: Duration) {
+    pub fn record(&self, took: Duration) {
         let ended = Instant::now();
         push(&mut self.recent.lock(), (ended - took, ended));
         LOG_SYNC_SECONDS.observe(took.as_secs_f64());

@@ -8,11 +8,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ServerState};
 
-use super::errors::{AdminError, ReadError};
-use super::handle::RaftHandle;
-use super::network::PeerFailure;
-use super::read_index::wait_applied;
-use super::types::{LogId, MemberAddrs, NodeId, TypeConfig};
+use super::RaftHandle;
+use crate::raft::network::PeerFailure;
+use crate::raft::read_index::wait_applied;
+use crate::raft::types::errors::{AdminError, ReadError};
+use crate::raft::types::{LogId, MemberAddrs, NodeId, TypeConfig};
 
 /// A member of the cluster.
 #[derive(Debug, Clone)]

@@ -9,11 +9,11 @@ use futures::future::join_all;
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
 
-use super::errors::{AdminError, admin_error};
-use super::handle::RaftHandle;
-use super::state_machine::was_removed;
+use super::RaftHandle;
 use super::status::{MemberInfo, RaftStatus};
-use super::types::{MemberAddrs, NodeId};
+use crate::raft::state_machine::was_removed;
+use crate::raft::types::errors::{AdminError, admin_error};
+use crate::raft::types::{MemberAddrs, NodeId};
 
 /// Maximum lag of a learner that is promoted, in log entries.
 const PROMOTE_LAG_MAX: u64 = 1000;
@@ -127,7 +127,7 @@ impl RaftHandle {
     }
 
     /// Returns `target`, or else the voter with the most log entries, if it can take over leadership. Errors: why none can.
-    pub(super) async fn choose_successor(
+    pub async fn choose_successor(
         &self,
         metrics: &RaftStatus,
         target: Option<NodeId>,

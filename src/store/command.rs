@@ -7,8 +7,6 @@
 //! length of the header (varint; 0: none), `nezha.log.v1.Header`, `nezha.log.v1.Request`
 //! ```
 
-pub mod feature_level;
-
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
@@ -23,7 +21,8 @@ use prost::Message;
 
 use super::index::IndexError;
 use super::txn::{CommandResult, OperationResult, RangeRead};
-use crate::KEY_BYTES_MAX;
+use crate::index::KEY_BYTES_MAX;
+use crate::index::feature_level;
 
 /// The request that the compact form of a put stands for.
 static PLAIN_PUT: LazyLock<Request> = LazyLock::new(|| {
