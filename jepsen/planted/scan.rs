@@ -12,7 +12,7 @@ impl RunningScan {
         let mut range = range.clone();
         let mut first = true;
         loop {
-            let super_version = self.kv.node.store.super_version();
+            let super_version = self.kv.super_version();
             self.reader = self
                 .reader
                 .take()

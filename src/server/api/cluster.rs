@@ -13,6 +13,7 @@ use tonic::Status;
 
 use crate::membership::changes::{MemberChanges, check_node};
 use crate::node_state::NodeState;
+use crate::raft::RaftHandle;
 use crate::raft::{MemberAddrs, MemberInfo, NodeId, RaftStatus};
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::admission::{Admitted, Reply};
@@ -21,6 +22,7 @@ use crate::tasks::auto_membership::AutoMembership;
 
 /// Implements `ClusterService`, used by `kvctl member` and `kvctl leader`, and `JoinService`.
 pub struct ClusterHandler {
+    raft: RaftHandle,
     node: Arc<NodeState>,
     changes: Arc<MemberChanges>,
     auto_membership: Arc<AutoMembership>,
@@ -65,11 +67,12 @@ fn check_remove(members: &[MemberInfo], member: &MemberInfo) -> Result<(), Statu
 
 impl ClusterHandler {
     /// Serves `node`.
-    pub fn new(node: Arc<NodeState>, tasks: &Tasks) -> Self {
+    pub fn new(node: Arc<NodeState>, tasks: &Tasks, raft: RaftHandle) -> Self {
         Self {
             node,
             changes: tasks.member_changes.clone(),
             auto_membership: tasks.auto_membership.clone(),
+            raft,
         }
     }
 
@@ -91,7 +94,7 @@ impl ClusterHandler {
         call: CallContext,
     ) -> Reply<MemberListResponse> {
         if request.local {
-            let RaftStatus { members, leader, .. } = self.node.raft.metrics();
+            let RaftStatus { members, leader, .. } = self.raft.metrics();
             return Ok(self.list(&members, leader.map(|(id, _)| id)));
         }
         let members = self.changes.agreed_members(call.deadline).await?;
@@ -154,7 +157,7 @@ impl ClusterHandler {
         check_node(members.iter().filter(|other| other.id != id), &member.node)?;
         let node = member.node.clone();
         // A wrong address would disconnect the member, and possibly lose the majority.
-        if is_moved && !self.node.raft.is_reachable_at(id, &node.peer_addr).await {
+        if is_moved && !self.raft.is_reachable_at(id, &node.peer_addr).await {
             let reason = format!(
                 "no response at {}; start the member there first, or correct the address",
                 node.peer_addr
@@ -194,7 +197,7 @@ impl ClusterHandler {
         request: LeaderTransferRequest,
         call: CallContext,
     ) -> Reply<LeaderTransferResponse> {
-        let metrics = self.node.raft.metrics();
+        let metrics = self.raft.metrics();
         let target = match (request.id, request.name.as_str()) {
             (0, "") => None,
             (id, name) => Some(find(&metrics.members, id, name)?),

@@ -36,7 +36,7 @@ pub async fn serve(
         let result = tokio::select! {
             biased;
             () = responses.closed() => return,
-            status = services.kv.node.interrupted(call.requires_leader) => Err(status),
+            status = services.node.interrupted(call.requires_leader) => Err(status),
             result = renew_all(&services, requests, &call, &responses) => result,
         };
         if let Err(status) = result {

@@ -16,9 +16,11 @@ use tonic::Status;
 
 use super::kv::KvHandler;
 use super::refusal::refusal_status;
+use crate::node_state::NodeState;
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::admission::{Admitted, Reply};
 use crate::tasks::lease_expiry::{Lessor, RENEWALS_MAX, TTL_MAX, TTL_MIN};
+use nezha_store::Store;
 use nezha_store::command;
 use nezha_store::index::{IndexError, IndexView};
 use nezha_store::txn::{CommandResult, Refusal};
@@ -28,14 +30,21 @@ const ITEM_BYTES: u64 = 64;
 
 /// Grants, renews and revokes leases.
 pub struct LeaseHandler {
+    node: Arc<NodeState>,
+    store: Arc<Store>,
     kv: Arc<KvHandler>,
     lessor: Arc<Lessor>,
 }
 
 impl LeaseHandler {
     /// Serves the leases of `kv`. `lessor` has their timers.
-    pub fn new(kv: Arc<KvHandler>, lessor: Arc<Lessor>) -> Self {
-        Self { kv, lessor }
+    pub fn new(kv: Arc<KvHandler>, lessor: Arc<Lessor>, node: Arc<NodeState>, store: Arc<Store>) -> Self {
+        Self {
+            kv,
+            lessor,
+            node,
+            store,
+        }
     }
 
     /// Reads the leases at a state that contains all acknowledged changes.
@@ -44,13 +53,13 @@ impl LeaseHandler {
         call: &CallContext,
         read: impl Fn(&dyn IndexView) -> Result<T, IndexError> + Send + 'static,
     ) -> Result<T, Status> {
-        let node = &self.kv.node;
+        let node = &self.node;
         node.confirm_leader(call.deadline).await?;
         let loaded = tokio::time::timeout_at(call.deadline, self.lessor.wait_loaded()).await;
         if loaded != Ok(true) {
             return Err(node.not_leader());
         }
-        let super_version = node.store.super_version();
+        let super_version = self.store.super_version();
         self.kv
             .on_reader(call, move || super_version.index().with_view(read)?)
             .await?
@@ -80,7 +89,7 @@ impl LeaseHandler {
                 Err(refusal) => return Err(refusal_status(refusal)),
             };
             return Ok(Admitted::from(LeaseGrantResponse {
-                header: Some(self.kv.node.etcd_header(revision)),
+                header: Some(self.node.etcd_header(revision)),
                 id,
                 ttl,
                 error: String::new(),
@@ -100,7 +109,7 @@ impl LeaseHandler {
             .await?
             .map_err(refusal_status)?;
         Ok(Admitted::from(LeaseRevokeResponse {
-            header: Some(self.kv.node.etcd_header(result.revision)),
+            header: Some(self.node.etcd_header(result.revision)),
         }))
     }
 
@@ -125,7 +134,7 @@ impl LeaseHandler {
             let text = format!("has {} leases, limit {RENEWALS_MAX}", request.ids.len());
             return Err(errors::invalid_request("ids", &text));
         }
-        let node = &self.kv.node;
+        let node = &self.node;
         // Before the renewal: if a lease ends later, its deletes have a higher revision.
         let header = Some(node.local_etcd_header());
         let ttls = node
@@ -151,7 +160,7 @@ impl LeaseHandler {
         }
         let remaining = self.lessor.remaining(id).unwrap_or(Duration::ZERO);
         let response = LeaseTimeToLiveResponse {
-            header: Some(self.kv.node.local_etcd_header()),
+            header: Some(self.node.local_etcd_header()),
             id,
             ttl: lease.map_or(-1, |_| remaining.as_secs().cast_signed()),
             granted_ttl: lease.map_or(0, |lease| lease.ttl),
@@ -169,7 +178,7 @@ impl LeaseHandler {
         leases.sort_by_cached_key(|(id, _)| self.lessor.remaining(*id));
         let leases = leases.into_iter().map(|(id, _)| LeaseStatus { id });
         let response = LeaseLeasesResponse {
-            header: Some(self.kv.node.local_etcd_header()),
+            header: Some(self.node.local_etcd_header()),
             leases: leases.collect(),
         };
         Ok(Admitted(response, Some(permit)))

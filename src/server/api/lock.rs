@@ -168,7 +168,7 @@ impl LockCall {
     pub async fn campaign(mut self, request: CampaignRequest) -> Reply<CampaignResponse> {
         let (mut watcher, slot) = self.services.watches.open(&self.call).await?;
         let (mut respond, response) = oneshot::channel();
-        let stopping = errors::stopping(&self.services.kv.node.name);
+        let stopping = errors::stopping(&self.services.node.name);
         // The task outlives the call, so that it can delete the key.
         tokio::spawn(async move {
             let _slot = slot;
@@ -384,14 +384,14 @@ impl LockCall {
 
     fn leader_response(&self, kv: KeyValue, revision: i64) -> LeaderResponse {
         LeaderResponse {
-            header: Some(self.services.kv.node.etcd_header(revision.cast_unsigned())),
+            header: Some(self.services.node.etcd_header(revision.cast_unsigned())),
             kv: Some(kv),
         }
     }
 
     /// Waits for the next events of any watch; `None` if they are compacted.
     async fn next_events(&self, watcher: &mut Watcher) -> Result<Option<Vec<Event>>, Status> {
-        let failed = |error| read_error(&self.services.kv.node, error);
+        let failed = |error| read_error(&self.services.node, error);
         loop {
             match watcher.next().await.map_err(failed)? {
                 Some((_, Update::Compacted(_))) => return Ok(None),

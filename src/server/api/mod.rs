@@ -37,6 +37,7 @@ const JSON_MESSAGES_BYTES_MAX: u64 = 256 << 20;
 
 /// The services of the client port.
 pub struct Services {
+    pub node: Arc<NodeState>,
     pub gate: Arc<Gate>,
     pub kv: Arc<KvHandler>,
     pub txn: Arc<TxnHandler>,
@@ -74,24 +75,50 @@ impl Services {
 
     /// Creates the services of `node`. `version` is the version of the program. `dialer` connects to other members.
     pub fn new(config: &Config, version: &str, node: &Arc<NodeState>, tasks: &Tasks, dialer: Dialer) -> Self {
+        // Handlers receive these parts, and do not take them from `node`.
+        let (store, raft) = (&node.store, &node.raft);
         let kv = Arc::new(KvHandler::new(
             config,
             node.clone(),
             tasks.gc.write_controller().clone(),
+            store.clone(),
+            raft.clone(),
         ));
-        let hasher = Hasher::new(node.clone(), config.admission_timeout);
-        let txn = Arc::new(TxnHandler::new(config, kv.clone()));
+        let hasher = Hasher::new(node.clone(), config.admission_timeout, store.clone());
+        let txn = Arc::new(TxnHandler::new(config, kv.clone(), node.clone(), store.clone()));
         let gate = Arc::new(Gate::new(node.clone(), dialer, txn.forwarded_responses()));
-        let maintenance = MaintenanceHandler::new(version, kv.clone(), tasks, hasher, gate.clone());
+        let maintenance = MaintenanceHandler::new(
+            version,
+            kv.clone(),
+            tasks,
+            hasher,
+            gate.clone(),
+            node.clone(),
+            store.clone(),
+            raft.clone(),
+        );
         let [client_tls, peer_tls] =
             [&config.client_tls, &config.peer_tls].map(|tls| *tls != PortTls::Disabled);
         Self {
-            watches: Arc::new(WatchHandler::new(config, node.clone(), gate.clone())),
-            cluster: ClusterHandler::new(node.clone(), tasks),
-            etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls),
-            etcd_maintenance: EtcdMaintenance::new(kv.clone(), maintenance.clone()),
+            node: node.clone(),
+            watches: Arc::new(WatchHandler::new(
+                config,
+                node.clone(),
+                gate.clone(),
+                store.clone(),
+                raft.clone(),
+            )),
+            cluster: ClusterHandler::new(node.clone(), tasks, raft.clone()),
+            etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls, raft.clone()),
+            etcd_maintenance: EtcdMaintenance::new(
+                kv.clone(),
+                maintenance.clone(),
+                node.clone(),
+                store.clone(),
+                raft.clone(),
+            ),
             maintenance,
-            leases: LeaseHandler::new(kv.clone(), tasks.lessor.clone()),
+            leases: LeaseHandler::new(kv.clone(), tasks.lessor.clone(), node.clone(), store.clone()),
             kv,
             txn,
             gate,

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use nezha_api::etcd::{Member, MemberListRequest, MemberListResponse};
 
 use crate::node_state::NodeState;
+use crate::raft::RaftHandle;
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::admission::{Admitted, Reply};
 
 /// Implements `Cluster`.
 pub struct EtcdCluster {
+    raft: RaftHandle,
     node: Arc<NodeState>,
     client_scheme: &'static str,
     peer_scheme: &'static str,
@@ -17,12 +19,13 @@ pub struct EtcdCluster {
 
 impl EtcdCluster {
     /// Serves the members that `node` knows. The ports of all members use TLS as the ports of this one do.
-    pub fn new(node: Arc<NodeState>, client_tls: bool, peer_tls: bool) -> Self {
+    pub fn new(node: Arc<NodeState>, client_tls: bool, peer_tls: bool, raft: RaftHandle) -> Self {
         let scheme = |tls| if tls { "https" } else { "http" };
         Self {
             node,
             client_scheme: scheme(client_tls),
             peer_scheme: scheme(peer_tls),
+            raft,
         }
     }
 
@@ -35,7 +38,7 @@ impl EtcdCluster {
         if request.linearizable {
             self.node.confirm_leader(call.deadline).await?;
         }
-        let members = self.node.raft.metrics().members;
+        let members = self.raft.metrics().members;
         let members = members.into_iter().map(|member| Member {
             id: member.id,
             name: member.node.name,

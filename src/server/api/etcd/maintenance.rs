@@ -15,28 +15,41 @@ use tonic::Code;
 use super::VERSION;
 use super::errors::error;
 use crate::node_state::NodeState;
+use crate::raft::RaftHandle;
 use crate::raft::{AdminError, ServerState};
 use crate::server::api::kv::KvHandler;
 use crate::server::api::maintenance::MaintenanceHandler;
 use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::admission::{Admitted, Reply};
+use nezha_store::Store;
 use nezha_store::command;
 
 /// Implements `Maintenance`.
 pub struct EtcdMaintenance {
+    node: Arc<NodeState>,
+    store: Arc<Store>,
+    raft: RaftHandle,
     kv: Arc<KvHandler>,
     maintenance: MaintenanceHandler,
 }
 
 impl EtcdMaintenance {
     /// Translates the calls of `maintenance`. Alarms are written by `kv`.
-    pub fn new(kv: Arc<KvHandler>, maintenance: MaintenanceHandler) -> Self {
-        Self { kv, maintenance }
-    }
-
-    fn node(&self) -> &NodeState {
-        &self.kv.node
+    pub fn new(
+        kv: Arc<KvHandler>,
+        maintenance: MaintenanceHandler,
+        node: Arc<NodeState>,
+        store: Arc<Store>,
+        raft: RaftHandle,
+    ) -> Self {
+        Self {
+            kv,
+            maintenance,
+            node,
+            store,
+            raft,
+        }
     }
 
     /// Returns the active alarms, or changes an alarm and returns it. Runs on the leader.
@@ -47,8 +60,8 @@ impl EtcdMaintenance {
         ) else {
             return Err(errors::invalid_request("alarm", "unknown alarm or action"));
         };
-        self.node().confirm_leader(call.deadline).await?;
-        let active = self.node().store.alarms().active.clone();
+        self.node.confirm_leader(call.deadline).await?;
+        let active = self.store.alarms().active.clone();
         let alarm = AlarmMember {
             member_id: request.member_id,
             alarm: request.alarm,
@@ -69,7 +82,7 @@ impl EtcdMaintenance {
                 vec![alarm]
             }
         };
-        let header = Some(self.node().local_etcd_header());
+        let header = Some(self.node.local_etcd_header());
         Ok(AlarmResponse { header, alarms }.into())
     }
 
@@ -88,10 +101,9 @@ impl EtcdMaintenance {
             .status(v1::StatusRequest::default(), call)
             .await?
             .0;
-        let node = self.node();
-        let metrics = node.raft.metrics();
+        let metrics = self.raft.metrics();
         let leader = metrics.leader.map_or(0, |(id, _)| id);
-        let mut alarms = node.store.alarms().active.clone();
+        let mut alarms = self.store.alarms().active.clone();
         self.maintenance.add_local_alarms(&mut alarms);
         // In the text format of protobuf, as in etcd.
         let mut errors: Vec<String> = alarms
@@ -108,12 +120,12 @@ impl EtcdMaintenance {
             errors.insert(0, "etcdserver: no leader".to_owned());
         }
         Ok(Admitted::from(StatusResponse {
-            header: Some(self.node().local_etcd_header()),
+            header: Some(self.node.local_etcd_header()),
             version: VERSION.to_owned(),
             db_size: status.disk_bytes.cast_signed(),
             leader,
             raft_index: status.committed_index,
-            raft_term: node.raft.durable_term(),
+            raft_term: self.raft.durable_term(),
             raft_applied_index: status.applied_index,
             errors,
             db_size_in_use: status.live_bytes.cast_signed(),
@@ -146,7 +158,7 @@ impl EtcdMaintenance {
         };
         let hashed = self.maintenance.hasher.hash(request, &call).await?;
         Ok(Admitted::from(HashKvResponse {
-            header: Some(self.node().local_etcd_header()),
+            header: Some(self.node.local_etcd_header()),
             hash: hashed
                 .hash
                 .first_chunk()
@@ -162,7 +174,7 @@ impl EtcdMaintenance {
     /// Transfers leadership. As in etcd, only the leader accepts this call.
     pub async fn move_leader(&self, request: MoveLeaderRequest, _: CallContext) -> Reply<MoveLeaderResponse> {
         let target = request.target_id;
-        match self.node().raft.transfer_leader(Some(target)).await {
+        match self.raft.transfer_leader(Some(target)).await {
             Ok(_) => Ok(Admitted::from(MoveLeaderResponse::default())),
             Err(AdminError::NotLeader { .. }) => Err(error(Code::FailedPrecondition, "not leader")),
             Err(AdminError::Refused { reason, .. }) => {

@@ -125,7 +125,7 @@ impl KvHandler {
         read: impl FnOnce(&dyn IndexView, u64) -> Result<T, IndexError> + Send + 'static,
     ) -> Result<(Arc<SuperVersion>, T), Status> {
         self.node.check_applied(revision)?;
-        let (super_version, node) = (self.node.store.super_version(), self.node.clone());
+        let (super_version, node) = (self.store.super_version(), self.node.clone());
         let read = self.on_reader(call, move || {
             let failed = |error: IndexError| node.store_error(&error.into());
             let result = super_version.index().with_view(|view| {

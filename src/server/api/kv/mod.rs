@@ -20,9 +20,11 @@ use tonic::Status;
 use super::refusal::refusal_status;
 use crate::config::Config;
 use crate::node_state::NodeState;
+use crate::raft::RaftHandle;
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::admission::Budget;
 use crate::space::{WriteController, WriteStallCause};
+use nezha_store::Store;
 use nezha_store::txn::Refusal;
 use nezha_store::{PendingWrite, WriteKind};
 
@@ -49,6 +51,8 @@ struct KvLimits {
 
 /// Reads and writes the keys of this node. The caller has routed the call.
 pub struct KvHandler {
+    store: Arc<Store>,
+    raft: RaftHandle,
     pub node: Arc<NodeState>,
     write_controller: Arc<WriteController>,
     limits: KvLimits,
@@ -70,10 +74,21 @@ fn write_kind(command: &Command) -> WriteKind {
 }
 
 impl KvHandler {
+    /// Pins the current state of the store.
+    pub fn super_version(&self) -> Arc<nezha_store::SuperVersion> {
+        self.store.super_version()
+    }
+
     /// Creates the handler of a node whose writes `write_controller` admits.
-    pub fn new(config: &Config, node: Arc<NodeState>, write_controller: Arc<WriteController>) -> Self {
+    pub fn new(
+        config: &Config,
+        node: Arc<NodeState>,
+        write_controller: Arc<WriteController>,
+        store: Arc<Store>,
+        raft: RaftHandle,
+    ) -> Self {
         Self {
-            index_lookups: IndexLookups::spawn(node.store.clone()),
+            index_lookups: IndexLookups::spawn(store.clone()),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             node,
             write_controller,
@@ -91,6 +106,8 @@ impl KvHandler {
                 config.admission_timeout,
             ),
             scans: Arc::new(Semaphore::new(config.scans_max)),
+            store,
+            raft,
         }
     }
 
@@ -110,7 +127,7 @@ impl KvHandler {
         if let Some(cause) = self.write_controller.write_stall_cause() {
             return Some(self.no_space(cause));
         }
-        let alarms = self.node.store.alarms();
+        let alarms = self.store.alarms();
         let alarm = [AlarmType::Nospace, AlarmType::Corrupt]
             .into_iter()
             .find(|alarm| alarms.has(*alarm))?;
@@ -129,7 +146,7 @@ impl KvHandler {
     async fn space_for(&self, command: &Command, call: &CallContext) -> Result<PendingWrite, Status> {
         if command.has_puts() {
             // Apply would refuse the write, but its values would still fill the log.
-            self.node.store.alarms().check(true).map_err(refusal_status)?;
+            self.store.alarms().check(true).map_err(refusal_status)?;
         }
         let until = self.admission_deadline(call);
         let admitted = self

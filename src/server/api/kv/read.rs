@@ -75,7 +75,7 @@ impl KvHandler {
     pub async fn get(&self, request: GetRequest, call: CallContext) -> Reply<GetResponse> {
         let is_stale = validate::get(&request)?;
         let revision = self.node.read_point(is_stale, &call).await?;
-        let (confirmed, super_version) = (Instant::now(), self.node.store.super_version());
+        let (confirmed, super_version) = (Instant::now(), self.store.super_version());
         let mut read = if request.revision != 0 {
             Box::pin(self.get_past(request, &call)).await?
         } else {
@@ -202,7 +202,7 @@ impl KvHandler {
         let Ok(Ok(slot)) = slot.await else {
             return Err(errors::timed_out(&self.node.name, "a free reader thread"));
         };
-        let read = self.node.store.executor().spawn_blocking(move || {
+        let read = self.store.executor().spawn_blocking(move || {
             let _slot = slot;
             read()
         });

@@ -85,7 +85,7 @@ impl KvHandler {
             Err(status) => return done(Err(status)),
         };
         let permits = (call.permit.take(), call.copies.take(), disk_space);
-        let (raft, arrived) = (self.node.raft.clone(), call.arrived);
+        let (raft, arrived) = (self.raft.clone(), call.arrived);
         PROPOSALS_PENDING.inc();
         let respond = move |result: Result<ApplyResult, WriteError>| {
             drop(permits);

@@ -14,6 +14,7 @@ use crate::node_state::NodeState;
 use crate::server::api::kv::validate;
 use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
+use nezha_store::Store;
 use nezha_store::{HashError, HashOptions};
 
 /// Maximum number of concurrent hashes. Each uses a SuperVersion, a thread and a value.
@@ -24,6 +25,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Hashes key ranges of this node. Clones share the slots.
 #[derive(Clone)]
 pub struct Hasher {
+    store: Arc<Store>,
     node: Arc<NodeState>,
     slots: Arc<Semaphore>,
     /// Maximum wait for a slot.
@@ -32,11 +34,12 @@ pub struct Hasher {
 
 impl Hasher {
     /// Creates the hasher of `node`.
-    pub fn new(node: Arc<NodeState>, admission_timeout: Duration) -> Self {
+    pub fn new(node: Arc<NodeState>, admission_timeout: Duration, store: Arc<Store>) -> Self {
         Self {
             node,
             slots: Arc::new(Semaphore::new(HASHES_MAX)),
             admission_timeout,
+            store,
         }
     }
 
@@ -59,8 +62,8 @@ impl Hasher {
             return Err(errors::overloaded(&node.name, &what, RETRY_AFTER));
         };
         let (sender, hashed) = oneshot::channel();
-        let (store, deadline) = (node.store.clone(), call.deadline);
-        node.store.executor().spawn_detached(move || {
+        let (store, deadline) = (self.store.clone(), call.deadline);
+        self.store.executor().spawn_detached(move || {
             let _slot = slot;
             let result = store.hash(&hash_options, &mut || {
                 !sender.is_closed() && Instant::now() < deadline
@@ -84,7 +87,7 @@ impl Hasher {
             HashError::Canceled => errors::timed_out(&node.name, "the rest of the range"),
             HashError::Store(error) => node.local_store_error(&error),
         })?;
-        let agreement = match node.store.marks().difference() {
+        let agreement = match self.store.marks().difference() {
             Some(found) if found.is_minority => Agreement::Minority,
             Some(_) => Agreement::Disputed,
             None => Agreement::Unspecified,

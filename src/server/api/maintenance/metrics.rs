@@ -73,7 +73,7 @@ impl MaintenanceHandler {
     /// Returns all metrics in Prometheus's text format. Errors: files or disk space cannot be read.
     pub async fn metrics(&self) -> Result<String, String> {
         let this = self.clone();
-        let gathered = self.node.store.executor().spawn_blocking(move || this.gather());
+        let gathered = self.store.executor().spawn_blocking(move || this.gather());
         let metrics = gathered.await.map_err(|error| error.to_string())?;
         let mut families = prometheus::gather();
         families.extend(metrics.map_err(|error| error.to_string())?.0);
@@ -90,7 +90,7 @@ impl MaintenanceHandler {
     }
 
     fn raft_metrics(&self, to: &mut NodeMetrics) {
-        let raft = self.node.raft.metrics();
+        let raft = self.raft.metrics();
         to.gauge(
             "etcd_server_has_leader",
             "Whether this member has a leader that a majority has recently confirmed.",
@@ -144,7 +144,7 @@ impl MaintenanceHandler {
             "member",
             &lags,
         );
-        let pending = self.node.raft.pending_commit();
+        let pending = self.raft.pending_commit();
         to.gauge(
             "nezha_raft_pending_commit_seconds",
             "Age of the oldest log entry that is not committed. 0 on followers.",
@@ -158,7 +158,7 @@ impl MaintenanceHandler {
     }
 
     fn store_metrics(&self, to: &mut NodeMetrics) -> Result<(), StoreError> {
-        let store = &self.node.store;
+        let store = &self.store;
         let index = store.index();
         let (state, cache) = (index.state(), index.cache_stats());
         let (disk_bytes, disk) = (store.disk_bytes()?, store.disk_space()?);

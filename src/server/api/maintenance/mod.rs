@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::logging;
 use crate::node_state::NodeState;
+use crate::raft::RaftHandle;
 use crate::raft::{AdminError, RaftStatus, ServerState};
 use crate::server::api::kv::KvHandler;
 use crate::server::gate::Gate;
@@ -30,6 +31,7 @@ use crate::tasks::certificate_expiry::Certificates;
 use crate::tasks::gc::GcWorker;
 use crate::tasks::{Tasks, gc};
 use nezha_store::KEY_BYTES_MAX;
+use nezha_store::Store;
 
 pub use hash::Hasher;
 
@@ -43,6 +45,8 @@ const SLOW_COMMIT: Duration = Duration::from_secs(5);
 /// Implements `MaintenanceService`.
 #[derive(Clone)]
 pub struct MaintenanceHandler {
+    store: Arc<Store>,
+    raft: RaftHandle,
     node: Arc<NodeState>,
     kv: Arc<KvHandler>,
     gc: Arc<GcWorker>,
@@ -56,9 +60,18 @@ pub struct MaintenanceHandler {
 
 impl MaintenanceHandler {
     /// Creates the service for the node of `kv`. The uptime starts now.
-    pub fn new(version: &str, kv: Arc<KvHandler>, tasks: &Tasks, hasher: Hasher, gate: Arc<Gate>) -> Self {
+    pub fn new(
+        version: &str,
+        kv: Arc<KvHandler>,
+        tasks: &Tasks,
+        hasher: Hasher,
+        gate: Arc<Gate>,
+        node: Arc<NodeState>,
+        store: Arc<Store>,
+        raft: RaftHandle,
+    ) -> Self {
         Self {
-            node: kv.node.clone(),
+            node,
             kv,
             gc: tasks.gc.clone(),
             certificates: tasks.certificates.clone(),
@@ -66,6 +79,8 @@ impl MaintenanceHandler {
             gate,
             version: version.into(),
             started: StdInstant::now(),
+            store,
+            raft,
         }
     }
 
@@ -101,7 +116,7 @@ impl MaintenanceHandler {
 
     /// Adds an alarm for each problem that this member has now. These alarms are not replicated.
     pub fn add_local_alarms(&self, alarms: &mut Vec<AlarmMember>) {
-        let marks = self.node.store.marks();
+        let marks = self.store.marks();
         let is_corrupt = marks.is_corrupt() || marks.difference().is_some();
         for (alarm, is_active) in [
             (AlarmType::Nospace, self.kv.lacks_space()),
@@ -119,7 +134,7 @@ impl MaintenanceHandler {
 
     /// Whether this member is a learner.
     pub fn is_learner(&self) -> bool {
-        self.node.raft.metrics().role == ServerState::Learner
+        self.raft.metrics().role == ServerState::Learner
     }
 
     /// Checks whether a linearizable read and a write through this member would succeed now. Takes at most two seconds. Sets only
@@ -168,7 +183,7 @@ impl MaintenanceHandler {
 
     /// Returns the oldest entry that waits too long for its commit, as text; empty if there is none.
     fn slow_commit(&self) -> String {
-        let pending = self.node.raft.pending_commit();
+        let pending = self.raft.pending_commit();
         let slow = pending.filter(|pending| pending.age > SLOW_COMMIT);
         slow.map_or_else(String::new, |pending| pending.to_string())
     }
@@ -301,11 +316,11 @@ impl MaintenanceHandler {
                 ..StatusResponse::default()
             }
         };
-        let metrics = node.raft.metrics();
-        let index = node.store.index();
+        let metrics = self.raft.metrics();
+        let index = self.store.index();
         let (state, cache) = (index.state(), index.cache_stats());
-        let store = node.store.clone();
-        let sizes = node
+        let store = self.store.clone();
+        let sizes = self
             .store
             .executor()
             .spawn_blocking(move || (store.disk_bytes(), store.disk_space()));
@@ -319,7 +334,7 @@ impl MaintenanceHandler {
         let (used, free) = sizes.await.map_err(|e| unmeasured(&e))?;
         let disk_bytes = used.map_err(|e| unmeasured(&e))?;
         let disk_free_bytes = free.map_err(|e| unmeasured(&e))?.free;
-        let unreachable = node.raft.unreachable_members().into_iter();
+        let unreachable = self.raft.unreachable_members().into_iter();
         let unreachable = unreachable.map(|(member, failure)| {
             let (name, addr, seconds) = (member.name, member.peer_addr, failure.since.elapsed().as_secs());
             format!(
@@ -345,7 +360,7 @@ impl MaintenanceHandler {
             live_bytes: state.live_bytes,
             disk_bytes,
             disk_free_bytes,
-            corrupt_files: node
+            corrupt_files: self
                 .store
                 .marks()
                 .corrupt_files()
@@ -355,11 +370,11 @@ impl MaintenanceHandler {
             value_bytes_max: self.kv.value_bytes_max(),
             key_bytes_max: KEY_BYTES_MAX,
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
-            clock_ms: node.store.executor().clock_ms(),
+            clock_ms: self.store.executor().clock_ms(),
             read_error: service.read_error,
             write_error: service.write_error,
             slow_commit: service.slow_commit,
-            inconsistency: node
+            inconsistency: self
                 .store
                 .marks()
                 .difference()
@@ -368,7 +383,7 @@ impl MaintenanceHandler {
             index_cache_used_bytes: cache.used_bytes,
             index_reads: cache.reads,
             index_misses: cache.misses,
-            disk_full: node.store.log().disk_full().unwrap_or_default(),
+            disk_full: self.store.log().disk_full().unwrap_or_default(),
             unreachable_members: unreachable.collect(),
             warnings: self.certificates.warnings().await,
         }))
@@ -389,7 +404,7 @@ impl MaintenanceHandler {
     pub async fn gc_status(&self, _: GcStatusRequest, _: CallContext) -> Reply<GcStatusResponse> {
         let node = &self.node;
         let gc = self.gc.clone();
-        let asked = node.store.executor().spawn_blocking(move || gc.status()).await;
+        let asked = self.store.executor().spawn_blocking(move || gc.status()).await;
         let asked = asked.map_err(|e| errors::internal(&node.name, &e.to_string(), false))?;
         let status = asked.map_err(|error| node.local_store_error(&error))?;
         Ok(Admitted::from(gc_response(node, status)))
@@ -425,7 +440,7 @@ impl MaintenanceHandler {
     pub async fn purge(&self, request: PurgeRequest, call: CallContext) -> Reply<PurgeResponse> {
         let node = &self.node;
         node.check_local_read()?;
-        let raft = node.raft.clone();
+        let raft = self.raft.clone();
         let upto = request.log_index;
         let purge = tokio::spawn(async move { raft.purge(upto).await });
         let Ok(joined) = tokio::time::timeout_at(call.deadline, purge).await else {

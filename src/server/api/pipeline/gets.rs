@@ -82,7 +82,7 @@ fn read(kv: &Arc<KvHandler>, responses: &ResponseSender, gets: Vec<Get>, revisio
         }
     };
     let confirmed = Instant::now();
-    let super_version = kv.node.store.super_version();
+    let super_version = kv.super_version();
     for get in gets {
         match kv.try_read(&super_version, &get.request, revision, UNCOUNTED_BYTES_MAX) {
             Ok(TryRead::Done(admitted)) => {

@@ -77,7 +77,7 @@ impl PipelineService for PipelineHandler {
         let kv = &self.services.kv;
         let Ok(open) = self.slots.clone().try_acquire_owned() else {
             let what = format!("{PIPELINES_MAX} pipelines are open");
-            return Err(errors::overloaded(&kv.node.name, &what, RETRY_AFTER));
+            return Err(errors::overloaded(&self.services.node.name, &what, RETRY_AFTER));
         };
         let call = CallContext::of_stream(&request);
         let permits = request.extensions().get::<PermitSlot>().cloned();
@@ -124,7 +124,7 @@ impl Reader {
         while tokio::time::timeout(UNREAD_WAIT, &mut completed).await.is_err() {
             if !self.responses.is_client_reading() {
                 let what = "the operations before an error on their stream";
-                let status = errors::outcome_unknown(&self.services.kv.node.name, what);
+                let status = errors::outcome_unknown(&self.services.node.name, what);
                 return self.responses.abort(status);
             }
         }
@@ -152,7 +152,7 @@ impl Reader {
                 _ = watch.tick() => if !self.responses.is_client_reading() {
                     tracing::debug!("client does not read the responses of its pipeline, aborting the stream");
                     let what = "the client to read its responses";
-                    self.responses.abort(errors::timed_out(&self.services.kv.node.name, what));
+                    self.responses.abort(errors::timed_out(&self.services.node.name, what));
                     return Ok(());
                 },
             }

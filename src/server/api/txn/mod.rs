@@ -27,6 +27,7 @@ use crate::node_state::NodeState;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{Access, TXN};
 use crate::server::memory::admission::{Admitted, Budget, Permit, Reply};
+use nezha_store::Store;
 use nezha_store::txn;
 use nezha_store::txn::{
     CommandResult, CountCache, PrepareError, PreparedTxn, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal,
@@ -43,6 +44,7 @@ const DECODED_BYTES_MAX: u64 = 128 << 20;
 
 /// Serves the transactions of this member. The caller has routed them by their [`access`].
 pub struct TxnHandler {
+    store: Arc<Store>,
     node: Arc<NodeState>,
     kv: Arc<KvHandler>,
     range_budget: RangeBudget,
@@ -89,9 +91,9 @@ fn is_too_large(read: &Result<CommandResult, Failure>) -> bool {
 
 impl TxnHandler {
     /// Serves the keys of `kv`.
-    pub fn new(config: &Config, kv: Arc<KvHandler>) -> Self {
+    pub fn new(config: &Config, kv: Arc<KvHandler>, node: Arc<NodeState>, store: Arc<Store>) -> Self {
         Self {
-            node: kv.node.clone(),
+            node,
             kv,
             range_budget: RangeBudget::new(&config.name, config.admission_timeout),
             decoded_lists: Budget::new(
@@ -110,6 +112,7 @@ impl TxnHandler {
             max_txn_ops: config.max_txn_ops,
             read_bytes_max: config.read_bytes_max,
             scan_lifetime: config.scan_lifetime,
+            store,
         }
     }
 
@@ -173,7 +176,7 @@ impl TxnHandler {
     /// Converts the error of a put. As in etcd, an unknown lease precedes an unknown key, except in a transaction.
     fn put_error(&self, status: Status, lease: i64) -> Status {
         let is_key_missing = ApiError::from_status(&status).reason == Some(Reason::KeyNotFound);
-        if is_key_missing && lease != 0 && matches!(self.node.store.index().lease(lease), Ok(None)) {
+        if is_key_missing && lease != 0 && matches!(self.store.index().lease(lease), Ok(None)) {
             return refusal_status(Refusal::LeaseNotFound);
         }
         status
@@ -196,7 +199,7 @@ impl TxnHandler {
             return Ok(None);
         }
         // An invalid revision in the branch that does not run must not hide the size of the other ranges.
-        let state = self.node.store.index().state();
+        let state = self.store.index().state();
         for range in ranges
             .iter_mut()
             .filter(|range| txn::check_revision(range.revision, &state).is_err())
@@ -230,13 +233,13 @@ impl TxnHandler {
         call: &CallContext,
     ) -> Result<CommandResult, Status> {
         if !txn::reads_values(&request) {
-            let prepared = txn::prepare(request, &self.node.store.super_version(), &|| false);
+            let prepared = txn::prepare(request, &self.store.super_version(), &|| false);
             let prepared = prepared.map_err(|error| self.failure_status(Failure::Prepare(error)))?;
             return self.propose_txn(prepared, call).await?.map_err(refusal_status);
         }
         for _ in 0..ATTEMPTS_MAX {
             let call = self.admit_copies(&request, call).await?;
-            let (request, super_version) = (request.clone(), self.node.store.super_version());
+            let (request, super_version) = (request.clone(), self.store.super_version());
             let prepared = self
                 .kv
                 .on_cancelable_reader(&call, move |is_canceled| {
@@ -258,7 +261,7 @@ impl TxnHandler {
         if keys.is_empty() {
             return Ok(call);
         }
-        let super_version = self.node.store.super_version();
+        let super_version = self.store.super_version();
         let read = move || super_version.index().multi_get_meta(&keys);
         let metas = self.kv.on_reader(&call, read).await?;
         let metas = metas.map_err(|error| self.node.store_error(&error.into()))?;

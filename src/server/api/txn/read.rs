@@ -102,7 +102,7 @@ impl TxnHandler {
         if !request.range_end.is_empty() || request.revision > 0 || txn::has_filters(request) {
             return Ok(None);
         }
-        let super_version = self.node.store.super_version();
+        let super_version = self.store.super_version();
         let found = super_version.index().try_get_at_revision(&request.key);
         let Some((revision, entry)) = found.map_err(|error| self.node.store_error(&error.into()))? else {
             return Ok(None);
@@ -182,7 +182,7 @@ impl TxnHandler {
         memory: RangeMemory,
         call: &CallContext,
     ) -> Result<Result<CommandResult, Failure>, Status> {
-        let super_version = self.node.store.super_version();
+        let super_version = self.store.super_version();
         let counts = self.counts.clone();
         let read = self.kv.on_cancelable_reader(call, move |is_canceled| {
             for _ in 0..ATTEMPTS_MAX {

@@ -17,12 +17,14 @@ use tonic::{Status, Streaming};
 use super::etcd;
 use crate::config::Config;
 use crate::node_state::NodeState;
+use crate::raft::RaftHandle;
 use crate::server::gate::Gate;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::WATCH;
 use crate::server::gate::watch_connection::WatchConnection;
 use crate::server::memory::response_writer::ResponseWriter;
 use crate::watch::Watcher;
+use nezha_store::Store;
 use stream::{StreamContext, WatchStream};
 
 pub use stream::read_error;
@@ -34,6 +36,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Serves watches.
 pub struct WatchHandler {
+    store: Arc<Store>,
+    raft: RaftHandle,
     node: Arc<NodeState>,
     gate: Arc<Gate>,
     streams: Arc<Semaphore>,
@@ -42,12 +46,20 @@ pub struct WatchHandler {
 
 impl WatchHandler {
     /// Creates the handler.
-    pub fn new(config: &Config, node: Arc<NodeState>, gate: Arc<Gate>) -> Self {
+    pub fn new(
+        config: &Config,
+        node: Arc<NodeState>,
+        gate: Arc<Gate>,
+        store: Arc<Store>,
+        raft: RaftHandle,
+    ) -> Self {
         Self {
             context: StreamContext::new(config, node.clone()),
             node,
             gate,
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+            store,
+            raft,
         }
     }
 
@@ -104,7 +116,7 @@ impl WatchHandler {
             return Err(errors::overloaded(&node.name, &what, RETRY_AFTER));
         };
         let group = call.watch_connection.as_ref().map_or(0, WatchConnection::number);
-        Ok((Watcher::new(node.raft.watch_hub().clone(), group).await, slot))
+        Ok((Watcher::new(self.raft.watch_hub().clone(), group).await, slot))
     }
 
     /// Waits until a call must end, and returns its error: as [`NodeState::interrupted`], or this member is in the minority.
@@ -112,7 +124,7 @@ impl WatchHandler {
         tokio::select! {
             biased;
             status = self.node.interrupted(call.requires_leader) => status,
-            () = self.node.store.wait_minority() => errors::in_minority(&self.node.name),
+            () = self.store.wait_minority() => errors::in_minority(&self.node.name),
         }
     }
 }

@@ -140,7 +140,7 @@ impl Router {
     /// Whether this member has started. As in etcd, this includes its first leader, unless it finds none soon.
     fn is_started(&self) -> bool {
         self.open.get().is_some_and(|open| {
-            let node = &open.services.kv.node;
+            let node = &open.services.node;
             open.since.elapsed() >= FIRST_LEADER_WAIT
                 || node.is_ready() && node.leader_info().leader.is_some()
         })

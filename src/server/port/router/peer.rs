@@ -78,13 +78,13 @@ impl Service<Request<Body>> for PeerRouter {
         };
         let in_flight = services.forwarded_calls.subscribe();
         // Before admission, in which the call would wait until this member has finished all others.
-        if let Err(status) = services.kv.node.check_not_stopping() {
+        if let Err(status) = services.node.check_not_stopping() {
             return reject(status);
         }
         let response = self.clients.route(request, Origin::Member);
         Box::pin(async move {
             let mut response = response.await?;
-            let revision = services.kv.node.store.index().revision();
+            let revision = services.node.store.index().revision();
             response.headers_mut().insert(LEADER_REVISION, revision.into());
             let keep_in_flight = move |frame| {
                 let _in_flight = &in_flight;

@@ -88,7 +88,7 @@ impl KvHandler {
         };
         let (queue, chunks) = mpsc::channel(QUEUE_CHUNKS);
         let end = Arc::new(Mutex::new(None));
-        let super_version = self.node.store.super_version();
+        let super_version = self.store.super_version();
         let scan = RunningScan {
             kv: self.clone(),
             reader: (!request.keys_only).then(|| ValueReader::new(super_version.clone())),
@@ -105,8 +105,7 @@ impl KvHandler {
             permits: Vec::new(),
         };
         let failed = end.clone();
-        self.node
-            .store
+        self.store
             .executor()
             .spawn_detached(move || scan.run(&super_version, &range, slot, &failed));
         Ok(Box::pin(rows(ReceiverStream::new(chunks), end)))
@@ -305,7 +304,7 @@ impl RunningScan {
     }
 
     fn failed(&self, error: &StoreError) -> Stop {
-        Stop::Failed(Box::new(self.kv.node.store_error(error)))
+        Stop::Failed(Box::new(self.kv.store_error(error)))
     }
 
     /// Waits for the budget of responses, until the scan expires. A scan that has sent rows cannot be rejected as
@@ -349,7 +348,7 @@ impl RunningScan {
     }
 
     fn wait<T: Send + 'static>(&self, until: impl Future<Output = T> + Send + 'static) -> T {
-        self.kv.node.store.executor().block_on(until)
+        self.kv.store.executor().block_on(until)
     }
 
     fn check_expired(&self) -> Result<(), Stop> {
