@@ -11,7 +11,6 @@ mod handle;
 mod leader_contact;
 mod log;
 mod network;
-mod read_index;
 mod settings;
 mod snapshot;
 mod state_machine;

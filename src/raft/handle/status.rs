@@ -10,7 +10,7 @@ use openraft::{RaftMetrics, ServerState};
 
 use super::RaftHandle;
 use crate::raft::network::PeerFailure;
-use crate::raft::read_index::wait_applied;
+use crate::raft::network::read_index::wait_applied;
 use crate::raft::types::errors::{AdminError, ReadError};
 use crate::raft::types::{LogId, MemberAddrs, NodeId, TypeConfig};
 

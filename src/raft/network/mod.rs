@@ -7,6 +7,7 @@ mod failures;
 mod heartbeat;
 mod identity;
 mod inflights;
+pub mod read_index;
 mod server;
 
 pub(in crate::raft) use client::NetworkFactory;

@@ -23,7 +23,7 @@ use crate::config::addr_problem;
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::log::conflict;
 use crate::raft::log::purge_limit::PurgeLimit;
-use crate::raft::read_index::ReadIndex;
+use crate::raft::network::read_index::ReadIndex;
 use crate::raft::snapshot::Snapshot;
 use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
 use crate::raft::state_machine::{Raft, was_removed};

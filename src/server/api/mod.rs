@@ -93,7 +93,6 @@ impl Services {
             tasks,
             hasher,
             gate.clone(),
-            node.clone(),
             store.clone(),
             raft.clone(),
         );

@@ -66,12 +66,11 @@ impl MaintenanceHandler {
         tasks: &Tasks,
         hasher: Hasher,
         gate: Arc<Gate>,
-        node: Arc<NodeState>,
         store: Arc<Store>,
         raft: RaftHandle,
     ) -> Self {
         Self {
-            node,
+            node: kv.node.clone(),
             kv,
             gc: tasks.gc.clone(),
             certificates: tasks.certificates.clone(),

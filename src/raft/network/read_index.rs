@@ -16,13 +16,13 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::leader_contact::LeaderContact;
-use super::network::NetworkFactory;
-use super::state_machine::Raft;
-use super::types::NodeId;
-use super::types::errors::ReadError;
+use super::NetworkFactory;
+use crate::raft::leader_contact::LeaderContact;
+use crate::raft::state_machine::Raft;
+use crate::raft::types::NodeId;
+use crate::raft::types::errors::ReadError;
 
-planted!(mod "../../jepsen/planted/read_index.rs");
+planted!(mod "../../../jepsen/planted/read_index.rs");
 
 /// Maximum number of reads that wait for a round.
 const QUEUE: usize = 64 * 1024;
@@ -49,7 +49,7 @@ type Waiter = oneshot::Sender<RoundResult>;
 
 /// The rounds of this member in both roles. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct ReadIndex {
+pub struct ReadIndex {
     node_id: NodeId,
     contact: LeaderContact,
     as_leader: Rounds,
@@ -58,12 +58,7 @@ pub(super) struct ReadIndex {
 
 impl ReadIndex {
     /// Starts the tasks that run the rounds. They end when the last clone is dropped.
-    pub(super) fn spawn(
-        raft: Raft,
-        store: Arc<Store>,
-        network: NetworkFactory,
-        contact: LeaderContact,
-    ) -> Self {
+    pub fn spawn(raft: Raft, store: Arc<Store>, network: NetworkFactory, contact: LeaderContact) -> Self {
         let node_id = *raft.node_id();
         let as_leader = Rounds::of_leader(raft.clone(), contact.clone());
         let follower = Arc::new(Follower {
@@ -83,7 +78,7 @@ impl ReadIndex {
     }
 
     /// Waits until this member has applied every entry that was committed before the call.
-    pub(super) async fn barrier(&self) -> RoundResult {
+    pub async fn barrier(&self) -> RoundResult {
         match self.contact.current_leader() {
             Some(leader) if leader == self.node_id => self.as_leader.join().await,
             Some(_) => self.as_follower.join().await,
@@ -92,7 +87,7 @@ impl ReadIndex {
     }
 
     /// Like [`ReadIndex::barrier`], but succeeds only if a quorum confirms that this member is the leader.
-    pub(super) async fn confirm_leader(&self) -> RoundResult {
+    pub async fn confirm_leader(&self) -> RoundResult {
         self.as_leader.join().await
     }
 }
@@ -213,7 +208,7 @@ impl Follower {
 }
 
 /// Waits until this member has applied the entry `log_index`. Errors: Raft has stopped.
-pub(super) async fn wait_applied(raft: &Raft, store: &Store, log_index: u64) -> Result<(), ReadError> {
+pub async fn wait_applied(raft: &Raft, store: &Store, log_index: u64) -> Result<(), ReadError> {
     // The metrics of Raft follow the store with a delay.
     if store.applied_index() >= log_index {
         return Ok(());
