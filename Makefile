@@ -84,7 +84,8 @@ build:
 tools:
 	cargo build $(CARGO_SELECT) --bin kvd --bin nezha-jepsen
 
-# Repeats runs of five minutes until HOURS have passed or a run fails. Each run has a folder with a report in target/jepsen.
+# Repeats runs of five minutes until HOURS have passed or a run fails. Each run has a folder with a report in
+# target/jepsen.
 HOURS ?= 1
 jepsen: deps-build deps-test build tools
 	jepsen/repeat.sh "$(HOURS)"

@@ -1,7 +1,7 @@
 #!/bin/bash
-# Creates the base image of the build stage from Debian packages, for machines that cannot reach a registry. Uses the Debian
-# release of this machine, because binaries that were built here need its C library. Does nothing if the image exists. Prints the
-# name of the image.
+# Creates the base image of the build stage from Debian packages, for machines that cannot reach a registry.
+# Uses the Debian release of this machine, because binaries that were built here need its C library. Does
+# nothing if the image exists. Prints the name of the image.
 set -euo pipefail
 
 # shellcheck source=/dev/null

@@ -1,11 +1,13 @@
 #!/bin/bash
 # Builds the image. Usage: image.sh [TAG]. Default: nezha:dev.
 #
-# BASE       Base image of the build stage. A Rust image compiles kvd and kvctl. `debian` copies binaries that were built on
-#            this machine into an image of the same Debian release. Default: the one in Dockerfile if it exists locally or
-#            in a reachable registry, else debian.
+# BASE       Base image of the build stage. A Rust image compiles kvd and kvctl. `debian` copies binaries that
+#            were built on
+#            this machine into an image of the same Debian release. Default: the one in Dockerfile if it
+#            exists locally or in a reachable registry, else debian.
 # BINARIES   With `debian`: the directory of kvd and kvctl. Default: target/release.
-# VERSION    With a Rust image: the version to compile in, see Dockerfile. Copied binaries already contain their version.
+# VERSION    With a Rust image: the version to compile in, see Dockerfile. Copied binaries already contain
+#            their version.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -46,7 +48,8 @@ created=$(git show --no-patch --format=%cI 2>/dev/null || echo unknown)
 docker build --file deploy/Dockerfile --tag "$tag" \
     --build-arg "BASE=$base" --build-arg "VERSION=$version" \
     --build-arg "REVISION=$revision" --build-arg "CREATED=$created" .
-# Deletes unnamed images that builds leave behind. Keeps recent images of copied binaries, because the next build reuses them.
+# Deletes unnamed images that builds leave behind. Keeps recent images of copied binaries, because the next
+# build reuses them.
 for label in nezha.stage=build org.opencontainers.image.title=Nezha; do
     docker image prune --force --filter "label=$label" "${recent[@]}" >/dev/null
 done

@@ -1,10 +1,10 @@
 #!/bin/bash
-# Creates the root file system of the image: the two programs, and the libraries that they load, at their original paths. Runs
-# in the build stage. Usage: root.sh ROOT VOLUME [BINARIES]. In VOLUME, it creates an empty directory `data` with the mode of new
-# volumes.
+# Creates the root file system of the image: the two programs, and the libraries that they load, at their
+# original paths. Runs in the build stage. Usage: root.sh ROOT VOLUME [BINARIES]. In VOLUME, it creates an
+# empty directory `data` with the mode of new volumes.
 #
-# The script copies the programs from the directory BINARIES. Without this argument, it compiles them if cargo is installed, and
-# otherwise copies them from target/image (see deploy/image.sh).
+# The script copies the programs from the directory BINARIES. Without this argument, it compiles them if cargo
+# is installed, and otherwise copies them from target/image (see deploy/image.sh).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

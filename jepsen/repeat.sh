@@ -1,6 +1,6 @@
 #!/bin/bash
-# Repeats fault tests of five minutes with all faults and workloads, each with a new seed, until HOURS have passed. Stops at the
-# first run that fails, with its exit code. Usage: repeat.sh HOURS
+# Repeats fault tests of five minutes with all faults and workloads, each with a new seed, until HOURS have
+# passed. Stops at the first run that fails, with its exit code. Usage: repeat.sh HOURS
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

@@ -1,6 +1,7 @@
 //! The Nezha node, as the library of the program `kvd`.
 //!
-//! The root of the crate exports what `kvd` uses. [`internals`] exports parts of the node for benchmarks and simulations.
+//! The root of the crate exports what `kvd` uses. [`internals`] exports parts of the node for benchmarks and
+//! simulations.
 #![forbid(unsafe_code)]
 
 #[macro_use(planted)]

@@ -9,8 +9,8 @@ use nezha::{
 };
 use rustix::fs::Mode;
 
-/// Returns freed memory to the system soon, RocksDB's memory included (feature `override`). With glibc's allocator, a leader that sends
-/// values of 16 MiB to a lagging follower needs twice the memory.
+/// Returns freed memory to the system soon, RocksDB's memory included (feature `override`). With glibc's
+/// allocator, a leader that sends values of 16 MiB to a lagging follower needs twice the memory.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -88,7 +88,8 @@ enum KvdCommand {
     Local(LocalOptions),
     /// Verify all checksums and references in the files of a stopped node
     #[command(
-        after_help = "Example:\n  kvd check demo/n1\n\nExit codes: 0 no problems; 12 corrupt or inconsistent data."
+        after_help = "Example:\n  kvd check demo/n1\n\nExit codes: 0 no problems; 12 corrupt or \
+                      inconsistent data."
     )]
     Check(Offline),
     /// Make a stopped member, or a copy of its directory, the only member of a new cluster
@@ -168,8 +169,10 @@ fn recover(offline: &Offline) -> i32 {
         ..
     } = recovered;
     nezha_api::outln!(
-        "{name} is now the only member of the new cluster {cluster_id}, with every write up to log index {last_index}.\n\
-         Start it with the same options as before. Members of the old cluster {old_cluster_id} cannot join: give each an\n\
+        "{name} is now the only member of the new cluster {cluster_id}, with every write up to log index \
+         {last_index}.\n\
+         Start it with the same options as before. Members of the old cluster {old_cluster_id} cannot join: \
+         give each an\n\
          empty data directory and a new name, and add it with `kvctl member add`. With --auto-membership,\n\
          the empty data directory is enough."
     );

@@ -1,5 +1,6 @@
-//! Goal: the tests of purge, snapshots and watches notice what they are there for. Method: each in a child process with one line
-//! missing (`NEZHA_PLANTED_BUG`), for three seeds; it must fail with the bug and pass without it.
+//! Goal: the tests of purge, snapshots and watches notice what they are there for. Method: each in a child
+//! process with one line missing (`NEZHA_PLANTED_BUG`), for three seeds; it must fail with the bug and pass
+//! without it.
 
 use crate::test_seeds::is_caught;
 

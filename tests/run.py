@@ -27,7 +27,8 @@ LOGS = ROOT / "target/test"
 PROGRAMS = ROOT / "target/release"
 # The fault harness, the simulation, and a kvd with planted bugs.
 TOOLS = ROOT / "target/debug"
-# These variables of the user's shell, and those that make passes on, could lead a test to the user's own cluster or data.
+# These variables of the user's shell, and those that make passes on, could lead a test to the user's own
+# cluster or data.
 USER_SETTINGS = re.compile(r"(KVD|KVCTL|ETCD|ETCDCTL|PATRONI|COMPOSE)_.*|KUBECONFIG|MAKEFLAGS")
 
 
@@ -35,7 +36,8 @@ USER_SETTINGS = re.compile(r"(KVD|KVCTL|ETCD|ETCDCTL|PATRONI|COMPOSE)_.*|KUBECON
 STOPPING = threading.Event()
 
 
-# Held while a section builds images: `containers` temporarily replaces target/release/kvd, and `docs` copies it.
+# Held while a section builds images: `containers` temporarily replaces target/release/kvd, and `docs` copies
+# it.
 IMAGES = threading.Lock()
 
 

@@ -1,7 +1,8 @@
 // Load generator of watch.py. It prints a JSON line after each phase, and waits for a line on standard input
 // before the next one.
 //
-// The watchers speak HTTP/2 directly and decode only ids and revisions, because they share the cores with the servers.
+// The watchers speak HTTP/2 directly and decode only ids and revisions, because they share the cores with the
+// servers.
 package main
 
 import (
@@ -264,7 +265,8 @@ func latency(put func([]byte)) {
 	report(map[string]any{"milliseconds": run(*seconds)})
 }
 
-// Puts the key of each fast watcher once. The slow watchers leave the window of their streams closed until the puts have ended.
+// Puts the key of each fast watcher once. The slow watchers leave the window of their streams closed until
+// the puts have ended.
 func memory(put func([]byte)) {
 	count := *watchers - *slow
 	key := func(n int) []byte { return []byte(fmt.Sprintf("%d/%d", n%prefixes, n)) }

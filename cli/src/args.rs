@@ -63,8 +63,9 @@ pub struct Global {
     /// Output format [default: simple; table for status and members on a terminal]
     #[arg(short = 'w', long = "write-out", global = true, value_name = "FORMAT")]
     pub format: Option<Format>,
-    /// Time after which the command ends, such as 500ms, 5s or 2m. For lock, it limits only the wait, and for watch only the start
-    /// [default: none; a request fails after 10s without progress, and a large value has one more minute for each MiB]
+    /// Time after which the command ends, such as 500ms, 5s or 2m. For lock, it limits only the wait, and for
+    /// watch only the start [default: none; a request fails after 10s without progress, and a large value has
+    /// one more minute for each MiB]
     #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub timeout: Option<Duration>,
     /// Encoding of keys in arguments and output

@@ -31,7 +31,8 @@ impl ClockOffset {
     }
 }
 
-/// Returns position, difference and warning for each clock that differs from the median. `None` stands for an unreachable member.
+/// Returns position, difference and warning for each clock that differs from the median. `None` stands for an
+/// unreachable member.
 pub fn differing_clocks(clocks: &[Option<ClockOffset>]) -> Vec<(usize, i64, String)> {
     let mut sorted: Vec<ClockOffset> = clocks.iter().flatten().copied().collect();
     sorted.sort_by_key(|clock| clock.min);

@@ -22,7 +22,8 @@ const PRINT_TIME_MAX: Duration = Duration::from_millis(100);
 /// Interval of pings while a command waits for events. A member that hangs is noticed 3 s later.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Text about the progress of a command, which completes "timed out after 3s: ..." if --timeout ends the command.
+/// Text about the progress of a command, which completes "timed out after 3s: ..." if --timeout ends the
+/// command.
 #[derive(Clone, Default)]
 pub struct Progress(Arc<Mutex<Option<String>>>);
 
@@ -63,7 +64,8 @@ pub struct Context {
 }
 
 impl Context {
-    /// Creates the client, which connects on first use. `endpoints_from` is the source of the endpoints, for `--debug`.
+    /// Creates the client, which connects on first use. `endpoints_from` is the source of the endpoints, for
+    /// `--debug`.
     pub fn new(global: &Global, endpoints_from: &str, progress: Progress) -> Result<Context, CliError> {
         let timeout = global.timeout.unwrap_or(TIMEOUT);
         let deadline = global.timeout.map(|timeout| {

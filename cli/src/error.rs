@@ -180,7 +180,8 @@ pub fn exit_of(error: &ClientError) -> Exit {
     }
 }
 
-/// Whether an endpoint timed out, and none reported that there is no leader; or whether there was no time for an attempt.
+/// Whether an endpoint timed out, and none reported that there is no leader; or whether there was no time for
+/// an attempt.
 fn timed_out(failures: &[EndpointFailure]) -> bool {
     let any = |kind| failures.iter().any(|failure| failure.kind == kind);
     failures.is_empty() || any(FailureKind::TimedOut) && !any(FailureKind::NoLeader)

@@ -9,7 +9,8 @@ use nezha_api::client::{ConnectorOptions, Dialer, TlsError};
 #[derive(Debug, Args)]
 #[command(next_help_heading = "TLS options")]
 pub struct TlsArgs {
-    /// CAs of server certificates, PEM; enables TLS [default: those of the operating system, for https:// endpoints]
+    /// CAs of server certificates, PEM; enables TLS [default: those of the operating system, for https://
+    /// endpoints]
     #[arg(long, global = true, value_name = "FILE", env = "KVCTL_CACERT")]
     cacert: Option<PathBuf>,
     /// Client certificate, PEM

@@ -22,7 +22,8 @@ from servers import clusters
 class Cluster(servers.Nezha):
     """A cluster of real processes. `programs` has the paths `kvd`, `kvctl` and `planted_kvd`."""
 
-    # Small files and caches, because many clusters run at the same time. The timeout avoids elections on a busy machine.
+    # Small files and caches, because many clusters run at the same time. The timeout avoids elections on a
+    # busy machine.
     options = ("--log-segment-bytes=4MiB", "--log-cache-bytes=1MiB", "--heartbeat-interval=500ms", "--election-timeout=3s")
     prefix = ()
 

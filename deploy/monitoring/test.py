@@ -113,9 +113,11 @@ def run(programs, directory, stack):
     sizes = [3, *(scenario.node_count for scenario in SCENARIOS)]
     ports = iter(clusters.free_ports(2 * sum(sizes) + 1))
     healthy, *faulty = everyone = [Cluster(programs, directory / str(n), ports, size) for n, size in enumerate(sizes)]
-    # With certificates, so that the rule about them has data. A busy machine must not make this cluster unhealthy.
+    # With certificates, so that the rule about them has data. A busy machine must not make this cluster
+    # unhealthy.
     healthy.options += ("--peer-auto-tls", "--election-timeout=5s")
-    # The kernel kills a member when the thread that has started it ends, so the threads must outlive the clusters.
+    # The kernel kills a member when the thread that has started it ends, so the threads must outlive the
+    # clusters.
     threads = stack.enter_context(concurrent.futures.ThreadPoolExecutor(len(everyone)))
     for cluster in everyone:
         stack.callback(cluster.stop)

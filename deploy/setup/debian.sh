@@ -2,14 +2,17 @@
 # Gets Debian packages from the mirror in the settings of apt. Needs no root, and does not change the system.
 #
 #   debian.sh mirror                                       prints the address of the mirror
-#   debian.sh unpack DIRECTORY PACKAGE...                  unpacks packages of this release, with all their dependencies
-#   debian.sh unpack-from RELEASE DIRECTORY PACKAGE...     unpacks packages of another release, without their dependencies
+#   debian.sh unpack DIRECTORY PACKAGE...                  unpacks packages of this release, with all their
+#                                               dependencies
+#   debian.sh unpack-from RELEASE DIRECTORY PACKAGE...     unpacks packages of another release, without their
+#   dependencies
 set -euo pipefail
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir -p "$work/lists/partial" "$work/archives/partial"
-# Private package lists, in which no package is installed. The hooks of the machine would write into the system.
+# Private package lists, in which no package is installed. The hooks of the machine would write into the
+# system.
 touch "$work/status"
 cat >"$work/apt.conf" <<END
 Dir::State::lists "$work/lists";

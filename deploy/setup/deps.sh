@@ -1,10 +1,11 @@
 #!/bin/bash
-# Installs what is missing: Debian packages with apt, sccache and Patroni with pip, and Kubernetes with micromamba. Each tool
-# takes its mirror from the settings of this machine. Needs no network if nothing is missing.
+# Installs what is missing: Debian packages with apt, sccache and Patroni with pip, and Kubernetes with
+# micromamba. Each tool takes its mirror from the settings of this machine. Needs no network if nothing is
+# missing.
 #
-# A user other than root installs packages with sudo. Without sudo, deploy/setup/install-for-user.sh unpacks those that work in
-# any directory. The groups `cache` and `test` install as much as they can, and never fail: tests/run.py reports the tests
-# that cannot run.
+# A user other than root installs packages with sudo. Without sudo, deploy/setup/install-for-user.sh unpacks
+# those that work in any directory. The groups `cache` and `test` install as much as they can, and never fail:
+# tests/run.py reports the tests that cannot run.
 set -euo pipefail
 
 USAGE="usage: deps.sh build|cache|protoc|test|postgresql|kubernetes|bench..."
@@ -50,7 +51,8 @@ apt_install() { # package...
     return "$code"
 }
 
-# Installs the missing packages of the preceding calls of `need`. With a name, they also work if they are only unpacked.
+# Installs the missing packages of the preceding calls of `need`. With a name, they also work if they are only
+# unpacked.
 install_packages() { # [name]
     local all=("${wanted[@]}") packages=("${missing[@]}")
     wanted=() missing=()
@@ -91,8 +93,8 @@ install_protoc() {
     install_packages protoc
 }
 
-# .cargo/cxx.sh caches the objects of RocksDB with ccache, and .cargo/rustc.sh caches compiled dependencies with sccache.
-# Debian's sccache is too old for the current rustc, so it comes from PyPI.
+# .cargo/cxx.sh caches the objects of RocksDB with ccache, and .cargo/rustc.sh caches compiled dependencies
+# with sccache. Debian's sccache is too old for the current rustc, so it comes from PyPI.
 install_cache() (
     need ccache has ccache
     install_packages ccache
@@ -103,7 +105,8 @@ install_cache() (
         python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore --retries 1 --timeout 10 \
             --no-deps --upgrade --target "$cache/sccache" sccache==0.16.0 9>&- || return
     fi
-    # Starts the server here if none is running, because it compiles with the priority of the process that starts it.
+    # Starts the server here if none is running, because it compiles with the priority of the process that
+    # starts it.
     SCCACHE_SERVER_UDS=$cache/sccache.socket "$cache/sccache/bin/sccache" --zero-stats >/dev/null 2>&1 9>&-
 )
 
@@ -130,8 +133,8 @@ install_postgresql() {
     fi
 }
 
-# For docs/kubernetes.md, tests/kubernetes/ and tests/kubernetes/bench.py. Links target/kubernetes to $KUBERNETES_DIR, or to an
-# installation in the cache. Debian has no package of the API server.
+# For docs/kubernetes.md, tests/kubernetes/ and tests/kubernetes/bench.py. Links target/kubernetes to
+# $KUBERNETES_DIR, or to an installation in the cache. Debian has no package of the API server.
 install_kubernetes() (
     folder=${KUBERNETES_DIR:-$cache/kubernetes-$KUBERNETES_VERSION}
     programs=(kube-apiserver kube-controller-manager kube-scheduler kubeadm kubectl kubelet kube-proxy coredns helm)

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Installs Debian packages for a user who cannot become root. Unpacks them with all their dependencies into
-# ~/.cache/nezha/debian/NAME, and writes a wrapper for each of their commands into ~/.cache/nezha/debian/bin, which the Makefile
-# adds to PATH. Usage: install-for-user.sh NAME PACKAGE...
+# ~/.cache/nezha/debian/NAME, and writes a wrapper for each of their commands into ~/.cache/nezha/debian/bin,
+# which the Makefile adds to PATH. Usage: install-for-user.sh NAME PACKAGE...
 set -euo pipefail
 
 base=${XDG_CACHE_HOME:-$HOME/.cache}/nezha/debian
@@ -17,7 +17,8 @@ rm -rf "$root"
 "$(dirname "$0")/debian.sh" unpack "$root" "${@:2}"
 # Absolute links would lead into the system.
 find "$root" -type l -lname '/*' | while read -r link; do ln -sfT "$root$(readlink "$link")" "$link"; done
-# Programs load only the libraries from here that the system lacks, because the C library must match the system's loader.
+# Programs load only the libraries from here that the system lacks, because the C library must match the
+# system's loader.
 mkdir "$root/libraries"
 for library in "$root"/{,usr/}lib/*-linux-gnu/*.so*; do
     if ! [ -e "${library#"$root"}" ]; then ln -sf "$library" "$root/libraries/"; fi

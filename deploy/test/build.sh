@@ -1,6 +1,6 @@
 #!/bin/bash
-# Builds two images for the cluster test: nezha:test from the release build, and nezha:test-next with another version of kvd.
-# Only the program kvd contains the version, so that the second build only links it again.
+# Builds two images for the cluster test: nezha:test from the release build, and nezha:test-next with another
+# version of kvd. Only the program kvd contains the version, so that the second build only links it again.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 

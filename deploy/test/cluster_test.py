@@ -21,7 +21,8 @@ from engine import ROOT, Attendant, Cluster, Disks, Failed, docker, inspect, out
 
 PROJECT, SUBNET = "nezha-test", "10.239.80.0/24"
 DISK_MIB = 1024
-# Maximum time without an acknowledged write in milliseconds: after a crash or pause of the leader, and after other faults.
+# Maximum time without an acknowledged write in milliseconds: after a crash or pause of the leader, and after
+# other faults.
 CRASH_MS, OTHER_MS = 3000, 10_000
 
 
@@ -157,7 +158,8 @@ class Test:
                 self.cluster.connect(leader, network, addresses[network])
 
         names = {("peers",): "the members' network", ("clients",): "the clients' network"}
-        # The node gets a new address. Members need time to detect by pings that their connections to the old one are dead.
+        # The node gets a new address. Members need time to detect by pings that their connections to the old
+        # one are dead.
         hold = 9.0 if networks == ("clients",) else 3.0
         self.fault(f"the leader is disconnected from {names.get(networks, 'both networks')}", OTHER_MS, cut, heal, hold)
 

@@ -30,8 +30,8 @@ GROUPS = {
     "kubernetes": ["docs/kubernetes.md#kubernetes-on-nezha"],
     "pods": ["docs/kubernetes.md#nezha-on-kubernetes"],
 }
-# These parts run with their own network. The values are the commands that isolate the shell. The first section of
-# docs/kubernetes.md has this command in its text.
+# These parts run with their own network. The values are the commands that isolate the shell. The first
+# section of docs/kubernetes.md has this command in its text.
 ISOLATED = {
     "docs/postgresql.md": [ROOT / "tests/postgresql/isolate.sh"],
     "docs/kubernetes.md#kubernetes-on-nezha": [],
@@ -51,11 +51,12 @@ REPLACEMENTS = {
     **{f"127.0.0.1:{7379 + node}": f"127.0.0.1:{CLIENT_PORT + node}" for node in range(3)},
 }
 SERVES = "The cluster is ready"
-# Time limit for one file in seconds. It includes the wait for the lock of cargo, which another section of the tests may hold.
+# Time limit for one file in seconds. It includes the wait for the lock of cargo, which another section of the
+# tests may hold.
 PATIENCE = 600
 BASH = ["bash", "-euo", "pipefail"]
-# `kill` waits for the end of the process. Users type slowly enough, but the next command of the test would reach a node that is
-# about to end, and have an unknown outcome.
+# `kill` waits for the end of the process. Users type slowly enough, but the next command of the test would
+# reach a node that is about to end, and have an unknown outcome.
 PREAMBLE = 'kill() { command kill "$@"; while command kill -0 "${@: -1}" 2>/dev/null; do sleep 0.05; done; }\n'
 BLOCK = re.compile(r"^```([a-z ]+)\n(.*?)^```\n", re.DOTALL | re.MULTILINE)
 ENV = {
@@ -164,7 +165,8 @@ def run_file(file, text):
             shell.stdin.flush()
             output = ""
             for line in shell.stdout:
-                # The mark may follow other output on the same line, because kvctl prints values without a line break.
+                # The mark may follow other output on the same line, because kvctl prints values without a
+                # line break.
                 output += line.replace(mark, "")
                 if mark in line:
                     break

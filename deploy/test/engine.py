@@ -198,8 +198,8 @@ class Attendant:
         self.name = f"{cluster.project}-attendant"
         program = ROOT / "target/debug/nezha-jepsen"
         members = ",".join(f"{node}={node}:7379" for node in cluster.nodes)
-        # The image contains the libraries of this program, because both were built on the same Debian release. The program
-        # runs as root to write into `directory`.
+        # The image contains the libraries of this program, because both were built on the same Debian
+        # release. The program runs as root to write into `directory`.
         self.process = subprocess.Popen(
             ["docker", "run", "--rm", "--interactive", "--name", self.name, "--network", cluster.network("clients"),
              "--no-healthcheck", "--user", "0", "--volume", f"{program}:/nezha-jepsen:ro",

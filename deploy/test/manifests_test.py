@@ -71,7 +71,8 @@ def same_objects(directories, *helm_options):
     """Returns the objects of the kustomizations, after comparing them with those of the chart."""
     plain = parse("---\n".join(run(KUBECTL, "kustomize", each).stdout for each in directories))
     chart = parse(run(HELM, "template", "nezha", CHART, *helm_options).stdout)
-    # The only difference: kubectl needs a Job that is deleted when it ends, and Helm needs a new name for each upgrade.
+    # The only difference: kubectl needs a Job that is deleted when it ends, and Helm needs a new name for
+    # each upgrade.
     job = plain.pop(("Job", JOB))
     del job["spec"]["ttlSecondsAfterFinished"]
     (name,) = (name for kind, name in chart if kind == "Job")

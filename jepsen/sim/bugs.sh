@@ -1,11 +1,11 @@
 #!/bin/bash
-# Prints how many seeds the simulation needs to find each planted bug, at most 500. Ends with exit code 1 if it misses a bug.
-# Default: all bugs that the simulation can find. Usage: bugs.sh [BUG...]
+# Prints how many seeds the simulation needs to find each planted bug, at most 500. Ends with exit code 1 if
+# it misses a bug. Default: all bugs that the simulation can find. Usage: bugs.sh [BUG...]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-# The simulation cannot find vote-unordered: Raft waits for each write, so that a vote cannot overtake a queued write. The crash
-# tests of the log find this bug.
+# The simulation cannot find vote-unordered: Raft waits for each write, so that a vote cannot overtake a
+# queued write. The crash tests of the log find this bug.
 reachable="ack-before-fsync apply-before-commit flush-without-log purge-past-flushed relocate-without-compare
     unlink-before-flush unlink-pinned stale-read-deposed read-index-reused write-lost-on-transfer snapshot-misses-last
     scan-two-revisions skip-crc install-not-atomic txn-compares-own-write lease-local-clock snapshot-misses-history history-bytes-kept

@@ -1,5 +1,5 @@
-//! Fault harness: injects faults into real clusters of `kvd`, records the responses to clients, and checks them. Never links
-//! the node.
+//! Fault harness: injects faults into real clusters of `kvd`, records the responses to clients, and checks
+//! them. Never links the node.
 #![forbid(unsafe_code)]
 
 pub mod cluster;

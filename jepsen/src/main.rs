@@ -36,7 +36,8 @@ enum Command {
     /// Start a cluster, inject faults under load, repair it, and check everything
     #[command(after_help = RUN)]
     Run(Options),
-    /// Run clients and checks for a cluster into which another program injects faults; reads commands from stdin
+    /// Run clients and checks for a cluster into which another program injects faults; reads commands from
+    /// stdin
     #[command(after_help = ATTEND)]
     Attend(AttendOptions),
     /// Check recorded histories
@@ -50,22 +51,28 @@ enum Command {
 }
 
 const RUN: &str = "\
-Needs root, and the programs ip, nft, strace, mkfs.ext4 and mount: each member gets its own network namespace and disk.
-Writes a directory with the history, the verdict and the logs; also a report page, if a Python with matplotlib and Jinja2
-is installed. To make the page later, or one page for many runs: deploy/setup/python.sh jepsen/report/faults.py DIR
+Needs root, and the programs ip, nft, strace, mkfs.ext4 and mount: each member gets its own network \
+namespace and disk.
+Writes a directory with the history, the verdict and the logs; also a report page, if a Python with \
+matplotlib and Jinja2
+is installed. To make the page later, or one page for many runs: deploy/setup/python.sh \
+jepsen/report/faults.py DIR
 Exit codes: 0 passed, 1 violation found, 2 undecided or too few operations or faults, 3 harness failed.";
 
 const ATTEND: &str = "\
 Commands are lines on stdin. The response to each is a line of JSON on stdout:
   mark                   start measuring outages
-  outage                 {longest_ms, failed}: longest time since mark without an acknowledged write of one client,
+  outage                 {longest_ms, failed}: longest time since mark without an acknowledged write of one \
+  client,
                          and the reasons of failed writes with their counts
-  check n1=H:P,n2=H:P    read everything from every member and check the history: {operations, findings, undecided,
+  check n1=H:P,n2=H:P    read everything from every member and check the history: \
+  {operations, findings, undecided,
                          counts}; afterwards, the clients use these members
 The program ends at the end of stdin. Exit code 3: a command failed.";
 
 const CHECK: &str = "\
-Formats: histories of this harness, Jepsen's EDN, and the logs of etcd and of a key-value store from Porcupine's tests.
+Formats: histories of this harness, Jepsen's EDN, and the logs of etcd and of a key-value store from \
+Porcupine's tests.
 Exit codes: 0 all linearizable, 1 one is not linearizable, 2 one is undecided, 3 one could not be read.";
 
 const BUGS: &str = "\
@@ -180,7 +187,8 @@ fn check_one(file: &Path, json: bool) -> u8 {
             })
             .collect();
         let line = serde_json::json!({
-            "file": file, "verdict": word, "findings": findings, "undecided": report.undecided, "counts": report.counts
+            "file": file, "verdict": word, "findings": findings,
+            "undecided": report.undecided, "counts": report.counts
         });
         nezha_api::outln!("{line}");
     } else {

@@ -1,5 +1,6 @@
-//! Goal: the directory of a run has all files that users and the page need. Method: the test checks a recorded history with a
-//! stale read, and writes the results. `verdict.json` must equal the recorded one, which the tests of the page use as input.
+//! Goal: the directory of a run has all files that users and the page need. Method: the test checks a
+//! recorded history with a stale read, and writes the results. `verdict.json` must equal the recorded one,
+//! which the tests of the page use as input.
 
 use std::fs;
 use std::path::{Path, PathBuf};

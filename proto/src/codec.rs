@@ -1,5 +1,5 @@
-//! gRPC codec of all services: prost's codec, but it reserves the encoded length of a message first, and limits the memory of a
-//! decoded transaction.
+//! gRPC codec of all services: prost's codec, but it reserves the encoded length of a message first, and
+//! limits the memory of a decoded transaction.
 
 use std::any::TypeId;
 use std::marker::PhantomData;
@@ -15,7 +15,8 @@ use crate::etcd::TxnRequest;
 use crate::v1::PipelineRequest;
 use crate::{SUBMESSAGES_MAX, errors};
 
-// Numbers of the fields that lead to lists: `txn`, its `success` and `failure`, and `request_txn` of their operations.
+// Numbers of the fields that lead to lists: `txn`, its `success` and `failure`, and `request_txn` of their
+// operations.
 const OF_PIPELINE: &[u32] = &[6];
 const OF_TXN: &[u32] = &[2, 3];
 const OF_OPERATION: &[u32] = &[4];
@@ -56,7 +57,8 @@ impl<T: Message> Encoder for SizedEncoder<T> {
     type Error = Status;
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        // Without this, the buffer grows several times while a large message is encoded, and each time copies its content.
+        // Without this, the buffer grows several times while a large message is encoded, and each time copies
+        // its content.
         buffer.reserve(message.encoded_len());
         self.0.encode(message, buffer)
     }
@@ -66,8 +68,8 @@ impl<T: Message> Encoder for SizedEncoder<T> {
     }
 }
 
-/// Decoder of [`SizedCodec`]. Refuses a transaction with more than [`SUBMESSAGES_MAX`] submessages. Other requests of clients have no
-/// lists, or a low limit on their size.
+/// Decoder of [`SizedCodec`]. Refuses a transaction with more than [`SUBMESSAGES_MAX`] submessages. Other
+/// requests of clients have no lists, or a low limit on their size.
 pub struct LimitedDecoder<U>(ProstDecoder<U>);
 
 impl<U: Message + Default + 'static> Decoder for LimitedDecoder<U> {
@@ -110,7 +112,8 @@ pub fn check_submessages(count: usize) -> Result<(), Status> {
     Ok(())
 }
 
-/// Counts the submessages in an encoded message, whose fields `nested` lead to further lists. Stops above [`SUBMESSAGES_MAX`].
+/// Counts the submessages in an encoded message, whose fields `nested` lead to further lists. Stops above
+/// [`SUBMESSAGES_MAX`].
 fn count_submessages(message: &[u8], nested: &'static [u32]) -> Result<usize, DecodeError> {
     let (mut count, mut messages) = (0, vec![(message, nested)]);
     while let Some((mut rest, nested)) = messages.pop() {

@@ -39,18 +39,19 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 /// Highest configurable limit on the size of a value, in bytes.
 pub const VALUE_BYTES_CEILING: usize = 64 << 20;
 
-/// Maximum size of a gRPC message, in bytes: above [`VALUE_BYTES_CEILING`] plus a scan chunk, so that users get the
-/// errors of the API and not those of the transport.
+/// Maximum size of a gRPC message, in bytes: above [`VALUE_BYTES_CEILING`] plus a scan chunk, so that users
+/// get the errors of the API and not those of the transport.
 pub const MESSAGE_BYTES_MAX: usize = VALUE_BYTES_CEILING + (4 << 20);
 
-/// Maximum number of submessages that a server decodes from one request. A submessage of two bytes needs more than 100 bytes
-/// after decoding. Valid transactions have fewer submessages.
+/// Maximum number of submessages that a server decodes from one request. A submessage of two bytes needs more
+/// than 100 bytes after decoding. Valid transactions have fewer submessages.
 pub const SUBMESSAGES_MAX: usize = 100_000;
 
 /// Size above which a request has more time than its timeout, in bytes; see [`transfer_time`].
 pub const LARGE_REQUEST_BYTES: usize = 64 << 10;
 
-/// Returns the time that a request of `bytes` bytes may take in addition to its timeout: about a minute for each MiB.
+/// Returns the time that a request of `bytes` bytes may take in addition to its timeout: about a minute for
+/// each MiB.
 pub fn transfer_time(bytes: usize) -> std::time::Duration {
     let seconds = bytes.saturating_sub(LARGE_REQUEST_BYTES) / (16 << 10);
     std::time::Duration::from_secs(seconds as u64)

@@ -1,10 +1,10 @@
 //! Version of a build.
 
-/// Returns the version of a build: `override_version` if set, else `package`. The override may only add build metadata
-/// to the version of the package, such as `0.1.0+debian.3`; otherwise the build fails.
+/// Returns the version of a build: `override_version` if set, else `package`. The override may only add build
+/// metadata to the version of the package, such as `0.1.0+debian.3`; otherwise the build fails.
 ///
-/// Use: `of_build(env!("CARGO_PKG_VERSION"), option_env!("NEZHA_VERSION"))`, only in binaries: a new version then
-/// recompiles one file and not the node.
+/// Use: `of_build(env!("CARGO_PKG_VERSION"), option_env!("NEZHA_VERSION"))`, only in binaries: a new version
+/// then recompiles one file and not the node.
 pub const fn of_build(package: &'static str, override_version: Option<&'static str>) -> &'static str {
     let Some(version) = override_version else {
         return package;

@@ -42,7 +42,8 @@ fn flags_win_over_environment_and_environment_over_file() {
     let file = dir.path().join("kvd.toml");
     std::fs::write(
         &file,
-        "name = \"from-file\"\ncluster-token = \"from-file\"\nlog-level = \"from-file\"\nvalue-bytes-max = 4096\n",
+        "name = \"from-file\"\ncluster-token = \"from-file\"\nlog-level = \"from-file\"\nvalue-bytes-max \
+         = 4096\n",
     )
     .unwrap();
     let env = [

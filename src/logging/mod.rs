@@ -1,5 +1,5 @@
-//! Log output of a node. It never blocks or stops the node: a separate thread writes the lines, lines are dropped if it
-//! is too slow or fails, and repeated events are only counted.
+//! Log output of a node. It never blocks or stops the node: a separate thread writes the lines, lines are
+//! dropped if it is too slow or fails, and repeated events are only counted.
 
 mod repeats;
 
@@ -20,7 +20,8 @@ use repeats::{Repeats, WINDOW};
 /// Capacity of the queue in lines; a line has some hundred bytes.
 const LINES_MAX: usize = 10_000;
 
-/// Maximum time to write the queued lines when the process ends. A busy disk may need seconds for the file of stderr.
+/// Maximum time to write the queued lines when the process ends. A busy disk may need seconds for the file of
+/// stderr.
 const FLUSH_WAIT: Duration = Duration::from_secs(5);
 
 /// The writer of log lines.
@@ -75,7 +76,8 @@ impl LineWriter {
 /// The filter of log lines, and its configured value.
 static FILTER: Mutex<Option<(reload::Handle<EnvFilter, Registry>, String)>> = Mutex::new(None);
 
-/// Parses the value of `--log-level`. Regular expressions are not supported, because they could exhaust memory.
+/// Parses the value of `--log-level`. Regular expressions are not supported, because they could exhaust
+/// memory.
 fn parse(level: &str) -> Result<EnvFilter, ParseError> {
     EnvFilter::builder().with_regex(false).parse(level)
 }
@@ -112,8 +114,8 @@ pub fn start(config: &Config) -> Result<(), ParseError> {
     Ok(())
 }
 
-/// Changes the filter of log lines, with the syntax of `--log-level`; `default` restores the configured one. Errors: it is
-/// invalid.
+/// Changes the filter of log lines, with the syntax of `--log-level`; `default` restores the configured one.
+/// Errors: it is invalid.
 pub fn set_level(level: &str) -> Result<(), String> {
     match &*FILTER.lock() {
         Some((filter, configured)) => {

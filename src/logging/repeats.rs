@@ -13,8 +13,8 @@ use tracing_subscriber::layer::{Context, Filter};
 
 /// Length of a window; the counts are logged at its end.
 pub(super) const WINDOW: Duration = Duration::from_secs(60);
-/// Events of one call site that are written in a window. After a window that exceeded this limit, only one event is
-/// written in each window.
+/// Events of one call site that are written in a window. After a window that exceeded this limit, only one
+/// event is written in each window.
 const EVENTS_MAX: u64 = 10;
 /// Maximum length of the example message that is logged with a count.
 const MESSAGE_CHARS_MAX: usize = 200;

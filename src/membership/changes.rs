@@ -104,8 +104,8 @@ impl MemberChanges {
         }
     }
 
-    /// Returns the committed members, at or after the call. The local membership may be outdated or uncommitted, and
-    /// must not be returned to clients as certain.
+    /// Returns the committed members, at or after the call. The local membership may be outdated or
+    /// uncommitted, and must not be returned to clients as certain.
     pub async fn agreed_members(&self, deadline: Instant) -> Result<Vec<MemberInfo>, Status> {
         self.node.confirm_leader(deadline).await?;
         let settled = self.node.raft.committed_members();
@@ -123,7 +123,8 @@ impl MemberChanges {
         let Ok(_adding) = tokio::time::timeout_at(deadline, self.adding.lock()).await else {
             return Err(errors::timed_out(&self.node.name, "another member to be added"));
         };
-        // The id must be above all ids that were ever used. After the read barrier, this node has applied all of them.
+        // The id must be above all ids that were ever used. After the read barrier, this node has applied all
+        // of them.
         let members = self.agreed_members(deadline).await?;
         check_node(&members, &node)?;
         let highest = members.iter().map(|m| m.id).max().unwrap_or(0);

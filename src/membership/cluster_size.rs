@@ -1,7 +1,7 @@
 //! The desired number of members (`--cluster-size-from`), and which members it includes.
 //!
-//! Members are named PREFIX-ORDINAL, like the pods of a StatefulSet. A member is **surplus** if its ordinal is not below the
-//! size. Members of `--initial-cluster`, and members with other names, are never surplus.
+//! Members are named PREFIX-ORDINAL, like the pods of a StatefulSet. A member is **surplus** if its ordinal
+//! is not below the size. Members of `--initial-cluster`, and members with other names, are never surplus.
 
 use std::path::PathBuf;
 
@@ -25,7 +25,8 @@ enum Source {
 }
 
 impl ClusterSize {
-    /// Returns `None` without `--cluster-size-from`. Errors: the source is a StatefulSet, and this process is not in a pod.
+    /// Returns `None` without `--cluster-size-from`. Errors: the source is a StatefulSet, and this process is
+    /// not in a pod.
     pub fn new(config: &Config) -> Result<Option<Self>, KubernetesError> {
         let (Some(source), Bootstrap::InitialCluster(initial), Some((prefix, _))) = (
             &config.cluster_size_from,
@@ -77,8 +78,8 @@ impl ClusterSize {
         Some(format!("{}-{ordinal}", self.prefix)).filter(|name| self.scalable_ordinal(name).is_some())
     }
 
-    /// Returns whether a member must be removed at this size. A size below that of the initial cluster, such as 0, stops the
-    /// cluster and removes no member.
+    /// Returns whether a member must be removed at this size. A size below that of the initial cluster, such
+    /// as 0, stops the cluster and removes no member.
     pub fn is_surplus(&self, name: &str, size: u64) -> bool {
         size >= self.initial.len() as u64
             && self.scalable_ordinal(name).is_some_and(|ordinal| ordinal >= size)

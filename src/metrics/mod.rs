@@ -1,8 +1,8 @@
 //! Counters and histograms of this process, which `/metrics` returns together with the state that
 //! `server/api/maintenance/metrics.rs` reads at each request.
 //!
-//! Metrics that exist in etcd have its names, so that its dashboards and alerts work; the others start with `nezha_`.
-//! They are global: a process has only one node, except in simulations, which do not read them.
+//! Metrics that exist in etcd have its names, so that its dashboards and alerts work; the others start with
+//! `nezha_`. They are global: a process has only one node, except in simulations, which do not read them.
 
 pub mod calls;
 

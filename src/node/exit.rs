@@ -23,14 +23,16 @@ pub const NO_SPACE: i32 = 10;
 pub const LOG_FAILED: i32 = crate::raft::EXIT_LOG_FAILED;
 /// Corrupt data, an unknown format, or an unsupported feature level.
 pub const DATA_REFUSED: i32 = crate::raft::EXIT_DATA_REFUSED;
-/// The data directory belongs to another node or cluster, was wiped, or is an older copy; or this member was removed.
+/// The data directory belongs to another node or cluster, was wiped, or is an older copy; or this member was
+/// removed.
 pub const WRONG_DIRECTORY: i32 = crate::raft::EXIT_REFUSED;
 /// Another process uses the data directory.
 pub const LOCKED: i32 = 14;
 /// A port is in use.
 pub const PORT_IN_USE: i32 = 15;
 
-/// The leader's log contradicts an entry that this member has committed: other members have lost acknowledged writes.
+/// The leader's log contradicts an entry that this member has committed: other members have lost acknowledged
+/// writes.
 pub const LOG_CONFLICT: i32 = crate::raft::EXIT_CONFLICT;
 
 /// Error that prevents a node from starting, or stops it.
@@ -68,8 +70,8 @@ pub enum NodeError {
     Kubernetes(#[from] KubernetesError),
     /// Not enough disk space to start.
     #[error(
-        "disk full: {free} bytes free on the file system of {dir}, kvd needs {needed} to start. Next: free space there, or \
-         move the directory to a larger file system and change --data-dir"
+        "disk full: {free} bytes free on the file system of {dir}, kvd needs {needed} to start. Next: free \
+         space there, or move the directory to a larger file system and change --data-dir"
     )]
     NoSpace {
         /// The directory.
@@ -81,8 +83,8 @@ pub enum NodeError {
     },
     /// The disk became full while the node was running.
     #[error(
-        "disk full: {reason}. Next: free space there, or move the data directory to a larger file system; then start the \
-         node again. No acknowledged write is lost"
+        "disk full: {reason}. Next: free space there, or move the data directory to a larger file system; \
+         then start the node again. No acknowledged write is lost"
     )]
     DiskFull {
         /// The operation that failed.

@@ -45,8 +45,8 @@ use opening::{OpenedDir, gc_settings, open_data_dir, open_store, raft_settings};
 use ports::{Port, listen, open_port};
 use signals::StopSignals;
 
-/// Maximum time to flush and close the files when the node stops. Then the process ends anyway: no acknowledged write
-/// depends on it.
+/// Maximum time to flush and close the files when the node stops. Then the process ends anyway: no
+/// acknowledged write depends on it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time that a surplus member waits for its removal after a signal to stop.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -58,7 +58,8 @@ const BLOCKING_THREADS_SPARE: usize = 512;
 
 /// Runs a node until SIGTERM, SIGINT or SIGQUIT; a second signal ends the process immediately. Blocking.
 ///
-/// The caller must then end the process without running destructors, because background work may still be running.
+/// The caller must then end the process without running destructors, because background work may still be
+/// running.
 ///
 /// Errors: see [`NodeError`].
 pub fn run(config: Config, parts: NodeParts) -> Result<(), NodeError> {
@@ -303,8 +304,9 @@ impl Node {
         }
     }
 
-    /// Keeps a surplus member running until the leader has removed it. Scaling stops all surplus members at once, and the others might not
-    /// be a majority without them. Returns the error if the node fails for another reason.
+    /// Keeps a surplus member running until the leader has removed it. Scaling stops all surplus members at
+    /// once, and the others might not be a majority without them. Returns the error if the node fails for
+    /// another reason.
     async fn wait_removed_if_surplus(&mut self) -> Option<NodeError> {
         if !self.tasks.auto_membership.is_surplus().await {
             return None;
@@ -346,8 +348,8 @@ impl Node {
         }
     }
 
-    /// Stops gracefully: rejects new requests, transfers leadership, finishes the calls in flight, flushes the index and
-    /// closes the connections.
+    /// Stops gracefully: rejects new requests, transfers leadership, finishes the calls in flight, flushes
+    /// the index and closes the connections.
     ///
     /// Errors: the log failed.
     pub async fn stop(self) -> Result<(), NodeError> {

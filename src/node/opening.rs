@@ -1,4 +1,5 @@
-//! Checks the disk space, opens the data directory and the store, and derives the settings of the parts of a node.
+//! Checks the disk space, opens the data directory and the store, and derives the settings of the parts of a
+//! node.
 
 use std::io;
 use std::path::Path;
@@ -48,10 +49,11 @@ pub(super) struct OpenedDir {
     pub disk_reserve_bytes: u64,
 }
 
-/// Opens the data directory, and creates it if needed. With `--auto-membership`, asks the other members whether the cluster
-/// has removed this member.
+/// Opens the data directory, and creates it if needed. With `--auto-membership`, asks the other members
+/// whether the cluster has removed this member.
 ///
-/// Errors: `NoSpace` if the disk is full, unless the member was removed; the directory is locked, or belongs to another node or cluster.
+/// Errors: `NoSpace` if the disk is full, unless the member was removed; the directory is locked, or belongs
+/// to another node or cluster.
 pub(super) async fn open_data_dir(
     config: &Config,
     parts: &NodeParts,
@@ -112,8 +114,8 @@ fn disk_reserve_bytes(config: &Config, space: DiskSpace) -> u64 {
     config.disk_reserve_bytes.unwrap_or(default)
 }
 
-/// Returns `NoSpace` if the disk is too full for a start. An existing directory needs less free space than a new one, because gc
-/// may free some.
+/// Returns `NoSpace` if the disk is too full for a start. An existing directory needs less free space than a
+/// new one, because gc may free some.
 fn check_space(config: &Config, space: DiskSpace, exists: bool) -> Result<(), NodeError> {
     let needed = if exists {
         START_FREE_BYTES_MIN.min(disk_reserve_bytes(config, space) / 4)
@@ -191,8 +193,8 @@ pub(super) fn gc_settings(config: &Config) -> gc::GcSettings {
     }
 }
 
-/// Returns half the size of a log segment, so that the two outputs of the smallest gc job are not larger than its
-/// input.
+/// Returns half the size of a log segment, so that the two outputs of the smallest gc job are not larger than
+/// its input.
 fn value_segment_bytes(config: &Config) -> u64 {
     (config.log_segment_bytes / 2).min(StoreOptions::default().value_segment_bytes)
 }

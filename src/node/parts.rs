@@ -8,7 +8,8 @@ use crate::platform::Platform;
 use nezha_store::StoreOptions;
 use nezha_store::index::{Engine, RocksEngine, RocksOptions};
 
-/// Replaceable parts of a node. [`NodeParts::new`] returns the parts of the production node; benchmarks and simulations replace some.
+/// Replaceable parts of a node. [`NodeParts::new`] returns the parts of the production node; benchmarks and
+/// simulations replace some.
 pub struct NodeParts {
     /// Storage engine of the index.
     pub engine: Arc<dyn Engine>,
@@ -25,7 +26,8 @@ pub struct NodeParts {
 }
 
 impl NodeParts {
-    /// Returns the parts of the production node. `index_cache_bytes`: see [`crate::Config::index_cache_bytes`].
+    /// Returns the parts of the production node. `index_cache_bytes`: see
+    /// [`crate::Config::index_cache_bytes`].
     pub fn new(index_cache_bytes: u64) -> NodeParts {
         let options = RocksOptions {
             block_cache_bytes: usize::try_from(index_cache_bytes).unwrap_or(usize::MAX),

@@ -5,8 +5,8 @@ use crate::config::{Config, LogFormat, Options};
 use crate::logging;
 use crate::node::{self, NodeParts};
 
-/// Runs a node with the configuration from `options`, environment and file. Returns the exit code, with which the
-/// caller must end the process immediately.
+/// Runs a node with the configuration from `options`, environment and file. Returns the exit code, with which
+/// the caller must end the process immediately.
 ///
 /// `program` is the name in messages. `parts` is called after logging has started.
 pub fn run_process(program: &str, options: Options, parts: impl FnOnce(&Config) -> NodeParts) -> i32 {

@@ -25,15 +25,16 @@ use nezha_store::{Store, StoreError};
 const LEADER_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum interval, because the loss of the leader does not change the metrics.
 const LEADER_INTERVAL_MAX: Duration = Duration::from_millis(50);
-/// Number of election timeouts without a leader after which the streams that require one end. With the time until the loss of the
-/// leader is noticed, this is at least three, as in etcd.
+/// Number of election timeouts without a leader after which the streams that require one end. With the time
+/// until the loss of the leader is noticed, this is at least three, as in etcd.
 const LEADERLESS_TIMEOUTS: u32 = 2;
-/// Maximum time for which a stale read or a progress notification waits for a revision that this member has returned.
+/// Maximum time for which a stale read or a progress notification waits for a revision that this member has
+/// returned.
 pub const REVISION_WAIT: Duration = Duration::from_secs(1);
 
 /// Error message of writes while the alarm CORRUPT is active.
-pub const CORRUPT_ALARM: &str = "the alarm CORRUPT is active, so all writes are rejected; compare the members with `kvctl check \
-                                 replicas`, then run `etcdctl alarm disarm`";
+pub const CORRUPT_ALARM: &str = "the alarm CORRUPT is active, so all writes are rejected; compare the \
+                                 members with `kvctl check replicas`, then run `etcdctl alarm disarm`";
 
 /// Identity, leader and readiness of this node.
 pub struct NodeState {
@@ -84,8 +85,8 @@ impl From<&RaftStatus> for LeaderInfo {
     }
 }
 
-/// Returns the leader to which node `me` redirects clients. Never `me` itself, which Raft may still name while it steps
-/// down or transfers leadership.
+/// Returns the leader to which node `me` redirects clients. Never `me` itself, which Raft may still name
+/// while it steps down or transfers leadership.
 fn other_leader(me: NodeId, leader: Option<(NodeId, MemberAddrs)>) -> Option<LeaderHint> {
     leader.filter(|(id, _)| *id != me).map(|(id, node)| LeaderHint {
         id,
@@ -119,8 +120,8 @@ impl NodeState {
         self.stopped.notify_waiters();
     }
 
-    /// Waits until a stream or a waiting call must end, and returns its error: this node is stopping, or has lost the leader that
-    /// the call requires.
+    /// Waits until a stream or a waiting call must end, and returns its error: this node is stopping, or has
+    /// lost the leader that the call requires.
     pub async fn interrupted(&self, requires_leader: bool) -> Status {
         let stopped = self.stopped.notified();
         if let Err(status) = self.check_not_stopping() {
@@ -134,7 +135,8 @@ impl NodeState {
         }
     }
 
-    /// Checks that this node has a leader or is about to have one, if a call requires that. Errors: NO_LEADER.
+    /// Checks that this node has a leader or is about to have one, if a call requires that. Errors:
+    /// NO_LEADER.
     pub fn check_leader(&self, requires_leader: bool) -> Result<(), Status> {
         if requires_leader && self.leader.load().leader.is_none() && !self.raft.is_leader_changing() {
             return Err(self.not_leader());
@@ -147,15 +149,16 @@ impl NodeState {
         self.leader_revision.fetch_max(revision, Ordering::Relaxed);
     }
 
-    /// Returns a revision that includes all writes that this node has acknowledged or returned, even if it has forwarded them and
-    /// not applied them yet. A watch that starts after it does not report a write that its client has already completed.
+    /// Returns a revision that includes all writes that this node has acknowledged or returned, even if it
+    /// has forwarded them and not applied them yet. A watch that starts after it does not report a write that
+    /// its client has already completed.
     pub fn known_revision(&self) -> u64 {
         let leader_revision = self.leader_revision.load(Ordering::Relaxed);
         leader_revision.max(self.store.index().revision())
     }
 
-    /// Waits until this node has applied the [`NodeState::known_revision`]: for at most [`REVISION_WAIT`], and at most half of the
-    /// time until `deadline`. Returns the revision that it then has.
+    /// Waits until this node has applied the [`NodeState::known_revision`]: for at most [`REVISION_WAIT`],
+    /// and at most half of the time until `deadline`. Returns the revision that it then has.
     pub async fn wait_known_revision(&self, deadline: Instant) -> u64 {
         let (wanted, applied) = (
             self.leader_revision.load(Ordering::Relaxed),
@@ -172,7 +175,8 @@ impl NodeState {
         self.store.index().revision()
     }
 
-    /// Checks that a read of `revision` does not call it a future revision after this node has returned it. Errors: TIMED_OUT.
+    /// Checks that a read of `revision` does not call it a future revision after this node has returned it.
+    /// Errors: TIMED_OUT.
     pub fn check_applied(&self, revision: u64) -> Result<(), Status> {
         let returned = self.leader_revision.load(Ordering::Relaxed);
         if (1..=returned).contains(&revision) && revision > self.store.index().revision() {
@@ -211,15 +215,16 @@ impl NodeState {
         }
     }
 
-    /// Describes the corruption that this member has found. Monitoring needs no client certificate, so the text contains neither keys
-    /// nor files.
+    /// Describes the corruption that this member has found. Monitoring needs no client certificate, so the
+    /// text contains neither keys nor files.
     pub fn corruption(&self) -> Option<&'static str> {
         let marks = self.store.marks();
         if marks.is_minority() {
             Some("keys differ from those of the majority, see `kvctl status`")
         } else if marks.difference().is_some() {
             Some(
-                "the members have different keys, and no majority shows which are correct, see `kvctl status`",
+                "the members have different keys, and no majority shows which are correct, see `kvctl \
+                 status`",
             )
         } else if marks.is_corrupt() {
             Some("a file has corrupt records, see `kvctl status`")

@@ -10,7 +10,8 @@ fn millis(from: Instant, to: Instant) -> f64 {
 }
 
 impl NodeState {
-    /// Logs a request that arrived at `arrived` if it is slow. `log` receives the time since then, in milliseconds.
+    /// Logs a request that arrived at `arrived` if it is slow. `log` receives the time since then, in
+    /// milliseconds.
     fn if_slow(&self, arrived: Instant, log: impl FnOnce(Instant, f64)) {
         let now = Instant::now();
         if now.saturating_duration_since(arrived) >= self.slow_request {

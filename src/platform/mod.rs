@@ -1,7 +1,7 @@
 //! Interfaces for threads, network and process exit, which a simulation replaces.
 //!
-//! The default uses the operating system. A simulation runs everything on one thread, and decides when work runs, what
-//! the network does and what the end of a process means.
+//! The default uses the operating system. A simulation runs everything on one thread, and decides when work
+//! runs, what the network does and what the end of a process means.
 
 mod transport;
 

@@ -46,7 +46,8 @@ impl Transport {
         Transport { dialer, ports }
     }
 
-    /// Listens on `addr` (`host:port`). If the host has several addresses, listens on each one that this machine has.
+    /// Listens on `addr` (`host:port`). If the host has several addresses, listens on each one that this
+    /// machine has.
     ///
     /// Errors: from the operating system.
     pub async fn bind(&self, addr: &str) -> io::Result<Listener> {

@@ -1,7 +1,8 @@
-//! Writes the time of the leader to the log, so that all replicas give a change the same time without reading a clock (I11).
+//! Writes the time of the leader to the log, so that all replicas give a change the same time without reading
+//! a clock (I11).
 //!
-//! The entry precedes a write, and shares its sync. An idle cluster therefore writes nothing. If the history is not on yet,
-//! the entry also switches it on, so that it includes the first write of a cluster.
+//! The entry precedes a write, and shares its sync. An idle cluster therefore writes nothing. If the history
+//! is not on yet, the entry also switches it on, so that it includes the first write of a cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +40,8 @@ impl LogClock {
         }
     }
 
-    /// Whether the next write must call [`LogClock::propose`] first. A step of the clock takes effect at once.
+    /// Whether the next write must call [`LogClock::propose`] first. A step of the clock takes effect at
+    /// once.
     pub(super) fn is_due(&self, store: &Store) -> bool {
         let elapsed = store
             .executor()

@@ -6,8 +6,8 @@ use tokio::runtime::Handle;
 
 use nezha_store::Executor;
 
-/// Drops its value on a blocking thread: closing RocksDB waits for the disk, and async workers must not block because
-/// they send heartbeats.
+/// Drops its value on a blocking thread: closing RocksDB waits for the disk, and async workers must not block
+/// because they send heartbeats.
 pub struct DropOnBlocking<T: Send + 'static> {
     value: Option<T>,
     executor: Executor,

@@ -1,8 +1,10 @@
-//! Decides whether this member has a leader. Routing, streams, leases, metrics, Status and probes all use this one definition.
+//! Decides whether this member has a leader. Routing, streams, leases, metrics, Status and probes all use
+//! this one definition.
 //!
-//! A member has a leader if a majority has confirmed this leader within the longest election timeout. openraft's state is not
-//! sufficient: a follower that is cut off keeps its leader because of pre-votes, and a leader without a majority keeps its role
-//! and sends heartbeats to its minority. The leader therefore states in each append whether it has a majority.
+//! A member has a leader if a majority has confirmed this leader within the longest election timeout.
+//! openraft's state is not sufficient: a follower that is cut off keeps its leader because of pre-votes, and
+//! a leader without a majority keeps its role and sends heartbeats to its minority. The leader therefore
+//! states in each append whether it has a majority.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -15,7 +17,8 @@ use tokio::time::Instant;
 
 use super::types::{NodeId, TypeConfig, Vote};
 
-/// Number of timeouts for which a member expects the successor of a leader that resigns. An election follows a failed transfer.
+/// Number of timeouts for which a member expects the successor of a leader that resigns. An election follows
+/// a failed transfer.
 const TRANSFER_TIMEOUTS: u32 = 4;
 
 /// Interval at which a waiting request checks whether there is a new leader.
@@ -114,7 +117,8 @@ impl LeaderContact {
         match &mut state.last_append {
             Some((last, at)) if vote == *last && !lacks_quorum => *at = now,
             Some((last, _)) if vote <= *last => {}
-            // A majority has just elected this leader. It serves calls when the responses to its first appends arrive.
+            // A majority has just elected this leader. It serves calls when the responses to its first
+            // appends arrive.
             _ => (state.last_append, state.changing_until) = (Some((vote, now)), Some(now + self.timeout)),
         }
     }

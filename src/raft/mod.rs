@@ -1,9 +1,10 @@
-//! Implements the storage, network and state machine of openraft, one trait per file. The interface for the server is
-//! [`RaftHandle`]. No other module uses openraft. `OPENRAFT.md` lists what openraft requires.
+//! Implements the storage, network and state machine of openraft, one trait per file. The interface for the
+//! server is [`RaftHandle`]. No other module uses openraft. `OPENRAFT.md` lists what openraft requires.
 //!
-//! Path of a write: [`RaftHandle::propose`] -> openraft -> `log::storage` (append: sets log index and checksum, makes the
-//! entry readable, and queues it for the log-writer thread) -> `network` (in parallel) -> `log::reader` (keys and value
-//! locations, once they are durable on this node) -> `state_machine` -> callback of the caller.
+//! Path of a write: [`RaftHandle::propose`] -> openraft -> `log::storage` (append: sets log index and
+//! checksum, makes the entry readable, and queues it for the log-writer thread) -> `network` (in parallel) ->
+//! `log::reader` (keys and value locations, once they are durable on this node) -> `state_machine` ->
+//! callback of the caller.
 
 mod clock;
 mod drop_on_blocking;

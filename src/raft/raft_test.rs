@@ -1,8 +1,8 @@
 //! Goal: the storage meets openraft's requirements, also after crashes.
 //!
-//! Method: openraft's test suite on new stores, with both index engines. Then our tests with crashes: seeded operations
-//! through openraft's traits on [`CrashFs`] and [`MapEngine`], a power failure, and a comparison with a model. A failed
-//! test prints its seed; `NEZHA_SEED=n` repeats it.
+//! Method: openraft's test suite on new stores, with both index engines. Then our tests with crashes: seeded
+//! operations through openraft's traits on [`CrashFs`] and [`MapEngine`], a power failure, and a comparison
+//! with a model. A failed test prints its seed; `NEZHA_SEED=n` repeats it.
 
 mod openraft_suite;
 
@@ -176,8 +176,8 @@ pub(super) async fn stage(sent: SnapshotData, store: &Store) -> SnapshotData {
     SnapshotData::StagedSnapshot(DropOnBlocking::new(store.executor(), import.finish().unwrap()))
 }
 
-/// I1, I2: after a power failure, all acknowledged entries exist, the others are a prefix, and no truncated entry
-/// returns.
+/// I1, I2: after a power failure, all acknowledged entries exist, the others are a prefix, and no truncated
+/// entry returns.
 #[test]
 fn acknowledged_votes_and_entries_survive_power_cuts() {
     for seed in seeds(60) {
@@ -254,7 +254,8 @@ fn acknowledged_votes_and_entries_survive_power_cuts() {
     }
 }
 
-/// I3, I8: after a crash, the index has the state at its flushed applied id, and replaying the log restores the rest.
+/// I3, I8: after a crash, the index has the state at its flushed applied id, and replaying the log restores
+/// the rest.
 #[test]
 fn replay_from_the_flushed_applied_id_gives_the_same_state() {
     for seed in seeds(40) {

@@ -9,8 +9,8 @@ use super::state_machine::FlushPolicy;
 pub struct RaftSettings {
     /// Heartbeat interval in milliseconds. Default 200, minimum 20.
     pub heartbeat_ms: u64,
-    /// Election timeout in milliseconds. The actual timeout is random, and up to a third longer. Default 1,000, minimum
-    /// four heartbeats.
+    /// Election timeout in milliseconds. The actual timeout is random, and up to a third longer. Default
+    /// 1,000, minimum four heartbeats.
     pub election_ms: u64,
     /// When to flush the index.
     pub flush: FlushPolicy,
@@ -44,13 +44,13 @@ impl RaftSettings {
         Config {
             cluster_name: format!("{cluster_id:016x}"),
             heartbeat_interval: self.heartbeat_ms,
-            // openraft waits for the lease, which is its maximum timeout, and then for a random time between its
-            // minimum and maximum timeout. One third and two thirds result in one to one and a third times
-            // `election_ms`.
+            // openraft waits for the lease, which is its maximum timeout, and then for a random time between
+            // its minimum and maximum timeout. One third and two thirds result in one to one and a third
+            // times `election_ms`.
             election_timeout_min: self.election_ms / 3,
             election_timeout_max: self.election_ms / 3 * 2,
-            // Snapshots are built before a purge, and only gc or an operator purges the log, because it contains the
-            // values.
+            // Snapshots are built before a purge, and only gc or an operator purges the log, because it
+            // contains the values.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             // The log reader limits requests by bytes.
@@ -58,7 +58,8 @@ impl RaftSettings {
             enable_pre_vote: Some(true),
             // A restored leader could serve stale reads if the committed index was not synced.
             enable_leader_restore: Some(false),
-            // Otherwise a member that lost its log could rejoin unnoticed, and a quorum could lose committed entries.
+            // Otherwise a member that lost its log could rejoin unnoticed, and a quorum could lose committed
+            // entries.
             allow_log_reversion: Some(false),
             ..Config::default()
         }

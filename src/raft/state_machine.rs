@@ -132,8 +132,8 @@ impl StateMachine {
     }
 }
 
-/// Returns whether a committed change has removed `id`. A lagging member may not know a new member yet. Ids are never
-/// reused, so an id above all ids that were applied here is new.
+/// Returns whether a committed change has removed `id`. A lagging member may not know a new member yet. Ids
+/// are never reused, so an id above all ids that were applied here is new.
 pub(super) fn was_removed(store: &Store, id: NodeId) -> io::Result<bool> {
     let state = store.index().state();
     if id > state.max_node_id {
@@ -301,8 +301,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        // While openraft starts, it may purge the log up to this snapshot, so the index must be flushed. Later it only
-        // sends the snapshot.
+        // While openraft starts, it may purge the log up to this snapshot, so the index must be flushed.
+        // Later it only sends the snapshot.
         if !self.is_started.load(Ordering::Acquire) {
             let store = self.store.clone();
             let flush = move || store.flush();
@@ -355,7 +355,8 @@ mod tests {
         while let Some(batch) = next_batch(&mut entries).await {
             sizes.push(batch.len());
         }
-        // 3 small and 3 large entries reach the byte limit. Then follow the remaining entries, and the late one.
+        // 3 small and 3 large entries reach the byte limit. Then follow the remaining entries, and the late
+        // one.
         assert_eq!(sizes, [BATCH_ENTRIES, 6, 2, 1]);
     }
 }

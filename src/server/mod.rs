@@ -1,7 +1,8 @@
 //! The servers of the client port and of the peer port. A call passes these folders:
 //!
 //! 1. `port` accepts the connection, speaks TLS and HTTP, and routes each call to its handler.
-//! 2. `http` serves what is not gRPC: metrics, probes, and the JSON gateway, which converts its calls to gRPC.
+//! 2. `http` serves what is not gRPC: metrics, probes, and the JSON gateway, which converts its calls to
+//!    gRPC.
 //! 3. `gate` admits the call, and decides which member runs it.
 //! 4. `memory` limits the bytes of requests and responses in flight.
 //! 5. `api` has the handlers.

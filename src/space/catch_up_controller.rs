@@ -4,13 +4,13 @@ use nezha_vlog::LogId;
 
 use crate::space::rate_limiter::UNBOUNDED;
 
-/// Minimum rate at which a lagging member catches up while clients write, in bytes per second. Without a limit, the latency of
-/// clients is several times higher. Half this rate did not lower it further, but left the cluster with one replica less for twice
-/// as long.
+/// Minimum rate at which a lagging member catches up while clients write, in bytes per second. Without a
+/// limit, the latency of clients is several times higher. Half this rate did not lower it further, but left
+/// the cluster with one replica less for twice as long.
 const RATE_MIN: u64 = 64 << 20;
 
-/// Clients count as idle after this many ticks without a group commit, and commits as blocked after this many ticks without
-/// progress. A slow disk can cause a few such ticks.
+/// Clients count as idle after this many ticks without a group commit, and commits as blocked after this many
+/// ticks without progress. A slow disk can cause a few such ticks.
 const IDLE_TICKS: u32 = 10;
 
 /// State of this node at a tick.
@@ -66,8 +66,8 @@ impl CatchUpController {
 mod tests {
     use super::*;
 
-    /// Regression: without the exception for uncommitted entries, a cluster whose majority needed a lagging member was
-    /// unavailable for longer.
+    /// Regression: without the exception for uncommitted entries, a cluster whose majority needed a lagging
+    /// member was unavailable for longer.
     #[test]
     fn catch_up_is_limited_while_writes_are_committed() {
         let id = |index| {

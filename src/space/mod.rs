@@ -1,4 +1,5 @@
-//! Protects the disk and the clients from too much writing: stalls and rejects writes, and limits background rates.
+//! Protects the disk and the clients from too much writing: stalls and rejects writes, and limits background
+//! rates.
 
 pub mod catch_up_controller;
 pub mod rate_limiter;

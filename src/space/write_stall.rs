@@ -1,7 +1,7 @@
 //! Write stalls: delays writes near the limit on space amplification, and rejects them before it is exceeded.
 //!
-//! Writes are also rejected if they would take the disk space that gc and deletes need ([`DiskBudget`]): on this node, or on a
-//! follower without which no majority can store them.
+//! Writes are also rejected if they would take the disk space that gc and deletes need ([`DiskBudget`]): on
+//! this node, or on a follower without which no majority can store them.
 //!
 //! The space limit applies to this node only, and only where writes are proposed: on the leader.
 
@@ -22,7 +22,8 @@ const DELAYED_RATE_MIN: u64 = 64 << 10;
 /// Space of this node, as last measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// Size of log and values compared with the space limit; `None` without automatic gc, because there is no limit then.
+    /// Size of log and values compared with the space limit; `None` without automatic gc, because there is no
+    /// limit then.
     pub pressure: Option<Pressure>,
     /// An operator has paused gc.
     pub paused: bool,
@@ -189,7 +190,8 @@ impl WriteController {
         }
     }
 
-    /// Returns the condition for a write of `bytes`. The space limit ignores its size, which may exceed the whole limit.
+    /// Returns the condition for a write of `bytes`. The space limit ignores its size, which may exceed the
+    /// whole limit.
     fn condition(&self, space: &Space, bytes: u64, kind: WriteKind) -> WriteStallCondition {
         if self.budget.admitted_bytes() + bytes > self.limit(&space.disk, kind) {
             return WriteStallCondition::Stopped;

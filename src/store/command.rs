@@ -1,7 +1,7 @@
 //! Encodes and decodes the commands in the Raft log.
 //!
-//! Each write of keys is a transaction. A transaction that only puts or deletes one key has a compact form without a request.
-//! In all other commands, the bytes that the log calls the request are:
+//! Each write of keys is a transaction. A transaction that only puts or deletes one key has a compact form
+//! without a request. In all other commands, the bytes that the log calls the request are:
 //!
 //! ```text
 //! length of the header (varint; 0: none), `nezha.log.v1.Header`, `nezha.log.v1.Request`
@@ -56,7 +56,8 @@ pub fn txn(txn: Txn, values: &[(Bytes, Bytes)]) -> Command {
     encode(Request::Txn(txn), values)
 }
 
-/// Returns the command for a put. `precondition`: the `mod_revision` that the key must have; 0 if it must not exist.
+/// Returns the command for a put. `precondition`: the `mod_revision` that the key must have; 0 if it must not
+/// exist.
 pub fn put(key: Bytes, value: Bytes, lease: i64, precondition: Option<u64>) -> Command {
     let put = Operation::Put(Put {
         lease,
@@ -110,7 +111,8 @@ fn delete_key(key: &Bytes) -> Operation {
     })
 }
 
-/// Returns a transaction that runs `write`. If the precondition fails, it reads the `mod_revision` of `key` instead.
+/// Returns a transaction that runs `write`. If the precondition fails, it reads the `mod_revision` of `key`
+/// instead.
 fn single_key_txn(key: &Bytes, write: Operation, precondition: Option<u64>) -> Txn {
     let list = |operation| vec![log::Operation { operation }];
     let mut txn = Txn {

@@ -28,7 +28,8 @@ pub trait SimulatedExecutor: Send + Sync {
     fn spawn_blocking(&self, work: Work);
     /// Schedules `work`, which may call [`SimulatedExecutor::block_on`].
     fn spawn_detached(&self, work: Work);
-    /// Runs other work until `until` is ready. Called only within work that was passed to [`SimulatedExecutor::spawn_detached`].
+    /// Runs other work until `until` is ready. Called only within work that was passed to
+    /// [`SimulatedExecutor::spawn_detached`].
     fn block_on(&self, until: BoxFuture<'static, ()>);
     /// Runs `step` repeatedly, until it returns `Break`.
     fn spawn_loop(&self, step: Box<dyn FnMut() -> ControlFlow<()> + Send>);
@@ -64,8 +65,8 @@ impl Executor {
         self.0.is_some()
     }
 
-    /// Runs `work` on a blocking thread of the runtime, and returns a future of its result. The work starts immediately
-    /// and completes even if the future is dropped.
+    /// Runs `work` on a blocking thread of the runtime, and returns a future of its result. The work starts
+    /// immediately and completes even if the future is dropped.
     ///
     /// Errors: `work` panicked, or the runtime is shutting down.
     pub fn spawn_blocking<T, W>(
@@ -118,8 +119,8 @@ impl Executor {
         }
     }
 
-    /// Runs a loop on a new thread. `whole` is the complete loop; a simulation calls `step` instead, one round that
-    /// never waits for work.
+    /// Runs a loop on a new thread. `whole` is the complete loop; a simulation calls `step` instead, one
+    /// round that never waits for work.
     ///
     /// Errors: the system has no thread.
     pub fn spawn_loop<S: Send + 'static>(
@@ -163,7 +164,8 @@ impl Executor {
         }
     }
 
-    /// Lets a simulation run other work, within work that was passed to [`Executor::spawn_thread`]. Otherwise does nothing.
+    /// Lets a simulation run other work, within work that was passed to [`Executor::spawn_thread`]. Otherwise
+    /// does nothing.
     pub fn yield_now(&self) {
         if let Some(simulated) = &self.0 {
             simulated.yield_now();
@@ -180,7 +182,8 @@ impl Executor {
         since_1970.map_or(0, |time| time.as_millis() as u64)
     }
 
-    /// Ends the process immediately, without running destructors. In a simulation, returns and ends the node soon.
+    /// Ends the process immediately, without running destructors. In a simulation, returns and ends the node
+    /// soon.
     pub fn exit(&self, code: i32) {
         match &self.0 {
             None => std::process::exit(code),

@@ -1,5 +1,5 @@
-//! Hashes the state of a key range, to compare replicas. Replicas with the same applied log have the same hash, wherever their
-//! values are stored.
+//! Hashes the state of a key range, to compare replicas. Replicas with the same applied log have the same
+//! hash, wherever their values are stored.
 
 use std::cell::RefCell;
 use std::ops::ControlFlow;
@@ -90,7 +90,8 @@ pub enum HashError {
 /// SHA-256 over one record per key, in ascending order of keys:
 ///
 /// ```text
-/// key length u64, key, create_revision u64, mod_revision u64, version u64, lease i64, value length u64, value
+/// key length u64, key, create_revision u64, mod_revision u64, version u64, lease i64, value length u64,
+///     value
 /// ```
 ///
 /// Little-endian. Without values the record ends with their length.
@@ -131,7 +132,8 @@ impl StateHash {
 impl Store {
     /// Hashes the state of a key range at a log index, and verifies each value that it reads.
     ///
-    /// Calls `keep_going` before each key and regularly while it waits for the index, and stops when that returns false.
+    /// Calls `keep_going` before each key and regularly while it waits for the index, and stops when that
+    /// returns false.
     ///
     /// Errors: `AlreadyApplied`, `NotApplied`, `Canceled`; `Corruption` with file and offset.
     /// Blocking: waits for the index and reads the range. Memory: one value.

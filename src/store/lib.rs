@@ -1,7 +1,8 @@
 //! Storage of one node: the log, the index and the value segments.
 //!
-//! The log stays when a snapshot is installed. Index and value segments are in `store-<n>/`. A received snapshot becomes
-//! `store-<n+1>/`, and replacing the file CURRENT switches to it atomically: after a crash, one of the two stores is complete.
+//! The log stays when a snapshot is installed. Index and value segments are in `store-<n>/`. A received
+//! snapshot becomes `store-<n+1>/`, and replacing the file CURRENT switches to it atomically: after a crash,
+//! one of the two stores is complete.
 #![forbid(unsafe_code)]
 
 #[macro_use(planted)]
@@ -67,17 +68,20 @@ use snapshot::stager::AbandonedStores;
 /// Settings of a store.
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
-    /// Values up to this length are stored inline in the index. It does not affect what clients see, so it may differ between
-    /// nodes and may change. Keep it small: each write of a key reads its old index entry. Bytes; default 128; any.
+    /// Values up to this length are stored inline in the index. It does not affect what clients see, so it
+    /// may differ between nodes and may change. Keep it small: each write of a key reads its old index entry.
+    /// Bytes; default 128; any.
     pub inline_value_max: u32,
-    /// Length at which a value segment is completed. A gc job relocates keys after each completed segment, so this also bounds
-    /// the keys that it keeps in memory, and the work that a crash loses. Bytes; default 64 MiB; 64 KiB and up.
+    /// Length at which a value segment is completed. A gc job relocates keys after each completed segment, so
+    /// this also bounds the keys that it keeps in memory, and the work that a crash loses. Bytes; default 64
+    /// MiB; 64 KiB and up.
     pub value_segment_bytes: u64,
-    /// Keys that a gc job relocates in one write of the index: bounds how long apply waits for the job. A snapshot being
-    /// received blocks nothing and writes eight times as many at once. Default 64; 1 and up.
+    /// Keys that a gc job relocates in one write of the index: bounds how long apply waits for the job. A
+    /// snapshot being received blocks nothing and writes eight times as many at once. Default 64; 1 and up.
     pub relocate_keys: usize,
-    /// Cost of one lookup in the index, relative to visiting one entry in a scan. Gc looks up the keys of log segments with at most
-    /// `keys / gc_lookup_cost` records, and otherwise scans the index. Default 20; 0 and up; 0: always look up.
+    /// Cost of one lookup in the index, relative to visiting one entry in a scan. Gc looks up the keys of log
+    /// segments with at most `keys / gc_lookup_cost` records, and otherwise scans the index. Default 20; 0
+    /// and up; 0: always look up.
     pub gc_lookup_cost: u64,
     /// Settings of the log.
     pub log: nezha_vlog::Options,
@@ -122,7 +126,8 @@ pub struct Store {
     gc_output: AtomicU64,
     snapshot_pins: SnapshotPins,
     disk_budget: Arc<DiskBudget>,
-    /// Size of the disk and its free space above the reserve for gc, in bytes; 0 before the first measurement. They limit the history.
+    /// Size of the disk and its free space above the reserve for gc, in bytes; 0 before the first
+    /// measurement. They limit the history.
     pub measured_disk: Mutex<(u64, u64)>,
     abandoned_stores: AbandonedStores,
     next_store: AtomicU64,
@@ -156,7 +161,8 @@ impl Store {
         if let Some(applied) = super_version.index.state().applied
             && log.last_log_id().is_none_or(|last| last.index < applied.index)
         {
-            // A crash came between the install of a snapshot and the purge record: the log continues after the snapshot.
+            // A crash came between the install of a snapshot and the purge record: the log continues after
+            // the snapshot.
             log.purge(applied, Box::new(|_| {}))
                 .map_err(|e| StoreError::log(&log_dir, e))?;
         }
@@ -280,7 +286,8 @@ impl Store {
         Ok(self.index().flush()?)
     }
 
-    /// Returns the length of all log, value and index files in bytes. Blocking: one call of the file system per index file.
+    /// Returns the length of all log, value and index files in bytes. Blocking: one call of the file system
+    /// per index file.
     pub fn disk_bytes(&self) -> Result<u64, StoreError> {
         let super_version = self.super_version();
         let log: u64 = self.log.segments().iter().map(|segment| segment.bytes).sum();
@@ -304,14 +311,16 @@ impl Store {
             .map_err(io_error("get the free space of", dir))?)
     }
 
-    /// Replaces the live store by a staged snapshot, atomically: after a crash, the node has the old store or the new one.
+    /// Replaces the live store by a staged snapshot, atomically: after a crash, the node has the old store or
+    /// the new one.
     ///
-    /// The caller has synced all log changes on which the snapshot relies. Readers may continue to use a pinned SuperVersion of
-    /// the old store. [`Store::delete_obsolete_files`] deletes the old store when none is left.
+    /// The caller has synced all log changes on which the snapshot relies. Readers may continue to use a
+    /// pinned SuperVersion of the old store. [`Store::delete_obsolete_files`] deletes the old store when none
+    /// is left.
     ///
-    /// Errors: `InvalidSnapshot` if the live store has applied more than the snapshot contains. After an error the old store
-    /// is still live, and the caller may retry with the same snapshot.
-    /// Blocking: syncs three small files.
+    /// Errors: `InvalidSnapshot` if the live store has applied more than the snapshot contains. After an
+    /// error the old store is still live, and the caller may retry with the same snapshot. Blocking: syncs
+    /// three small files.
     pub fn install(&self, staged: &StagedSnapshot) -> Result<(), StoreError> {
         let _commits = self.commits.lock();
         let (applied, old) = (staged.applied(), self.index().state().applied);
@@ -327,8 +336,9 @@ impl Store {
             "I8: cannot install a snapshot that ends at {applied}, the log is purged up to {purged:?}"
         );
         planted!("install-not-atomic" => let _ = self.data.fs().remove(&self.data.current_path()));
-        // Crash before the rename in `write_current`: the old store is live, and the next open deletes the new one. Crash after
-        // it: the new store is live, and its `installed_at` allows a log that ends before `applied`.
+        // Crash before the rename in `write_current`: the old store is live, and the next open deletes the
+        // new one. Crash after it: the new store is live, and its `installed_at` allows a log that ends
+        // before `applied`.
         self.data.write_current(super_version.number)?;
         staged.keep();
         self.next_value_segment
@@ -340,7 +350,8 @@ impl Store {
         Ok(())
     }
 
-    /// Sets the upper bound of the bytes that the running gc job still has to write. They count as used space.
+    /// Sets the upper bound of the bytes that the running gc job still has to write. They count as used
+    /// space.
     pub fn set_gc_output(&self, bytes: u64) {
         self.gc_output.store(bytes, Ordering::Relaxed);
     }
@@ -413,8 +424,8 @@ fn open_super_version(
 
 /// Returns the number of the live store; `None` in a new directory.
 ///
-/// Errors: `IncompleteDataDir` if the store or the log is missing. A new log must not replace a lost one, because votes and
-/// acknowledged entries would be forgotten.
+/// Errors: `IncompleteDataDir` if the store or the log is missing. A new log must not replace a lost one,
+/// because votes and acknowledged entries would be forgotten.
 fn find_current_store(data: &DataDir) -> Result<Option<u64>, StoreError> {
     let fs = data.fs().as_ref();
     let exists = |dir: &Path| fs.exists(dir).map_err(io_error("look for", dir));
@@ -439,8 +450,8 @@ fn find_current_store(data: &DataDir) -> Result<Option<u64>, StoreError> {
     Ok(Some(number))
 }
 
-/// Creates the first store. CURRENT is written last: a directory with an empty log and without CURRENT is one whose creation
-/// was interrupted by a crash.
+/// Creates the first store. CURRENT is written last: a directory with an empty log and without CURRENT is one
+/// whose creation was interrupted by a crash.
 fn create_first(data: &DataDir, engine: &dyn Engine, log: &RecoveryReport) -> Result<u64, StoreError> {
     if log.last.is_some() || log.vote.is_some() {
         return Err(incomplete_data_dir(data, "CURRENT is missing, but there is data"));

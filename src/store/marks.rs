@@ -24,7 +24,8 @@ const FILES_MAX: usize = 1024;
 pub struct CorruptFile {
     /// The file.
     pub file: PathBuf,
-    /// Its [`SegmentId`], if it is a segment with a corrupt live record or table. Gc does not rewrite it (it is quarantined).
+    /// Its [`SegmentId`], if it is a segment with a corrupt live record or table. Gc does not rewrite it (it
+    /// is quarantined).
     segment: Option<u64>,
     /// Offset of the first corruption found, in bytes.
     pub offset: u64,
@@ -46,7 +47,8 @@ impl CorruptFile {
 /// A difference between the keys of this replica and of others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Difference {
-    /// True: a majority has other keys, so this replica is wrong. False: it is not known which replica is wrong.
+    /// True: a majority has other keys, so this replica is wrong. False: it is not known which replica is
+    /// wrong.
     pub is_minority: bool,
     /// The difference and the next step, for operators. At most 1 KiB.
     pub description: String,
@@ -103,7 +105,8 @@ impl Marks {
         self.change(|_| false);
     }
 
-    /// Runs `change`, which returns whether it has added or removed a mark, and writes the file if it is outdated.
+    /// Runs `change`, which returns whether it has added or removed a mark, and writes the file if it is
+    /// outdated.
     fn change(&self, change: impl FnOnce(&mut MarkList) -> bool) {
         let mut is_saved = self.is_saved.lock();
         let mut list = self.list.lock();
@@ -175,7 +178,8 @@ impl Marks {
         });
     }
 
-    /// Marks a corrupt file that is not a segment, such as a file of the index. Reads mark corrupt segments themselves.
+    /// Marks a corrupt file that is not a segment, such as a file of the index. Reads mark corrupt segments
+    /// themselves.
     pub fn record_other(&self, error: &StoreError) {
         if !self.is_quarantined(error) {
             self.record(None, error);
@@ -208,7 +212,8 @@ impl Marks {
         list.corrupt_files.iter().any(|corrupt| corrupt.segment.is_none())
     }
 
-    /// Returns the quarantined segments. Gc does not copy their records, and deletes them when they have no live bytes.
+    /// Returns the quarantined segments. Gc does not copy their records, and deletes them when they have no
+    /// live bytes.
     pub fn quarantined(&self) -> BTreeSet<SegmentId> {
         let list = self.list.lock();
         list.corrupt_files

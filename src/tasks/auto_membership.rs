@@ -1,8 +1,9 @@
-//! `--auto-membership` on the leader: adds nodes that ask to join, replaces members that lost their data, promotes learners, and
-//! removes surplus members. It makes one change at a time, and keeps no state: a new leader continues from the membership.
+//! `--auto-membership` on the leader: adds nodes that ask to join, replaces members that lost their data,
+//! promotes learners, and removes surplus members. It makes one change at a time, and keeps no state: a new
+//! leader continues from the membership.
 //!
-//! A member that does not respond is never removed for that reason. It is replaced only if a node without data responds at its
-//! address, and removed only if it is surplus.
+//! A member that does not respond is never removed for that reason. It is replaced only if a node without
+//! data responds at its address, and removed only if it is surplus.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -69,7 +70,8 @@ impl AutoMembership {
         }
     }
 
-    /// Adds a node without data as a learner with a new id. First removes the member with the same name, if there is one.
+    /// Adds a node without data as a learner with a new id. First removes the member with the same name, if
+    /// there is one.
     ///
     /// Errors: INVALID_STATE with the reason if the node must wait.
     pub async fn join(&self, request: JoinRequest, deadline: Instant) -> Result<JoinResponse, Status> {
@@ -103,7 +105,8 @@ impl AutoMembership {
         }
         if let Some(lost) = lost.first() {
             check_address(lost, &node).map_err(refused)?;
-            // No majority depends on a learner. If it had to wait for a lost voter, each would block the other.
+            // No majority depends on a learner. If it had to wait for a lost voter, each would block the
+            // other.
             if lost.voter && !planted!("replace-two-at-once") {
                 self.check_other_voters(lost, &others).await.map_err(refused)?;
             }
@@ -137,11 +140,13 @@ impl AutoMembership {
             ))
         } else if !self.config_hash.is_none_or(has_same_config) {
             Err(format!(
-                "the leader {leader} has another --initial-cluster or --cluster-token. Next: use the same values on all members"
+                "the leader {leader} has another --initial-cluster or --cluster-token. Next: use the same \
+                 values on all members"
             ))
         } else if ![0, cluster_id].contains(&request.cluster_id) {
             Err(format!(
-                "the data of this node belongs to cluster {:016x}, not to {cluster_id:016x}. Next: delete its data directory",
+                "the data of this node belongs to cluster {:016x}, not to {cluster_id:016x}. Next: delete \
+                 its data directory",
                 request.cluster_id
             ))
         } else {
@@ -175,8 +180,8 @@ impl AutoMembership {
         }
     }
 
-    /// Checks that the sender of `request` responds at its peer address, and has no identity. A delayed copy of a request therefore
-    /// cannot remove a member that has received log entries.
+    /// Checks that the sender of `request` responds at its peer address, and has no identity. A delayed copy
+    /// of a request therefore cannot remove a member that has received log entries.
     async fn check_no_identity(&self, request: &JoinRequest) -> Result<(), String> {
         let addr = &request.peer_addr;
         match bootstrap::identify(&self.dialer, addr, IdentifyRequest::default()).await {
@@ -190,7 +195,8 @@ impl AutoMembership {
         }
     }
 
-    /// Checks that the other voters can replace `lost` safely: they are a majority, and all are alive and without corruption.
+    /// Checks that the other voters can replace `lost` safely: they are a majority, and all are alive and
+    /// without corruption.
     async fn check_other_voters(&self, lost: &MemberInfo, others: &[&MemberInfo]) -> Result<(), String> {
         check_majority(others)?;
         if let Some(corruption) = self.node.corruption() {
@@ -204,23 +210,25 @@ impl AutoMembership {
             let name = &follower.node.name;
             let status = self.status(follower).await.map_err(|reason| {
                 format!(
-                    "the old member is replaced only while all other voters are alive, and {name} is not ({reason}). Next: start \
-                     {name}; if its data is lost too, run `kvctl member remove {name}`"
+                    "the old member is replaced only while all other voters are alive, and {name} is not \
+                     ({reason}). Next: start {name}; if its data is lost too, run `kvctl member remove \
+                     {name}`"
                 )
             })?;
             if is_unmarked(&status) {
                 return Ok(());
             }
             Err(format!(
-                "the old member is not replaced while {name} is corrupt. Next: see `kvctl status`; restore the lost disk, or run \
-                 `kvctl member remove {}`",
+                "the old member is not replaced while {name} is corrupt. Next: see `kvctl status`; restore \
+                 the lost disk, or run `kvctl member remove {}`",
                 lost.node.name
             ))
         });
         join_all(checks).await.into_iter().collect()
     }
 
-    /// Returns the status of another member. Errors: it does not respond with its id, or still replays its log.
+    /// Returns the status of another member. Errors: it does not respond with its id, or still replays its
+    /// log.
     async fn status(&self, member: &MemberInfo) -> Result<StatusResponse, String> {
         let request = async {
             let mut client = member_client::connect(&self.dialer, &self.node.raft, member).await?;
@@ -235,7 +243,8 @@ impl AutoMembership {
         }
     }
 
-    /// Returns whether this node is a surplus member. Waits at most three seconds; false if the size is unknown.
+    /// Returns whether this node is a surplus member. Waits at most three seconds; false if the size is
+    /// unknown.
     pub async fn is_surplus(&self) -> bool {
         let name = &self.node.name;
         match &self.size {
@@ -247,7 +256,8 @@ impl AutoMembership {
         }
     }
 
-    /// Promotes learners and removes surplus members while this node is the leader. Runs until the node stops.
+    /// Promotes learners and removes surplus members while this node is the leader. Runs until the node
+    /// stops.
     pub async fn run(self: Arc<Self>) {
         while self.node.check_not_stopping().is_ok() {
             let is_leader = self.node.raft.metrics().role == ServerState::Leader;
@@ -290,7 +300,8 @@ impl AutoMembership {
         if surplus.iter().any(|member| member.id == self.node.node_id) {
             return self.transfer_leadership(&metrics.members, &surplus).await;
         }
-        // A member that is down is removed first, because the majority may depend on the other surplus members until then.
+        // A member that is down is removed first, because the majority may depend on the other surplus
+        // members until then.
         let statuses = join_all(surplus.iter().map(|member| self.status(member))).await;
         let down = statuses.iter().rposition(Result::is_err);
         match down.map(|at| &surplus[at]).or(surplus.last()) {
@@ -317,7 +328,8 @@ impl AutoMembership {
         Ok(scalable)
     }
 
-    /// Transfers leadership to the most up-to-date voter that stays, because removing the leader would cost an election timeout.
+    /// Transfers leadership to the most up-to-date voter that stays, because removing the leader would cost
+    /// an election timeout.
     async fn transfer_leadership(
         &self,
         members: &[MemberInfo],
@@ -351,7 +363,8 @@ fn is_unmarked(status: &StatusResponse) -> bool {
 fn check_no_learner(others: &[&MemberInfo]) -> Result<(), String> {
     match others.iter().find(|other| !other.voter) {
         Some(learner) => Err(format!(
-            "members join one at a time, and {0} is still a learner. Next: wait; if {0} is lost, run `kvctl member remove {0}`",
+            "members join one at a time, and {0} is still a learner. Next: wait; if {0} is lost, run `kvctl \
+             member remove {0}`",
             learner.node.name
         )),
         None => Ok(()),
@@ -365,7 +378,8 @@ fn check_address(lost: &MemberInfo, node: &MemberAddrs) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "a member with this name has the peer address {peer_addr}. Next: if it is lost, run `kvctl member remove {name}`"
+        "a member with this name has the peer address {peer_addr}. Next: if it is lost, run `kvctl member \
+         remove {name}`"
     ))
 }
 

@@ -60,7 +60,8 @@ impl Certificates {
             };
             let (name, [file, created]) = (port.name, port.options);
             warnings.push(format!(
-                "the certificate of the {name} port {state}: replace the file of {file}; with {created}, restart kvd"
+                "the certificate of the {name} port {state}: replace the file of {file}; with {created}, \
+                 restart kvd"
             ));
         }
         warnings

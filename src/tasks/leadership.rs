@@ -1,8 +1,9 @@
-//! Transfers leadership away from a leader whose keys differ from those of the majority, whose files are corrupt, or whose disk is
-//! almost full. Such a leader serves no calls, cannot send snapshots, or rejects writes.
+//! Transfers leadership away from a leader whose keys differ from those of the majority, whose files are
+//! corrupt, or whose disk is almost full. Such a leader serves no calls, cannot send snapshots, or rejects
+//! writes.
 //!
-//! The leader requests the state of the voters from their peer ports. If no voter is in a better state, it keeps
-//! leadership: otherwise leadership would move from one full disk to the next.
+//! The leader requests the state of the voters from their peer ports. If no voter is in a better state, it
+//! keeps leadership: otherwise leadership would move from one full disk to the next.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,8 @@ const DISK_FULL_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Timeout of a request to a member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Voters that lack more entries are not considered: catching up would block writes for longer than a full disk.
+/// Voters that lack more entries are not considered: catching up would block writes for longer than a full
+/// disk.
 const LAG_MAX: u64 = 1000;
 
 /// Why the leader must transfer leadership.
@@ -136,7 +138,8 @@ impl Leadership {
         why == TransferReason::Minority && self.node.raft.transfer_leader(None).await.is_ok()
     }
 
-    /// Returns whether `member` accepts writes and has no corrupt files. A transfer also refuses a member in the minority.
+    /// Returns whether `member` accepts writes and has no corrupt files. A transfer also refuses a member in
+    /// the minority.
     async fn can_lead(&self, member: &MemberInfo) -> Result<bool, String> {
         let mut member = member_client::connect(&self.dialer, &self.node.raft, member).await?;
         let refused = |status: Status| status.message().to_owned();

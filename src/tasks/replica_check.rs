@@ -1,8 +1,9 @@
 //! Compares keys, history and system table of this member with those of the voters, slowly and in the
 //! background, so that inconsistent replicas are found while others still have the right data.
 //!
-//! The majority of the hashes decides, and leadership does not matter. Each member marks only itself. It repeats a range while the
-//! range differs, and clears its mark only after a whole pass in which it has agreed with the majority.
+//! The majority of the hashes decides, and leadership does not matter. Each member marks only itself. It
+//! repeats a range while the range differs, and clears its mark only after a whole pass in which it has
+//! agreed with the majority.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use crate::membership::member_client;
 use crate::node_state::NodeState;
 use nezha_store::Difference;
 
-/// Mean delay between two ranges. It varies, so that the members do not compete for the slots of their hashers.
+/// Mean delay between two ranges. It varies, so that the members do not compete for the slots of their
+/// hashers.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Delay between two ranges while a marked member agrees with the majority.
 const CLEARING_INTERVAL: Duration = Duration::from_millis(100);
@@ -34,7 +36,8 @@ const AHEAD_MIN: u64 = 16;
 /// Timeouts of connecting to a member, and of its hash.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const HASH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Attempts for one range while missing hashes prevent a majority, and the delay between them. A member may only be restarting.
+/// Attempts for one range while missing hashes prevent a majority, and the delay between them. A member may
+/// only be restarting.
 const ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -68,7 +71,8 @@ struct Pass {
 }
 
 impl Pass {
-    /// Moves on after a range that agrees with the majority. Returns true at the end of a pass without a difference.
+    /// Moves on after a range that agrees with the majority. Returns true at the end of a pass without a
+    /// difference.
     fn advance(&mut self, ours: &HashResponse) -> bool {
         let has_more_keys = ours.keys == RANGE_KEYS;
         self.start = if has_more_keys {
@@ -147,10 +151,11 @@ impl Comparison {
             .map(|other| other.name.as_str())
             .collect();
         let consequence = if is_minority {
-            "they are the majority, so this member serves no reads. Next: replace this member, see docs/recovery.md"
+            "they are the majority, so this member serves no reads. Next: replace this member, see \
+             docs/recovery.md"
         } else {
-            "no majority shows which are correct. Next: keep all data directories, start all members, and run \
-             `kvctl check replicas`"
+            "no majority shows which are correct. Next: keep all data directories, start all members, and \
+             run `kvctl check replicas`"
         };
         let (names, index) = (names.join(", "), self.ours.applied_index);
         Difference {
@@ -300,8 +305,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the verdict of the first member. Each word is a hash, with `!` for the minority and `?` for a dispute; `-` is a voter
-    /// without a hash, and `l` marks a learner.
+    /// Returns the verdict of the first member. Each word is a hash, with `!` for the minority and `?` for a
+    /// dispute; `-` is a voter without a hash, and `l` marks a learner.
     fn verdict(members: &str) -> Option<Agreement> {
         let member = |word: &str| {
             let agreement = match &word[1..] {

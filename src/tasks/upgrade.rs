@@ -1,4 +1,5 @@
-//! Completes a rolling upgrade: the leader raises the feature level when all members, learners included, support a higher one.
+//! Completes a rolling upgrade: the leader raises the feature level when all members, learners included,
+//! support a higher one.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -21,7 +21,8 @@ pub(super) const PIECE_BYTES: usize = 64 << 10;
 /// Maximum number of threads that read values and the history for watches.
 const READERS_MAX: usize = 8;
 
-// Numbers of fields: `events` of `WatchResponse`, and `kv` and `prev_kv` of `Event`. Their tags have one byte.
+// Numbers of fields: `events` of `WatchResponse`, and `kv` and `prev_kv` of `Event`. Their tags have one
+// byte.
 const EVENTS_FIELD: u32 = 11;
 const KV_FIELDS: [u32; 2] = [2, 3];
 
@@ -39,7 +40,8 @@ pub enum ReadError {
     Thread(#[from] JoinError),
 }
 
-/// The SuperVersion in which the value locations of an event are valid. It is not pinned: a slow client would keep obsolete files.
+/// The SuperVersion in which the value locations of an event are valid. It is not pinned: a slow client would
+/// keep obsolete files.
 #[derive(Clone)]
 pub(super) struct Origin {
     super_version: Weak<SuperVersion>,
@@ -262,14 +264,15 @@ impl Readers {
     }
 }
 
-/// All events that a watch receives for one or more revisions. It reads their values piece by piece, because one revision may be
-/// larger than the memory.
+/// All events that a watch receives for one or more revisions. It reads their values piece by piece, because
+/// one revision may be larger than the memory.
 pub struct EventReader {
     /// Revision of the last event.
     pub revision: u64,
     /// Sum of [`EncodedEvent::field_len`] of all events.
     pub encoded_len: usize,
-    /// Upper bound of the memory that the reader and its watcher keep until the last piece was sent, in bytes.
+    /// Upper bound of the memory that the reader and its watcher keep until the last piece was sent, in
+    /// bytes.
     pub memory_bytes: usize,
     /// Whether the events come from the cache. All watches of their revision then share this memory.
     pub is_cached: bool,

@@ -15,14 +15,16 @@ use nezha_store::{Change, SuperVersion};
 const EVENTS_MAX: usize = 256;
 /// or has examined this number of changes.
 const CHANGES_MAX: usize = 16 << 10;
-/// Maximum size of a page whose watches share the encoded events, in bytes. The values of a larger page are read for each watch.
+/// Maximum size of a page whose watches share the encoded events, in bytes. The values of a larger page are
+/// read for each watch.
 const SHARED_BYTES_MAX: usize = 4 << 20;
 
 /// The events of consecutive revisions.
 pub(super) struct Page {
     /// Oldest revision whose events the history has.
     pub(super) oldest_revision: u64,
-    /// The page has the events of each requested watch up to this revision, unless the watch is older than the history.
+    /// The page has the events of each requested watch up to this revision, unless the watch is older than
+    /// the history.
     pub(super) last_revision: u64,
     /// Upper bound of its memory.
     pub(super) bytes: usize,
@@ -30,7 +32,8 @@ pub(super) struct Page {
 }
 
 impl Page {
-    /// Reads the next events of `watches`, each with its keys and its unread revisions. Starts at the oldest one that the history has.
+    /// Reads the next events of `watches`, each with its keys and its unread revisions. Starts at the oldest
+    /// one that the history has.
     ///
     /// Errors: of the index. Blocking.
     pub(super) fn read(
@@ -69,7 +72,8 @@ impl Page {
     }
 }
 
-/// Returns the changes of `ranges` in the first few of `revisions`, in the order of their operations, and the last revision that was read.
+/// Returns the changes of `ranges` in the first few of `revisions`, in the order of their operations, and the
+/// last revision that was read.
 fn read_changes(
     view: &dyn IndexView,
     ranges: &RangeIndex<()>,
@@ -89,7 +93,8 @@ fn read_changes(
         }
     }
     found.sort_by_key(|change| (change.revision, change.position));
-    // The history has only the entries that changes have replaced. So the new entry of a put is the old one of the next change.
+    // The history has only the entries that changes have replaced. So the new entry of a put is the old one
+    // of the next change.
     let mut replaced_next: HashMap<_, Option<IndexEntry>> = HashMap::new();
     let mut changes = Vec::with_capacity(found.len());
     for past in found.into_iter().rev() {

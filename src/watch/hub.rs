@@ -40,7 +40,8 @@ pub struct Hub {
 
 #[derive(Default)]
 struct Registry {
-    /// All watches have been notified of their events up to this revision. The store may already have later ones.
+    /// All watches have been notified of their events up to this revision. The store may already have later
+    /// ones.
     published: u64,
     watches: RangeIndex<(WatcherId, WatchId)>,
     inboxes: HashMap<WatcherId, Inbox>,
@@ -87,7 +88,8 @@ impl Hub {
         }
     }
 
-    /// Calls [`Store::apply`], and publishes the changes. Calls of this and of [`Hub::publish_snapshot`] must not overlap.
+    /// Calls [`Store::apply`], and publishes the changes. Calls of this and of [`Hub::publish_snapshot`] must
+    /// not overlap.
     pub fn apply(
         &self,
         entries: Vec<Entry>,
@@ -119,7 +121,8 @@ impl Hub {
         self.publish(Vec::new(), &Origin::of(&super_version), revision);
     }
 
-    /// Publishes the revisions up to `revision`. Unless `changes` has all of them, every watch searches the history.
+    /// Publishes the revisions up to `revision`. Unless `changes` has all of them, every watch searches the
+    /// history.
     pub(super) fn publish(&self, changes: Vec<Change>, origin: &Origin, revision: u64) {
         let mut registry = self.registry.lock();
         let Registry {

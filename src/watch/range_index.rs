@@ -13,7 +13,8 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// Empty `range_end`: only `key`. One zero byte: all keys from `key` on. Copies both, so that it does not keep a request in memory.
+    /// Empty `range_end`: only `key`. One zero byte: all keys from `key` on. Copies both, so that it does not
+    /// keep a request in memory.
     pub fn new(key: &[u8], range_end: &[u8]) -> Self {
         let end = match range_end {
             [] => Some([key, &[0]].concat().into()),
@@ -42,8 +43,9 @@ impl KeyRange {
 
 /// Ranges, each with a set of values.
 ///
-/// The ranges are grouped by their prefix, so a search needs one lookup for each length of a prefix. Only ranges with the same prefix
-/// are searched linearly; clients watch single keys and prefixes, of which at most 256 have the same one.
+/// The ranges are grouped by their prefix, so a search needs one lookup for each length of a prefix. Only
+/// ranges with the same prefix are searched linearly; clients watch single keys and prefixes, of which at
+/// most 256 have the same one.
 pub(super) struct RangeIndex<T> {
     by_prefix: HashMap<Bytes, HashMap<KeyRange, BTreeSet<T>>>,
     /// Number of prefixes of each length.

@@ -1,4 +1,5 @@
-//! Goal: each watch receives exactly its events, however slowly it reads, and whatever happens to cache, values and history. (I16)
+//! Goal: each watch receives exactly its events, however slowly it reads, and whatever happens to cache,
+//! values and history. (I16)
 //! Method: watchers on a store without Raft are compared with a model.
 
 mod bump;
@@ -256,7 +257,8 @@ impl Client {
         });
     }
 
-    /// Reads one update and checks it. At the end of a round, checks the progress, starts the next round, and returns false.
+    /// Reads one update and checks it. At the end of a round, checks the progress, starts the next round, and
+    /// returns false.
     async fn read(&mut self, fixture: &Fixture) -> bool {
         let Some((id, update)) = self.watcher.next().await.unwrap() else {
             for (id, received) in (0..).zip(&self.watches) {

@@ -15,7 +15,8 @@ use crate::metrics::{WATCH_EVENTS, WATCH_STREAMS, WATCHES};
 
 planted!(mod "../../jepsen/planted/watch.rs");
 
-/// Number of events after which a watch releases the cache at the next revision, so that it does not delay apply.
+/// Number of events after which a watch releases the cache at the next revision, so that it does not delay
+/// apply.
 const EXAMINED_MAX: usize = 4096;
 /// Revision 1 is the empty store, and has no events.
 const FIRST_EVENT_REVISION: u64 = 2;
@@ -47,8 +48,8 @@ impl Watch {
         }
     }
 
-    /// Selects from `events` up to revision `last`. Stops early, but only between two revisions. Also returns the last revision that it
-    /// has examined.
+    /// Selects from `events` up to revision `last`. Stops early, but only between two revisions. Also returns
+    /// the last revision that it has examined.
     fn select<'a>(&self, events: impl Iterator<Item = &'a Arc<Event>>, last: u64) -> (Vec<Arc<Event>>, u64) {
         let (mut selected, mut bytes) = (Vec::new(), 0);
         // The revision that is being examined, and the number of selected events before it.
@@ -99,8 +100,8 @@ enum Source {
     History,
 }
 
-/// Any number of watches, which one task reads in rounds. In each round, a watch reads the cache up to the published revision, or one
-/// page of the history.
+/// Any number of watches, which one task reads in rounds. In each round, a watch reads the cache up to the
+/// published revision, or one page of the history.
 pub struct Watcher {
     hub: Arc<Hub>,
     id: WatcherId,
@@ -134,7 +135,8 @@ impl Watcher {
             page: None,
         };
         if !watcher.hub.readers.store.index().state().history.is_on() {
-            // Otherwise the first watch would start before changes that neither the cache nor the history has.
+            // Otherwise the first watch would start before changes that neither the cache nor the history
+            // has.
             let mut is_skipping = watcher.hub.is_skipping_changes.subscribe();
             let _ = is_skipping.wait_for(|is_skipping| !is_skipping).await;
         }
@@ -187,8 +189,9 @@ impl Watcher {
         self.published
     }
 
-    /// Returns the revision up to which a watch has returned all its events, and no later ones. `None` if it is behind, or if this
-    /// member has not reached its start: a client that resumed at the next revision would receive events twice.
+    /// Returns the revision up to which a watch has returned all its events, and no later ones. `None` if it
+    /// is behind, or if this member has not reached its start: a client that resumed at the next revision
+    /// would receive events twice.
     pub fn progress(&self, id: WatchId) -> Option<u64> {
         let state = self.watches.get(&id)?;
         let is_started =
@@ -215,7 +218,8 @@ impl Watcher {
                 .push_back((*id, if is_cached { Source::Cache } else { Source::History }));
         }
         if self.rounds.is_multiple_of(2) {
-            // In every second round, only the watches with the newest start read the history, so that a long replay does not block them.
+            // In every second round, only the watches with the newest start read the history, so that a long
+            // replay does not block them.
             let start = |id: &WatchId| *self.unread[id].start();
             let behind = self.round.iter().filter(|(_, source)| *source == Source::History);
             let newest = behind.map(|(id, _)| start(id)).max();

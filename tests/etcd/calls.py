@@ -451,8 +451,9 @@ LAST = [
     ("33 levels", functools.reduce(lambda inner, _: txn(inner), range(32), txn())),
 ]
 
-# Named calls. The path `sleep` only waits for a number of seconds. `open`, `next` and `close` are methods of `Gateway`.
-# `next two` reads two messages in any order: the progress notification of etcd may overtake `created`.
+# Named calls. The path `sleep` only waits for a number of seconds. `open`, `next` and `close` are methods of
+# `Gateway`. `next two` reads two messages in any order: the progress notification of etcd may overtake
+# `created`.
 FIXED = KEYS + TRANSACTIONS + DUPLICATES + COMPARES + SERVER + LEASES + WATCHES + LOCKS + ALARMS + GATEWAY + LAST
 
 # Calls that end the process of etcd 3.5.16. Only Nezha receives them.

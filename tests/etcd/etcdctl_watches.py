@@ -145,7 +145,8 @@ def failover(cluster):
     write(cluster, "counter", "2")
     cluster.execute(leader)
     for each in watches:
-        # etcdctl asks the member to end its watch if there is no leader. This depends on the duration of the election.
+        # etcdctl asks the member to end its watch if there is no leader. This depends on the duration of the
+        # election.
         if each.expect(r"PUT|watch was canceled \(etcdserver: no leader\)") == ["PUT"]:
             each.expect("counter", "2")
         else:

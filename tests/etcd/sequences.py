@@ -10,7 +10,8 @@ from servers import PAST, call_all
 
 KEYS = "abcde"
 VALUES = ("", "1", "2", "3")
-# Lease ids with their TTLs. No lease expires during a run, and the order of the TTLs defines the order of the leases.
+# Lease ids with their TTLs. No lease expires during a run, and the order of the TTLs defines the order of the
+# leases.
 LEASES = {1: 10_000, 2: 20_000, 3: 30_000}
 # Nested transactions below a transaction.
 DEPTH = 2
@@ -76,7 +77,8 @@ class Generator:
         while True:
             path, body = self.nested(DEPTH)
             text = json.dumps(body)
-            # etcd 3.5.16 crashes if a transaction deletes a key and then puts it with ignore_value or ignore_lease.
+            # etcd 3.5.16 crashes if a transaction deletes a key and then puts it with ignore_value or
+            # ignore_lease.
             if "ignore_" not in text or not re.search(r'delete_range": {"key": "[^"]*", "range_end": "\\u0000"', text):
                 return path, body
 

@@ -22,7 +22,8 @@ import clusters
 # Settings of Go for its packages from Debian, among them the source of etcd 3.4.
 GOPATH = pathlib.Path("/usr/share/gocode")
 GO = {"GO111MODULE": "off", "GOPATH": str(GOPATH), "GOCACHE": str(ROOT / "target/test/go")}
-# File system in memory, for the data of servers. If it is small, as in containers, the default directory for temporary files.
+# File system in memory, for the data of servers. If it is small, as in containers, the default directory for
+# temporary files.
 MEMORY = "/dev/shm" if os.path.isdir("/dev/shm") and shutil.disk_usage("/dev/shm").free > 2 << 30 else None
 # Fields of type bytes in requests. Calls contain them as text with one character per byte.
 BYTES = {"key", "range_end", "value", "name"}

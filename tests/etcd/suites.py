@@ -28,7 +28,8 @@ E2E = servers.GOPATH / "src/go.etcd.io/etcd/tests/e2e"
 SELECTED = "^Test(Ctl)?V3"
 # These pass even if the server does not support the call.
 MEANINGLESS = "Timeout$|Version|EndpointStatus"
-# These tests allow etcdctl only one second for a step, so that a busy machine can fail them. They have several attempts.
+# These tests allow etcdctl only one second for a step, so that a busy machine can fail them. They have
+# several attempts.
 TIMED, ATTEMPTS = "Lock|Elect", 3
 # Number of end-to-end tests in a run without --all.
 DRAWN = 50

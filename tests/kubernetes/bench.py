@@ -95,7 +95,8 @@ class Turn:
             self.idle("idle", time.sleep)
         if "streams" in options.only:
             with WatchStreams(cluster.store.endpoints(), STREAMS) as streams:
-                # etcd responds to progress requests only after a write that follows the creation of the watch.
+                # etcd responds to progress requests only after a write that follows the creation of the
+                # watch.
                 api.create_namespace("streams")
                 for count in (1, STREAMS):
                     title = f"{STREAMS} streams, progress requests on {count}"

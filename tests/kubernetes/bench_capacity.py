@@ -45,7 +45,8 @@ class Capacity:
     def __init__(self, cluster, count):
         self.cluster, self.store, self.count = cluster, cluster.store, count
         self.rows = []
-        # The last CPU seconds of each process that has run a member, and the peak MiB of each member in its current process.
+        # The last CPU seconds of each process that has run a member, and the peak MiB of each member in its
+        # current process.
         self.cpu, self.peaks = {}, [0] * NODES
         self.failures = []
 

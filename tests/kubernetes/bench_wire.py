@@ -126,7 +126,8 @@ class WatchStream:
 class WatchStreams:
     """Watch streams on keys without writes, distributed evenly over the members."""
 
-    # The requests of one interval are sent in this number of batches, because the timers of real clients are independent.
+    # The requests of one interval are sent in this number of batches, because the timers of real clients are
+    # independent.
     BATCHES = 20
 
     def __init__(self, endpoints, count):

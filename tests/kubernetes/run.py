@@ -30,7 +30,8 @@ LOGS = ROOT / "target/test/kubernetes"
 APISERVER_OPTIONS = {
     "etcd_compaction_interval": "30s",
     "event_ttl": "15s",
-    # The API server reads and watches PodTemplates directly in the store, and all other kinds through its watch cache.
+    # The API server reads and watches PodTemplates directly in the store, and all other kinds through its
+    # watch cache.
     "watch_cache_sizes": "podtemplates#0",
     "delete_collection_workers": 8,
 }

@@ -17,7 +17,8 @@ import clusters
 
 PROGRAMS = ROOT / "target/kubernetes/bin"
 CONTROLLERS = ("kube-controller-manager", "kube-scheduler")
-# The advertised address of each API server. These addresses are reserved for documentation, and no client connects to them.
+# The advertised address of each API server. These addresses are reserved for documentation, and no client
+# connects to them.
 ADDRESSES = {"a": "192.0.2.1", "b": "192.0.2.2"}
 SERVICE_NETWORK = "10.96.0.0/16"
 

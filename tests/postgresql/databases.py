@@ -20,8 +20,9 @@ PORTS = {node: 5441 + index for index, node in enumerate(NODES)}
 REST_PORTS = {node: 8441 + index for index, node in enumerate(NODES)}
 # All processes of a node have this group id. It identifies them, and their connections.
 GROUPS = {node: 5441 + index for index, node in enumerate(NODES)}
-# The smallest TTL that Patroni accepts. A primary without the store demotes itself loop_wait + 2 * retry_timeout after its last
-# keep-alive. This is 6 s before its lease expires, so that a busy machine does not cause two primaries.
+# The smallest TTL that Patroni accepts. A primary without the store demotes itself loop_wait + 2 *
+# retry_timeout after its last keep-alive. This is 6 s before its lease expires, so that a busy machine does
+# not cause two primaries.
 TIMES = {"ttl": 20, "loop_wait": 2, "retry_timeout": 6}
 
 # The log line of urllib3 for each response of the store.
@@ -51,8 +52,8 @@ class Databases:
     def __init__(self, directory, endpoints):
         self.directory, self.endpoints, self.began = directory, endpoints, time.monotonic()
         self.processes = {}
-        # Marks all connections of a node to the store, and all connections to the node's REST API: a replica does not take over
-        # while it sees there that the primary is alive.
+        # Marks all connections of a node to the store, and all connections to the node's REST API: a replica
+        # does not take over while it sees there that the primary is alive.
         nft("add table ip nodes; add set ip nodes cut { type mark; }")
         nft("add chain ip nodes output { type filter hook output priority 0; }")
         store_ports = ",".join(endpoint.rpartition(":")[2] for endpoint in endpoints)
@@ -147,7 +148,8 @@ class Databases:
         for response, count in responses.items():
             if not EXPECTED_STATUS.fullmatch(response):
                 yield f"the store refused {count} calls: {response}"
-        # Each node needs one watch, and another one after each failed call. If a watch ends, Patroni starts the next one at once.
+        # Each node needs one watch, and another one after each failed call. If a watch ends, Patroni starts
+        # the next one at once.
         watches, limit = responses["/v3/watch 200"], 30 + time.monotonic() - self.began
         if not len(NODES) <= watches <= limit:
             yield f"Patroni started {watches} watches, expected {len(NODES)} to {limit:.0f}"

@@ -28,7 +28,8 @@ from clusters import Failed
 LOGS = ROOT / "target/test/postgresql"
 # Time limit of each wait, in seconds.
 PATIENCE = 120
-# Seconds by which an outage may exceed that with etcd. A busy machine can cause one more failover, which takes a TTL.
+# Seconds by which an outage may exceed that with etcd. A busy machine can cause one more failover, which
+# takes a TTL.
 OUTAGE_MARGIN = 2 * TIMES["ttl"]
 
 

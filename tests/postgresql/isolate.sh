@@ -1,5 +1,6 @@
 #!/bin/bash
-# Runs a command as the user postgres, inside tests/isolate.sh. Needs root. Usage: isolate.sh COMMAND ARGUMENT...
+# Runs a command as the user postgres, inside tests/isolate.sh. Needs root. Usage: isolate.sh COMMAND
+# ARGUMENT...
 set -euo pipefail
 
 # PostgreSQL refuses to run as root. The capabilities let its user read this repository, and cut off a node.

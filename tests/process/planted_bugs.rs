@@ -1,7 +1,8 @@
 //! Goal: the test harnesses detect errors. Each planted bug makes a harness fail that passes without the bug.
-//! Method: `NEZHA_PLANTED_BUG` enables one bug in a `kvd` that is built with debug assertions. Each harness runs with
-//! three seeds, and once with the same binary without a bug. The crash tests of the log (crate nezha-vlog) cover
-//! `vote-unordered`. The scenarios of `auto_membership.rs` have no seed, and run without a bug there.
+//! Method: `NEZHA_PLANTED_BUG` enables one bug in a `kvd` that is built with debug assertions. Each harness
+//! runs with three seeds, and once with the same binary without a bug. The crash tests of the log (crate
+//! nezha-vlog) cover `vote-unordered`. The scenarios of `auto_membership.rs` have no seed, and run without a
+//! bug there.
 
 use crate::api::reads::stale_gets_at_a_slow_follower;
 use crate::durability::flush_order::fault_after_cut;

@@ -1,8 +1,8 @@
 //! Fast copies of long values.
 //!
-//! For more than 2 KiB, the `memcpy` of glibc uses `rep movsb`. On AMD processors, this takes five times as long if the offset of
-//! the destination within its 4 KiB page is up to 63 bytes higher than that of the source. The headers before a value cause
-//! such an offset.
+//! For more than 2 KiB, the `memcpy` of glibc uses `rep movsb`. On AMD processors, this takes five times as
+//! long if the offset of the destination within its 4 KiB page is up to 63 bytes higher than that of the
+//! source. The headers before a value cause such an offset.
 
 /// Longest copy for which `memcpy` always uses vector instructions.
 const PART_BYTES: usize = 2 << 10;

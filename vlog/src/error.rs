@@ -124,7 +124,10 @@ pub enum Error {
     #[error("{0} does not exist")]
     NoSuchSegment(SegmentId),
     /// The segment cannot be removed, because Raft may still need its entries.
-    #[error("cannot remove {segment}: its entries up to {} are not purged, the log is purged up to {}", or_none(*last), or_none(*purged))]
+    #[error(
+        "cannot remove {segment}: its entries up to {} are not purged, the log is purged up to {}",
+        or_none(*last), or_none(*purged)
+    )]
     NotPurged {
         /// The segment.
         segment: SegmentId,

@@ -1,7 +1,8 @@
-//! Offline inspection: reads all files of a closed log and verifies every checksum, without changing anything.
+//! Offline inspection: reads all files of a closed log and verifies every checksum, without changing
+//! anything.
 //!
-//! For `kvd check`, `kvd dump` and tests. Unlike recovery, it continues after corrupt bytes as far as it can still locate
-//! the next item.
+//! For `kvd check`, `kvd dump` and tests. Unlike recovery, it continues after corrupt bytes as far as it can
+//! still locate the next item.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -254,7 +255,8 @@ impl Inspector<'_> {
         Ok(())
     }
 
-    /// Reads the footer summary of a segment; `None` if it is corrupt, or if the newest segment is not sealed.
+    /// Reads the footer summary of a segment; `None` if it is corrupt, or if the newest segment is not
+    /// sealed.
     fn summary(
         &mut self,
         file: &dyn File,

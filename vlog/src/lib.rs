@@ -1,14 +1,15 @@
 //! The segmented Raft log of Nezha, which is also its value log.
 //!
-//! A command is encoded once ([`Command`]) and gets its log index when it is appended. From then on its bytes are the
-//! same on the wire, in the log, in sorted value segments and in snapshots. Votes, entries, truncations and purges are
-//! written to one sequence of files, and one `fdatasync` covers everything that is queued.
+//! A command is encoded once ([`Command`]) and gets its log index when it is appended. From then on its bytes
+//! are the same on the wire, in the log, in sorted value segments and in snapshots. Votes, entries,
+//! truncations and purges are written to one sequence of files, and one `fdatasync` covers everything that is
+//! queued.
 //!
-//! Start at [`Log`] (submits and reads), [`Writer`] (group commit), [`mod@format`] (file format) and [`recover`] (table of
-//! the recovery cases).
+//! Start at [`Log`] (submits and reads), [`Writer`] (group commit), [`mod@format`] (file format) and
+//! [`recover`] (table of the recovery cases).
 //!
-//! Architecture invariant: this crate is synchronous and does not depend on tokio, openraft, rocksdb or prost. All file
-//! operations go through [`fs::Fs`].
+//! Architecture invariant: this crate is synchronous and does not depend on tokio, openraft, rocksdb or
+//! prost. All file operations go through [`fs::Fs`].
 #![forbid(unsafe_code)]
 #![deny(clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::indexing_slicing))]

@@ -10,19 +10,22 @@ use crate::error::Error;
 pub struct Options {
     /// Length at which a segment is sealed. Bytes, default 128 MiB, 4 KiB to 2 GiB.
     pub segment_bytes: u64,
-    /// Limit of the entry cache. Entries that are not durable yet may exceed it. Bytes, default 32 MiB, 0 to 64 GiB.
+    /// Limit of the entry cache. Entries that are not durable yet may exceed it. Bytes, default 32 MiB, 0 to
+    /// 64 GiB.
     pub cache_bytes: u64,
     /// Limit of one group. A larger append becomes a group of its own. Bytes, default 8 MiB, 1 to 256 MiB.
     pub group_bytes: u64,
-    /// Longest time that a group waits for more entries. It waits only if 16 or more entries are in flight (submitted, and
-    /// not known to be committed) and the group has less than half of them. Duration, default 1 ms, 0 disables waiting.
+    /// Longest time that a group waits for more entries. It waits only if 16 or more entries are in flight
+    /// (submitted, and not known to be committed) and the group has less than half of them. Duration, default
+    /// 1 ms, 0 disables waiting.
     pub group_wait: Duration,
-    /// If no sync is requested for this time, the writer writes the committed log id that is still queued. Recovery then knows
-    /// that the group before it, which may contain the last write of a client, was durable. Duration, default 100 ms.
+    /// If no sync is requested for this time, the writer writes the committed log id that is still queued.
+    /// Recovery then knows that the group before it, which may contain the last write of a client, was
+    /// durable. Duration, default 100 ms.
     pub idle_wait: Duration,
-    /// Groups of at least this length are written with direct I/O: copying a large value into the page cache costs more CPU
-    /// than everything else. For shorter groups the additional wait for the disk costs more. Bytes, default 256 KiB, at
-    /// least 1.
+    /// Groups of at least this length are written with direct I/O: copying a large value into the page cache
+    /// costs more CPU than everything else. For shorter groups the additional wait for the disk costs more.
+    /// Bytes, default 256 KiB, at least 1.
     pub uncached_group_bytes: u64,
     /// Limit of the cached offset tables of sealed segments. Bytes, default 32 MiB, 0 to 4 GiB.
     pub table_bytes: u64,

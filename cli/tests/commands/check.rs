@@ -1,6 +1,6 @@
-//! Goal: `kvctl check replicas` reports replicas as equal only if they have the same hash at one log index, finds the
-//! first key that differs, and has the documented exit codes. Method: the real binary against fake members with equal,
-//! different, changing, corrupt and missing data.
+//! Goal: `kvctl check replicas` reports replicas as equal only if they have the same hash at one log index,
+//! finds the first key that differs, and has the documented exit codes. Method: the real binary against fake
+//! members with equal, different, changing, corrupt and missing data.
 
 use nezha_api::errors;
 
@@ -67,7 +67,8 @@ fn the_first_key_that_differs_is_named() {
         let words = output.words();
         assert_eq!(
             words[0],
-            "The replicas are inconsistent: keys and values of n3 differ from the majority. Stop n3, and see docs/recovery.md."
+            "The replicas are inconsistent: keys and values of n3 differ from the majority. Stop n3, and \
+             see docs/recovery.md."
         );
         assert_eq!(results(&words), ["majority", "majority", "differs"]);
         let last = format!("First key that differs: {key} (present on n1, n2, missing on n3)");
@@ -82,7 +83,8 @@ fn the_first_key_that_differs_is_named() {
     let words = output.words();
     assert_eq!(
         words[0],
-        "The replicas are inconsistent: their keys and values differ, and no majority shows which are correct. Keep all data directories."
+        "The replicas are inconsistent: their keys and values differ, and no majority shows which are \
+         correct. Keep all data directories."
     );
     assert_eq!(results(&words), ["differs", "differs"]);
     assert_eq!(

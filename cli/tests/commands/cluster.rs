@@ -315,7 +315,8 @@ fn health_of_one_member() {
         (Some(&**endpoint), Some(true))
     );
 
-    // The second member fails and names the first as the leader: it is unhealthy, although the first one serves.
+    // The second member fails and names the first as the leader: it is unhealthy, although the first one
+    // serves.
     let leader = nezha_api::errors::LeaderHint {
         id: 1,
         endpoint: nodes[0].endpoint.clone(),

@@ -94,8 +94,8 @@ fn json_of_single_keys() {
     let put = format!("{{\"succeeded\":true,\"mod_revision\":2,{header}}}\n");
     server.run(&["-w", "jsonl", "put", "k", "v"]).is(0, &put);
     let get = format!(
-        "{{\"found\":true,\"key\":\"k\",\"key_encoding\":\"utf8\",\"value\":\"v\",\"value_encoding\":\"utf8\",\
-         \"create_revision\":2,\"mod_revision\":2,\"version\":1,{header}}}\n"
+        "{{\"found\":true,\"key\":\"k\",\"key_encoding\":\"utf8\",\"value\":\"v\",\
+         \"value_encoding\":\"utf8\",\"create_revision\":2,\"mod_revision\":2,\"version\":1,{header}}}\n"
     );
     server.run(&["get", "k", "-w", "jsonl"]).is(0, &get);
     let missing = format!("{{\"found\":false,\"key\":\"x\",\"key_encoding\":\"utf8\",{header}}}\n");
@@ -173,8 +173,14 @@ fn scan_formats() {
     let server = Kvd::start();
     server.insert(&ROWS[..1]);
     server.run_with_input(&["--encoding", "hex", "put", "ff", "-"], b"\x00\xfe");
-    let first = r#"{"key":"a/1","key_encoding":"utf8","value":"one","value_encoding":"utf8","create_revision":2,"mod_revision":2,"version":1}"#;
-    let second = r#"{"key":"/w==","key_encoding":"base64","value":"AP4=","value_encoding":"base64","create_revision":3,"mod_revision":3,"version":1}"#;
+    let first = concat!(
+        r#"{"key":"a/1","key_encoding":"utf8","value":"one","value_encoding":"utf8","#,
+        r#""create_revision":2,"mod_revision":2,"version":1}"#
+    );
+    let second = concat!(
+        r#"{"key":"/w==","key_encoding":"base64","value":"AP4=","value_encoding":"base64","#,
+        r#""create_revision":3,"mod_revision":3,"version":1}"#
+    );
     server
         .run(&["scan", "-w", "jsonl"])
         .is(0, &format!("{first}\n{second}\n"));

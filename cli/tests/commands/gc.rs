@@ -106,9 +106,10 @@ fn status_of_each_node() {
             .to_owned(),
         "n2: automatic, paused, requested; garbage job, 3 files into level 1: 21MiB of 84MiB copied, 25%, \
          7MiB/s; space amplification 2.50 (400MiB for 160MiB live); \
-         DISK ALMOST FULL: rejecting writes (10MiB free, 512MiB reserved for gc), space stopped, limit 400MiB, \
-         20MiB of garbage pinned, 1 write delayed, 3 rejected; unsorted: 300MiB of log (limit 512MiB), 2 files with the \
-         same keys (limit 12); 7 jobs finished, 3GiB copied, 21 files deleted; last error: values/9 is corrupt at offset 4096"
+         DISK ALMOST FULL: rejecting writes (10MiB free, 512MiB reserved for gc), space stopped, limit \
+         400MiB, 20MiB of garbage pinned, 1 write delayed, 3 rejected; unsorted: 300MiB of log (limit \
+         512MiB), 2 files with the same keys (limit 12); 7 jobs finished, 3GiB copied, 21 files deleted; \
+         last error: values/9 is corrupt at offset 4096"
             .to_owned(),
     ];
     assert_eq!(status.words(), expected);
@@ -197,14 +198,16 @@ fn status_as_json() {
         "paused": false,
         "requested": true,
         "levels": [
-            { "level": 0, "files": 3, "bytes": 384 << 20, "live_bytes": 84 << 20, "garbage_bytes": 300 << 20 },
+            { "level": 0, "files": 3, "bytes": 384 << 20, "live_bytes": 84 << 20,
+              "garbage_bytes": 300 << 20 },
             { "level": 1, "files": 0, "bytes": 0, "live_bytes": 0, "garbage_bytes": 0 },
         ],
         "file_bytes": 400 << 20,
         "live_bytes": 160 << 20,
         "space_amplification": 2.5,
         "job": {
-            "reason": "garbage", "inputs": 3, "output_level": 1, "copy_bytes": 84 << 20, "copied_bytes": 1 << 20,
+            "reason": "garbage", "inputs": 3, "output_level": 1, "copy_bytes": 84 << 20,
+            "copied_bytes": 1 << 20,
             "elapsed_ms": 3000, "bytes_per_second": 8 << 20,
         },
         "pins": [{ "file": "7.log", "bytes": 4096, "reason": "log" }],
@@ -252,7 +255,8 @@ fn table_output() {
 fn older_server() {
     let node = Fake::one();
     node.fail_with(Status::unimplemented(""));
-    let text = "unknown method: this is a peer port (use the address of --listen-client), or kvd is older than kvctl";
+    let text = "unknown method: this is a peer port (use the address of --listen-client), or kvd is older \
+                than kvctl";
     let expected = format!(
         "{}: {text}\nnothing was changed; `kvctl status` shows the version of each member\n",
         node.endpoint

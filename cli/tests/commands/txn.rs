@@ -35,10 +35,13 @@ fn json_of_transactions() {
     let input = "create('k') = 0\n\nput --base64 aw== AP8=\nget k\ndel absent";
     let args = ["txn", "-w", "jsonl"];
     let header = server.header(false, 2);
-    let row = r#"{"key":"k","key_encoding":"utf8","value":"AP8=","value_encoding":"base64","create_revision":2,"mod_revision":2,"version":1}"#;
+    let row = concat!(
+        r#"{"key":"k","key_encoding":"utf8","value":"AP8=","value_encoding":"base64","#,
+        r#""create_revision":2,"mod_revision":2,"version":1}"#
+    );
     let succeeded = format!(
-        "{{\"succeeded\":true,\"responses\":[{{\"request\":\"put\"}},{{\"request\":\"get\",\"rows\":[{row}]}},\
-         {{\"request\":\"del\",\"deleted\":0}}],{header}}}\n"
+        "{{\"succeeded\":true,\"responses\":[{{\"request\":\"put\"}},\
+         {{\"request\":\"get\",\"rows\":[{row}]}},{{\"request\":\"del\",\"deleted\":0}}],{header}}}\n"
     );
     server.run_with_input(&args, input.as_bytes()).is(0, &succeeded);
     let failed = format!("{{\"succeeded\":false,\"responses\":[],{header}}}\n");

@@ -48,8 +48,8 @@ impl<'k, 'a> Candidates<'k, 'a> {
             // If possible, the job ends before writes are delayed.
             copy_bytes_max: copy_bytes_max.min(headroom).min(before_slow.max(allowed / 32)),
             small_job_bytes_max: headroom,
-            // Half of the average garbage when gc gets priority. Otherwise garbage in ineligible segments would make gc
-            // rewrite the others again and again.
+            // Half of the average garbage when gc gets priority. Otherwise garbage in ineligible segments
+            // would make gc rewrite the others again and again.
             pressure_garbage_per_mille: to_per_mille(urgent - pressure.live_bytes, urgent) / 2,
         }
     }
@@ -68,7 +68,8 @@ impl<'k, 'a> Candidates<'k, 'a> {
         self.best_for_garbage(garbage_min, freed_min, log_batch)
     }
 
-    /// The best job for segments with at least `garbage_min` garbage per 1000 bytes that frees at least `freed_min` bytes.
+    /// The best job for segments with at least `garbage_min` garbage per 1000 bytes that frees at least
+    /// `freed_min` bytes.
     fn best_for_garbage(&self, garbage_min: u64, freed_min: u64, log_batch: u64) -> Option<JobBuilder<'a>> {
         let mut best = BestJob::new(self.limits);
         let mut offer = |job: Option<JobBuilder<'a>>| {
@@ -179,8 +180,8 @@ impl<'k, 'a> Candidates<'k, 'a> {
         Some(job)
     }
 
-    /// Sorts eligible segments by garbage, most first. Keeps those with at least `garbage_min`, and at least half as much
-    /// as the first.
+    /// Sorts eligible segments by garbage, most first. Keeps those with at least `garbage_min`, and at least
+    /// half as much as the first.
     fn by_garbage(
         &self,
         stats: impl Iterator<Item = (usize, &'a SegmentStat)>,
@@ -196,8 +197,8 @@ impl<'k, 'a> Candidates<'k, 'a> {
         stats
     }
 
-    /// Merges segments of L1 that cover one key into L2, with all segments of L2 that they overlap. Takes as many as fit,
-    /// those that overlap least of L2 first.
+    /// Merges segments of L1 that cover one key into L2, with all segments of L2 that they overlap. Takes as
+    /// many as fit, those that overlap least of L2 first.
     fn merge_into_l2(&self, covering: &[&L1Segment<'a>]) -> Option<JobBuilder<'a>> {
         let mut covering: Vec<&L1Segment<'a>> = covering
             .iter()
@@ -259,8 +260,8 @@ impl<'k, 'a> Candidates<'k, 'a> {
         }
     }
 
-    /// Collects the oldest log segments until the debt is half of its limit. The newer ones have more time to become
-    /// garbage.
+    /// Collects the oldest log segments until the debt is half of its limit. The newer ones have more time to
+    /// become garbage.
     pub(super) fn l0_debt_batch(&self) -> Option<JobBuilder<'a>> {
         let mut left = self.debt.l0_bytes;
         let mut job = self.job(LEVEL_RUNS);
@@ -314,7 +315,8 @@ impl<'k, 'a> Candidates<'k, 'a> {
             .find(|job| job.copy_bytes <= self.small_job_bytes_max)
     }
 
-    /// Merges segments of L1 that cover one key within L1, because L2 has too many bytes or an ineligible segment there.
+    /// Merges segments of L1 that cover one key within L1, because L2 has too many bytes or an ineligible
+    /// segment there.
     fn merge_within_l1(&self, covering: &[&L1Segment<'a>]) -> Option<JobBuilder<'a>> {
         let mut covering: Vec<&SegmentStat> = covering.iter().map(|segment| segment.stat).collect();
         covering.retain(|stat| stat.eligible);
@@ -356,14 +358,15 @@ impl<'k, 'a> Candidates<'k, 'a> {
         JobBuilder::new(output_level, self.part_bytes())
     }
 
-    /// Target size of the part of L2 under one L1 segment: half of a usual job, so that the parts of all runs fit
-    /// into it too.
+    /// Target size of the part of L2 under one L1 segment: half of a usual job, so that the parts of all runs
+    /// fit into it too.
     fn part_bytes(&self) -> u64 {
         let usual = self.copy_bytes_max.min(self.allowed_bytes / 8);
         (usual / 2).max(self.limits.segment_bytes.saturating_mul(2))
     }
 
-    /// Whether `live_bytes` more can be added to `job`. The first segment always fits, so that gc makes progress.
+    /// Whether `live_bytes` more can be added to `job`. The first segment always fits, so that gc makes
+    /// progress.
     fn fits(&self, job: &JobBuilder<'_>, live_bytes: u64) -> bool {
         job.len() == 0 || job.copy_bytes.saturating_add(live_bytes) <= self.copy_bytes_max
     }

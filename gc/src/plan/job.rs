@@ -43,12 +43,12 @@ pub struct GcJob {
     pub inputs: Vec<SegmentId>,
     /// Level of the outputs with current values.
     pub output_level: u8,
-    /// Key ranges of the inputs, ascending and merged where they overlap, so that only these parts of the index must be read;
-    /// `None` if an unsorted segment is among the inputs.
+    /// Key ranges of the inputs, ascending and merged where they overlap, so that only these parts of the
+    /// index must be read; `None` if an unsorted segment is among the inputs.
     pub key_ranges: Option<Vec<KeyRange>>,
-    /// Keys, ascending, at which a new output starts even if the previous one is not full. Outputs in L2 must not overlap
-    /// the segments that stay there, and outputs in L1 that end where segments of L2 end can be merged one by one. An
-    /// output also ends at [`super::Limits::segment_bytes`].
+    /// Keys, ascending, at which a new output starts even if the previous one is not full. Outputs in L2 must
+    /// not overlap the segments that stay there, and outputs in L1 that end where segments of L2 end can be
+    /// merged one by one. An output also ends at [`super::Limits::segment_bytes`].
     pub split_keys: Vec<Bytes>,
     /// Length of the inputs in bytes.
     pub input_bytes: u64,

@@ -14,8 +14,8 @@ pub(super) struct L1Segment<'a> {
     pub(super) l2_groups: Range<usize>,
 }
 
-/// Segments that overlap each other. Groups never overlap each other. A group of L2 has several segments only after a
-/// crash interrupted a job.
+/// Segments that overlap each other. Groups never overlap each other. A group of L2 has several segments only
+/// after a crash interrupted a job.
 pub(super) struct SegmentGroup<'a> {
     pub(super) keys: KeyRange,
     pub(super) segments: Vec<&'a SegmentStat>,
@@ -100,8 +100,8 @@ impl<'a> Levels<'a> {
         })
     }
 
-    /// Calls `visit` for the first key of each segment: the overlap can be largest only there. Passes the segments of L1
-    /// that cover the key, and whether L2 covers it.
+    /// Calls `visit` for the first key of each segment: the overlap can be largest only there. Passes the
+    /// segments of L1 that cover the key, and whether L2 covers it.
     pub(super) fn for_each_first_key(&self, mut visit: impl FnMut(&[&L1Segment<'a>], bool)) {
         let mut first_keys: Vec<&Bytes> = self.l1.iter().map(|segment| &segment.keys.first).collect();
         first_keys.extend(self.l2.iter().map(|group| &group.keys.first));
@@ -128,11 +128,12 @@ impl<'a> Levels<'a> {
         max
     }
 
-    /// Chooses the keys at which outputs in L1 should be split, so that each part overlaps about `target` live bytes of L2.
+    /// Chooses the keys at which outputs in L1 should be split, so that each part overlaps about `target`
+    /// live bytes of L2.
     ///
-    /// All of them lie between groups of L2 that `keys` (`None`: everything) overlaps. If there is a choice, it is the key
-    /// that the fewest other segments of L1 span. Then parts of different runs end at the same key, and can be merged
-    /// without their neighbours.
+    /// All of them lie between groups of L2 that `keys` (`None`: everything) overlaps. If there is a choice,
+    /// it is the key that the fewest other segments of L1 span. Then parts of different runs end at the same
+    /// key, and can be merged without their neighbours.
     pub(super) fn split_keys(&self, keys: Option<&KeyRange>, target: u64) -> Vec<Bytes> {
         let groups = keys.map_or(0..self.l2.len(), |keys| overlapping_groups(&self.l2, keys));
         // Not before the first group: that could be the first key of the inputs, where a split has no effect.
@@ -171,9 +172,9 @@ impl<'a> Levels<'a> {
         split_keys
     }
 
-    /// Returns, for each group of L2, the key at which a run in L1 should be split before it, and the number of segments
-    /// of L1 that span this key. Candidates are the first key of the group, and the first keys of the segments of L1 that
-    /// start between the two groups.
+    /// Returns, for each group of L2, the key at which a run in L1 should be split before it, and the number
+    /// of segments of L1 that span this key. Candidates are the first key of the group, and the first keys of
+    /// the segments of L1 that start between the two groups.
     fn boundaries(&self, groups: &Range<usize>) -> Vec<(usize, &Bytes)> {
         let mut last_keys: Vec<&Bytes> = self.l1.iter().map(|segment| &segment.keys.last).collect();
         last_keys.sort_unstable();

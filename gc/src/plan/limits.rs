@@ -4,41 +4,43 @@ use super::segment_stat::{SegmentStat, to_per_mille};
 
 /// Limits that decide when gc runs, and how much one job collects.
 ///
-/// The defaults come from simulations, see the table in `plan/sim_test.rs`. A data set that is overwritten 5 times, uniform
-/// and zipfian, in stores of 32 to 1024 segments, takes less than 1.9 times its live bytes. Its write amplification is 1.8
-/// to 2.25, the log included.
+/// The defaults come from simulations, see the table in `plan/sim_test.rs`. A data set that is overwritten 5
+/// times, uniform and zipfian, in stores of 32 to 1024 segments, takes less than 1.9 times its live bytes.
+/// Its write amplification is 1.8 to 2.25, the log included.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
     /// Gc collects a segment with at least this much garbage per 1000 bytes. Default 700, range 50 to 1000.
     pub garbage_per_mille: u32,
-    /// Such a job must free at least this much per 1000 bytes of the garbage that the space limit allows: even a small job
-    /// costs syncs and a flush of the index. Default 30.
+    /// Such a job must free at least this much per 1000 bytes of the garbage that the space limit allows:
+    /// even a small job costs syncs and a flush of the index. Default 30.
     pub garbage_batch_per_mille: u32,
-    /// Gc sorts log segments with short records when the eligible ones exceed this many bytes per 1000 live bytes. See also
-    /// `unsorted_record_bytes_min`. Default 500.
+    /// Gc sorts log segments with short records when the eligible ones exceed this many bytes per 1000 live
+    /// bytes. See also `unsorted_record_bytes_min`. Default 500.
     pub l0_debt_per_mille: u32,
     /// The log segments must also exceed this many bytes. Default 512 MiB.
     pub l0_debt_bytes_min: u64,
-    /// Gc does not sort log segments whose mean record has at least this many bytes, because a disk reads such records at full
-    /// speed in any order. Their bytes do not count for `l0_debt_per_mille`, neither as debt nor as live bytes. Default 32 KiB.
+    /// Gc does not sort log segments whose mean record has at least this many bytes, because a disk reads
+    /// such records at full speed in any order. Their bytes do not count for `l0_debt_per_mille`, neither as
+    /// debt nor as live bytes. Default 32 KiB.
     pub unsorted_record_bytes_min: u64,
-    /// Gc does not sort a log segment in which the history exceeds this share of the live bytes: it expires without a copy. Default 500.
+    /// Gc does not sort a log segment in which the history exceeds this share of the live bytes: it expires
+    /// without a copy. Default 500.
     pub unsorted_history_per_mille: u32,
-    /// Bytes by which the values of the history may still grow. The space limit treats them as live, so that a compaction does not
-    /// lower it and stall writes. Default 0.
+    /// Bytes by which the values of the history may still grow. The space limit treats them as live, so that
+    /// a compaction does not lower it and stall writes. Default 0.
     pub history_headroom_bytes: u64,
-    /// Largest number of value segments that may cover one key, including the segment of L2. Default 12, at least 1, which means
-    /// fully sorted.
+    /// Largest number of value segments that may cover one key, including the segment of L2. Default 12, at
+    /// least 1, which means fully sorted.
     pub overlap_max: u32,
     /// Limit on space amplification: bytes of files per 1000 live bytes. Default 2000, at least 1100.
     pub space_amplification_max_per_mille: u32,
     /// This many bytes of garbage are always allowed. Default 1 GiB, at least eight log segments.
     pub space_floor_bytes: u64,
-    /// Limit on the bytes that one job copies, per 1000 bytes of the garbage allowed: until the job ends, both inputs and
-    /// outputs take space. Default 125, range 20 to 500.
+    /// Limit on the bytes that one job copies, per 1000 bytes of the garbage allowed: until the job ends,
+    /// both inputs and outputs take space. Default 125, range 20 to 500.
     pub job_per_mille: u32,
-    /// Absolute limit on the bytes that one job copies. Default 8 GiB. Four segments are always allowed, so that two
-    /// segments can be merged.
+    /// Absolute limit on the bytes that one job copies. Default 8 GiB. Four segments are always allowed, so
+    /// that two segments can be merged.
     pub job_bytes_max: u64,
     /// Length of the output segments in bytes. Default 64 MiB.
     pub segment_bytes: u64,
@@ -87,8 +89,8 @@ impl Limits {
         }
     }
 
-    /// Limits for a manual gc run: afterwards all eligible segments are sorted, no two of them cover the same key, and none
-    /// has more than 10 % garbage. The space limits and sizes stay the same.
+    /// Limits for a manual gc run: afterwards all eligible segments are sorted, no two of them cover the same
+    /// key, and none has more than 10 % garbage. The space limits and sizes stay the same.
     pub fn manual(&self) -> Limits {
         Limits {
             garbage_per_mille: self.garbage_per_mille.min(100),

@@ -4,23 +4,25 @@
 //! L0  sealed log segments, in the order of arrival: unsorted
 //! L1  sorted runs, one for each collected batch of L0; runs overlap each other
 //! L2  the bottom run: sorted, no two segments overlap
-//! L3  values of the history, which each job writes to separate segments; they become empty when their bucket is dropped
+//! L3  values of the history, which each job writes to separate segments; they become empty when their bucket
+//!     is dropped
 //! ```
 //!
 //! [`plan`] tries these reasons in order:
 //! 1. `Empty`: segments without live bytes can be deleted without copying.
 //! 2. `SpaceBound`: close to the limit on space amplification, the job that frees most per copied byte.
-//! 3. `L0Debt` and `Overlap`. The larger excess goes first. A batch of the oldest log segments with short records becomes a
-//!    run of L1; where too many segments cover one key, they are merged into L2 with all segments of L2 that they overlap.
-//! 4. `Garbage`: segments with more garbage than the limit. Log segments are collected in batches. Segments of L1 and L2
-//!    are rewritten in their level or merged into L2, whichever frees more per copied byte.
+//! 3. `L0Debt` and `Overlap`. The larger excess goes first. A batch of the oldest log segments with short
+//!    records becomes a run of L1; where too many segments cover one key, they are merged into L2 with all
+//!    segments of L2 that they overlap.
+//! 4. `Garbage`: segments with more garbage than the limit. Log segments are collected in batches. Segments
+//!    of L1 and L2 are rewritten in their level or merged into L2, whichever frees more per copied byte.
 //!
-//! Most limits are relative to the live bytes, so that write amplification does not grow with the store: merging a batch of
-//! fixed size into the bottom run costs more per byte the larger the run is.
+//! Most limits are relative to the live bytes, so that write amplification does not grow with the store:
+//! merging a batch of fixed size into the bottom run costs more per byte the larger the run is.
 //!
-//! A job that merges L1 into L2 includes every segment of L2 that intersects the key range of its inputs; otherwise its
-//! outputs could overlap a segment that stays. An ineligible segment of L2 blocks only the jobs that need it. The index
-//! decides which record is live, so jobs may collect their inputs in any order.
+//! A job that merges L1 into L2 includes every segment of L2 that intersects the key range of its inputs;
+//! otherwise its outputs could overlap a segment that stays. An ineligible segment of L2 blocks only the jobs
+//! that need it. The index decides which record is live, so jobs may collect their inputs in any order.
 
 mod candidates;
 mod debt;
@@ -53,12 +55,12 @@ use levels::Levels;
 
 /// Chooses the next gc job; `None` if no limit is exceeded, or if no eligible segment would help.
 ///
-/// The result does not depend on the order of `stats`, which contains each segment once. Only one job may run at a time:
-/// two jobs could write overlapping segments to L2.
+/// The result does not depend on the order of `stats`, which contains each segment once. Only one job may run
+/// at a time: two jobs could write overlapping segments to L2.
 ///
-/// All inputs of the job are eligible, and its outputs overlap no segment that stays in L2. The job copies at most
-/// [`Limits::job_per_mille`], and normally ends before writes are slowed. A job with a single segment may exceed these
-/// limits, so that gc always makes progress.
+/// All inputs of the job are eligible, and its outputs overlap no segment that stays in L2. The job copies at
+/// most [`Limits::job_per_mille`], and normally ends before writes are slowed. A job with a single segment
+/// may exceed these limits, so that gc always makes progress.
 /// Panics if a sorted segment has no key range, another segment has one, or a level is above 3.
 pub fn plan(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Option<GcJob> {
     if let Some(job) = empty(stats) {
@@ -85,7 +87,8 @@ pub fn plan(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Option<GcJo
         let job = candidates.garbage();
         job.map(|job| job.build(GcReason::Garbage, &levels, limits))
     };
-    // Garbage is last, because merges free garbage too: a segment rewritten before a merge would be copied twice.
+    // Garbage is last, because merges free garbage too: a segment rewritten before a merge would be copied
+    // twice.
     let order = if debt.overlap_per_mille() > debt.l0_per_mille() {
         overlap().or_else(l0_debt)
     } else {

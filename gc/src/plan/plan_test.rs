@@ -432,7 +432,8 @@ fn near_the_space_limit_the_job_that_frees_most_is_chosen() {
         (GcReason::SpaceBound, LEVEL_RUNS, vec![6], vec![])
     );
     stats[5].eligible = false;
-    // The next one has more than half of the average garbage. The others have less, so rewriting them would not help.
+    // The next one has more than half of the average garbage. The others have less, so rewriting them would
+    // not help.
     let job = plan(&stats, now, &limits).unwrap();
     assert_eq!(
         summarize(Some(job)),

@@ -1,4 +1,5 @@
-//! Space pressure: compares the size of the store with its space limit, and decides when to slow or stop writes.
+//! Space pressure: compares the size of the store with its space limit, and decides when to slow or stop
+//! writes.
 
 use std::fmt;
 
@@ -39,7 +40,8 @@ pub struct Pressure {
     pub refuse_bytes: u64,
     /// Garbage in ineligible segments: pinned by readers, in use by a job, or needed by Raft.
     pub held_garbage_bytes: u64,
-    /// Admitted writes per 1000 of the normal rate: 1000 up to `slow_bytes`, then linearly down to 0 at `refuse_bytes`.
+    /// Admitted writes per 1000 of the normal rate: 1000 up to `slow_bytes`, then linearly down to 0 at
+    /// `refuse_bytes`.
     pub write_per_mille: u64,
 }
 
@@ -138,8 +140,8 @@ impl fmt::Display for Pressure {
         };
         write!(
             f,
-            "log and values take {} bytes for {} live bytes, limit {} bytes: {consequence}; gc cannot collect {} bytes of \
-             garbage yet, because readers, Raft or a running job need the files",
+            "log and values take {} bytes for {} live bytes, limit {} bytes: {consequence}; gc cannot \
+             collect {} bytes of garbage yet, because readers, Raft or a running job need the files",
             self.file_bytes, self.live_bytes, self.bound_bytes, self.held_garbage_bytes
         )
     }

@@ -9,7 +9,8 @@ pub const LEVEL_LOG: u8 = 0;
 pub const LEVEL_RUNS: u8 = 1;
 /// Level of the bottom run, whose segments do not overlap.
 pub const LEVEL_BOTTOM: u8 = 2;
-/// Level to which gc copies the values of the history. All values of a segment belong to one bucket, and are not sorted by key.
+/// Level to which gc copies the values of the history. All values of a segment belong to one bucket, and are
+/// not sorted by key.
 pub const LEVEL_HISTORY: u8 = 3;
 
 /// Key range of a value segment. Both ends are inclusive.
@@ -34,13 +35,15 @@ pub struct SegmentStat {
     pub live_bytes: u64,
     /// The part of `live_bytes` that belongs to the history.
     pub history_value_bytes: u64,
-    /// Bytes of header, block index and trailer. A rewrite writes them again, so they are not garbage. 0 for a log segment.
+    /// Bytes of header, block index and trailer. A rewrite writes them again, so they are not garbage. 0 for
+    /// a log segment.
     pub overhead_bytes: u64,
     /// Length of a log segment per value record, in bytes. 0 for a value segment.
     pub mean_record_bytes: u64,
     /// Key range of a sorted segment; `None` in the levels of the log and of the history.
     pub keys: Option<KeyRange>,
-    /// Whether a job may collect the segment now: no reader pins it, no running job has it, and Raft does not need it.
+    /// Whether a job may collect the segment now: no reader pins it, no running job has it, and Raft does not
+    /// need it.
     pub eligible: bool,
 }
 
@@ -61,8 +64,8 @@ impl SegmentStat {
 /// Size of the whole store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// Bytes of all log and value segments, the active log segment included. The expected outputs of a running job
-    /// ([`super::GcJob::copy_bytes`]) are included from its start.
+    /// Bytes of all log and value segments, the active log segment included. The expected outputs of a
+    /// running job ([`super::GcJob::copy_bytes`]) are included from its start.
     pub file_bytes: u64,
     /// Bytes of all value records that the index refers to.
     pub live_bytes: u64,

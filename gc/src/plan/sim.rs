@@ -1,8 +1,8 @@
 //! Simulation of a store with gc. It keeps keys and record lengths, but no values.
 //!
-//! Each write is one step. Gc copies a certain number of bytes per byte written. As in the real store, writes overwrite and
-//! delete keys while a job runs, and the job relocates only unchanged records at its end. The simulation asserts every
-//! invariant.
+//! Each write is one step. Gc copies a certain number of bytes per byte written. As in the real store, writes
+//! overwrite and delete keys while a job runs, and the job relocates only unchanged records at its end. The
+//! simulation asserts every invariant.
 
 mod check;
 mod collector;

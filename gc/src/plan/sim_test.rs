@@ -1,13 +1,15 @@
-//! Goal: over long workloads, gc keeps the space limit, has a low write amplification, merges overlapping segments, and
-//! finishes when there is nothing left to collect.
-//! Method: a simulation runs seeded workloads and calls `plan` for each job; `sim.rs` checks each job and the store.
-//! `NEZHA_SEED=n` runs a single seed.
+//! Goal: over long workloads, gc keeps the space limit, has a low write amplification, merges overlapping
+//! segments, and finishes when there is nothing left to collect.
+//! Method: a simulation runs seeded workloads and calls `plan` for each job; `sim.rs` checks each job and the
+//! store. `NEZHA_SEED=n` runs a single seed.
 //!
-//! Results for different limits (seed 1; `cargo test --release -p nezha-gc metrics -- --ignored --nocapture`). A data set
-//! of S output segments is loaded with unique keys in random order, then overwritten 5 times, uniform / zipfian. Gc may
-//! copy 3 bytes per written byte, and twice as many when it has priority. "written" is the write amplification: log and
-//! copies of gc per logical byte. "space" is the size of the files per live byte. "slowed" is the number of delayed writes
-//! per 1000; none was rejected. Below S 20, `space_floor_bytes` replaces the limit on space amplification.
+//! Results for different limits (seed 1;
+//! `cargo test --release -p nezha-gc metrics -- --ignored --nocapture`). A data set of S output segments is
+//! loaded with unique keys in random order, then overwritten 5 times, uniform / zipfian. Gc may copy 3 bytes
+//! per written byte, and twice as many when it has priority. "written" is the write amplification: log and
+//! copies of gc per logical byte. "space" is the size of the files per live byte. "slowed" is the number of
+//! delayed writes per 1000; none was rejected. Below S 20, `space_floor_bytes` replaces the limit on space
+//! amplification.
 //!
 //! ```text
 //!                         load     overwrites
@@ -30,8 +32,8 @@
 //!          long records   1.01   1.57 / 1.60   1.82 / 1.82     5.3 / 8.6    1.07 / 0.86    0
 //! ```
 //!
-//! With the defaults, the write amplification stays at least a tenth below 2.5 at every size and for both workloads. Lower
-//! limits on debt or overlap make scans more sequential, but use up this margin.
+//! With the defaults, the write amplification stays at least a tenth below 2.5 at every size and for both
+//! workloads. Lower limits on debt or overlap make scans more sequential, but use up this margin.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -139,7 +141,8 @@ fn overwrites_keep_the_space_limit_with_low_write_amplification() {
                 assert!(metrics.allowance_max_per_mille <= 1000, "{case}");
                 assert_eq!(metrics.rejected, 0, "{case}");
                 assert!(metrics.overlap_max <= 18, "{case}");
-                // Where runs are split, a file can be as small as an eighth of a segment, but most are larger.
+                // Where runs are split, a file can be as small as an eighth of a segment, but most are
+                // larger.
                 assert!(metrics.files_max <= 6 * segments + 50, "{case}");
             }
         }
@@ -258,7 +261,8 @@ fn ineligible_segments_do_not_block_others() {
         let keys = Keys::Uniform(keys_of(100));
         sim.pin(50);
         overwrite(&mut sim, &keys, keys_of(30));
-        // A follower stops while a third of the data set is written. Only the log segments that it needs must stay.
+        // A follower stops while a third of the data set is written. Only the log segments that it needs must
+        // stay.
         sim.set_lagging(true);
         let before = sim.metrics.copied_bytes;
         overwrite(&mut sim, &keys, keys_of(33));

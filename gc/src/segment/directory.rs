@@ -13,7 +13,8 @@ use super::error::Error;
 use super::format;
 use super::reader::ValueSegment;
 
-/// The value segments of a directory, open for reading. Segments can be added and removed while other threads read.
+/// The value segments of a directory, open for reading. Segments can be added and removed while other threads
+/// read.
 #[derive(Debug)]
 pub struct ValueSegments {
     fs: Arc<dyn Fs>,
@@ -24,8 +25,8 @@ pub struct ValueSegments {
 impl ValueSegments {
     /// Opens all segments in `dir` and removes incomplete ones. Creates the directory if it does not exist.
     ///
-    /// Errors: `Corruption`, `UnknownVersion` or `UnexpectedFile` for the first file that is not a valid segment; `Io`.
-    /// Blocking: reads header and trailer of each segment.
+    /// Errors: `Corruption`, `UnknownVersion` or `UnexpectedFile` for the first file that is not a valid
+    /// segment; `Io`. Blocking: reads header and trailer of each segment.
     pub fn open(fs: &Arc<dyn Fs>, dir: &Path) -> Result<ValueSegments, Error> {
         create_dir_durable(fs.as_ref(), dir).map_err(Error::io("create", dir))?;
         for name in fs.list(dir).map_err(Error::io("list", dir))? {
@@ -46,7 +47,8 @@ impl ValueSegments {
         }
     }
 
-    /// Opens all valid segments in `dir` without changing anything, and returns an error for each invalid file.
+    /// Opens all valid segments in `dir` without changing anything, and returns an error for each invalid
+    /// file.
     pub fn open_each(fs: &Arc<dyn Fs>, dir: &Path) -> Result<(ValueSegments, Vec<Error>), Error> {
         let mut by_id = BTreeMap::new();
         let mut unreadable = Vec::new();
@@ -103,9 +105,8 @@ impl ValueSegments {
 
     /// Deletes segments. Skips those that do not exist.
     ///
-    /// The caller guarantees that no durable index refers to the segments, and that no reader still holds a [`ValueRef`]
-    /// into them (I5).
-    /// Blocking: one unlink per segment and one directory sync.
+    /// The caller guarantees that no durable index refers to the segments, and that no reader still holds a
+    /// [`ValueRef`] into them (I5). Blocking: one unlink per segment and one directory sync.
     pub fn remove(&self, ids: &[SegmentId]) -> Result<(), Error> {
         if ids.is_empty() {
             return Ok(());

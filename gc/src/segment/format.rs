@@ -1,6 +1,6 @@
-//! File format of a value segment, `L<level>-<number as 16 hex digits>.val`. All integers are little-endian and have a
-//! fixed width. Reserved bytes are zero; the decoders reject other values. `gc/testdata/` has an example as a golden hex
-//! file.
+//! File format of a value segment, `L<level>-<number as 16 hex digits>.val`. All integers are little-endian
+//! and have a fixed width. Reserved bytes are zero; the decoders reject other values. `gc/testdata/` has an
+//! example as a golden hex file.
 //!
 //! ```text
 //! header, 32 bytes at offset 0; the first 16 are the same in every version
@@ -11,13 +11,15 @@
 //! 24  level u8, then 3 reserved bytes
 //! 28  CRC-32 of bytes 0..28
 //!
-//! value records as in the log (nezha_vlog::format), without gaps, in strictly ascending key order; in level 3, in the
+//! value records as in the log (nezha_vlog::format), without gaps, in strictly ascending key order; in level
+//!     3, in the
 //! order of the history
 //!
 //! block index, at trailer.block_index_offset
 //!  0  first key: length u32, bytes
 //!     last key: length u32, bytes
-//!     for each block of 256 KiB or more of records: offset u64 of its first record, key of that record: length u32, bytes
+//!     for each block of 256 KiB or more of records: offset u64 of its first record, key of that record:
+//!     length u32, bytes
 //!
 //! trailer, the last 64 bytes
 //!  0  magic "NEZHAVND"

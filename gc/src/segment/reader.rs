@@ -92,7 +92,8 @@ impl ValueSegment {
             };
             return Err(Error::corruption(&path, at)(reason));
         }
-        // Gets read one record, and scans and `walk` call `prefetch`. Readahead would read megabytes more for each of them.
+        // Gets read one record, and scans and `walk` call `prefetch`. Readahead would read megabytes more for
+        // each of them.
         file.no_readahead();
         Ok(ValueSegment {
             path,
@@ -141,7 +142,8 @@ impl ValueSegment {
 
     /// Reads the block index.
     ///
-    /// Errors: `Corruption` if its checksum is wrong; `Io`. Blocking: one read of a few hundred bytes per MiB of records.
+    /// Errors: `Corruption` if its checksum is wrong; `Io`. Blocking: one read of a few hundred bytes per MiB
+    /// of records.
     pub fn block_index(&self) -> Result<BlockIndex, Error> {
         let offset = self.trailer.block_index_offset;
         let bytes = self.read(offset, self.trailer.block_index_bytes)?;
@@ -302,8 +304,8 @@ impl ValueSegment {
         Ok(bytes.freeze())
     }
 
-    /// Allocates a buffer for `len` bytes of the file. A corrupt length is limited by the length of the file for a block
-    /// index, and to 4 GiB and 8 KiB for a record.
+    /// Allocates a buffer for `len` bytes of the file. A corrupt length is limited by the length of the file
+    /// for a block index, and to 4 GiB and 8 KiB for a record.
     fn zeroed(&self, offset: u64, len: u64) -> Result<BytesMut, Error> {
         let len = usize::try_from(len).map_err(|_| {
             self.corruption(

@@ -1,7 +1,7 @@
-//! Goal: a value segment returns exactly what was written, or an error with file and offset. After a crash it is complete
-//! or missing.
-//! Method: golden bytes; seeded records of all sizes; every truncation and every flipped bit; a crash at each file
-//! operation on `CrashFs`.
+//! Goal: a value segment returns exactly what was written, or an error with file and offset. After a crash it
+//! is complete or missing.
+//! Method: golden bytes; seeded records of all sizes; every truncation and every flipped bit; a crash at each
+//! file operation on `CrashFs`.
 
 use std::fs;
 use std::path::Path;

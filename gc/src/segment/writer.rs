@@ -13,13 +13,14 @@ use super::format::{self, Block, BlockIndex, Header, Trailer};
 
 /// Records are buffered up to this many bytes, then written together.
 const BUFFER_BYTES: usize = 1 << 20;
-/// Bytes between two syncs. A single sync of a whole segment would delay the syncs of the log until the disk has written
-/// all of it.
+/// Bytes between two syncs. A single sync of a whole segment would delay the syncs of the log until the disk
+/// has written all of it.
 const SYNC_BYTES: u64 = 2 << 20;
 
 /// Writes a value segment, which gets its final name when it is complete and durable.
 ///
-/// If it is dropped before `finish`, its temporary file remains until [`crate::ValueSegments::open`] removes it.
+/// If it is dropped before `finish`, its temporary file remains until [`crate::ValueSegments::open`] removes
+/// it.
 #[derive(Debug)]
 pub struct SegmentWriter {
     fs: Arc<dyn Fs>,
@@ -39,8 +40,8 @@ pub struct SegmentWriter {
 }
 
 impl SegmentWriter {
-    /// Creates value segment `id` of `level` in `dir`, which must exist. The id must never have been used in this
-    /// directory.
+    /// Creates value segment `id` of `level` in `dir`, which must exist. The id must never have been used in
+    /// this directory.
     ///
     /// Panics if `id` is the id of a log segment.
     pub fn create(fs: Arc<dyn Fs>, dir: &Path, level: u8, id: SegmentId) -> Result<SegmentWriter, Error> {
@@ -66,8 +67,8 @@ impl SegmentWriter {
 
     /// Appends a value record unchanged, and returns the pointer to it.
     ///
-    /// Errors: `Malformed` if the record is corrupt or a delete; `OutOfOrder` if its key is not greater than the previous
-    /// one, except in the level of the history; `Io`.
+    /// Errors: `Malformed` if the record is corrupt or a delete; `OutOfOrder` if its key is not greater than
+    /// the previous one, except in the level of the history; `Io`.
     pub fn append(&mut self, bytes: &Bytes) -> Result<ValueRef, Error> {
         let record = decode_record(bytes.clone()).map_err(malformed)?;
         if record.is_delete {
@@ -156,8 +157,8 @@ impl SegmentWriter {
         self.write_buffer()?;
         let temporary = temporary_path(&self.dir, self.header);
         self.sync()?;
-        // Crash before the rename: the next `open` removes the temporary file. Crash before the directory sync: the segment
-        // may be missing, but nothing refers to it yet. (I6)
+        // Crash before the rename: the next `open` removes the temporary file. Crash before the directory
+        // sync: the segment may be missing, but nothing refers to it yet. (I6)
         let path = self
             .dir
             .join(format::file_name(self.header.level, self.header.id));

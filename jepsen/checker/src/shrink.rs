@@ -1,13 +1,15 @@
 //! Minimizes a non-linearizable history of one key.
 //!
-//! Each step weakens the history: it removes the end, then reads, then acknowledgements. If the weaker history is not
-//! linearizable, neither is the original one. Writes are never removed, because correct reads would become wrong.
+//! Each step weakens the history: it removes the end, then reads, then acknowledgements. If the weaker
+//! history is not linearizable, neither is the original one. Writes are never removed, because correct reads
+//! would become wrong.
 
 use std::time::Instant;
 
 use super::wgl::{Budget, Model, Search, Span, search};
 
-/// Limit of states in one search. A search that reaches it counts as linearizable, so that the operations are kept.
+/// Limit of states in one search. A search that reaches it counts as linearizable, so that the operations are
+/// kept.
 const STATES_MAX: u64 = 10_000;
 /// Limit of states in all searches for one finding: about 0.25 s.
 const STATES_MAX_ALL: u64 = 400_000;

@@ -1,8 +1,8 @@
 //! States of a key at each revision, as far as they are known.
 //!
-//! Effects with a known revision divide the revisions into gaps. Within a gap, the key keeps the state of the effect at its start,
-//! unless a *loose* operation took effect: one without a response and without a visible effect. The possible states are therefore
-//! complete, and exact if there is no loose operation.
+//! Effects with a known revision divide the revisions into gaps. Within a gap, the key keeps the state of the
+//! effect at its start, unless a *loose* operation took effect: one without a response and without a visible
+//! effect. The possible states are therefore complete, and exact if there is no loose operation.
 
 use crate::history::{Expected, Stamp};
 

@@ -1,9 +1,10 @@
-//! Searches a linearization of operations that the model and real time allow (Wing and Gong 1993, with the cache of Lowe 2017:
-//! the same set of operations in the same state is never continued twice).
+//! Searches a linearization of operations that the model and real time allow (Wing and Gong 1993, with the
+//! cache of Lowe 2017: the same set of operations in the same state is never continued twice).
 //!
-//! Some rules shorten the search without changing its result. An operation that fits now and changes nothing is taken
-//! immediately. Operations with an unknown outcome are tried last, and equal ones in the order of their invocation. A value that
-//! only one write can produce is not overwritten while another operation must still read it.
+//! Some rules shorten the search without changing its result. An operation that fits now and changes nothing
+//! is taken immediately. Operations with an unknown outcome are tried last, and equal ones in the order of
+//! their invocation. A value that only one write can produce is not overwritten while another operation must
+//! still read it.
 
 use std::hash::Hash;
 use std::time::Instant;
@@ -28,7 +29,8 @@ pub(super) trait Model {
     /// Whether `operation` may change the state.
     fn changes(&self, operation: usize) -> bool;
 
-    /// The visible part of `state` that only one operation can produce, so that it never returns after it is overwritten.
+    /// The visible part of `state` that only one operation can produce, so that it never returns after it is
+    /// overwritten.
     fn shows(&self, state: &Self::State) -> Option<usize>;
 
     /// Whether the response to `observer` requires `writer` itself, and not only any write.
@@ -144,7 +146,8 @@ struct Choice<S> {
     span: usize,
     state: S,
     turn: Turn,
-    /// Whether the choice excluded nothing: then no alternative is tried, and the previous choice is undone too.
+    /// Whether the choice excluded nothing: then no alternative is tried, and the previous choice is undone
+    /// too.
     free: bool,
 }
 
@@ -354,8 +357,8 @@ impl<'a, M: Model> Searcher<'a, M> {
         bits.set(self.bit[span], done);
     }
 
-    /// Whether these operations lead to `state` for the first time. An attempt that has used fewer uncertain operations covers
-    /// all attempts that have used more.
+    /// Whether these operations lead to `state` for the first time. An attempt that has used fewer uncertain
+    /// operations covers all attempts that have used more.
     fn is_new(&mut self, state: &M::State) -> bool {
         let happened = words(&self.happened);
         let attempts = self

@@ -17,7 +17,8 @@ const SECONDS: u64 = 30;
 
 /// Simulates a cluster of production nodes on one thread, injects faults, and checks the invariants
 ///
-/// The same seed always gives the same run. Exit codes: 0 passed, 1 violation found, 2 usage error or failed start.
+/// The same seed always gives the same run. Exit codes: 0 passed, 1 violation found, 2 usage error or failed
+/// start.
 #[derive(Parser)]
 #[command(
     version,
@@ -147,7 +148,8 @@ fn replay(seed: u64, load: Load, without: &BTreeSet<usize>) -> String {
 /// Runs one seed in this process. Returns whether it passed.
 fn play(args: &Args, load: Load) -> bool {
     let seed = args.seed.unwrap_or_else(|| rand::random::<u32>().into());
-    // Before the random sources are sealed, and not on the thread of the simulation: logging must not change what is drawn.
+    // Before the random sources are sealed, and not on the thread of the simulation: logging must not change
+    // what is drawn.
     if let Some(filter) = &args.log {
         tracing_subscriber::fmt()
             .with_env_filter(tracing_subscriber::EnvFilter::new(filter))

@@ -155,8 +155,8 @@ impl fmt::Display for Totals {
     }
 }
 
-/// Runs all seeds of a range, `jobs` at a time; with `until_found`, stops after the first failure. Prints each failure, the
-/// progress and the totals.
+/// Runs all seeds of a range, `jobs` at a time; with `until_found`, stops after the first failure. Prints
+/// each failure, the progress and the totals.
 ///
 /// Errors: as [`one`].
 pub fn all(seeds: Range<u64>, jobs: usize, load: Load, until_found: bool) -> Result<Totals> {
@@ -213,7 +213,8 @@ fn cpu_seconds() -> Result<f64> {
     Ok((ticks(16) + ticks(17)) / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// Minimizes the planned faults of a failing seed. Returns the numbers of the faults that are not needed for the failure.
+/// Minimizes the planned faults of a failing seed. Returns the numbers of the faults that are not needed for
+/// the failure.
 ///
 /// Errors: as [`one`]; the seed does not fail.
 pub fn shrink(seed: u64, load: Load) -> Result<BTreeSet<usize>> {

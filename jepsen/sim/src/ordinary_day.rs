@@ -1,4 +1,5 @@
-//! The schedule `ordinary-day`: distant members, and only faults that must cost no lease and must not stop compaction.
+//! The schedule `ordinary-day`: distant members, and only faults that must cost no lease and must not stop
+//! compaction.
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ pub fn draw(seed: u64, members: usize, duration: Duration) -> Vec<PlannedFault> 
         at: millis(&mut rng, 1_000..3_000),
         fault: wrong_clock,
     }];
-    // A new leader gives all leases their whole TTL, which would hide slow renewals. So the first one stays for longer than that.
+    // A new leader gives all leases their whole TTL, which would hide slow renewals. So the first one stays
+    // for longer than that.
     let (mut at, last) = (
         TTL + Duration::from_secs(2),
         duration.saturating_sub(LAST_FAULT_MARGIN),
@@ -75,7 +77,8 @@ impl Runner<'_> {
         }
     }
 
-    /// R24: waits until all members have compacted the current revision. No limit on the size of the history does that.
+    /// R24: waits until all members have compacted the current revision. No limit on the size of the history
+    /// does that.
     pub(crate) fn wait_for_compaction(&mut self) {
         let states = |runner: &Self| {
             let running = runner.running().into_iter().flatten();

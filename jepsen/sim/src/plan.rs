@@ -1,4 +1,5 @@
-//! Fault schedule of a run, drawn from the seed before the run starts, so that `--without` can leave out single faults.
+//! Fault schedule of a run, drawn from the seed before the run starts, so that `--without` can leave out
+//! single faults.
 
 use std::fmt;
 use std::time::Duration;
@@ -87,8 +88,8 @@ pub enum Fault {
         /// Time until the next start.
         downtime: Duration,
     },
-    /// All machines lose power at once, and one bit of the last write in the log of a member is flipped. Later, a new member
-    /// replaces this one.
+    /// All machines lose power at once, and one bit of the last write in the log of a member is flipped.
+    /// Later, a new member replaces this one.
     CorruptLastWrite {
         /// Affected member.
         target: Target,
@@ -283,7 +284,8 @@ fn corrupt_last_write(rng: &mut StdRng, target: Target) -> Fault {
     }
 }
 
-/// Draws a disk operation at which the power is cut: any operation, a sync, a rename, or one on a part of the data directory.
+/// Draws a disk operation at which the power is cut: any operation, a sync, a rename, or one on a part of the
+/// data directory.
 pub fn power_cut_point(rng: &mut StdRng) -> PowerCutPoint {
     match rng.random_range(0..5) {
         0 => PowerCutPoint::Operation(FsOperation::Name, rng.random_range(0..8)),
@@ -313,8 +315,8 @@ fn affects_leader(fault: &Fault) -> bool {
     }
 }
 
-/// Plans a power cut of another member during the election that follows the loss of a leader at `at`; in half of the
-/// cases its disk is slow.
+/// Plans a power cut of another member during the election that follows the loss of a leader at `at`; in half
+/// of the cases its disk is slow.
 fn follow_up(rng: &mut StdRng, members: usize, at: Duration, plan: &mut Vec<PlannedFault>) {
     let target = Target::Member(rng.random_range(0..members));
     let downtime = millis(rng, 50..2_000);
@@ -346,7 +348,8 @@ fn follow_up(rng: &mut StdRng, members: usize, at: Duration, plan: &mut Vec<Plan
     });
 }
 
-/// Draws membership changes and bit rot. At most one member is removed or corrupted, so that a majority remains.
+/// Draws membership changes and bit rot. At most one member is removed or corrupted, so that a majority
+/// remains.
 fn member_changes(rng: &mut StdRng, members: usize, duration: Duration) -> Vec<Fault> {
     let mut changes = Vec::new();
     if rng.random_ratio(1, 3) {

@@ -24,7 +24,8 @@ const CHECK_STEPS: u64 = 10;
 /// Delay before a process that has exited is started again.
 const RESTART_MILLIS: std::ops::Range<u64> = 100..2_000;
 
-/// One of so many starts loses power again within its first disk operations, and two more at a rare operation.
+/// One of so many starts loses power again within its first disk operations, and two more at a rare
+/// operation.
 const POWER_CUT_AT_START_ONE_IN: u32 = 6;
 const POWER_CUT_AT_START_OPERATIONS: std::ops::Range<u64> = 0..80;
 
@@ -276,8 +277,8 @@ impl<'a> Runner<'a> {
         self.sim.bounce(name.as_str());
     }
 
-    /// Plans a power cut during recovery for some starts, and at a rarely written file for others; most of the latter never
-    /// happen.
+    /// Plans a power cut during recovery for some starts, and at a rarely written file for others; most of
+    /// the latter never happen.
     fn plan_power_cut(&mut self, position: usize) {
         let point = match self.rng.random_range(0..POWER_CUT_AT_START_ONE_IN) {
             0 => {

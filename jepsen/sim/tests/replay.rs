@@ -1,4 +1,5 @@
-//! Goal: a seed says it all: the same one does exactly the same, another one something else; what is told of a run is true.
+//! Goal: a seed says it all: the same one does exactly the same, another one something else; what is told of
+//! a run is true.
 //! Method: the program itself, in processes of its own.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -7,8 +8,8 @@ use std::process::{Command, Output};
 
 use nezha_sim::many::SeedResult;
 
-/// Runs `nezha-sim` from the directory `NEZHA_BIN_DIR`, which `make test` sets to that of the release build, else the one
-/// that cargo has built for these tests.
+/// Runs `nezha-sim` from the directory `NEZHA_BIN_DIR`, which `make test` sets to that of the release build,
+/// else the one that cargo has built for these tests.
 fn sim(args: &[&str]) -> Output {
     let built = PathBuf::from(env!("CARGO_BIN_EXE_nezha-sim"));
     let program = std::env::var_os("NEZHA_BIN_DIR").map_or(built, |dir| Path::new(&dir).join("nezha-sim"));

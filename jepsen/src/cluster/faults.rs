@@ -25,14 +25,14 @@ const AGEING: Duration = Duration::from_millis(500);
 const STALLED: u64 = 1 << 10;
 
 impl Cluster {
-    /// Cuts the power of several members at once: pauses all processes, copies the disk images, kills the processes, and mounts
-    /// the copies. The members must then be started again.
+    /// Cuts the power of several members at once: pauses all processes, copies the disk images, kills the
+    /// processes, and mounts the copies. The members must then be started again.
     ///
-    /// A stopped member loses its unsynced data too. A member with a failing disk is only killed; [`Cluster::disk_sound`]
-    /// determines what that disk keeps.
+    /// A stopped member loses its unsynced data too. A member with a failing disk is only killed;
+    /// [`Cluster::disk_sound`] determines what that disk keeps.
     ///
-    /// A power cut alone rarely loses data, because the kernel completes running syncs before it pauses a process: see
-    /// [`Cluster::stall_disk`] and [`Cluster::stall_log`].
+    /// A power cut alone rarely loses data, because the kernel completes running syncs before it pauses a
+    /// process: see [`Cluster::stall_disk`] and [`Cluster::stall_log`].
     pub fn power_cut(&mut self, which: &[usize]) -> Result<()> {
         for i in which {
             if let Some(process) = &self.member(*i)?.process {
@@ -66,10 +66,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Restores a copy of a member's disk that is some seconds old, like a backup or a snapshot of its machine, and starts the
-    /// member with it. Returns how the member ended, or `None` if it runs.
+    /// Restores a copy of a member's disk that is some seconds old, like a backup or a snapshot of its
+    /// machine, and starts the member with it. Returns how the member ended, or `None` if it runs.
     ///
-    /// Errors: [`Refused`](super::Refused) if the member does not serve after the copy; it then keeps its disk.
+    /// Errors: [`Refused`](super::Refused) if the member does not serve after the copy; it then keeps its
+    /// disk.
     pub fn restore_older_copy(&mut self, i: usize) -> Result<Option<Exit>> {
         self.kill(i)?;
         let Some(Disk::Working(disk)) = &self.member(i)?.disk else {
@@ -112,7 +113,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Blocks the syncs of a running member's active log segment until the power cut. Ends an earlier injection.
+    /// Blocks the syncs of a running member's active log segment until the power cut. Ends an earlier
+    /// injection.
     pub fn stall_log(&mut self, i: usize) -> Result<()> {
         let Some(log) = rot::active_log(&self.data_dir(i)?)? else {
             return Ok(());
@@ -135,8 +137,8 @@ impl Cluster {
         if full { disk.fill() } else { disk.free() }
     }
 
-    /// Moves a member to a disk that fails after about 2 MiB of new blocks: then writes of its file system fail, and so does
-    /// fsync, with EIO. A running member is killed for the move and started again.
+    /// Moves a member to a disk that fails after about 2 MiB of new blocks: then writes of its file system
+    /// fail, and so does fsync, with EIO. A running member is killed for the move and started again.
     pub fn disk_errors(&mut self, i: usize) -> Result<()> {
         let running = self.is_running(i)?;
         self.kill(i)?;
@@ -157,9 +159,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Undoes [`Cluster::disk_errors`]: kills the member and moves it to a working disk with all durable data of the failing
-    /// one, as if the blocks were copied to a new device. All data before the last successful fsync is included, and nothing
-    /// that existed only in the page cache. The member must then be started again.
+    /// Undoes [`Cluster::disk_errors`]: kills the member and moves it to a working disk with all durable data
+    /// of the failing one, as if the blocks were copied to a new device. All data before the last successful
+    /// fsync is included, and nothing that existed only in the page cache. The member must then be started
+    /// again.
     ///
     /// Returns whether the disk was a failing one.
     pub fn disk_sound(&mut self, i: usize) -> Result<bool> {
@@ -205,9 +208,10 @@ impl Cluster {
         Ok(self.disks.join(format!("{name}.{}.trace", self.traces)))
     }
 
-    /// Makes system calls of a running member fail, or kills it at one. `injection` has the syntax of strace, such as
-    /// `fdatasync:error=EIO:when=3+` or `pwrite64,pwritev:signal=KILL:when=20`. Calls are counted per thread, from now on. A new
-    /// injection replaces the previous one. Returns whether the process was running.
+    /// Makes system calls of a running member fail, or kills it at one. `injection` has the syntax of strace,
+    /// such as `fdatasync:error=EIO:when=3+` or `pwrite64,pwritev:signal=KILL:when=20`. Calls are counted per
+    /// thread, from now on. A new injection replaces the previous one. Returns whether the process was
+    /// running.
     pub fn inject(&mut self, i: usize, injection: &str) -> Result<bool> {
         let output = self.trace_file(i)?;
         let running = self.is_running(i)?;
@@ -219,8 +223,8 @@ impl Cluster {
         Ok(running)
     }
 
-    /// Starts a stopped member, and kills it right before it renames the file CURRENT, which happens at the end of the
-    /// installation of a snapshot.
+    /// Starts a stopped member, and kills it right before it renames the file CURRENT, which happens at the
+    /// end of the installation of a snapshot.
     pub fn start_with_kill_at_install(&mut self, i: usize) -> Result<()> {
         let next = self.data_dir(i)?.join("CURRENT.tmp");
         self.start_with(i, "rename,renameat,renameat2:signal=KILL:when=1", Some(&next))
@@ -247,8 +251,8 @@ impl Cluster {
         Ok(self.member_mut(i)?.tracer.take().is_some())
     }
 
-    /// Flips one bit in a cold file of a member: a sealed log segment or a value segment. Returns a description, or `None` if
-    /// there is no cold file. To undo it, replace the member.
+    /// Flips one bit in a cold file of a member: a sealed log segment or a value segment. Returns a
+    /// description, or `None` if there is no cold file. To undo it, replace the member.
     pub fn rot(&mut self, i: usize, rng: &mut impl Rng) -> Result<Option<String>> {
         rot::flip_one_bit(&self.data_dir(i)?, rng)
     }

@@ -1,4 +1,5 @@
-//! Removes namespaces, mounts and control groups of killed runs. Their names contain the process id of the run.
+//! Removes namespaces, mounts and control groups of killed runs. Their names contain the process id of the
+//! run.
 
 use std::path::Path;
 use std::sync::Once;
@@ -63,7 +64,8 @@ fn mounts() {
             .find(|dir| is_left_over(&name_of(dir)))
         {
             report(run("umount", &["-l", mount]));
-            // Deletes the images too. Fails while another image is mounted below; then a later iteration deletes it.
+            // Deletes the images too. Fails while another image is mounted below; then a later iteration
+            // deletes it.
             let _ = std::fs::remove_dir_all(dir);
         }
     }

@@ -4,6 +4,7 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use nezha_api::client::ClientError;
 use nezha_api::client::{Client, ClientOptions, Condition, MemberRef};
 use nezha_api::v1::Member as Listed;
 use thiserror::Error;
@@ -29,11 +30,11 @@ pub struct Refused {
 }
 
 impl Cluster {
-    /// Adds and starts a member with a new name and an empty disk, and promotes it once it has caught up. Uses the position
-    /// of a removed member, if there is one.
+    /// Adds and starts a member with a new name and an empty disk, and promotes it once it has caught up.
+    /// Uses the position of a removed member, if there is one.
     ///
-    /// Errors: [`Refused`] if the cluster did not do it in time. If the member was already added, it continues to run as a
-    /// learner, and [`Cluster::promote`] may promote it.
+    /// Errors: [`Refused`] if the cluster did not do it in time. If the member was already added, it
+    /// continues to run as a learner, and [`Cluster::promote`] may promote it.
     pub fn join(&mut self) -> Result<usize> {
         let at = match self.members.iter().position(|member| !member.is_member) {
             Some(left) => left,
@@ -185,7 +186,7 @@ impl Cluster {
     fn until(
         &self,
         what: &str,
-        attempt: impl AsyncFn(&Client, &[Listed]) -> Result<bool, nezha_api::client::ClientError> + Send + Sync,
+        attempt: impl AsyncFn(&Client, &[Listed]) -> Result<bool, ClientError> + Send + Sync,
     ) -> Result<()> {
         let started = Instant::now();
         let endpoints: Vec<String> = self.positions().map(|i| self.client(i)).collect();

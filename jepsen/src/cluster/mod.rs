@@ -1,11 +1,11 @@
 //! A cluster of real `kvd` processes, and methods that inject and undo each fault.
 //!
-//! All methods block. An error is a failure of the harness, except for [`Refused`]: the cluster did not do something in time.
-//! Members are identified by position. A new member takes the position, address and namespace of a removed one, with a new
-//! name and an empty disk.
+//! All methods block. An error is a failure of the harness, except for [`Refused`]: the cluster did not do
+//! something in time. Members are identified by position. A new member takes the position, address and
+//! namespace of a removed one, with a new name and an empty disk.
 //!
-//! Faults may overlap: faults of a process return whether the process was running, and undoing a fault that is not active is
-//! no error.
+//! Faults may overlap: faults of a process return whether the process was running, and undoing a fault that
+//! is not active is no error.
 
 pub mod command;
 pub mod disk;
@@ -53,7 +53,8 @@ pub struct Spec {
     pub nodes: usize,
     /// Path of the kvd binary.
     pub kvd: PathBuf,
-    /// Directory for logs, disk images and traces; created if missing. Disk images are removed with the cluster.
+    /// Directory for logs, disk images and traces; created if missing. Disk images are removed with the
+    /// cluster.
     pub dir: PathBuf,
     /// Additional options of every member.
     pub options: Vec<String>,
@@ -360,8 +361,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sends SIGTERM and waits for the exit. Returns the exit code, or `None` if no process was running. Resumes a paused
-    /// process first, and waits until a new process handles the signal, which would otherwise kill it.
+    /// Sends SIGTERM and waits for the exit. Returns the exit code, or `None` if no process was running.
+    /// Resumes a paused process first, and waits until a new process handles the signal, which would
+    /// otherwise kill it.
     ///
     /// Errors: the process still runs after a minute, or a signal ended it.
     pub fn terminate(&mut self, i: usize) -> Result<Option<i32>> {

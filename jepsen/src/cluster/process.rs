@@ -51,7 +51,8 @@ impl Process {
             // The process was not reaped yet, so its id cannot be reused.
             let _ = kill_process(pid, signal);
         }
-        // On a busy machine, the other threads continue until the thread that receives the signal is scheduled.
+        // On a busy machine, the other threads continue until the thread that receives the signal is
+        // scheduled.
         while signal == Signal::STOP && is_running(self.pid()) {
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -172,7 +173,8 @@ fn is_running(pid: u32) -> bool {
         .flatten();
     threads.into_iter().any(|thread| {
         let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-        // The name may contain brackets too. A thread in state `D` waits for a disk and stops right afterwards.
+        // The name may contain brackets too. A thread in state `D` waits for a disk and stops right
+        // afterwards.
         let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
         matches!(state, Some('R' | 'S'))
     })

@@ -32,8 +32,8 @@ pub fn node_options(name: &str, host: &str) -> Result<Vec<String>> {
     Ok(certificates.node_options(name, host)?)
 }
 
-/// Returns the dialer of clients. For clusters that this process has not started, the environment variables of kvctl
-/// enable TLS.
+/// Returns the dialer of clients. For clusters that this process has not started, the environment variables
+/// of kvctl enable TLS.
 pub fn dialer() -> Dialer {
     let dialer = match certificates() {
         Some(certificates) => Dialer::with_tls_options(certificates.client_options()),

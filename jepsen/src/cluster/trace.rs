@@ -105,8 +105,8 @@ impl Tracer {
         Tracer::start(pid, output, &calls_of(injection)?, &[injection], file)
     }
 
-    /// Command prefix that starts a process with an injection and keeps its process id. With `file`, only calls on this file
-    /// count; for calls with two paths, the first one.
+    /// Command prefix that starts a process with an injection and keeps its process id. With `file`, only
+    /// calls on this file count; for calls with two paths, the first one.
     pub fn wrap(output: &Path, injection: &str, file: Option<&Path>) -> Result<Vec<String>> {
         // -D: the traced process is the child, strace the grandchild. -I 2: otherwise strace blocks SIGTERM.
         // Without --seccomp-bpf, which would be faster: with it, strace 6.1 does not inject.
@@ -184,7 +184,8 @@ impl Tracer {
         calls
     }
 
-    /// Detaches and returns the calls on files below a directory named `log` or `values`, as strace prints them.
+    /// Detaches and returns the calls on files below a directory named `log` or `values`, as strace prints
+    /// them.
     pub fn finish_reads(mut self) -> Vec<String> {
         self.detach();
         self.text()
@@ -340,7 +341,8 @@ fn call(start: f64, seen: f64, text: &str) -> Option<Syscall> {
     })
 }
 
-/// Whether `calls` contain a write of a record with `key` and a later successful sync of the same file that ended before `by`.
+/// Whether `calls` contain a write of a record with `key` and a later successful sync of the same file that
+/// ended before `by`.
 pub fn durable_by(calls: &[Syscall], key: &str, by: f64) -> bool {
     let writes = calls
         .iter()
@@ -384,7 +386,8 @@ fn traces_are_read_and_judged() {
 fn a_tracer_sees_syncs_and_can_fail_them() {
     let root = tempfile::tempdir().unwrap();
     std::fs::create_dir(root.path().join("log")).unwrap();
-    // Writes and syncs after a byte on stdin, so that the tracer is there in time. dd syncs with fsync at its end.
+    // Writes and syncs after a byte on stdin, so that the tracer is there in time. dd syncs with fsync at its
+    // end.
     let file = root.path().join("log/1.log");
     let script = format!(
         "read x; exec dd if=/dev/zero of={} bs=100 count=3 conv=fdatasync",

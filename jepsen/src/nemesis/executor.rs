@@ -104,7 +104,8 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         }
     }
 
-    /// Injects and undoes the planned faults until `duration` is over or `stop` is set. An error of the harness ends it.
+    /// Injects and undoes the planned faults until `duration` is over or `stop` is set. An error of the
+    /// harness ends it.
     pub fn run(&mut self, schedule: &Schedule, duration: Duration, stop: &AtomicBool) {
         let started = Instant::now();
         // Each with the time since which it waits.
@@ -200,7 +201,8 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         self.start_all(&[]);
     }
 
-    /// Restarts members whose processes have exited, and records the exits. Also used after [`Executor::heal`].
+    /// Restarts members whose processes have exited, and records the exits. Also used after
+    /// [`Executor::heal`].
     pub fn restart_exited(&mut self) {
         for member in self.members.clone() {
             match self.cluster.exit(member) {
@@ -434,8 +436,8 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         Ok(())
     }
 
-    /// Transfers leadership away from a member before its removal, as an operator would. A leader with corrupt data cannot
-    /// bring lagging members up to date, and without them it cannot be removed.
+    /// Transfers leadership away from a member before its removal, as an operator would. A leader with
+    /// corrupt data cannot bring lagging members up to date, and without them it cannot be removed.
     fn transfer_leadership_from(&mut self, member: usize) {
         if self.leader() != Some(member) {
             return;

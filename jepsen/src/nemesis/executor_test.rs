@@ -1,5 +1,7 @@
-//! Goal: all faults of a schedule are undone, also if processes exit in the meantime, and unexpected exits are explained correctly.
-//! Method: a fake cluster that records its active faults; schedules with all kinds, 20 times faster than in a real run.
+//! Goal: all faults of a schedule are undone, also if processes exit in the meantime, and unexpected exits
+//! are explained correctly.
+//! Method: a fake cluster that records its active faults; schedules with all kinds, 20 times faster than in a
+//! real run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -286,7 +288,8 @@ fn an_end_that_a_fault_explains_is_no_finding_and_any_other_is() {
     }
 }
 
-/// Once, a member that a fault had killed was looked at only after a long change of members, and its end was a finding.
+/// Once, a member that a fault had killed was looked at only after a long change of members, and its end was
+/// a finding.
 #[test]
 fn an_end_counts_from_when_it_was_looked_for_last() {
     let minute = Duration::from_secs(60);

@@ -30,7 +30,8 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         let past = || {
             let (kind, at) = self.past.get(&member)?;
             let may = explains_exit(*kind, exit.code, exit.signal);
-            // The exit may have followed directly after the last check: a membership change takes many seconds.
+            // The exit may have followed directly after the last check: a membership change takes many
+            // seconds.
             let soon = self.last_restart_check.saturating_duration_since(*at) < AFTERMATH;
             (soon && may).then_some((*kind, None))
         };

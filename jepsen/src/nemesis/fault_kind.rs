@@ -252,8 +252,8 @@ impl FaultKind {
                 _ if chosen.len() == before && !FaultKind::is_name(name) => {
                     let known: Vec<&str> = TABLE.iter().map(|row| row.1).collect();
                     return Err(format!(
-                        "unknown fault {name:?}; known faults: {}; groups: process, network, disk, membership, api; or all, \
-                         none",
+                        "unknown fault {name:?}; known faults: {}; groups: process, network, disk, \
+                         membership, api; or all, none",
                         known.join(", ")
                     ));
                 }

@@ -1,4 +1,5 @@
-//! Injects each kind of fault: chooses the affected members, applies the fault, and decides how it will be undone.
+//! Injects each kind of fault: chooses the affected members, applies the fault, and decides how it will be
+//! undone.
 
 use std::time::{Duration, Instant};
 
@@ -35,8 +36,8 @@ impl Injected {
     }
 }
 
-/// Whether the fault loses a disk or changes members. Only one of these is active at a time, so that a majority of the
-/// others has the data before the next disk is lost.
+/// Whether the fault loses a disk or changes members. Only one of these is active at a time, so that a
+/// majority of the others has the data before the next disk is lost.
 fn is_exclusive(kind: FaultKind) -> bool {
     matches!(
         kind,
@@ -49,8 +50,8 @@ fn is_exclusive(kind: FaultKind) -> bool {
     )
 }
 
-/// Whether the fault can only be injected into a healthy cluster: it waits until all active faults have ended, and later
-/// faults wait until it is injected.
+/// Whether the fault can only be injected into a healthy cluster: it waits until all active faults have
+/// ended, and later faults wait until it is injected.
 fn needs_healthy_cluster(kind: FaultKind) -> bool {
     matches!(
         kind,

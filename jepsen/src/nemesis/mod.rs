@@ -1,8 +1,8 @@
 //! Injects faults into a cluster: fault kinds, schedules drawn from a seed, and their execution.
 //!
-//! A schedule contains kinds and times. The affected members are chosen when a fault is injected, and recorded in the
-//! history. The executor never destroys more data than a replicated store can lose: at most one disk is lost at a time, and
-//! a majority of the others has its data before the next disk is lost.
+//! A schedule contains kinds and times. The affected members are chosen when a fault is injected, and
+//! recorded in the history. The executor never destroys more data than a replicated store can lose: at most
+//! one disk is lost at a time, and a majority of the others has its data before the next disk is lost.
 
 mod display;
 mod executor;

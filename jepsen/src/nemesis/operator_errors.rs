@@ -33,7 +33,8 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         })
     }
 
-    /// Kills as many followers as the cluster can lose, and requests the removal of a live one, which must be refused.
+    /// Kills as many followers as the cluster can lose, and requests the removal of a live one, which must be
+    /// refused.
     pub(super) fn request_removal(&mut self) -> Result<Injected, InjectError> {
         let leader = self.leader();
         let mut followers: Vec<usize> = self.free().into_iter().filter(|m| Some(*m) != leader).collect();

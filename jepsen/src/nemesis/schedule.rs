@@ -26,7 +26,8 @@ pub struct PlannedFault {
     pub parameters: Parameters,
 }
 
-/// Members that a fault affects. `pick` chooses among the members that are available when the fault is injected.
+/// Members that a fault affects. `pick` chooses among the members that are available when the fault is
+/// injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     /// One member.

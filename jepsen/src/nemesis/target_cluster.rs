@@ -6,8 +6,8 @@ use anyhow::{Result, bail};
 
 pub use crate::cluster::{Exit, Refused, Side};
 
-/// A cluster into which faults are injected. Positions of members are stable. The default methods are those of an external
-/// cluster, which supports only calls of its API.
+/// A cluster into which faults are injected. Positions of members are stable. The default methods are those
+/// of an external cluster, which supports only calls of its API.
 pub trait TargetCluster: Send {
     /// Names by position, including removed members.
     fn names(&self) -> Vec<String>;
@@ -94,7 +94,8 @@ pub trait TargetCluster: Send {
     fn inject_syscall_faults(&mut self, _member: usize, _injection: Option<&str>) -> Result<()> {
         unsupported()
     }
-    /// Starts the member with an older copy of its disk. Returns how it ended, or `None` if it runs with the copy.
+    /// Starts the member with an older copy of its disk. Returns how it ended, or `None` if it runs with the
+    /// copy.
     ///
     /// Errors: [`Refused`] if the member does not serve before; it then keeps its disk.
     fn restore_older_copy(&mut self, _member: usize) -> Result<Option<Exit>> {

@@ -65,8 +65,8 @@ pub struct ActiveFault {
     pub holds: Vec<usize>,
 }
 
-/// Exit codes of `kvd` that faults may cause: other errors, no space, a failed write or sync of the log, corrupt data, a
-/// removed member or an older copy of the data.
+/// Exit codes of `kvd` that faults may cause: other errors, no space, a failed write or sync of the log,
+/// corrupt data, a removed member or an older copy of the data.
 const OTHER: i32 = 1;
 const NO_SPACE: i32 = 10;
 const LOG_FAILED: i32 = 11;
@@ -80,7 +80,8 @@ pub fn explains_exit(kind: FaultKind, code: Option<i32>, signal: Option<i32>) ->
     match (code, signal) {
         (Some(code), _) => match kind {
             FaultKind::DiskFull => matches!(code, NO_SPACE | LOG_FAILED),
-            // A failed write during the start has no exit code of its own. Some kernels return ENOSPC for a failing disk.
+            // A failed write during the start has no exit code of its own. Some kernels return ENOSPC for a
+            // failing disk.
             FaultKind::FsyncErrors => matches!(code, NO_SPACE | LOG_FAILED | OTHER),
             FaultKind::Eio => matches!(code, LOG_FAILED | OTHER),
             FaultKind::BitRot => matches!(code, CORRUPT | REFUSED),

@@ -6,7 +6,8 @@
 //! history.edn     the same in Jepsen's format, for other checkers
 //! schedule.txt    the planned and the injected faults
 //! logs/           of the members
-//! index.html      for people, made from verdict.json and history.jsonl by jepsen/report/faults.py, which needs Python
+//! index.html      for people, made from verdict.json and history.jsonl by jepsen/report/faults.py, which
+//!                 needs Python
 //! ```
 
 mod verdict;
@@ -99,7 +100,8 @@ pub struct LogFile {
 
 /// Writes the folder of a run, but for its page.
 ///
-/// Errors: the first file that could not be written. The verdict comes first, so that it survives a later failure.
+/// Errors: the first file that could not be written. The verdict comes first, so that it survives a later
+/// failure.
 pub fn write(dir: &Path, run: &Run<'_>) -> anyhow::Result<()> {
     fs::create_dir_all(dir.join("logs")).with_context(|| format!("create {}", dir.join("logs").display()))?;
     put(dir, "verdict.json", format!("{:#}\n", verdict::json(run)))?;
@@ -187,7 +189,8 @@ pub fn make_page(dir: &Path) -> anyhow::Result<()> {
         Err(error) => error.to_string(),
     };
     anyhow::bail!(
-        "{reason}; to make it, run in the repository: deploy/setup/deps.sh test && deploy/setup/python.sh jepsen/report/faults.py {}",
+        "{reason}; to make it, run in the repository: deploy/setup/deps.sh test && deploy/setup/python.sh \
+         jepsen/report/faults.py {}",
         dir.display()
     )
 }

@@ -1,7 +1,7 @@
 //! `verdict.json`: the result of a run, for machines.
 //!
-//! Keys are stable: later versions may add some, and never change the meaning of one. Times are in the unit of their
-//! name, and count from the start of the run.
+//! Keys are stable: later versions may add some, and never change the meaning of one. Times are in the unit
+//! of their name, and count from the start of the run.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,8 @@ pub enum RunOutcome {
 }
 
 impl RunOutcome {
-    /// A violation outweighs a failure of the harness, which outweighs an unmet requirement, which outweighs an open check.
+    /// A violation outweighs a failure of the harness, which outweighs an unmet requirement, which outweighs
+    /// an open check.
     pub fn of(checked: Verdict, harness_failures: &[String], requirements: &[Requirement]) -> RunOutcome {
         if checked == Verdict::Violated {
             RunOutcome::Violated
@@ -159,7 +160,8 @@ fn faults(history: &history::History) -> BTreeMap<&str, FaultTotal> {
     kinds
 }
 
-/// A violation, with the operations that show it as in `history.jsonl`, their positions there, and their text.
+/// A violation, with the operations that show it as in `history.jsonl`, their positions there, and their
+/// text.
 fn finding(finding: &Finding, history: &history::History) -> Value {
     let operation = |position: &usize| {
         let operation = history.operations.get(*position)?;

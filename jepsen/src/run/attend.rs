@@ -1,7 +1,7 @@
 //! `nezha-jepsen attend`: runs clients and checks for a cluster into which another program injects faults.
 //!
-//! The clients stop only during a check. Commands are lines on stdin, and each response is a line of JSON on stdout: see
-//! `nezha-jepsen attend --help`.
+//! The clients stop only during a check. Commands are lines on stdin, and each response is a line of JSON on
+//! stdout: see `nezha-jepsen attend --help`.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;

@@ -26,8 +26,8 @@ pub struct Recipe {
 
 /// Small segments, so that gc and purges have work, and cold files exist.
 const SMALL: &[&str] = &["--log-segment-bytes=1MiB", "--space-floor-bytes=8MiB"];
-/// All planted bugs of `kvd` except `vote-unordered`. Clients cannot notice that one, because Raft waits for each vote before
-/// it submits other writes. The crash tests of the log find it.
+/// All planted bugs of `kvd` except `vote-unordered`. Clients cannot notice that one, because Raft waits for
+/// each vote before it submits other writes. The crash tests of the log find it.
 pub const RECIPES: [Recipe; 21] = [
     Recipe {
         bug: "ack-before-fsync",
@@ -114,7 +114,8 @@ pub const RECIPES: [Recipe; 21] = [
         bug: "read-index-reused",
         about: "a read uses the read index of an earlier read",
         workload: "register",
-        // A partitioned leader stops reads at about the time when the others elect its successor. A paused one notices it later.
+        // A partitioned leader stops reads at about the time when the others elect its successor. A paused
+        // one notices it later.
         only: "pause",
         kvd: &[],
         rate: 1500,
@@ -162,7 +163,8 @@ pub const RECIPES: [Recipe; 21] = [
     },
     Recipe {
         bug: "lease-local-clock",
-        about: "each member measures the time of leases by its own clock, and ignores renewals by other leaders",
+        about: "each member measures the time of leases by its own clock, and ignores renewals by other \
+                leaders",
         workload: "lease",
         only: "transfer",
         kvd: &[],
@@ -188,7 +190,8 @@ pub const RECIPES: [Recipe; 21] = [
     Recipe {
         bug: "event-before-commit",
         about: "the leader sends the events of an entry before it is committed",
-        // The bug affects only a plain put that follows an applied entry, so it needs a leader that is often idle.
+        // The bug affects only a plain put that follows an applied entry, so it needs a leader that is often
+        // idle.
         workload: "set",
         only: "partition",
         kvd: &["--watch-cache-bytes=1MiB"],

@@ -9,8 +9,8 @@ use crate::cluster::tls;
 use crate::nemesis::{Api, Executor, TargetCluster};
 use crate::workload::client::connection::Connection;
 
-/// Time limit until every member serves requests after the repair. The goals are 5 s until a leader is elected and 10 s
-/// until all members serve.
+/// Time limit until every member serves requests after the repair. The goals are 5 s until a leader is
+/// elected and 10 s until all members serve.
 pub const BOUND: Duration = Duration::from_secs(60);
 const ANSWER_PATIENCE: Duration = Duration::from_millis(1500);
 const PAUSE: Duration = Duration::from_millis(100);

@@ -47,7 +47,8 @@ pub fn describe(failovers: &[Failover]) -> Vec<String> {
         let at = |percent| percentile(&times, percent).unwrap_or_default() as f64 / 1e9;
         let (median, p99, count) = (at(50.0), at(99.0), times.len());
         format!(
-            "after {kind} of the leader: first write in {median:.2} s (median), {p99:.2} s (p99), {count} faults"
+            "after {kind} of the leader: first write in {median:.2} s (median), {p99:.2} s (p99), \
+             {count} faults"
         )
     };
     by_kind.into_iter().map(line).collect()

@@ -1,4 +1,5 @@
-//! Checks that the harness finds planted bugs: repeats runs with each bug until one fails or the time is over.
+//! Checks that the harness finds planted bugs: repeats runs with each bug until one fails or the time is
+//! over.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -43,7 +44,8 @@ pub struct Hunt<'a> {
     pub seed: Option<u64>,
 }
 
-/// Looks for planted bugs and prints a table. Returns whether all were found and the control run without a bug passed.
+/// Looks for planted bugs and prints a table. Returns whether all were found and the control run without a
+/// bug passed.
 ///
 /// Errors: unknown names, runs that cannot start.
 pub fn hunt(what: &Hunt<'_>) -> Result<bool> {

@@ -1,4 +1,5 @@
-//! A run: starts a cluster and clients, injects faults, repairs them, reads everything, checks the history, and writes the report.
+//! A run: starts a cluster and clients, injects faults, repairs them, reads everything, checks the history,
+//! and writes the report.
 
 mod attend;
 pub mod bugs;
@@ -179,8 +180,8 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
         .context("cannot create a runtime")
 }
 
-/// Reports corruption in the logs of the members, unless a fault may have caused it. Clients do not notice a corrupt record,
-/// because the member reads it from another one.
+/// Reports corruption in the logs of the members, unless a fault may have caused it. Clients do not notice a
+/// corrupt record, because the member reads it from another one.
 fn find_unexplained_corruption(cluster: &Cluster, results: &mut PhaseResults) -> Result<()> {
     if CORRUPTING_FAULTS
         .iter()

@@ -27,8 +27,8 @@ pub struct Options {
     /// Seed of faults, clients and operations; printed at the start [default: random]
     #[arg(long, value_name = "SEED")]
     pub seed: Option<u64>,
-    /// Faults to inject: names or groups (process, network, disk, membership, api), separated by commas; or all, none
-    /// [default: all; with --endpoints: api]
+    /// Faults to inject: names or groups (process, network, disk, membership, api), separated by commas; or
+    /// all, none [default: all; with --endpoints: api]
     #[arg(long, value_name = "FAULTS")]
     pub only: Option<String>,
     /// Choose N of these faults at random
@@ -52,8 +52,8 @@ pub struct Options {
     /// kvd binary [default: kvd in the directory of this program]
     #[arg(long, value_name = "PATH")]
     pub kvd: Option<PathBuf>,
-    /// Options of every member; replaces the defaults, which make segments small and snapshots frequent. The seed chooses
-    /// the missing options for the history and for watches
+    /// Options of every member; replaces the defaults, which make segments small and snapshots frequent. The
+    /// seed chooses the missing options for the history and for watches
     #[arg(long, value_name = "OPTION", allow_hyphen_values = true, default_values = SNAPSHOTS)]
     pub kvd_option: Vec<String>,
     /// Use TLS with client certificates on all ports
@@ -69,7 +69,8 @@ pub struct Options {
     #[arg(long, default_value = "target/jepsen", value_name = "DIR")]
     pub dir: PathBuf,
     /// Test a running cluster at these client addresses instead; supports only faults of the group api
-    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...", conflicts_with_all = ["nodes", "kvd", "kvd_option", "kvd_env", "disk_mib", "tls"])]
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...")]
+    #[arg(conflicts_with_all = ["nodes", "kvd", "kvd_option", "kvd_env", "disk_mib", "tls"])]
     pub endpoints: Vec<String>,
     /// Keep the data directories of the members
     #[arg(long)]
@@ -143,8 +144,8 @@ impl Options {
         let history = if rng.random_ratio(1, 4) { "off" } else { "on" };
         set_default(&mut options, "--history", history);
         set_default(&mut options, "--watch-progress-notify-interval", "200ms");
-        // Small limits, so that watches read the history and meet compactions, and gc has work. Without a history, watches need
-        // the default cache.
+        // Small limits, so that watches read the history and meet compactions, and gc has work. Without a
+        // history, watches need the default cache.
         if !options.iter().any(|option| option == "--history=off") {
             let history_bytes = ["8MiB", "16MiB", "32MiB", "64MiB"][rng.random_range(0..4)];
             set_default(&mut options, "--history-bytes-max", history_bytes);

@@ -15,8 +15,8 @@ const PERCENT_MIN: u64 = 20;
 /// Minimum number of events that the watches have received.
 const EVENTS_MIN: u64 = 100;
 
-/// The requirements of a run and how often each was met. `done` counts the injected faults by kind; `calm_until` is the end
-/// of the phase without faults.
+/// The requirements of a run and how often each was met. `done` counts the injected faults by kind;
+/// `calm_until` is the end of the phase without faults.
 pub fn requirements(
     history: &History,
     schedule: &Schedule,

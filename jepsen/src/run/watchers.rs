@@ -14,7 +14,8 @@ use tokio::task::JoinHandle;
 use super::load::Plan;
 use crate::workload::{Recorder, Watcher};
 
-/// Number of the watcher whose watches are permanent. A run with a single watcher has the cheaper short watches.
+/// Number of the watcher whose watches are permanent. A run with a single watcher has the cheaper short
+/// watches.
 const PERMANENT: usize = 1;
 
 /// Running watchers.

@@ -11,7 +11,8 @@ const PER_KEY: u64 = 600;
 /// One of so many rounds starts gc instead.
 const COLLECT_ONCE_IN: u32 = 60;
 
-/// Deletes and recreates the same keys while gc runs. Deleted keys must stay deleted, and the last write must win.
+/// Deletes and recreates the same keys while gc runs. Deleted keys must stay deleted, and the last write must
+/// win.
 pub struct Churn {
     keys: Rotation,
 }

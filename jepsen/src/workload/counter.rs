@@ -10,8 +10,8 @@ const SLOTS: usize = 3;
 /// Increments of a counter before a new one replaces it.
 const PER_KEY: u64 = 500;
 
-/// Increments counters with a read and a conditional write. The version of a key must equal its count: this finds lost and
-/// duplicate increments.
+/// Increments counters with a read and a conditional write. The version of a key must equal its count: this
+/// finds lost and duplicate increments.
 pub struct Counter {
     keys: Rotation,
 }

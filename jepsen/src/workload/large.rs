@@ -11,7 +11,8 @@ use super::rotation::Rotation;
 /// Number of keys of each size in use at the same time.
 const SLOTS: usize = 3;
 const PER_KEY: u64 = 400;
-/// Interval between two operations with large values, for all clients together: the goal is large values, not a busy disk.
+/// Interval between two operations with large values, for all clients together: the goal is large values, not
+/// a busy disk.
 const LARGE_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Mixes values of up to 4 MiB with tiny values.

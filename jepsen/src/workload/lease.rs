@@ -37,7 +37,8 @@ impl Default for Lease {
 }
 
 impl Lease {
-    /// Creates the workload for members whose clocks are up to twice as fast as that of the clients, and jump by up to a second.
+    /// Creates the workload for members whose clocks are up to twice as fast as that of the clients, and jump
+    /// by up to a second.
     pub fn with_fast_clocks() -> Lease {
         Lease {
             ttl: *TTL.end()..=*TTL.end(),

@@ -1,7 +1,7 @@
 //! Workloads of the clients, and how each operation is sent, classified and recorded.
 //!
-//! A workload owns the keys below `<name>/`, so that several workloads can run in one cluster. To add a workload, add a file
-//! and a line in [`all`].
+//! A workload owns the keys below `<name>/`, so that several workloads can run in one cluster. To add a
+//! workload, add a file and a line in [`all`].
 
 mod churn;
 pub mod client;
@@ -107,7 +107,8 @@ pub fn named(names: &str) -> Result<Vec<Arc<dyn Workload>>, String> {
     Ok(chosen)
 }
 
-/// Assigns a workload to each client: two clients for each workload, so that they conflict, then the rest by shares.
+/// Assigns a workload to each client: two clients for each workload, so that they conflict, then the rest by
+/// shares.
 pub fn assign(workloads: &[Arc<dyn Workload>], clients: usize) -> Vec<usize> {
     let twice = (0..workloads.len()).chain(0..workloads.len());
     let mut assigned: Vec<usize> = twice.take(clients.max(workloads.len())).collect();

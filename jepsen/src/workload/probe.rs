@@ -8,8 +8,8 @@ use super::client::Client;
 /// Size of each value.
 const VALUE_BYTES: usize = 1024;
 
-/// Writes new keys continuously. Gaps between acknowledgements are outages, and every acknowledged key must be readable.
-/// Not part of a mixed run; see `run::attend`.
+/// Writes new keys continuously. Gaps between acknowledgements are outages, and every acknowledged key must
+/// be readable. Not part of a mixed run; see `run::attend`.
 #[derive(Default)]
 pub struct Probe;
 

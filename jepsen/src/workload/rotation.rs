@@ -1,7 +1,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A fixed number of keys, each of which is replaced by a new key after some operations. This keeps the history of each key
-/// short, because the linearizability check is much slower for one long history than for many short ones.
+/// A fixed number of keys, each of which is replaced by a new key after some operations. This keeps the
+/// history of each key short, because the linearizability check is much slower for one long history than for
+/// many short ones.
 #[derive(Debug)]
 pub struct Rotation {
     prefix: String,

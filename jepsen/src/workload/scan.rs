@@ -11,7 +11,8 @@ use super::rotation::Rotation;
 const KEYS: usize = 16;
 /// Operations before a new group replaces the current one.
 const PER_GROUP: u64 = 1500;
-/// Number of permanent keys in the wide range: together larger than the buffers of connection and server for a slow reader.
+/// Number of permanent keys in the wide range: together larger than the buffers of connection and server for
+/// a slow reader.
 const WIDE_KEYS: usize = 192;
 /// Value sizes in the wide range and in groups whose scans need many messages.
 const LONG_BYTES: Range<usize> = 60_000..160_000;
@@ -20,8 +21,8 @@ const LIGHT_BYTES: Range<usize> = 1_000..8_000;
 /// One of so many scans reads all keys slowly.
 const SLOW_ONCE_IN: u32 = 200;
 
-/// Scans concurrently written keys, in both directions, with and without limits, with fast and slow readers. Each scan must
-/// return a single revision.
+/// Scans concurrently written keys, in both directions, with and without limits, with fast and slow readers.
+/// Each scan must return a single revision.
 pub struct Scan {
     groups: Rotation,
     long: Range<usize>,

@@ -1,7 +1,8 @@
 //! Self-verifying values: the name of a value determines all of its bytes.
 //!
-//! A name is `<writer>.<number>~<length>`, unique in a run. The value contains the name, a line break, and pseudo-random bytes
-//! derived from the name. Every byte of a response is thus verified without a copy of the written values.
+//! A name is `<writer>.<number>~<length>`, unique in a run. The value contains the name, a line break, and
+//! pseudo-random bytes derived from the name. Every byte of a response is thus verified without a copy of the
+//! written values.
 
 use std::fmt::Write;
 
@@ -10,7 +11,8 @@ const END: u8 = b'\n';
 /// Longest name.
 const NAME_BYTES_MAX: usize = 128;
 
-/// Creates the name of a value of `len` bytes; `label` must be unique in the run, without `~` and line breaks.
+/// Creates the name of a value of `len` bytes; `label` must be unique in the run, without `~` and line
+/// breaks.
 pub fn name(label: &str, len: usize) -> String {
     debug_assert!(!label.contains(['~', '\n']) && label.len() + 24 < NAME_BYTES_MAX);
     format!("{label}~{len}")
@@ -37,8 +39,8 @@ fn length(name: &str) -> usize {
     stated.unwrap_or(0).max(name.len() + 1)
 }
 
-/// Returns the name of the value `found`, or `corrupt:...` if the bytes are wrong. No write has such a name, so that every
-/// checker reports it.
+/// Returns the name of the value `found`, or `corrupt:...` if the bytes are wrong. No write has such a name,
+/// so that every checker reports it.
 pub fn identify(found: &[u8]) -> String {
     let head = &found[..found.len().min(NAME_BYTES_MAX)];
     let end = head.iter().position(|byte| *byte == END);

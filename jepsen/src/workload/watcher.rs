@@ -1,4 +1,5 @@
-//! A client that watches the keys of the workloads, with one random watch after the other, and records all updates.
+//! A client that watches the keys of the workloads, with one random watch after the other, and records all
+//! updates.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use super::{Recorder, key_range, txn};
 const START_PAUSE_MS: Range<u64> = 50..400;
 /// Duration of one round of reading, in milliseconds.
 const READ_MS: Range<u64> = 300..2_500;
-/// Pause of a slow reader between two rounds, in milliseconds: the longer ones fill the HTTP/2 window of 2 MiB.
+/// Pause of a slow reader between two rounds, in milliseconds: the longer ones fill the HTTP/2 window of 2
+/// MiB.
 const SLOW_PAUSE_MS: Range<u64> = 500..8_000;
 /// Interval at which a watcher checks for the end of the run, and may request progress.
 const TICK: Duration = Duration::from_millis(50);
@@ -170,7 +172,8 @@ impl Watcher {
         }
     }
 
-    /// Reads a watch up to the current revision. Without this, a watch that has stopped sending events would pass.
+    /// Reads a watch up to the current revision. Without this, a watch that has stopped sending events would
+    /// pass.
     async fn catch_up(&mut self, running: &mut RunningWatch) -> Result<(), String> {
         // The final reads report a cluster that cannot be read.
         let last = self.list("", "").await.map_or(0, |listed| listed.revision);

@@ -12,8 +12,8 @@ use crate::errors::{ApiError, LeaderHint, Reason, is_connect_error, is_timeout};
 use crate::transfer_time;
 use crate::v1::ResponseHeader;
 
-/// Minimum remaining time for a new attempt; a tenth of the call's timeout if that is less. A shorter attempt would
-/// only turn the definite error of a write into an unknown outcome.
+/// Minimum remaining time for a new attempt; a tenth of the call's timeout if that is less. A shorter attempt
+/// would only turn the definite error of a write into an unknown outcome.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
 
 /// How a call is retried.
@@ -48,8 +48,8 @@ enum AttemptError {
 }
 
 impl Client {
-    /// Sends a request of about `request_bytes` bytes to one endpoint after another until a response, a final error or the deadline.
-    /// Large requests have more time, see [`transfer_time`].
+    /// Sends a request of about `request_bytes` bytes to one endpoint after another until a response, a final
+    /// error or the deadline. Large requests have more time, see [`transfer_time`].
     ///
     /// `send` receives the connection and the timeout of the attempt.
     pub(crate) async fn call<T, F, S>(
@@ -95,7 +95,8 @@ impl Client {
             }
             let follow_leader = matches!(kind, CallKind::Write | CallKind::Read);
             let Some(endpoint) = pool.next(follow_leader, kind != CallKind::StaleRead, &tried) else {
-                // All endpoints failed: back off before the next round, at least as long as a server has requested.
+                // All endpoints failed: back off before the next round, at least as long as a server has
+                // requested.
                 let drawn = full_jitter(options.backoff_base, options.backoff_max, rounds);
                 tokio::time::sleep(drawn.max(pause).min(remaining)).await;
                 rounds += 1;
@@ -132,7 +133,8 @@ impl Client {
                         Some(Err(status)) => {
                             let error = classify(kind, &endpoint, &status, timeout);
                             if needs_new_connection(&status) {
-                                // Without the penalty, each stale read at this endpoint would open a connection.
+                                // Without the penalty, each stale read at this endpoint would open a
+                                // connection.
                                 pool.failed(&endpoint);
                                 endpoint.disconnect(generation).await;
                             }
@@ -354,8 +356,8 @@ pub(crate) fn is_transport_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 
-/// Whether the connection has failed, closes soon, or may lead to another server than its name does now. A node that is not ready may
-/// have no identity, and may never get one.
+/// Whether the connection has failed, closes soon, or may lead to another server than its name does now. A
+/// node that is not ready may have no identity, and may never get one.
 fn needs_new_connection(status: &Status) -> bool {
     let reason = ApiError::from_status(status).reason;
     is_transport_error(status)

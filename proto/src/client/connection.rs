@@ -58,10 +58,11 @@ impl Connection {
         }
     }
 
-    /// Waits for a call on this connection. Returns `None` after `timeout` without progress, or at `deadline`.
+    /// Waits for a call on this connection. Returns `None` after `timeout` without progress, or at
+    /// `deadline`.
     ///
-    /// All traffic of the connection counts as progress, because other calls may delay this one. The timeout is extended until
-    /// the largest message of each call could have been transferred.
+    /// All traffic of the connection counts as progress, because other calls may delay this one. The timeout
+    /// is extended until the largest message of each call could have been transferred.
     pub(crate) async fn wait<T>(
         &self,
         timeout: Duration,

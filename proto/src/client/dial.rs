@@ -20,10 +20,11 @@ use tonic::transport::{Channel, Endpoint, Error};
 
 /// Interval of HTTP/2 pings, also on idle connections.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum time until the server accepts a TCP connection. After a network outage, a new attempt succeeds earlier than the next
-/// retransmission by the kernel.
+/// Maximum time until the server accepts a TCP connection. After a network outage, a new attempt succeeds
+/// earlier than the next retransmission by the kernel.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of pings on connections without TCP. Their data is never slow, and no kernel closes lost connections.
+/// Timeout of pings on connections without TCP. Their data is never slow, and no kernel closes lost
+/// connections.
 const SIMULATED_PONG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Opens connections without TCP, such as in a simulation.
@@ -72,7 +73,8 @@ impl Dialer {
         }
     }
 
-    /// Sets the interval of pings. A server that does not respond to a ping is noticed three seconds later. Default: 10 s.
+    /// Sets the interval of pings. A server that does not respond to a ping is noticed three seconds later.
+    /// Default: 10 s.
     pub fn with_ping_interval(self, ping_interval: Duration) -> Dialer {
         Dialer {
             ping_interval,
@@ -80,8 +82,8 @@ impl Dialer {
         }
     }
 
-    /// Closes a connection if a ping gets no response within `pong_timeout`. Only for connections with small messages: the response
-    /// to a ping waits behind other data.
+    /// Closes a connection if a ping gets no response within `pong_timeout`. Only for connections with small
+    /// messages: the response to a ping waits behind other data.
     pub fn with_pong_timeout(self, pong_timeout: Duration) -> Dialer {
         Dialer {
             pong_timeout: pong_timeout.min(self.pong_timeout),
@@ -113,7 +115,8 @@ impl Dialer {
     }
 
     /// Returns a dialer with the environment variables of kvctl: KVCTL_CACERT, KVCTL_CERT, KVCTL_KEY and
-    /// KVCTL_INSECURE_SKIP_TLS_VERIFY (`true`), without TLS if none is set. Errors: a file is missing or invalid.
+    /// KVCTL_INSECURE_SKIP_TLS_VERIFY (`true`), without TLS if none is set. Errors: a file is missing or
+    /// invalid.
     pub fn from_env() -> Result<Dialer, TlsError> {
         let file = |name| std::env::var_os(name).map(PathBuf::from);
         if file("KVCTL_CERT").is_some() != file("KVCTL_KEY").is_some() {
@@ -130,8 +133,8 @@ impl Dialer {
         })
     }
 
-    /// Returns a dialer that uses TLS if an endpoint starts with `https://`: with the options of this dialer, or else
-    /// with the CAs of the operating system.
+    /// Returns a dialer that uses TLS if an endpoint starts with `https://`: with the options of this dialer,
+    /// or else with the CAs of the operating system.
     pub fn for_endpoints(&self, endpoints: &[String]) -> Result<Dialer, TlsError> {
         let is_secure = endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
         match self.kind {

@@ -19,8 +19,8 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// Flow-control window of one connection, in bytes.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
-/// Largest accepted HTTP/2 frame, in bytes. The default of 16 KiB splits a value of 64 KiB into five frames, each with
-/// a cost on both sides.
+/// Largest accepted HTTP/2 frame, in bytes. The default of 16 KiB splits a value of 64 KiB into five frames,
+/// each with a cost on both sides.
 const FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// How long a failed endpoint has the lowest priority; doubles with each consecutive failure.
@@ -112,12 +112,14 @@ impl Endpoint {
         self.node_id.store(node_id, Ordering::Relaxed);
     }
 
-    /// Returns the open connection and its generation. Drops a connection that leads to another member or cluster.
+    /// Returns the open connection and its generation. Drops a connection that leads to another member or
+    /// cluster.
     fn open_connection(&self, state: &mut ConnectionState) -> Option<(Arc<Connection>, u64)> {
         let channel = &state.connection.as_ref()?.channel;
         if channel.is_misdirected(self.node_id.load(Ordering::Relaxed)) {
             state.connection = None;
-            // The id may be outdated, because a new member can take over an address. The next leader hint or member list sets it again.
+            // The id may be outdated, because a new member can take over an address. The next leader hint or
+            // member list sets it again.
             self.expect_member(0);
         }
         Some((state.connection.clone()?, state.generation))

@@ -45,8 +45,8 @@ pub enum ClientError {
     },
     /// A scan failed after it had returned rows, and cannot continue at the same revision.
     #[error(
-        "{endpoint}: scan interrupted after {} rows: {cause}; the returned rows are consistent at revision {}; \
-         start a new scan from the resume key",
+        "{endpoint}: scan interrupted after {} rows: {cause}; the returned rows are consistent at revision \
+         {}; start a new scan from the resume key",
         at.rows, at.revision
     )]
     ScanInterrupted {

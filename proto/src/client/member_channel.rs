@@ -1,7 +1,8 @@
 //! Detects connections that lead to the wrong member or cluster.
 //!
-//! A name is resolved only when a connection opens. If members exchange their addresses, as pods can, a connection that was opened
-//! before the names have followed leads to another member for as long as it stays open.
+//! A name is resolved only when a connection opens. If members exchange their addresses, as pods can, a
+//! connection that was opened before the names have followed leads to another member for as long as it stays
+//! open.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,14 +17,16 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 use tonic::transport::{Channel, Error};
 
-/// Metadata with a cluster id. In a request: the expected cluster, or 0 for any. In its response: the cluster of the server.
+/// Metadata with a cluster id. In a request: the expected cluster, or 0 for any. In its response: the cluster
+/// of the server.
 pub const CLUSTER_ID_HEADER: &str = "nezha-cluster-id";
 /// Metadata with the id of the member that sends a request or a response.
 pub const FROM_HEADER: &str = "nezha-from";
 /// Metadata with the id of the only member that may serve a request.
 pub const TO_HEADER: &str = "nezha-to";
 
-/// Minimum age of a channel that is replaced. Limits the connections and DNS queries while a name stays wrong.
+/// Minimum age of a channel that is replaced. Limits the connections and DNS queries while a name stays
+/// wrong.
 const REPLACE_AGE_MIN: Duration = Duration::from_millis(500);
 
 /// Returns the decimal number in the header `name`; 0 if it is missing or invalid.
@@ -32,8 +35,8 @@ pub fn header_number(headers: &HeaderMap, name: &str) -> u64 {
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// A channel that states the expected cluster in each request, and records which member responds. Its owner replaces it when it
-/// [is misdirected](MemberChannel::is_misdirected). Cheap to clone.
+/// A channel that states the expected cluster in each request, and records which member responds. Its owner
+/// replaces it when it [is misdirected](MemberChannel::is_misdirected). Cheap to clone.
 #[derive(Clone)]
 pub struct MemberChannel {
     channel: Channel,
@@ -54,7 +57,8 @@ impl MemberChannel {
         Self::with_shared_cluster(channel, Arc::new(AtomicU64::new(cluster_id)))
     }
 
-    /// Like [`MemberChannel::new`], for channels that learn their cluster later: see [`MemberChannel::pin_cluster`].
+    /// Like [`MemberChannel::new`], for channels that learn their cluster later: see
+    /// [`MemberChannel::pin_cluster`].
     pub(crate) fn with_shared_cluster(channel: Channel, cluster_id: Arc<AtomicU64>) -> Self {
         let state = Arc::new(State {
             created: Instant::now(),
@@ -74,8 +78,8 @@ impl MemberChannel {
         }
     }
 
-    /// Returns whether the channel must be replaced, because the last response was not from member `node_id` (0: any member) of the
-    /// expected cluster.
+    /// Returns whether the channel must be replaced, because the last response was not from member `node_id`
+    /// (0: any member) of the expected cluster.
     pub fn is_misdirected(&self, node_id: u64) -> bool {
         let cluster_id = self.state.cluster_id.load(Ordering::Relaxed);
         let is_other = |(cluster, node)| cluster != cluster_id || ![0, node].contains(&node_id);

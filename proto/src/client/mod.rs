@@ -1,12 +1,14 @@
 //! The Rust client: sends requests to the leader and retries them where that is safe.
 //!
-//! - Every call has a timeout ([`ClientOptions::timeout`]) for all its attempts. Large values may take longer.
-//! - Writes are retried only if nothing was proposed: connecting failed, or the server returned `proposed=false`. Other
-//!   failures of a write are [`ClientError::OutcomeUnknown`].
+//! - Every call has a timeout ([`ClientOptions::timeout`]) for all its attempts. Large values may take
+//!   longer.
+//! - Writes are retried only if nothing was proposed: connecting failed, or the server returned
+//!   `proposed=false`. Other failures of a write are [`ClientError::OutcomeUnknown`].
 //! - Reads are always retried, at another endpoint if there is one.
 //! - Watches resume at the next revision, on any member.
-//! - A client stays with the cluster that has served its first call. If a name leads to another member or cluster, the client resolves
-//!   it again. After `kvd recover`, which gives the cluster a new id, create a new client.
+//! - A client stays with the cluster that has served its first call. If a name leads to another member or
+//!   cluster, the client resolves it again. After `kvd recover`, which gives the cluster a new id, create a
+//!   new client.
 //! - Errors state the cause for each endpoint.
 
 mod api;
@@ -40,8 +42,8 @@ use parking_lot::Mutex;
 use pool::Pool;
 use tokio::time::Instant;
 
-/// A client of one cluster. Clones share connections (one per endpoint) and what is known about the leader; callers
-/// that need more connections make more clients.
+/// A client of one cluster. Clones share connections (one per endpoint) and what is known about the leader;
+/// callers that need more connections make more clients.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -55,10 +57,11 @@ struct Inner {
 }
 
 impl Client {
-    /// Creates a client for `endpoints` (`host:port` each), which connects on first use. If one of them starts with
-    /// `https://`, all connections use TLS, by default with the CAs of the operating system.
+    /// Creates a client for `endpoints` (`host:port` each), which connects on first use. If one of them
+    /// starts with `https://`, all connections use TLS, by default with the CAs of the operating system.
     ///
-    /// Errors: [`ClientError::InvalidEndpoint`] if an endpoint is invalid or the list is empty; [`ClientError::Tls`].
+    /// Errors: [`ClientError::InvalidEndpoint`] if an endpoint is invalid or the list is empty;
+    /// [`ClientError::Tls`].
     pub fn connect<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
         mut options: ClientOptions,

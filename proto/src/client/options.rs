@@ -7,30 +7,32 @@ use super::dial::Dialer;
 /// Options of a [`Client`](super::Client).
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// Timeout of a call with all its attempts. For a scan: of each chunk. For a watch: of starting and of resuming. Default 10 s.
+    /// Timeout of a call with all its attempts. For a scan: of each chunk. For a watch: of starting and of
+    /// resuming. Default 10 s.
     ///
-    /// Calls may take longer: large requests have more time, see [`transfer_time`](crate::transfer_time), and no call ends while its
-    /// connection transfers data. See [`ClientOptions::deadline`] for a strict limit.
+    /// Calls may take longer: large requests have more time, see [`transfer_time`](crate::transfer_time), and
+    /// no call ends while its connection transfers data. See [`ClientOptions::deadline`] for a strict limit.
     pub timeout: Duration,
     /// Time at which all calls end. Default: none.
     pub deadline: Option<Instant>,
     /// Timeout of the first attempt of a read; doubles with each further attempt. Default 2500 ms.
     ///
-    /// Writes use `timeout` instead: a write that was sent is not retried, so a shorter timeout would only cause
-    /// unknown outcomes.
+    /// Writes use `timeout` instead: a write that was sent is not retried, so a shorter timeout would only
+    /// cause unknown outcomes.
     pub attempt_timeout: Duration,
     /// Timeout of connecting. Default 2 s.
     pub connect_timeout: Duration,
-    /// Maximum delay before the second round of attempts; doubles up to `backoff_max`. The delay is random. Default 20
-    /// ms.
+    /// Maximum delay before the second round of attempts; doubles up to `backoff_max`. The delay is random.
+    /// Default 20 ms.
     pub backoff_base: Duration,
     /// Maximum delay between rounds of attempts. Default 1 s.
     pub backoff_max: Duration,
-    /// Interval at which calls refresh the member list in the background, to discover endpoints. `None`: never. Default
-    /// 60 s.
+    /// Interval at which calls refresh the member list in the background, to discover endpoints. `None`:
+    /// never. Default 60 s.
     pub sync_interval: Option<Duration>,
     /// Send puts, deletes and gets of all callers through one stream per connection, which has many times the
-    /// throughput of unary calls. Values above 1 MiB, and servers without pipelines, use unary calls. Default true.
+    /// throughput of unary calls. Values above 1 MiB, and servers without pipelines, use unary calls. Default
+    /// true.
     pub pipelined: bool,
     /// Opens the connections. Default: TCP without TLS; see [`Dialer::tls`].
     pub dialer: Dialer,

@@ -87,8 +87,8 @@ impl Pipeline {
         }
     }
 
-    /// Sends one operation and waits for its response. `timeout` is for the server: the caller has to stop waiting
-    /// itself.
+    /// Sends one operation and waits for its response. `timeout` is for the server: the caller has to stop
+    /// waiting itself.
     pub(crate) async fn call(&self, operation: Operation, timeout: Duration) -> PipelineResult {
         // Reserve first: a caller that times out while the queue is full has sent nothing.
         let Ok(permit) = self.queue.reserve().await else {
@@ -177,8 +177,8 @@ async fn receive(
     }
 }
 
-/// A failure of the whole stream. Error details such as `proposed=false` are about the stream and not about its
-/// operations, so only the cause is kept.
+/// A failure of the whole stream. Error details such as `proposed=false` are about the stream and not about
+/// its operations, so only the cause is kept.
 #[derive(Debug, thiserror::Error)]
 enum StreamError {
     #[error("{0}")]

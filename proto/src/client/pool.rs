@@ -56,8 +56,9 @@ impl Pool {
 
     /// Returns the next endpoint that is not in `tried`.
     ///
-    /// With `follow_leader` the order is leader, configured endpoints; without it, the configured ones, round-robin. With
-    /// `use_discovered`, the discovered endpoints follow. Endpoints that failed recently come last.
+    /// With `follow_leader` the order is leader, configured endpoints; without it, the configured ones,
+    /// round-robin. With `use_discovered`, the discovered endpoints follow. Endpoints that failed recently
+    /// come last.
     pub(crate) fn next(
         &self,
         follow_leader: bool,

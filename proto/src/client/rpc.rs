@@ -40,7 +40,8 @@ pub(crate) fn cluster(channel: MemberChannel) -> ClusterServiceClient<MemberChan
     ClusterServiceClient::new(channel)
 }
 
-/// Sends the timeout to the server, too (`grpc-timeout`), except with large messages: they may need longer to arrive.
+/// Sends the timeout to the server, too (`grpc-timeout`), except with large messages: they may need longer to
+/// arrive.
 pub(crate) fn with_timeout<T: Message>(message: T, timeout: Duration) -> Request<T> {
     let is_large = message.encoded_len() > LARGE_REQUEST_BYTES;
     let mut request = Request::new(message);

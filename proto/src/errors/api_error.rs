@@ -97,15 +97,15 @@ pub fn is_connect_error(status: &Status) -> bool {
 
 /// Whether `status` is a timeout: of the call, on either side, or of the connection's keep-alive.
 pub fn is_timeout(status: &Status) -> bool {
-    // tonic reports its timer by this code and text on both sides, hyper its keep-alive by an error in the source
-    // chain.
+    // tonic reports its timer by this code and text on both sides, hyper its keep-alive by an error in the
+    // source chain.
     status.code() == Code::DeadlineExceeded
         || status.code() == Code::Cancelled && status.message() == "Timeout expired"
         || sources(status).any(|error| error.to_string() == "keep-alive timed out")
 }
 
-/// Whether the request certainly had no effect, so that a write may be retried: connecting failed, or the server states
-/// that nothing was proposed.
+/// Whether the request certainly had no effect, so that a write may be retried: connecting failed, or the
+/// server states that nothing was proposed.
 pub fn is_safe_to_retry(status: &Status) -> bool {
     is_connect_error(status) || ApiError::from_status(status).proposed == Some(false)
 }

@@ -61,8 +61,8 @@ pub fn with_leader(status: Status, leader: Option<LeaderHint>) -> Status {
     Status::with_error_details_and_metadata(status.code(), status.message(), details, trailers)
 }
 
-/// The write was proposed, and this member does not know whether it takes effect (deadline, lost leadership, lost
-/// connection to the leader after forwarding). `cause` completes "outcome unknown: ...".
+/// The write was proposed, and this member does not know whether it takes effect (deadline, lost leadership,
+/// lost connection to the leader after forwarding). `cause` completes "outcome unknown: ...".
 pub fn outcome_unknown(node: &str, cause: &str) -> Status {
     let mut metadata = metadata(node);
     metadata.insert(field::PROPOSED.into(), "true".into());
@@ -116,7 +116,8 @@ pub fn stopping(node: &str) -> Status {
     transient(Reason::Stopping, node, text, false, Some(LIFECYCLE_RETRY_DELAY))
 }
 
-/// The request is for another member or cluster; nothing was proposed. `difference` follows the name of this member.
+/// The request is for another member or cluster; nothing was proposed. `difference` follows the name of this
+/// member.
 pub fn wrong_member(node: &str, difference: &str) -> Status {
     let text = format!(
         "wrong member: {node} {difference}; connect again, and check names and addresses if this continues"
@@ -133,11 +134,12 @@ pub fn overloaded(node: &str, what: &str, retry_after: Duration) -> Status {
     transient(Reason::Overloaded, node, text, false, Some(retry_after))
 }
 
-/// Writes are stalled until gc has freed space; nothing was proposed. `what` has the space used, its limit, and what
-/// blocks gc.
+/// Writes are stalled until gc has freed space; nothing was proposed. `what` has the space used, its limit,
+/// and what blocks gc.
 pub fn write_stalled(node: &str, what: &str, retry_after: Duration) -> Status {
     let text = format!(
-        "{node}: writes are stalled: {what}; retry after {} ms, check `kvctl gc status`, or raise --space-amplification-max",
+        "{node}: writes are stalled: {what}; retry after {} ms, check `kvctl gc status`, or raise \
+         --space-amplification-max",
         retry_after.as_millis()
     );
     transient(Reason::WriteStalled, node, text, false, Some(retry_after))
@@ -163,7 +165,8 @@ pub fn value_too_large(actual: usize, limit: usize) -> Status {
     too_large(Reason::ValueTooLarge, "value", actual, limit)
 }
 
-/// The request is so large that its value must exceed the limit. The value was not read, so its exact size is unknown.
+/// The request is so large that its value must exceed the limit. The value was not read, so its exact size is
+/// unknown.
 pub fn request_too_large(actual: usize, value_limit: usize) -> Status {
     let text = format!(
         "value too large: request of {actual} bytes, value limit {value_limit} bytes (--value-bytes-max)"
@@ -215,7 +218,8 @@ pub fn member_exists(who: &str, description: &str) -> Status {
     Status::with_error_details(Reason::MemberExists.code(), text, details)
 }
 
-/// The member `subject` is in the wrong state for the request; `lag` is in Raft log entries, if that is the reason.
+/// The member `subject` is in the wrong state for the request; `lag` is in Raft log entries, if that is the
+/// reason.
 pub fn invalid_state(subject: &str, description: &str, lag: Option<u64>) -> Status {
     let mut metadata = HashMap::new();
     metadata.insert(field::PROPOSED.to_owned(), "false".to_owned());
@@ -241,7 +245,8 @@ pub fn data_corrupt(node: &str, file: &str, offset: u64, reason: &str) -> Status
     )
 }
 
-/// The disk of `node` is almost full; the write was not proposed. `advice`: what still works, and the next step.
+/// The disk of `node` is almost full; the write was not proposed. `advice`: what still works, and the next
+/// step.
 pub fn no_space(node: &str, free: u64, needed: u64, advice: &str) -> Status {
     let mut metadata = metadata(node);
     metadata.insert(field::FREE.into(), free.to_string());

@@ -1,8 +1,9 @@
 //! Errors of the client API, for servers and clients.
 //!
-//! Every error is a [`tonic::Status`] with a `google.rpc.ErrorInfo` (domain [`DOMAIN`], reason [`Reason`]) and matching
-//! typed details: `RetryInfo`, `BadRequest`, `PreconditionFailure`, `QuotaFailure`. Errors of writes state in the
-//! metadata field [`field::PROPOSED`] whether the command may have been proposed: only if not, a retry is safe.
+//! Every error is a [`tonic::Status`] with a `google.rpc.ErrorInfo` (domain [`DOMAIN`], reason [`Reason`])
+//! and matching typed details: `RetryInfo`, `BadRequest`, `PreconditionFailure`, `QuotaFailure`. Errors of
+//! writes state in the metadata field [`field::PROPOSED`] whether the command may have been proposed: only if
+//! not, a retry is safe.
 //!
 //! Servers use the builders in this module ([`not_leader`], [`key_too_large`], ...); clients use
 //! [`ApiError::from_status`].

@@ -2,7 +2,8 @@ use std::fmt;
 
 use tonic::Code;
 
-/// Reason of an error: `google.rpc.ErrorInfo.reason`. Stable after the first release: names are added, never changed.
+/// Reason of an error: `google.rpc.ErrorInfo.reason`. Stable after the first release: names are added, never
+/// changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Reason {
@@ -14,7 +15,8 @@ pub enum Reason {
     OutcomeUnknown,
     /// The deadline passed before the command was proposed or the read was confirmed.
     TimedOut,
-    /// The member is still replaying its Raft log after a start, or its keys differ from those of the majority.
+    /// The member is still replaying its Raft log after a start, or its keys differ from those of the
+    /// majority.
     NotReady,
     /// The member is shutting down. Not proposed.
     Stopping,
@@ -22,7 +24,8 @@ pub enum Reason {
     WrongMember,
     /// Too many requests or bytes are in flight; retry after the stated delay. Not proposed.
     Overloaded,
-    /// Writes are stalled until gc has freed space: log and values have nearly reached their space limit. Not proposed.
+    /// Writes are stalled until gc has freed space: log and values have nearly reached their space limit. Not
+    /// proposed.
     WriteStalled,
     /// The key is empty.
     KeyEmpty,
@@ -185,8 +188,8 @@ impl fmt::Display for Reason {
 mod tests {
     use super::*;
 
-    /// Goal: no reason is missing from the table. The match fails to compile when a reason is added; its count is
-    /// compared with the table.
+    /// Goal: no reason is missing from the table. The match fails to compile when a reason is added; its
+    /// count is compared with the table.
     #[test]
     fn table_is_complete() {
         for reason in Reason::all() {

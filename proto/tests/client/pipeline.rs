@@ -1,5 +1,5 @@
-//! Goal: each caller of a pipeline gets its own response, writes are never sent twice, and unary calls replace a
-//! pipeline that cannot be used. Method: fake servers count the requests that they receive.
+//! Goal: each caller of a pipeline gets its own response, writes are never sent twice, and unary calls
+//! replace a pipeline that cannot be used. Method: fake servers count the requests that they receive.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -52,7 +52,8 @@ impl Fixture {
         }
     }
 
-    /// Waits for a stream that starts at `start_revision`, and sends `responses`. The watch must return nothing before.
+    /// Waits for a stream that starts at `start_revision`, and sends `responses`. The watch must return
+    /// nothing before.
     async fn accept(&mut self, start_revision: i64, responses: Vec<WatchResponse>) -> WatchCall {
         let mut call = tokio::select! {
             call = timeout(PATIENCE, self.calls.recv()) => call.unwrap().unwrap(),

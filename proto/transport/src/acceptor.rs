@@ -17,8 +17,8 @@ use crate::{AllowedNames, IssuedCertificate, TlsError, files, provider};
 
 /// Minimum interval between two readings of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time and bytes to read from a client after a failed handshake. If the server closed the connection with
-/// unread data, the client would get a reset instead of the reason.
+/// Maximum time and bytes to read from a client after a failed handshake. If the server closed the connection
+/// with unread data, the client would get a reset instead of the reason.
 const LINGER_TIME: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: u64 = 64 << 10;
 
@@ -31,7 +31,8 @@ pub struct AcceptorOptions {
     pub key_file: PathBuf,
     /// CAs of client certificates, PEM. If set, each client needs a certificate.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Revocation lists for client certificates, PEM or DER. Lists remain valid after their next update is due.
+    /// Revocation lists for client certificates, PEM or DER. Lists remain valid after their next update is
+    /// due.
     pub crl_file: Option<PathBuf>,
     /// Allowed names of client certificates.
     pub allowed_names: AllowedNames,
@@ -159,8 +160,8 @@ impl TlsAcceptor {
         self.loaded.lock().expiry
     }
 
-    /// Returns the configuration for a new connection. Reads the files again if the last time was a second ago. Other connections
-    /// wait until then, because the old configuration may be too old for them.
+    /// Returns the configuration for a new connection. Reads the files again if the last time was a second
+    /// ago. Other connections wait until then, because the old configuration may be too old for them.
     async fn config(&self) -> Arc<ServerConfig> {
         if self.options.is_some() {
             let mut read_at = self.read_at.lock().await;

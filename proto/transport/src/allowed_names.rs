@@ -49,7 +49,8 @@ impl AllowedNames {
     }
 }
 
-/// Accepts the client certificates that `inner` accepts or that are trusted themselves, if they have an allowed name.
+/// Accepts the client certificates that `inner` accepts or that are trusted themselves, if they have an
+/// allowed name.
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
     pub(crate) inner: Arc<dyn ClientCertVerifier>,

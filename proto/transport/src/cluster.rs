@@ -27,8 +27,8 @@ impl ClusterCertificates {
         &self.ca
     }
 
-    /// Issues a certificate for the node `name` at `host`, and returns the options of kvd. With them, both ports accept
-    /// only connections with a certificate of this CA.
+    /// Issues a certificate for the node `name` at `host`, and returns the options of kvd. With them, both
+    /// ports accept only connections with a certificate of this CA.
     pub fn node_options(&self, name: &str, host: &str) -> Result<Vec<String>, TlsError> {
         let file = format!("{name}-{host}");
         let (cert, key) = self

@@ -1,5 +1,6 @@
-//! Goal: certificates of other tools connect, or the error names the cause, the file and the fix. Method: openssl creates
-//! `cert.pem`, which first the server and then the client presents. The other side has a valid certificate.
+//! Goal: certificates of other tools connect, or the error names the cause, the file and the fix. Method:
+//! openssl creates `cert.pem`, which first the server and then the client presents. The other side has a
+//! valid certificate.
 
 use crate::handshake_test::{Setup, openssl, request};
 use crate::{AcceptorOptions, ConnectorOptions, TlsAcceptor};
@@ -11,7 +12,8 @@ const IS_CA: &str = "-addext basicConstraints=CA:TRUE";
 const CONFIG: &str =
     "[req]\ndistinguished_name=req\n[ca]\ndefault_ca=ca\ndatabase=index\ndefault_md=sha256\n";
 
-/// Creates `issuer.pem` and `cert.pem`. Both arguments are options of `openssl req` that start with the type of key.
+/// Creates `issuer.pem` and `cert.pem`. Both arguments are options of `openssl req` that start with the type
+/// of key.
 fn create(issuer: &str, certificate: &str) -> Setup {
     let setup = Setup::new();
     std::fs::write(setup.path("config"), format!("{CONFIG}crlnumber=number\n")).unwrap();

@@ -26,13 +26,14 @@ pub struct ConnectorOptions {
     pub crl_file: Option<PathBuf>,
     /// Allowed names of server certificates, in addition to the check of the server's own name.
     pub allowed_names: AllowedNames,
-    /// Accept every server certificate. Connections are encrypted, but not protected against an active attacker.
+    /// Accept every server certificate. Connections are encrypted, but not protected against an active
+    /// attacker.
     pub insecure_skip_verify: bool,
 }
 
 impl ConnectorOptions {
-    /// Reads the files. Also returns why a server may reject the client certificate. That is not an error yet: the server may
-    /// trust the certificate itself, or not ask for one.
+    /// Reads the files. Also returns why a server may reject the client certificate. That is not an error
+    /// yet: the server may trust the certificate itself, or not ask for one.
     fn config(&self) -> Result<(ClientConfig, Option<String>), TlsError> {
         let builder =
             ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;

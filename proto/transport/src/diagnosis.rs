@@ -1,5 +1,6 @@
-//! Finds the cause and the fix for a rejected certificate. The errors of the TLS library often name neither: a short key of a CA
-//! is a "bad signature". This module only provides texts, and never decides whether a certificate is accepted.
+//! Finds the cause and the fix for a rejected certificate. The errors of the TLS library often name neither:
+//! a short key of a CA is a "bad signature". This module only provides texts, and never decides whether a
+//! certificate is accepted.
 
 use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, Error, OtherError};
@@ -10,8 +11,9 @@ use x509_parser::public_key::PublicKey;
 use crate::provider;
 use crate::trusted_certificates::Purpose;
 
-pub(crate) const VERSION_1: &str = "the certificate has version 1 of X.509, and the TLS library needs version 3: issue it again with \
-                                    an extension, for example: openssl x509 -req ... -extfile <(echo subjectAltName=DNS:HOST)";
+pub(crate) const VERSION_1: &str = "the certificate has version 1 of X.509, and the TLS library needs \
+                                    version 3: issue it again with an extension, for example: openssl x509 \
+                                    -req ... -extfile <(echo subjectAltName=DNS:HOST)";
 const RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
 
 /// Cause and fix for a rejected certificate of the other side.
@@ -51,15 +53,15 @@ pub(crate) fn unsupported_chain(chain: &[X509Certificate<'_>], purpose: Purpose)
     }
     if !purpose.is_allowed_by(end_entity) {
         return Some(format!(
-            "the extended key usage of the certificate lacks {}: issue it again, for example: openssl x509 -req ... -extfile \
-             <(echo extendedKeyUsage=serverAuth,clientAuth; echo subjectAltName=DNS:HOST)",
+            "the extended key usage of the certificate lacks {}: issue it again, for example: openssl x509 \
+             -req ... -extfile <(echo extendedKeyUsage=serverAuth,clientAuth; echo subjectAltName=DNS:HOST)",
             purpose.name()
         ));
     }
     if end_entity.is_ca() {
         return (!is_self_issued(end_entity)).then(|| {
-            "the certificate is a CA certificate (CA:TRUE), and is not itself in the file of trusted CAs: issue it again, for \
-             example: openssl req -x509 -CA ... -addext basicConstraints=CA:FALSE"
+            "the certificate is a CA certificate (CA:TRUE), and is not itself in the file of trusted CAs: \
+             issue it again, for example: openssl req -x509 -CA ... -addext basicConstraints=CA:FALSE"
                 .to_owned()
         });
     }
@@ -89,8 +91,9 @@ pub(crate) fn unsupported_key(certificate: &X509Certificate<'_>) -> Option<Strin
         _ => return None,
     };
     Some(format!(
-        "the certificate {:?} has {kind}, and the TLS library needs RSA with 2048 to 8192 bits, ECDSA with the named curve P-256, \
-         P-384 or P-521, or Ed25519: issue it again with a new key, for example: openssl req -newkey rsa:2048 -nodes ...",
+        "the certificate {:?} has {kind}, and the TLS library needs RSA with 2048 to 8192 bits, ECDSA with \
+         the named curve P-256, P-384 or P-521, or Ed25519: issue it again with a new key, for example: \
+         openssl req -newkey rsa:2048 -nodes ...",
         certificate.subject().to_string()
     ))
 }
@@ -102,8 +105,9 @@ fn unsupported_signature(certificate: &X509Certificate<'_>) -> Option<String> {
         return None;
     }
     Some(format!(
-        "the certificate {:?} has an unsupported signature, such as SHA-1, or RSA-PSS with a salt longer than the hash: issue it \
-         again, for example: openssl x509 -req ... -sha256 (for RSA-PSS, add -sigopt rsa_pss_saltlen:digest)",
+        "the certificate {:?} has an unsupported signature, such as SHA-1, or RSA-PSS with a salt longer \
+         than the hash: issue it again, for example: openssl x509 -req ... -sha256 (for RSA-PSS, add \
+         -sigopt rsa_pss_saltlen:digest)",
         certificate.subject().to_string()
     ))
 }

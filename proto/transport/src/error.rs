@@ -55,8 +55,8 @@ pub(crate) fn explain_to_server(error: io::Error) -> io::Error {
     }
 }
 
-/// Converts an error that a client gets during the handshake, or before the first response. `rejection_cause` is a known defect
-/// of the client certificate, because an alert contains no text.
+/// Converts an error that a client gets during the handshake, or before the first response. `rejection_cause`
+/// is a known defect of the client certificate, because an alert contains no text.
 pub(crate) fn explain(error: io::Error, rejection_cause: Option<&str>) -> io::Error {
     match rustls_error(&error) {
         Some(RustlsError::AlertReceived(
@@ -78,8 +78,9 @@ pub(crate) fn explain(error: io::Error, rejection_cause: Option<&str>) -> io::Er
 fn describe(error: &RustlsError) -> String {
     const NO_TLS: &str =
         "the server does not use TLS on this port; connect without TLS, or enable it with --cert-file";
-    const UNTRUSTED: &str = "the certificate of the server is not from a trusted CA; set the CA with --cacert (kvctl) or \
-                             --peer-trusted-ca-file (kvd), and append intermediate CAs to the certificate file of the server";
+    const UNTRUSTED: &str = "the certificate of the server is not from a trusted CA; set the CA with \
+                             --cacert (kvctl) or --peer-trusted-ca-file (kvd), and append intermediate CAs \
+                             to the certificate file of the server";
     const RENEW: &str = "renew it, or check the clocks of both machines";
     if let Some(cause) = Diagnosis::of(error) {
         return format!("invalid certificate of the server (its --cert-file or --peer-cert-file): {cause}");
@@ -93,13 +94,15 @@ fn describe(error: &RustlsError) -> String {
             | CertificateError::NotValidYetContext { .. } => {
                 format!("the certificate of the server has expired or is not valid yet; {RENEW}")
             }
-            CertificateError::NotValidForNameContext { expected, presented } if presented.is_empty() => format!(
-                "the certificate of the server has no names (subjectAltName); issue one for {}",
-                expected.to_str()
-            ),
+            CertificateError::NotValidForNameContext { expected, presented } if presented.is_empty() => {
+                format!(
+                    "the certificate of the server has no names (subjectAltName); issue one for {}",
+                    expected.to_str()
+                )
+            }
             CertificateError::NotValidForNameContext { expected, presented } => format!(
-                "the certificate of the server is not valid for {}, only for {}; connect to one of these names, or \
-                 issue a certificate for this one",
+                "the certificate of the server is not valid for {}, only for {}; connect to one of these \
+                 names, or issue a certificate for this one",
                 expected.to_str(),
                 presented.join(", ")
             ),
@@ -107,8 +110,8 @@ fn describe(error: &RustlsError) -> String {
             error => format!("invalid certificate of the server: {error}"),
         },
         RustlsError::AlertReceived(alert) => match alert {
-            AlertDescription::CertificateRequired => "the server requires a client certificate; set it with --cert and \
-                                                      --key (kvctl) or --peer-cert-file and --peer-key-file (kvd)"
+            AlertDescription::CertificateRequired => "the server requires a client certificate; set it with \
+                --cert and --key (kvctl) or --peer-cert-file and --peer-key-file (kvd)"
                 .to_owned(),
             AlertDescription::CertificateExpired => {
                 format!("the server rejects the client certificate: expired or not valid yet; {RENEW}")

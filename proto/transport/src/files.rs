@@ -25,7 +25,8 @@ pub(crate) fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(file).map_err(|error| unusable(file, error))
 }
 
-/// Returns the openssl `command` that converts the file to PEM. Empty if the file does not start like DER, with a sequence.
+/// Returns the openssl `command` that converts the file to PEM. Empty if the file does not start like DER,
+/// with a sequence.
 fn der_conversion(file: &Path, bytes: &[u8], command: &str) -> String {
     if bytes.first() != Some(&0x30) {
         return String::new();
@@ -47,7 +48,8 @@ pub(crate) fn certificates(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer
     Ok(certificates)
 }
 
-/// Reads the certificate chain of this process. Errors: the first one does not have version 3 of X.509, or has an unsupported key.
+/// Reads the certificate chain of this process. Errors: the first one does not have version 3 of X.509, or
+/// has an unsupported key.
 pub(crate) fn own_certificates(file: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let chain = certificates(file, pem)?;
     if let Some(certificate) = chain.first() {
@@ -104,8 +106,8 @@ pub(crate) fn roots(file: &Path, pem: &[u8]) -> Result<(Arc<RootCertStore>, Trus
 
 /// Converts the error of building a verifier.
 pub(crate) fn verifier_error(error: &VerifierBuilderError, crl_file: Option<&Path>) -> TlsError {
-    const FIX: &str = "the TLS library needs revocation lists of version 2 with extensions: set `crlnumber` in the configuration \
-                       of the CA, then run `openssl ca -gencrl`";
+    const FIX: &str = "the TLS library needs revocation lists of version 2 with extensions: set `crlnumber` \
+                       in the configuration of the CA, then run `openssl ca -gencrl`";
     match (error, crl_file) {
         (VerifierBuilderError::InvalidCrl(_), Some(file)) => unusable(file, format!("{error}; {FIX}")),
         _ => TlsError::Config(format!("{error}; set the CA of the servers, kvctl: --cacert")),

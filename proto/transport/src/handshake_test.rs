@@ -1,5 +1,5 @@
-//! Goal: valid certificates connect, and each invalid one gives both sides a specific error. Method: an echo server on
-//! loopback, and one request.
+//! Goal: valid certificates connect, and each invalid one gives both sides a specific error. Method: an echo
+//! server on loopback, and one request.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -339,8 +339,8 @@ pub(crate) fn openssl(setup: &Setup, arguments: &str) {
 #[tokio::test]
 async fn a_certificate_can_be_its_own_ca() {
     let setup = Setup::new();
-    let make = "req -x509 -newkey rsa:2048 -nodes -keyout server-key.pem -out server.pem -subj /CN=store -addext \
-                subjectAltName=DNS:localhost -days";
+    let make = "req -x509 -newkey rsa:2048 -nodes -keyout server-key.pem -out server.pem -subj /CN=store \
+                -addext subjectAltName=DNS:localhost -days";
     openssl(&setup, &format!("{make} 30"));
     for (from, to) in [
         ("server.pem", "ca.pem"),

@@ -11,8 +11,8 @@ use crate::error::explain;
 
 /// First bytes that a client sends.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// First byte of a TLS alert, with which a TLS server responds to a client without TLS. No HTTP/2 response starts with
-/// it.
+/// First byte of a TLS alert, with which a TLS server responds to a client without TLS. No HTTP/2 response
+/// starts with it.
 const TLS_ALERT: u8 = 0x15;
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -21,9 +21,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// A connection to a server that has responded.
 ///
-/// A server rejects a client certificate only after the handshake of the client has succeeded, and a TLS server rejects a
-/// client without TLS after its first bytes. HTTP/2 libraries report both without the cause. Therefore `open` sends the
-/// connection preface and waits for the first byte.
+/// A server rejects a client certificate only after the handshake of the client has succeeded, and a TLS
+/// server rejects a client without TLS after its first bytes. HTTP/2 libraries report both without the cause.
+/// Therefore `open` sends the connection preface and waits for the first byte.
 pub struct Http2Stream {
     stream: Box<dyn Stream>,
     /// First byte of the server, until it is read.

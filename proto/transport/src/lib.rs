@@ -1,7 +1,8 @@
 //! Connections of servers and clients: TLS, and the timeout of connections without progress.
 //!
-//! Certificates, trusted CAs and revocation lists are files, and are read again without a restart: by a server when a
-//! connection arrives, at most once per second, and by a client for each connection. Open connections stay open.
+//! Certificates, trusted CAs and revocation lists are files, and are read again without a restart: by a
+//! server when a connection arrives, at most once per second, and by a client for each connection. Open
+//! connections stay open.
 #![forbid(unsafe_code)]
 
 mod acceptor;

@@ -1,7 +1,7 @@
 //! Timeout of connections: **a connection without progress ends, a slow one does not.**
 //!
-//! Servers, members and clients use it for all TCP connections. The ping timeouts of HTTP/2 libraries must be disabled
-//! ([`PONG_TIMEOUT`]), because a ping and its response wait behind the data of a slow connection.
+//! Servers, members and clients use it for all TCP connections. The ping timeouts of HTTP/2 libraries must be
+//! disabled ([`PONG_TIMEOUT`]), because a ping and its response wait behind the data of a slow connection.
 
 use std::error::Error;
 use std::io;
@@ -26,17 +26,19 @@ pub const PONG_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 const PONG_WAIT: Duration = Duration::from_secs(1);
 /// Timeout of this check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// If a timer fires later than this, the process was paused. The pause does not count as time without progress.
+/// If a timer fires later than this, the process was paused. The pause does not count as time without
+/// progress.
 const TIMER_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Interval at which the kernel probes an idle connection.
 const PROBE_INTERVAL: Duration = Duration::from_secs(15);
-/// Maximum number of unsent bytes in the kernel. Without this limit, the kernel would accept megabytes at once, and then nothing
-/// for minutes although a slow connection makes progress. Small messages would wait behind these bytes.
+/// Maximum number of unsent bytes in the kernel. Without this limit, the kernel would accept megabytes at
+/// once, and then nothing for minutes although a slow connection makes progress. Small messages would wait
+/// behind these bytes.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
-/// Sets the options of a TCP connection: the kernel sends small messages immediately, and ends the connection if the peer
-/// acknowledges nothing for [`PROGRESS_TIMEOUT`].
+/// Sets the options of a TCP connection: the kernel sends small messages immediately, and ends the connection
+/// if the peer acknowledges nothing for [`PROGRESS_TIMEOUT`].
 pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     let probes = TcpKeepalive::new()
@@ -67,7 +69,8 @@ pub trait Interceptor: Unpin {
     fn received(&mut self, data: &mut [u8]);
     /// Called for each successful write, with the number of bytes.
     fn sent(&mut self, bytes: usize);
-    /// Whether this side sends pings. Then the peer must send something within the timeout. Otherwise only writes time out.
+    /// Whether this side sends pings. Then the peer must send something within the timeout. Otherwise only
+    /// writes time out.
     fn sends_pings(&self) -> bool;
 }
 
@@ -86,7 +89,8 @@ impl Interceptor for Arc<AtomicU64> {
     }
 }
 
-/// A connection that fails if it makes no progress for [`PROGRESS_TIMEOUT`], or if the server does not respond.
+/// A connection that fails if it makes no progress for [`PROGRESS_TIMEOUT`], or if the server does not
+/// respond.
 pub struct ProgressTimeout<S, I> {
     stream: S,
     interceptor: I,
@@ -112,8 +116,9 @@ impl<S, I: Interceptor> ProgressTimeout<S, I> {
         }
     }
 
-    /// Wraps a connection of a client that sends pings at this interval. If the server does not respond to a ping, `connect`
-    /// opens another connection. If the server does not respond there either, the first connection fails.
+    /// Wraps a connection of a client that sends pings at this interval. If the server does not respond to a
+    /// ping, `connect` opens another connection. If the server does not respond there either, the first
+    /// connection fails.
     pub fn with_server_check<F>(
         stream: S,
         interceptor: I,

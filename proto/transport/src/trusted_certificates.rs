@@ -1,5 +1,5 @@
-//! Accepts a certificate that is itself in the file of trusted CAs, as etcd does. `openssl req -x509` makes such certificates. The
-//! usual checks reject them, because they may also issue other certificates.
+//! Accepts a certificate that is itself in the file of trusted CAs, as etcd does. `openssl req -x509` makes
+//! such certificates. The usual checks reject them, because they may also issue other certificates.
 
 use std::path::PathBuf;
 
@@ -25,7 +25,8 @@ impl Purpose {
         }
     }
 
-    /// Whether `certificate` has this extended key usage, or no such extension. This is the rule of rustls-webpki.
+    /// Whether `certificate` has this extended key usage, or no such extension. This is the rule of
+    /// rustls-webpki.
     pub(crate) fn is_allowed_by(self, certificate: &X509Certificate<'_>) -> bool {
         certificate.extended_key_usage().is_ok_and(|usage| {
             usage.is_none_or(|usage| match self {
@@ -45,8 +46,8 @@ pub(crate) struct TrustedCertificates {
 }
 
 impl TrustedCertificates {
-    /// Accepts a certificate that the usual checks have rejected with `error`, if it is trusted itself. Otherwise returns the most
-    /// specific error. Does not check names.
+    /// Accepts a certificate that the usual checks have rejected with `error`, if it is trusted itself.
+    /// Otherwise returns the most specific error. Does not check names.
     pub(crate) fn verify_rejected(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -57,8 +58,9 @@ impl TrustedCertificates {
         let Error::InvalidCertificate(mut error) = error else {
             return Err(error);
         };
-        // rustls-webpki returns the first failure in this order: period of validity, CA flag, purpose, issuer, revocation. Both
-        // errors therefore prove that the certificate has not expired, but purpose and revocation still need a check.
+        // rustls-webpki returns the first failure in this order: period of validity, CA flag, purpose,
+        // issuer, revocation. Both errors therefore prove that the certificate has not expired, but purpose
+        // and revocation still need a check.
         if (error == CertificateError::UnknownIssuer || is_ca(&error))
             && self.certificates.contains(end_entity)
         {

@@ -40,7 +40,8 @@ Examples:
   kvd local --data-dir ./demo --client-port 7379 --peer-port 7479 -- --value-bytes-max 64MiB
   kill -9 $(cat demo/n1/kvd.pid)     kill a node; it is restarted
 
-The nodes are named n1, n2, ...; DIR/<node> contains the data, kvd.pid and kvd.log. Use the same DIR to continue a cluster.";
+The nodes are named n1, n2, ...; DIR/<node> contains the data, kvd.pid and kvd.log. Use the same DIR to \
+continue a cluster.";
 
 /// Options of `kvd local`.
 #[derive(Debug, Clone, Args)]
@@ -292,8 +293,8 @@ fn is_permanent(code: i32) -> bool {
     )
 }
 
-/// Whether the cause is transient: a node of an earlier run, whose supervisor was killed, holds its directory and its
-/// ports until it has stopped.
+/// Whether the cause is transient: a node of an earlier run, whose supervisor was killed, holds its directory
+/// and its ports until it has stopped.
 fn is_transient(code: i32) -> bool {
     matches!(code, exit::LOCKED | exit::PORT_IN_USE)
 }
@@ -305,7 +306,8 @@ fn start(member: &Member) -> io::Result<(Child, JoinHandle<()>)> {
     let child = Command::new(std::env::current_exe()?)
         .args(&member.args)
         .env(SUPERVISED, "1")
-        // Only this process receives Ctrl-C, and forwards it once: a second signal would end a node immediately.
+        // Only this process receives Ctrl-C, and forwards it once: a second signal would end a node
+        // immediately.
         .process_group(0)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -400,7 +402,8 @@ async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, 
     );
 }
 
-/// Returns the leader if the node serves a linearizable read. A node can know a leader that does not accept its calls yet.
+/// Returns the leader if the node serves a linearizable read. A node can know a leader that does not accept
+/// its calls yet.
 async fn ready_leader(dialer: &Dialer, client: &str) -> Option<u64> {
     let endpoint = Endpoint::from_shared(format!("http://{client}")).ok()?;
     let channel = dialer.connect(endpoint).await.ok()?;

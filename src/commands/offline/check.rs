@@ -18,9 +18,9 @@ use nezha_store::{LogFacts, check_order, check_segments, system};
 
 /// Verifies all files in the data directory of a stopped node, without changing them.
 ///
-/// Checks all frames, records and checksums of the log and of the value segments, the record of each index entry
-/// (same key and log index), and the totals that the index stores: keys, live bytes, and live bytes per segment. Checks the
-/// history in the same way, and decodes each row of the system table.
+/// Checks all frames, records and checksums of the log and of the value segments, the record of each index
+/// entry (same key and log index), and the totals that the index stores: keys, live bytes, and live bytes per
+/// segment. Checks the history in the same way, and decodes each row of the system table.
 /// Errors: the directory cannot be read at all. Corruption is in the report.
 /// Blocking: locks the directory and reads all files. Memory: constant.
 pub fn check(dir: &Path) -> Result<CheckReport, OfflineError> {
@@ -252,7 +252,8 @@ fn check_metadata(entry: &IndexEntry, state: &AppliedState) -> Result<(), String
     } = *entry;
     if create_revision > mod_revision || version == 0 {
         return Err(format!(
-            "invalid metadata: create_revision {create_revision}, mod_revision {mod_revision}, version {version}"
+            "invalid metadata: create_revision {create_revision}, mod_revision {mod_revision}, version \
+             {version}"
         ));
     }
     if mod_revision > state.revision {

@@ -9,7 +9,8 @@ use super::records::Records;
 use nezha_store::history::HistoryReader;
 use nezha_store::index::{Index, IndexError, ValueLocation};
 
-/// Verifies each change with its shortcut and its old value, and the totals of each bucket. Adds the old values to `live`.
+/// Verifies each change with its shortcut and its old value, and the totals of each bucket. Adds the old
+/// values to `live`.
 pub(super) fn check_history(
     index: &dyn Index,
     records: &mut Records<'_>,

@@ -284,7 +284,8 @@ impl fmt::Display for Line {
                 );
                 write!(
                     f,
-                    "index: applied {applied}, revision {revision}, {keys} keys, {live_bytes} live bytes, installed at {installed}"
+                    "index: applied {applied}, revision {revision}, {keys} keys, {live_bytes} live bytes, \
+                     installed at {installed}"
                 )
             }
             Line::Row(row) => write!(f, "system: {row}"),
@@ -320,7 +321,8 @@ impl fmt::Display for Line {
                 lease,
             } => write!(
                 f,
-                "             \"{key}\" {value_bytes} bytes {location}, created {create_revision}, modified {mod_revision}, version {version}, lease {lease:x}"
+                "             \"{key}\" {value_bytes} bytes {location}, created {create_revision}, modified \
+                 {mod_revision}, version {version}, lease {lease:x}"
             ),
         }
     }

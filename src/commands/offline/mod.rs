@@ -1,5 +1,5 @@
-//! Commands for the files of a stopped node: `kvd check` verifies them and `kvd dump` prints them, without changing
-//! them; `kvd recover` turns them into a new cluster.
+//! Commands for the files of a stopped node: `kvd check` verifies them and `kvd dump` prints them, without
+//! changing them; `kvd recover` turns them into a new cluster.
 
 mod check;
 mod check_history;
@@ -27,8 +27,8 @@ pub use dump::{DumpFormat, dump};
 pub use recover::{Recovered, recover};
 pub use report::{CheckReport, HistoryReport, IndexReport, LogReport, Problem, ValuesReport};
 
-/// Error that prevents a command from reading a directory. Corruption in the files is not an error, but part of the
-/// report.
+/// Error that prevents a command from reading a directory. Corruption in the files is not an error, but part
+/// of the report.
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
     /// The directory is in use, its identity is corrupt, or similar.

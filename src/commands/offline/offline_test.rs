@@ -1,4 +1,5 @@
-//! Goal: a check finds each injected fault with file and offset, reports no problems otherwise, and changes nothing.
+//! Goal: a check finds each injected fault with file and offset, reports no problems otherwise, and changes
+//! nothing.
 //! Method: a real directory with log, value segments and RocksDB; one fault at a time.
 
 use std::collections::BTreeMap;
@@ -53,8 +54,8 @@ fn install_snapshot(store: &Store) {
     store.install(&import.finish().unwrap()).unwrap();
 }
 
-/// A data directory with keys from a snapshot (in value segments), then keys in several log segments, some inline, some
-/// overwritten or deleted.
+/// A data directory with keys from a snapshot (in value segments), then keys in several log segments, some
+/// inline, some overwritten or deleted.
 struct Planted {
     dir: tempfile::TempDir,
 }

@@ -29,7 +29,8 @@ pub struct Recovered {
 /// Makes the member in `dir` the only member of a new cluster, with all its data, revisions and history.
 ///
 /// After a crash at any point, kvd refuses to start until this has been run again.
-/// Errors: `NoNode` if `dir` contains no data of a member; errors of the store. Blocking: opens the store, some syncs.
+/// Errors: `NoNode` if `dir` contains no data of a member; errors of the store. Blocking: opens the store,
+/// some syncs.
 pub fn recover(dir: &Path) -> Result<Recovered, OfflineError> {
     let data = Arc::new(DataDir::open_existing(dir)?);
     let Some(old) = data.identity_to_recover()? else {
@@ -41,8 +42,8 @@ pub fn recover(dir: &Path) -> Result<Recovered, OfflineError> {
     data.make_private()?;
     let engine = Arc::new(RocksEngine::new(&RocksOptions::default()));
     let (store, writer, _) = Store::open(data.clone(), engine, StoreOptions::default())?;
-    // Change the identity first, so that the member cannot disturb its old cluster or another recovered copy. If
-    // opening the store has failed, the directory still belongs to the old cluster.
+    // Change the identity first, so that the member cannot disturb its old cluster or another recovered copy.
+    // If opening the store has failed, the directory still belongs to the old cluster.
     let new = Identity::fresh(rand::random_range(1..=u64::MAX), old.node_id, &old.name);
     data.begin_recovery(&new)?;
     let last = force_new_cluster(&store, writer, new.node_id, &new.name)?;

@@ -145,7 +145,8 @@ impl fmt::Display for CheckReport {
         )?;
         writeln!(
             f,
-            "log      {} segments, {} groups, {} frames, {} value records, {} bytes; last {}, purged {}, vote {}",
+            "log      {} segments, {} groups, {} frames, {} value records, {} bytes; last {}, purged {}, \
+             vote {}",
             log.segments,
             log.groups,
             log.frames,

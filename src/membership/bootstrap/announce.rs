@@ -1,7 +1,7 @@
 //! Announces each start of this member to the other members, and checks whether it may still run.
 //!
-//! The other members reject Raft messages of a start that they have not recorded. This member stops if another one has
-//! recorded a later start than its own data directory: the directory is then an older copy.
+//! The other members reject Raft messages of a start that they have not recorded. This member stops if
+//! another one has recorded a later start than its own data directory: the directory is then an older copy.
 //! [`nezha_store::data_dir::Peers`] describes the numbers, and why a crash at any point is harmless.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,9 +21,11 @@ use crate::config::Config;
 use crate::raft::{MemberAddrs, NodeId, PeerIdentity, RaftHandle, RaftStatus, ServerState};
 use nezha_store::data_dir::{OlderCopy, PeerRecords, Peers, RecordError, StartRecord};
 
-/// Interval at which this member calls the members that have not recorded its start, or with which it has lost contact.
+/// Interval at which this member calls the members that have not recorded its start, or with which it has
+/// lost contact.
 pub(super) const INTERVAL: Duration = Duration::from_millis(200);
-/// After this many intervals, it asks all members whether it was removed: the leader sends nothing to a removed member.
+/// After this many intervals, it asks all members whether it was removed: the leader sends nothing to a
+/// removed member.
 const CHECK_ALL_TICKS: u64 = 25;
 /// Maximum time to record new addresses in the membership.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,7 +63,8 @@ impl Announcer {
         }
     }
 
-    /// Announces the start to the members at these peer addresses, until at least `needed` members have recorded it.
+    /// Announces the start to the members at these peer addresses, until at least `needed` members have
+    /// recorded it.
     ///
     /// Errors: a member rejects the data directory. Waits at most a second for an unreachable member.
     pub async fn announce(&self, addrs: &[String], needed: usize) -> Result<(), BootstrapError> {
@@ -90,9 +93,9 @@ impl Announcer {
         }
     }
 
-    /// Announces the start to members that were down or were added later, and sends the addresses of this member to the
-    /// leader. `others`: peer addresses to use until Raft knows the members. Returns the reason when this member must
-    /// stop.
+    /// Announces the start to members that were down or were added later, and sends the addresses of this
+    /// member to the leader. `others`: peer addresses to use until Raft knows the members. Returns the reason
+    /// when this member must stop.
     pub async fn run(self, raft: RaftHandle, others: Vec<String>) -> BootstrapError {
         let mut attempts = JoinSet::new();
         let mut in_flight = BTreeSet::new();
@@ -119,7 +122,8 @@ impl Announcer {
                 self.identity
                     .set_advertised_addrs(me, &self.me.peer_addr, &self.me.client_addr);
             }
-            // Members without contact may have lost their disks, and must learn in time that the cluster exists.
+            // Members without contact may have lost their disks, and must learn in time that the cluster
+            // exists.
             let is_due = |id| {
                 !is_recorded
                     || !self.identity.is_announced_to(id)
@@ -138,9 +142,9 @@ impl Announcer {
             if metrics.members.is_empty() {
                 addrs.extend(others.iter().cloned());
             }
-            // A member that was added while this one was down is missing from the membership here. It sends no log and
-            // accepts no vote until this start is announced to it. The current leader may be another member, so this
-            // check also runs periodically.
+            // A member that was added while this one was down is missing from the membership here. It sends
+            // no log and accepts no vote until this start is announced to it. The current leader may be
+            // another member, so this check also runs periodically.
             if metrics.leader.is_none() || tick.is_multiple_of(CHECK_ALL_TICKS) {
                 let recorded = self.identity.peers.addrs().into_iter();
                 let unannounced =
@@ -155,8 +159,9 @@ impl Announcer {
                         (addr, attempt)
                     });
                 } else {
-                    // An attempt whose packets were dropped lasts longer than empty members wait for a call. This call announces
-                    // nothing, so it may overlap. Its timeouts limit such calls to 15 per address.
+                    // An attempt whose packets were dropped lasts longer than empty members wait for a call.
+                    // This call announces nothing, so it may overlap. Its timeouts limit such calls to 15 per
+                    // address.
                     let (dialer, request) = (self.dialer.clone(), self.request(&addr, false));
                     extra_calls.spawn(async move { identify(&dialer, &addr, request).await });
                 }
@@ -166,7 +171,8 @@ impl Announcer {
         unreachable!("the counter does not overflow within the lifetime of a process")
     }
 
-    /// Returns the first request to the member at `addr`. With `with_addrs`, it includes the addresses of this member.
+    /// Returns the first request to the member at `addr`. With `with_addrs`, it includes the addresses of
+    /// this member.
     fn request(&self, addr: &str, with_addrs: bool) -> IdentifyRequest {
         let identity = &self.identity;
         let included = |addr: &String| if with_addrs { addr.clone() } else { String::new() };
@@ -283,8 +289,8 @@ impl Announcer {
         }
     }
 
-    /// Connects to members at the addresses that they have announced. The leader also records these addresses in the
-    /// membership.
+    /// Connects to members at the addresses that they have announced. The leader also records these addresses
+    /// in the membership.
     async fn record_addrs(&self, raft: &RaftHandle, metrics: &RaftStatus) {
         let known: BTreeMap<NodeId, &MemberAddrs> = metrics.members.iter().map(|m| (m.id, &m.node)).collect();
         for (id, peer_addr, client_addr) in self.identity.advertised_addrs() {

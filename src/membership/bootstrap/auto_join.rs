@@ -1,4 +1,5 @@
-//! `--auto-membership` on a node that is not a member: it creates the cluster with the others, or asks the leader for a new id.
+//! `--auto-membership` on a node that is not a member: it creates the cluster with the others, or asks the
+//! leader for a new id.
 //!
 //! The leader decides whether the node may join: see `tasks/auto_membership.rs`.
 
@@ -52,18 +53,19 @@ pub async fn was_removed(dialer: &Dialer, config: &Config, identity: &Identity) 
         } else {
             tracing::warn!(
                 member = other.response.name,
-                "member belongs to another cluster than this data directory; after a recovery or a new installation, delete the \
-                 directory of the older cluster"
+                "member belongs to another cluster than this data directory; after a recovery or a new \
+                 installation, delete the directory of the older cluster"
             );
         }
     }
     is_removed
 }
 
-/// Creates the identity of this node, and makes it durable. Waits for the cluster without a limit, and logs why.
+/// Creates the identity of this node, and makes it durable. Waits for the cluster without a limit, and logs
+/// why.
 ///
-/// `removed` is the identity in `data` if the cluster has removed it. Its data is deleted only after the leader of the same cluster
-/// has added this node again.
+/// `removed` is the identity in `data` if the cluster has removed it. Its data is deleted only after the
+/// leader of the same cluster has added this node again.
 ///
 /// Errors: writing the directory failed.
 pub async fn establish(
@@ -146,8 +148,9 @@ pub async fn establish(
     })
 }
 
-/// Returns the other members that scaling adds at the current size. If all initial members have lost their disks, these members
-/// may still have the data. Their addresses are known only if the address of this node contains its name.
+/// Returns the other members that scaling adds at the current size. If all initial members have lost their
+/// disks, these members may still have the data. Their addresses are known only if the address of this node
+/// contains its name.
 async fn scalable_peers(config: &Config, size: Option<&ClusterSize>) -> Result<Vec<Peer>, String> {
     let Some(size) = size.filter(|_| config.advertise_peer.contains(&config.name)) else {
         return Ok(Vec::new());
@@ -180,7 +183,8 @@ async fn send_to_leader(
         }
     }
     Err(format!(
-        "no leader has responded. Next: start the other members; if a majority has lost its data, see docs/recovery.md. Errors: {}",
+        "no leader has responded. Next: start the other members; if a majority has lost its data, see \
+         docs/recovery.md. Errors: {}",
         problems.join("; ")
     ))
 }

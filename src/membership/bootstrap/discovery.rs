@@ -62,9 +62,11 @@ pub struct IdentifiedPeer {
     pub response: IdentifyResponse,
 }
 
-/// Sends `request` to `members`, each a name and a peer address, and retries until `needed` of them have responded.
+/// Sends `request` to `members`, each a name and a peer address, and retries until `needed` of them have
+/// responded.
 ///
-/// Responses of another member or cluster do not count, and are no error: an address may lead to another process for some seconds.
+/// Responses of another member or cluster do not count, and are no error: an address may lead to another
+/// process for some seconds.
 pub(super) async fn identify_all(
     dialer: &Dialer,
     members: impl Iterator<Item = (&str, &str)>,
@@ -121,8 +123,8 @@ pub(super) async fn identify_all(
     responses
 }
 
-/// Finds this node in the member list of a running cluster, and returns the cluster id, this member and all members.
-/// Waits until the cluster has a leader.
+/// Finds this node in the member list of a running cluster, and returns the cluster id, this member and all
+/// members. Waits until the cluster has a leader.
 pub(super) async fn find_member(
     dialer: &Dialer,
     config: &Config,

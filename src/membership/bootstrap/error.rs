@@ -13,9 +13,9 @@ pub enum BootstrapError {
     DataDir(#[from] DataDirError),
     /// The data directory is new, and the configuration names no cluster.
     #[error(
-        "{dir} is not a member's data directory yet. Next: to create a cluster, start all members with the same \
-         --initial-cluster n1=HOST:PORT,... and the default --initial-cluster-state; to join a running one, run \
-         `kvctl member add {name} ...` and start with --join PEER_ADDRESS"
+        "{dir} is not a member's data directory yet. Next: to create a cluster, start all members with the \
+         same --initial-cluster n1=HOST:PORT,... and the default --initial-cluster-state; to join a running \
+         one, run `kvctl member add {name} ...` and start with --join PEER_ADDRESS"
     )]
     NoCluster {
         /// The data directory.
@@ -25,8 +25,8 @@ pub enum BootstrapError {
     },
     /// The cluster knows this id with another incarnation.
     #[error(
-        "the data directory of {name} was wiped or replaced: its incarnation is {ours:016x}, but the member at {by} has \
-         recorded {known:016x} for id {id}. {}",
+        "the data directory of {name} was wiped or replaced: its incarnation is {ours:016x}, but the member \
+         at {by} has recorded {known:016x} for id {id}. {}",
         next_commands(name)
     )]
     Wiped {
@@ -43,8 +43,8 @@ pub enum BootstrapError {
     },
     /// The data directory is an older copy.
     #[error(
-        "{dir} is an older copy of the data directory of {name}: member {by} has recorded a later start, or log entries \
-         that the copy lacks. Starting with it could lose acknowledged writes. {}",
+        "{dir} is an older copy of the data directory of {name}: member {by} has recorded a later start, or \
+         log entries that the copy lacks. Starting with it could lose acknowledged writes. {}",
         next_commands(name)
     )]
     OlderCopy {
@@ -57,9 +57,10 @@ pub enum BootstrapError {
     },
     /// The cluster has removed this member.
     #[error(
-        "{name} was removed from the cluster. Next: with --auto-membership, start kvd again to rejoin. Otherwise delete its \
-         data directory; to add this machine again, `kvctl member add NEWNAME --peer-addr HOST:PORT --client-addr \
-         HOST:PORT`, then start kvd with --name NEWNAME, --join PEER_ADDRESS and an empty --data-dir"
+        "{name} was removed from the cluster. Next: with --auto-membership, start kvd again to rejoin. \
+         Otherwise delete its data directory; to add this machine again, `kvctl member add NEWNAME \
+         --peer-addr HOST:PORT --client-addr HOST:PORT`, then start kvd with --name NEWNAME, --join \
+         PEER_ADDRESS and an empty --data-dir"
     )]
     Removed {
         /// Name of this member.
@@ -80,8 +81,8 @@ pub enum BootstrapError {
     },
     /// The cluster to join has no member with this name.
     #[error(
-        "{name} is not a member of the cluster; members: {known}. Next: `kvctl member add {name} --peer-addr {peer} \
-         --client-addr {client}`, then start this node again"
+        "{name} is not a member of the cluster; members: {known}. Next: `kvctl member add {name} \
+         --peer-addr {peer} --client-addr {client}`, then start this node again"
     )]
     NotAdded {
         /// Name of this node.
@@ -95,7 +96,8 @@ pub enum BootstrapError {
     },
     /// This node was added with another address.
     #[error(
-        "{name} was added with {what} {added}, but is configured with {stated}. Next: start it with --{option} {added}"
+        "{name} was added with {what} {added}, but is configured with {stated}. Next: start it with \
+         --{option} {added}"
     )]
     AddressMismatch {
         /// Name of this node.
@@ -111,7 +113,8 @@ pub enum BootstrapError {
     },
     /// The node that creates the cluster has lost its log.
     #[error(
-        "the Raft log of {name} was lost: it is empty, but the cluster of the member at {by} is already running. {}",
+        "the Raft log of {name} was lost: it is empty, but the cluster of the member at {by} is already \
+         running. {}",
         next_commands(name)
     )]
     LogLost {
@@ -125,7 +128,8 @@ pub enum BootstrapError {
 /// The next step for a node that lost its data.
 fn next_commands(name: &str) -> String {
     format!(
-        "Next: `kvctl member remove {name}`, then `kvctl member add NEWNAME --peer-addr HOST:PORT --client-addr \
-         HOST:PORT`, then start kvd with --name NEWNAME, --join PEER_ADDRESS and an empty --data-dir"
+        "Next: `kvctl member remove {name}`, then `kvctl member add NEWNAME --peer-addr HOST:PORT \
+         --client-addr HOST:PORT`, then start kvd with --name NEWNAME, --join PEER_ADDRESS and an empty \
+         --data-dir"
     )
 }

@@ -1,7 +1,9 @@
-//! Decides whether an initial member with an empty data directory takes part in a new cluster, and gives the cluster its id.
+//! Decides whether an initial member with an empty data directory takes part in a new cluster, and gives the
+//! cluster its id.
 //!
-//! The first initial member creates the id, and only if all of these hold: the configuration allows a new cluster, all other initial
-//! members respond and are empty, and no member with data has called any of them. The others take the id from it.
+//! The first initial member creates the id, and only if all of these hold: the configuration allows a new
+//! cluster, all other initial members respond and are empty, and no member with data has called any of them.
+//! The others take the id from it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,10 +21,12 @@ use crate::membership::kubernetes;
 use crate::raft::NodeId;
 use nezha_store::data_dir::Identity;
 
-/// Time for which all initial members must be up and empty. Members that have lost contact with them call in this time.
+/// Time for which all initial members must be up and empty. Members that have lost contact with them call in
+/// this time.
 const QUIET_PERIOD: Duration = announce::INTERVAL.saturating_mul(2);
 
-/// Returns the part of a cluster id that the configuration determines: FNV-1a over the members, sorted by name, and the token.
+/// Returns the part of a cluster id that the configuration determines: FNV-1a over the members, sorted by
+/// name, and the token.
 pub(super) fn config_hash(members: &[InitialMember], token: &str) -> u32 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     let mut eat = |text: &str| {
@@ -116,7 +120,8 @@ impl<'a> Formation<'a> {
         };
         if let Some(source) = source {
             return Err(Obstacle::Exists(format!(
-                "all initial members are empty, but {source} has the state `existing`. Next: restore their data; or set the state to `new` for an empty cluster"
+                "all initial members are empty, but {source} has the state `existing`. Next: restore their \
+                 data; or set the state to `new` for an empty cluster"
             )));
         }
         match self.members.first() {
@@ -128,8 +133,8 @@ impl<'a> Formation<'a> {
         }
     }
 
-    /// Returns the cluster id of the initial members that have an identity; `None` if all peers are empty. All must respond, so that each
-    /// lost disk is detected.
+    /// Returns the cluster id of the initial members that have an identity; `None` if all peers are empty.
+    /// All must respond, so that each lost disk is detected.
     async fn find_cluster_id(&self, peers: &[Peer]) -> Result<Option<u64>, Obstacle> {
         let request = IdentifyRequest {
             node_id: self.node_id,
@@ -157,7 +162,8 @@ impl<'a> Formation<'a> {
         }
         if let Some(caller) = &*self.node.caller.borrow() {
             return Err(Obstacle::Exists(format!(
-                "the member at {caller} has data of the cluster. Next: restore the data of this node, or see docs/recovery.md; for an empty cluster, stop that member and restart this node"
+                "the member at {caller} has data of the cluster. Next: restore the data of this node, or \
+                 see docs/recovery.md; for an empty cluster, stop that member and restart this node"
             )));
         }
         if cluster_ids.len() > 1 {
@@ -168,12 +174,14 @@ impl<'a> Formation<'a> {
             .map_or(Ok(cluster_ids.pop_first()), Err)
     }
 
-    /// Checks that `other` is empty, or is an initial member of a cluster that has not used the id of this node.
+    /// Checks that `other` is empty, or is an initial member of a cluster that has not used the id of this
+    /// node.
     fn check_response(&self, addr: &str, other: &IdentifyResponse) -> Result<(), Obstacle> {
         let name = self.config.name.clone();
         if other.cluster_id != 0 && Identity::config_hash_of(other.cluster_id) != self.config_hash() {
             return Err(Obstacle::Exists(format!(
-                "member {} of cluster {:016x} responds at {addr}; this cluster was recovered, or has another --initial-cluster or --cluster-token",
+                "member {} of cluster {:016x} responds at {addr}; this cluster was recovered, or has \
+                 another --initial-cluster or --cluster-token",
                 other.name, other.cluster_id
             )));
         }

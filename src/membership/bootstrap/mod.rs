@@ -1,9 +1,10 @@
 //! Creates the identity of a new node, and registers it with the other members.
 //!
-//! A member that lost its disk must never return with its old id, because acknowledged writes could be lost. Therefore
-//! each data directory has a random incarnation. A node without an identity asks other members whether they know its id
-//! with another incarnation, and other members record a new node before it takes part in Raft. The numbers
-//! [`responses_needed`] and [`records_needed`] are chosen so that both groups always have a member in common.
+//! A member that lost its disk must never return with its old id, because acknowledged writes could be lost.
+//! Therefore each data directory has a random incarnation. A node without an identity asks other members
+//! whether they know its id with another incarnation, and other members record a new node before it takes
+//! part in Raft. The numbers [`responses_needed`] and [`records_needed`] are chosen so that both groups
+//! always have a member in common.
 //!
 //! A member must not run with an older copy of its data directory either: see [`announce`].
 
@@ -53,7 +54,8 @@ pub fn records_needed(others: usize) -> usize {
     others - responses_needed(others) + usize::from(others > 0)
 }
 
-/// Returns the hash of `--initial-cluster` and `--cluster-token`, if the configuration lists the first members.
+/// Returns the hash of `--initial-cluster` and `--cluster-token`, if the configuration lists the first
+/// members.
 pub fn configured_hash(config: &Config) -> Option<u32> {
     match &config.bootstrap {
         Bootstrap::InitialCluster(members) => Some(config_hash(members, &config.cluster_token)),
@@ -61,9 +63,11 @@ pub fn configured_hash(config: &Config) -> Option<u32> {
     }
 }
 
-/// Returns the identity in `data`, after checking it against the configuration; `None` if the directory is new.
+/// Returns the identity in `data`, after checking it against the configuration; `None` if the directory is
+/// new.
 ///
-/// Errors: the directory belongs to another node or cluster, or it is new and the configuration names no cluster.
+/// Errors: the directory belongs to another node or cluster, or it is new and the configuration names no
+/// cluster.
 pub fn existing_identity(config: &Config, data: &DataDir) -> Result<Option<Identity>, BootstrapError> {
     match (data.identity()?, &config.bootstrap) {
         (Some(identity), _) => {
@@ -107,8 +111,8 @@ fn create_identity(
     Ok(Established { identity, others })
 }
 
-/// Returns the peer addresses of the other members, from the configuration or from the cluster to join. In the latter
-/// case, waits for the cluster without a limit.
+/// Returns the peer addresses of the other members, from the configuration or from the cluster to join. In
+/// the latter case, waits for the cluster without a limit.
 ///
 /// Errors: the configuration names no cluster, or the cluster does not know this node.
 pub async fn others(dialer: &Dialer, config: &Config) -> Result<Vec<String>, BootstrapError> {
@@ -122,8 +126,9 @@ pub async fn others(dialer: &Dialer, config: &Config) -> Result<Vec<String>, Boo
     }
 }
 
-/// Returns peer addresses of other members for a member that has run before: of members that announced a start here,
-/// and of those in the configuration. A member that was stopped right after its first start knows only the latter.
+/// Returns peer addresses of other members for a member that has run before: of members that announced a
+/// start here, and of those in the configuration. A member that was stopped right after its first start knows
+/// only the latter.
 pub fn known_others(config: &Config, peers: &Peers) -> Vec<String> {
     let mut addrs = BTreeSet::from_iter(peers.addrs().into_iter().map(|(_, addr)| addr));
     if let Bootstrap::InitialCluster(members) = &config.bootstrap {
@@ -165,7 +170,8 @@ async fn form(
         match formation.attempt(&peers).await {
             Ok(identity) => return Ok((identity, stated_others(config, members))),
             Err(Obstacle::Used(error)) => return Err(error),
-            // An exit would be unsafe: the next process might not be called by the member with the data in time.
+            // An exit would be unsafe: the next process might not be called by the member with the data in
+            // time.
             Err(Obstacle::Exists(reason)) if is_due || !has_warned => {
                 (logged, has_warned) = (Instant::now(), true);
                 tracing::warn!(reason, "not creating a cluster: it already exists");
@@ -317,7 +323,8 @@ mod tests {
         }
     }
 
-    /// The members that respond and those that have recorded a node overlap, and both numbers are at most a majority.
+    /// The members that respond and those that have recorded a node overlap, and both numbers are at most a
+    /// majority.
     #[test]
     fn responses_and_records_overlap() {
         for members in 1..=9 {
@@ -344,8 +351,8 @@ mod tests {
         assert_ne!(config_hash(&a[..1], ""), 0);
     }
 
-    /// Regression: a member that was stopped right after its first start did not announce the second one to all
-    /// members.
+    /// Regression: a member that was stopped right after its first start did not announce the second one to
+    /// all members.
     #[test]
     fn a_start_is_announced_to_configured_members_and_to_those_that_came_later() {
         let env = |name: &str| match name {

@@ -24,7 +24,8 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 pub enum KubernetesError {
     /// The address of the API server or the credentials are missing.
     #[error(
-        "cannot use the Kubernetes API: {0}. Next: run kvd in a pod that mounts the token of its service account"
+        "cannot use the Kubernetes API: {0}. Next: run kvd in a pod that mounts the token of its service \
+         account"
     )]
     NotInPod(String),
     /// The API server is unreachable, or has refused a request.

@@ -1,4 +1,5 @@
-//! `--initial-cluster-state configmap:NAME`: a ConfigMap records that the cluster exists, because it outlives the volumes.
+//! `--initial-cluster-state configmap:NAME`: a ConfigMap records that the cluster exists, because it outlives
+//! the volumes.
 //!
 //! The manifests create the ConfigMap, so that the members need no permission to create or read other ones.
 

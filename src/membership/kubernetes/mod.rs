@@ -1,4 +1,5 @@
-//! Calls of the Kubernetes API from within a pod: the size of a StatefulSet, the state of the cluster, and Secrets with certificates.
+//! Calls of the Kubernetes API from within a pod: the size of a StatefulSet, the state of the cluster, and
+//! Secrets with certificates.
 
 mod api;
 mod cluster_state;

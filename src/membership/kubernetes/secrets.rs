@@ -18,7 +18,8 @@ use super::{KubernetesApi, KubernetesError};
 const RESOURCE: &str = "secrets";
 /// Validity of the CA and of the certificates. No process renews them.
 const VALIDITY: Duration = Duration::from_hours(10 * 365 * 24);
-/// Failed requests are retried for this time, because the Secrets and the permissions may be created after this pod.
+/// Failed requests are retried for this time, because the Secrets and the permissions may be created after
+/// this pod.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -41,7 +42,8 @@ pub struct SecretsOptions {
 
 /// Fills the empty Secrets, and prints their names. Blocking.
 ///
-/// Errors: this process is not in a pod; requests have failed for a minute; the stored CA or a host name is invalid.
+/// Errors: this process is not in a pod; requests have failed for a minute; the stored CA or a host name is
+/// invalid.
 pub fn fill_secrets(options: &SecretsOptions) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -63,7 +65,8 @@ pub fn fill_secrets(options: &SecretsOptions) -> anyhow::Result<()> {
 
 /// Stores the CA first, so that a repeated or concurrent run issues the other certificates from the same CA.
 async fn fill(api: &KubernetesApi, options: &SecretsOptions) -> anyhow::Result<()> {
-    // Read in the opposite order of the writes: a concurrent run must not look like certificates from another source.
+    // Read in the opposite order of the writes: a concurrent run must not look like certificates from another
+    // source.
     let client = api.get(RESOURCE, &options.client_secret).await?;
     let member = api.get(RESOURCE, &options.member_secret).await?;
     let ca = api.get(RESOURCE, &options.ca_secret).await?;

@@ -21,8 +21,8 @@ const PROMOTE_LAG_MAX: u64 = 1000;
 const JOINT_CONFIG_GRACE: Duration = Duration::from_secs(1);
 
 impl RaftStatus {
-    /// Returns whether the leader has reached `member`, and it lags by at most 1,000 entries. A voter that does not respond would
-    /// weaken the quorum.
+    /// Returns whether the leader has reached `member`, and it lags by at most 1,000 entries. A voter that
+    /// does not respond would weaken the quorum.
     pub fn has_caught_up(&self, member: &MemberInfo) -> bool {
         let is_close =
             |matched| matched > 0 && self.last_log_index.saturating_sub(matched) <= PROMOTE_LAG_MAX;
@@ -43,8 +43,8 @@ impl RaftHandle {
         .await
     }
 
-    /// Makes a learner a voter. Errors: `Refused` with the lag if the learner was never reached or lags by more than
-    /// 1,000 entries.
+    /// Makes a learner a voter. Errors: `Refused` with the lag if the learner was never reached or lags by
+    /// more than 1,000 entries.
     pub async fn promote(&self, id: NodeId) -> Result<(), AdminError> {
         let metrics = self.complete_change().await?;
         // For a member that is already a voter, this only waits until the change is committed.
@@ -55,7 +55,8 @@ impl RaftHandle {
         {
             let lag = metrics.last_log_index.saturating_sub(matched);
             let reason = format!(
-                "member {id} lags by {lag} log entries; start it if it is down, and wait until it has caught up"
+                "member {id} lags by {lag} log entries; start it if it is down, and wait until it has \
+                 caught up"
             );
             return Err(AdminError::Refused {
                 reason,
@@ -81,11 +82,12 @@ impl RaftHandle {
         self.change(&metrics, change, false).await
     }
 
-    /// Completes a promotion or removal whose leader has failed between its two log entries. Until then, each commit needs a
-    /// majority of the old voters and a majority of the new ones.
+    /// Completes a promotion or removal whose leader has failed between its two log entries. Until then, each
+    /// commit needs a majority of the old voters and a majority of the new ones.
     ///
-    /// Each change starts with this call, and is checked against the returned status, which has no joint configuration. Otherwise
-    /// openraft would end the joint configuration with the next change, and could keep a removed voter as a learner.
+    /// Each change starts with this call, and is checked against the returned status, which has no joint
+    /// configuration. Otherwise openraft would end the joint configuration with the next change, and could
+    /// keep a removed voter as a learner.
     pub async fn complete_change(&self) -> Result<RaftStatus, AdminError> {
         loop {
             let metrics = self.metrics();
@@ -126,7 +128,8 @@ impl RaftHandle {
         self.network.is_reachable_at(id, peer_addr).await
     }
 
-    /// Returns `target`, or else the voter with the most log entries, if it can take over leadership. Errors: why none can.
+    /// Returns `target`, or else the voter with the most log entries, if it can take over leadership. Errors:
+    /// why none can.
     pub async fn choose_successor(
         &self,
         metrics: &RaftStatus,
@@ -174,8 +177,8 @@ impl RaftHandle {
         was_removed(&self.store, id).unwrap_or(false)
     }
 
-    /// Returns whether member `id` may have failed. The leader knows this from its last request. Another member assumes it while no leader
-    /// replicates to it.
+    /// Returns whether member `id` may have failed. The leader knows this from its last request. Another
+    /// member assumes it while no leader replicates to it.
     pub fn has_lost_contact(&self, id: NodeId) -> bool {
         if self.metrics().role == ServerState::Leader {
             self.network.failures().has_failed(id)
@@ -198,8 +201,8 @@ impl RaftHandle {
         changed.map(drop).map_err(admin_error)
     }
 
-    /// Rejects a change unless a majority of the resulting voters responds. Without a majority, no further write or
-    /// membership change could be committed. Waits at most one second.
+    /// Rejects a change unless a majority of the resulting voters responds. Without a majority, no further
+    /// write or membership change could be committed. Waits at most one second.
     async fn check_majority(
         &self,
         metrics: &RaftStatus,
@@ -229,8 +232,8 @@ impl RaftHandle {
         let silent = names(false);
         Err(AdminError::Refused {
             reason: format!(
-                "the new voters would have no live majority (responding: {}; not responding: {silent}). Next: start \
-                 {silent} again, or remove it first; then repeat this change",
+                "the new voters would have no live majority (responding: {}; not responding: {silent}). \
+                 Next: start {silent} again, or remove it first; then repeat this change",
                 names(true),
             ),
             lag: None,

@@ -198,7 +198,8 @@ impl RaftHandle {
         self.durable_term.load(Ordering::Relaxed)
     }
 
-    /// Waits until the entries that were committed before a restart are applied. Local reads must wait for this.
+    /// Waits until the entries that were committed before a restart are applied. Local reads must wait for
+    /// this.
     pub async fn wait_ready(&self) -> Result<(), ReadError> {
         self.raft
             .wait_for_recovery(None)
@@ -209,11 +210,12 @@ impl RaftHandle {
             })
     }
 
-    /// Proposes a write. `done` is called exactly once: when the write is applied on this member, or has failed. It
-    /// runs on a task of Raft, so it must not block.
+    /// Proposes a write. `done` is called exactly once: when the write is applied on this member, or has
+    /// failed. It runs on a task of Raft, so it must not block.
     ///
-    /// Returns when the proposal is in Raft's queue. Proposals of one caller keep their order. The caller must limit
-    /// the bytes in flight. A command above the feature level of the cluster is refused without a log entry.
+    /// Returns when the proposal is in Raft's queue. Proposals of one caller keep their order. The caller
+    /// must limit the bytes in flight. A command above the feature level of the cluster is refused without a
+    /// log entry.
     pub async fn propose(
         &self,
         command: Command,
@@ -280,7 +282,8 @@ impl RaftHandle {
         self.corruption.get()
     }
 
-    /// Transfers leadership to `target`, or to the unmarked voter with the most log entries. Returns the new leader.
+    /// Transfers leadership to `target`, or to the unmarked voter with the most log entries. Returns the new
+    /// leader.
     pub async fn transfer_leader(&self, target: Option<NodeId>) -> Result<NodeId, AdminError> {
         let metrics = self.metrics();
         let me = *self.raft.node_id();
@@ -328,13 +331,13 @@ impl RaftHandle {
         }
     }
 
-    /// Returns the log index up to which this member may purge its log. Entries above it may be needed by another
-    /// member.
+    /// Returns the log index up to which this member may purge its log. Entries above it may be needed by
+    /// another member.
     ///
-    /// The leader sends its limit to all members: the highest index that every member has. It ignores members that lag
-    /// by more than `lagging_bytes_max` bytes of log, and members that need purged entries, because both receive a
-    /// snapshot. Followers respect the last limit that they received, so that a
-    /// new leader still has the entries for a lagging member, but keep at most `lagging_bytes_max` bytes for it. No
+    /// The leader sends its limit to all members: the highest index that every member has. It ignores members
+    /// that lag by more than `lagging_bytes_max` bytes of log, and members that need purged entries, because
+    /// both receive a snapshot. Followers respect the last limit that they received, so that a new leader
+    /// still has the entries for a lagging member, but keep at most `lagging_bytes_max` bytes for it. No
     /// member purges entries that the receiver of a running snapshot transfer will need.
     pub fn purgeable(&self, lagging_bytes_max: u64) -> Purgeable {
         let metrics = self.metrics();
@@ -349,8 +352,8 @@ impl RaftHandle {
         let by_members = if is_leader {
             let others = metrics.members.iter().filter(|member| member.id != me);
             let purged = self.store.log().purged().map_or(0, |at| at.index);
-            // A new leader has no progress of some members yet. They have all entries up to the limit of the last
-            // leader.
+            // A new leader has no progress of some members yet. They have all entries up to the limit of the
+            // last leader.
             let unknown = limit.max(purged);
             others
                 .map(|member| member.matched.filter(|matched| *matched > 0).unwrap_or(unknown))
@@ -375,8 +378,8 @@ impl RaftHandle {
         }
     }
 
-    /// Builds a snapshot (metadata only) and purges the log up to `upto`, but not beyond the snapshot. 0: purges all
-    /// flushed entries. Deletes no files. Returns the purged index once it is durable.
+    /// Builds a snapshot (metadata only) and purges the log up to `upto`, but not beyond the snapshot. 0:
+    /// purges all flushed entries. Deletes no files. Returns the purged index once it is durable.
     pub async fn purge(&self, upto: u64) -> Result<u64, AdminError> {
         let unknown = |e: &dyn std::fmt::Display| AdminError::Unknown {
             reason: e.to_string(),
@@ -418,8 +421,9 @@ impl RaftHandle {
             match purged {
                 Ok(purged) => break *purged.map_err(|e| unknown(&e))?,
                 Err(elapsed) if Instant::now() >= deadline => return Err(unknown(&elapsed)),
-                // A leader postpones the purge of entries that it replicates. If it loses leadership, openraft forgets the purge,
-                // and ignores a second request for the same index. The entry after it is in the snapshot as well, or stays.
+                // A leader postpones the purge of entries that it replicates. If it loses leadership,
+                // openraft forgets the purge, and ignores a second request for the same index. The entry
+                // after it is in the snapshot as well, or stays.
                 Err(_) if self.metrics().role != ServerState::Leader => index = wanted + 1,
                 Err(_) => {}
             }
@@ -427,8 +431,9 @@ impl RaftHandle {
         Ok(purged.unwrap_or(0))
     }
 
-    /// Transfers leadership before a stop, if this member has it. First waits for at most `limit` until the log is committed: the
-    /// successor might discard entries that it has not received yet. Returns `false` if the transfer has failed.
+    /// Transfers leadership before a stop, if this member has it. First waits for at most `limit` until the
+    /// log is committed: the successor might discard entries that it has not received yet. Returns `false` if
+    /// the transfer has failed.
     pub async fn resign(&self, limit: Duration) -> bool {
         self.network.identity().is_stopping.store(true, Ordering::Relaxed);
         let is_settled = |m: &RaftMetrics<TypeConfig>| {
@@ -446,14 +451,15 @@ impl RaftHandle {
         true
     }
 
-    /// Stops Raft, flushes the index and closes the log. Before this, the server must stop accepting requests and finish the
-    /// running ones.
+    /// Stops Raft, flushes the index and closes the log. Before this, the server must stop accepting requests
+    /// and finish the running ones.
     pub async fn shutdown(&self) {
         let mut stopping = pin!(self.raft.shutdown());
         let stopped = match tokio::time::timeout(STOP_WAIT, &mut stopping).await {
             Ok(stopped) => stopped,
             Err(_) => {
-                // Raft may be waiting for a write that needs disk space. The write fails when the log is closed.
+                // Raft may be waiting for a write that needs disk space. The write fails when the log is
+                // closed.
                 self.store.log().close();
                 stopping.await
             }

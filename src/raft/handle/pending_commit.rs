@@ -1,4 +1,5 @@
-//! Finds the oldest log entry that is not committed, and the members that lack it. All later writes wait for this entry.
+//! Finds the oldest log entry that is not committed, and the members that lack it. All later writes wait for
+//! this entry.
 
 use std::fmt;
 use std::sync::Arc;
@@ -77,13 +78,14 @@ impl OldestUncommitted {
 }
 
 impl RaftHandle {
-    /// Records the oldest uncommitted entry. Must be called regularly, so that [`RaftHandle::pending_commit`] returns the right
-    /// age.
+    /// Records the oldest uncommitted entry. Must be called regularly, so that [`RaftHandle::pending_commit`]
+    /// returns the right age.
     pub fn track_commits(&self) {
         self.oldest_uncommitted();
     }
 
-    /// Returns the oldest entry that waits for its commit; `None` if there is none, or if this member is not the leader.
+    /// Returns the oldest entry that waits for its commit; `None` if there is none, or if this member is not
+    /// the leader.
     pub fn pending_commit(&self) -> Option<PendingCommit> {
         let (log_index, since) = self.oldest_uncommitted()?;
         let metrics = self.raft.metrics();
@@ -161,8 +163,8 @@ mod tests {
             age: Duration::from_secs(42),
             missing_on: vec![voter("n2", 3, true), voter("n3", 9, false)],
         };
-        let text = "log entry 17 has waited 42 s for its commit: n2 is slow (lacks 3 log entries), n3 does not respond (lacks 9 \
-                    log entries)";
+        let text = "log entry 17 has waited 42 s for its commit: n2 is slow (lacks 3 log entries), n3 does \
+                    not respond (lacks 9 log entries)";
         assert_eq!(pending.to_string(), text);
     }
 }

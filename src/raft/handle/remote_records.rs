@@ -1,4 +1,5 @@
-//! Reads a value record from the other members if the copy of this member is corrupt. Records have the same bytes on all members.
+//! Reads a value record from the other members if the copy of this member is corrupt. Records have the same
+//! bytes on all members.
 
 use std::sync::mpsc;
 use std::time::Duration;

@@ -112,7 +112,8 @@ impl RaftHandle {
         self.contact.expect_successor();
     }
 
-    /// Whether leadership is being transferred, or a new leader is about to serve. Calls then wait instead of failing.
+    /// Whether leadership is being transferred, or a new leader is about to serve. Calls then wait instead of
+    /// failing.
     pub fn is_leader_changing(&self) -> bool {
         self.contact.is_changing()
     }
@@ -143,10 +144,12 @@ impl RaftHandle {
         futures::future::join_all(self.metrics().members.into_iter().map(disk)).await
     }
 
-    /// Requests the free disk space of the other voters. Returns the name of the fullest one that a majority needs, and the bytes of
-    /// puts that it can store after it has caught up. `None` if this member needs no follower.
+    /// Requests the free disk space of the other voters. Returns the name of the fullest one that a majority
+    /// needs, and the bytes of puts that it can store after it has caught up. `None` if this member needs no
+    /// follower.
     ///
-    /// `is_urgent`: does not wait for more responses than a majority needs. Errors: too few voters have responded.
+    /// `is_urgent`: does not wait for more responses than a majority needs. Errors: too few voters have
+    /// responded.
     pub async fn fullest_needed_follower(&self, is_urgent: bool) -> Result<Option<(String, u64)>, ReadError> {
         let RaftStatus {
             committed, members, ..
@@ -237,8 +240,8 @@ impl RaftHandle {
         MetricsWatcher(self.raft.metrics())
     }
 
-    /// Waits until the last membership in this member's log is committed, because it could still be reverted, and
-    /// returns the members. Errors: Raft stopped.
+    /// Waits until the last membership in this member's log is committed, because it could still be reverted,
+    /// and returns the members. Errors: Raft stopped.
     pub async fn committed_members(&self) -> Result<Vec<MemberInfo>, AdminError> {
         let mut changes = self.changes();
         loop {

@@ -1,7 +1,8 @@
-//! Limits the rate at which this node sends old log entries and snapshots to lagging members, to limit the effect on client
-//! latency.
+//! Limits the rate at which this node sends old log entries and snapshots to lagging members, to limit the
+//! effect on client latency.
 //!
-//! The gc worker sets the rate, because it knows the rate of writes and the free space. Without client writes there is no limit.
+//! The gc worker sets the rate, because it knows the rate of writes and the free space. Without client writes
+//! there is no limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,15 +10,15 @@ use std::time::Instant;
 
 use crate::space::rate_limiter::{RateLimiter, UNBOUNDED};
 
-/// Maximum payload of a replication request in bytes. It allows large groups at the follower, and several requests fit
-/// into the window. A larger entry is sent alone.
+/// Maximum payload of a replication request in bytes. It allows large groups at the follower, and several
+/// requests fit into the window. A larger entry is sent alone.
 pub const REPLICATION_BYTES: u64 = 1 << 20;
 
 /// Minimum size of a limited request for log entries, in bytes.
 const REQUEST_BYTES_MIN: u64 = 64 << 10;
 
-/// A member becomes lagging when it is this many bytes behind, and remains so until it has caught up. Large values leave the entry
-/// cache early, so a member that is not lagging may need entries from disk, too.
+/// A member becomes lagging when it is this many bytes behind, and remains so until it has caught up. Large
+/// values leave the entry cache early, so a member that is not lagging may need entries from disk, too.
 const LAGGING_BYTES_MIN: u64 = 128 << 20;
 
 /// Limit for one lagging member. A clone limits another member at the same rate.
@@ -38,8 +39,8 @@ impl CatchUpLimiter {
         }
     }
 
-    /// Records how much of the log the member needs, in bytes; 0 if it needs only entries in memory. Returns whether the limit
-    /// applies.
+    /// Records how much of the log the member needs, in bytes; 0 if it needs only entries in memory. Returns
+    /// whether the limit applies.
     pub fn is_lagging(&mut self, missing_bytes: u64) -> bool {
         self.is_lagging = missing_bytes >= LAGGING_BYTES_MIN || (self.is_lagging && missing_bytes > 0);
         self.is_lagging
@@ -50,8 +51,8 @@ impl CatchUpLimiter {
         self.rate.store(rate, Ordering::Relaxed);
     }
 
-    /// Maximum size of the next request in bytes. Large requests are the most efficient, but each delays clients for a few
-    /// milliseconds. With a limit, a request contains at most the bytes of 2 ms.
+    /// Maximum size of the next request in bytes. Large requests are the most efficient, but each delays
+    /// clients for a few milliseconds. With a limit, a request contains at most the bytes of 2 ms.
     pub fn request_bytes_max(&self) -> u64 {
         (self.rate.load(Ordering::Relaxed) / 500).clamp(REQUEST_BYTES_MIN, REPLICATION_BYTES)
     }

@@ -1,7 +1,8 @@
 //! Stops this member if the leader's log contradicts an entry that is committed here.
 //!
-//! This happens only after a majority has lost acknowledged entries, for example because data directories were replaced
-//! by older copies. openraft assumes that it cannot happen: it would keep the entries, and the replicas would differ.
+//! This happens only after a majority has lost acknowledged entries, for example because data directories
+//! were replaced by older copies. openraft assumes that it cannot happen: it would keep the entries, and the
+//! replicas would differ.
 
 use openraft::raft::AppendEntriesRequest;
 
@@ -20,7 +21,8 @@ pub fn check(store: &Store, request: &AppendEntriesRequest<TypeConfig>) -> Resul
     let Some(committed) = log.committed() else {
         return Ok(());
     };
-    // A former leader may still send entries that were never committed. Raft rejects them because of its vote.
+    // A former leader may still send entries that were never committed. Raft rejects them because of its
+    // vote.
     let theirs = vote_to_vlog(&request.vote);
     if log
         .vote()
@@ -47,8 +49,9 @@ pub fn check(store: &Store, request: &AppendEntriesRequest<TypeConfig>) -> Resul
 /// Stops the process and returns the reason.
 fn stop(store: &Store, ours: nezha_vlog::LogId, theirs: nezha_vlog::LogId) -> String {
     let text = format!(
-        "log conflict: entry {ours} is committed here, but the leader has entry {theirs}. Other members have lost \
-         acknowledged writes. Keep this data directory: it may have the only copy. Next: see docs/recovery.md"
+        "log conflict: entry {ours} is committed here, but the leader has entry {theirs}. Other members \
+         have lost acknowledged writes. Keep this data directory: it may have the only copy. Next: see \
+         docs/recovery.md"
     );
     tracing::error!("{text}");
     crate::platform::exit(store.executor(), EXIT_CONFLICT);

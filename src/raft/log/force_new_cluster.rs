@@ -10,9 +10,9 @@ use nezha_store::Store;
 
 /// Appends a membership entry with only this member, and returns the log id of the entry before it.
 ///
-/// All log entries are kept, and are committed at the next start. This includes entries that may not have reached a
-/// majority, because acknowledged writes may be among them. The addresses are empty; the member records its own when it
-/// starts.
+/// All log entries are kept, and are committed at the next start. This includes entries that may not have
+/// reached a majority, because acknowledged writes may be among them. The addresses are empty; the member
+/// records its own when it starts.
 ///
 /// Errors: of the log. Blocking: two syncs.
 pub fn force_new_cluster(

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Log index up to which this member may purge its log. Cheap to clone.
 ///
-/// A new leader starts with the limit of the last one, because members without known progress may need each entry after
-/// it.
+/// A new leader starts with the limit of the last one, because members without known progress may need each
+/// entry after it.
 #[derive(Debug, Clone)]
 pub(crate) struct PurgeLimit(Arc<AtomicU64>);
 

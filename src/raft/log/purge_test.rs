@@ -1,6 +1,7 @@
-//! Goal: the index has flushed every entry that a snapshot allows Raft to purge, so that no crash leaves the index
-//! behind the log (I4, I8). Method: seeded writes, applies, snapshots and purges through openraft's traits, with a
-//! power failure after each round. The store must reopen with the state of the last acknowledged entry.
+//! Goal: the index has flushed every entry that a snapshot allows Raft to purge, so that no crash leaves the
+//! index behind the log (I4, I8). Method: seeded writes, applies, snapshots and purges through openraft's
+//! traits, with a power failure after each round. The store must reopen with the state of the last
+//! acknowledged entry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

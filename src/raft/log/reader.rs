@@ -99,13 +99,13 @@ impl LogReader {
         self.catch_up_limiter.clone()
     }
 
-    /// Returns keys and value locations of the first entries of a range, once this node has the whole range durably.
-    /// Returns at least one entry, unless the range is empty, and fewer than all if their inline values would take too
-    /// much memory.
+    /// Returns keys and value locations of the first entries of a range, once this node has the whole range
+    /// durably. Returns at least one entry, unless the range is empty, and fewer than all if their inline
+    /// values would take too much memory.
     ///
-    /// openraft applies entries that a quorum has flushed, which need not include this node, and RocksDB may flush at
-    /// any time. Without this wait, a value location could become durable before its value (I3). The wait compares
-    /// submission sequences, because a log index can be truncated and written again.
+    /// openraft applies entries that a quorum has flushed, which need not include this node, and RocksDB may
+    /// flush at any time. Without this wait, a value location could become durable before its value (I3). The
+    /// wait compares submission sequences, because a log index can be truncated and written again.
     ///
     /// Errors: the log writer stopped, or the first entry is missing, because apply must never skip one.
     async fn durable_entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
@@ -241,8 +241,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
         entries.into_iter().map(entry_from_vlog).collect()
     }
 
-    /// Returns the last log id of each leader in the range. openraft 0.10 expects this, although its documentation says
-    /// first.
+    /// Returns the last log id of each leader in the range. openraft 0.10 expects this, although its
+    /// documentation says first.
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> Result<Vec<LogId>, io::Error> {
         let (first, last) = range.into_inner();
         let starts: Vec<LogId> = self

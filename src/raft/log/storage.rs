@@ -24,8 +24,8 @@ use nezha_store::Store;
 pub struct LogStore {
     log: Log,
     reader: LogReader,
-    /// The log is not purged beyond the flushed applied id of this store (I4). None only in tests that purge without
-    /// applying.
+    /// The log is not purged beyond the flushed applied id of this store (I4). None only in tests that purge
+    /// without applying.
     guard: Option<Arc<Store>>,
     purged: watch::Sender<Option<u64>>,
     stages: Arc<WriteStages>,
@@ -33,8 +33,8 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// `durable`: highest durable submission sequence. `inline_max`: maximum size in bytes of a value that apply stores
-    /// inline in the index.
+    /// `durable`: highest durable submission sequence. `inline_max`: maximum size in bytes of a value that
+    /// apply stores inline in the index.
     pub fn new(log: Log, durable: watch::Receiver<Seq>, inline_max: u32, guard: Option<Arc<Store>>) -> Self {
         let (purged, _) = watch::channel(log.purged().map(|id| id.index));
         Self {

@@ -1,8 +1,8 @@
 //! Behaviour of openraft's storage calls on a full disk.
 //!
-//! openraft treats each storage error as fatal: the node would stop, and could not restart without help. Therefore no
-//! storage call fails for lack of disk space. The calls wait for space while the other members continue, and a leader
-//! transfers its leadership (see `server::cluster::leadership`).
+//! openraft treats each storage error as fatal: the node would stop, and could not restart without help.
+//! Therefore no storage call fails for lack of disk space. The calls wait for space while the other members
+//! continue, and a leader transfers its leadership (see `server::cluster::leadership`).
 //!
 //! | call | on a full disk |
 //! |---|---|
@@ -13,8 +13,9 @@
 //! | `install_snapshot` | waits, because it replaces CURRENT. The staged files already have their space |
 //! | `get_current_snapshot` | waits while Raft starts, because it flushes the index; later it writes nothing |
 //!
-//! They wait only while the file system is full. If writes fail for lack of space although the file system has free space,
-//! because of a full device below it or a quota, the calls fail. The process then ends, so that another member can lead.
+//! They wait only while the file system is full. If writes fail for lack of space although the file system
+//! has free space, because of a full device below it or a quota, the calls fail. The process then ends, so
+//! that another member can lead.
 //!
 //! `wait_for_space_test` tests each of these calls.
 
@@ -29,8 +30,8 @@ use nezha_store::{Store, StoreError};
 
 /// Pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// Maximum time for which writes may fail for lack of space although the file system has free space. RocksDB returns this error
-/// for some seconds after space was freed.
+/// Maximum time for which writes may fail for lack of space although the file system has free space. RocksDB
+/// returns this error for some seconds after space was freed.
 const REFUSAL_MAX: Duration = Duration::from_secs(30);
 
 /// The wait of one operation for disk space. Logs its start and its end.

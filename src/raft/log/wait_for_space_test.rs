@@ -1,4 +1,5 @@
-//! Goal: no storage call of openraft fails on a full disk, because openraft would stop for good; see `full_disk`.
+//! Goal: no storage call of openraft fails on a full disk, because openraft would stop for good; see
+//! `full_disk`.
 //! Method: makes each call on a full disk, and checks that it returns, or waits until there is space.
 
 use std::sync::Arc;

@@ -107,14 +107,15 @@ impl GroupTimes {
         self.groups.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns when the writer began to write the group that was durable at `durable`; `None` if it is too old.
+    /// Returns when the writer began to write the group that was durable at `durable`; `None` if it is too
+    /// old.
     fn start_of(&self, durable: Instant) -> Option<Instant> {
         let recent = self.recent.lock();
         first_with(&recent, |(_, ended)| *ended >= durable).map(|(started, _)| *started)
     }
 
-    /// Returns the number of groups and the sum of their durations in nanoseconds. The two values may differ by one
-    /// group.
+    /// Returns the number of groups and the sum of their durations in nanoseconds. The two values may differ
+    /// by one group.
     pub fn sums(&self) -> (u64, u64) {
         (
             self.groups.load(Ordering::Relaxed),

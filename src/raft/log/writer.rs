@@ -25,9 +25,9 @@ pub struct LogWriter {
 impl LogWriter {
     /// Starts the thread.
     ///
-    /// After a failed write or sync, the log is poisoned and the process exits immediately with [`EXIT_LOG_FAILED`].
-    /// Entries that were not synced must not be acknowledged, and RocksDB's destructor, which would flush, must not run
-    /// (I7).
+    /// After a failed write or sync, the log is poisoned and the process exits immediately with
+    /// [`EXIT_LOG_FAILED`]. Entries that were not synced must not be acknowledged, and RocksDB's destructor,
+    /// which would flush, must not run (I7).
     pub fn spawn(log: &Log, mut writer: Writer, executor: &Executor) -> io::Result<Self> {
         writer.on_disk_full(|error| match error {
             Some(error) => tracing::warn!(error, "disk full: the log waits for free space"),

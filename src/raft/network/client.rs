@@ -40,13 +40,13 @@ use crate::raft::types::{MemberAddrs, NodeId, TypeConfig, Vote};
 /// Maximum bytes in flight to one follower. One request is always allowed.
 const WINDOW_BYTES: u64 = 8 << 20;
 
-/// First and longest pause after an append stream failed to open. It doubles after each failure. openraft pauses only
-/// when the stream requests the next message, which never happens if the stream does not open.
+/// First and longest pause after an append stream failed to open. It doubles after each failure. openraft
+/// pauses only when the stream requests the next message, which never happens if the stream does not open.
 const REOPEN_PAUSE: Duration = Duration::from_millis(50);
 const REOPEN_PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// Maximum number of consecutive append streams without progress before a pause. openraft opens a stream for each step
-/// when it searches for the last entry that both logs have.
+/// Maximum number of consecutive append streams without progress before a pause. openraft opens a stream for
+/// each step when it searches for the last entry that both logs have.
 const STREAMS_WITHOUT_PROGRESS_MAX: u32 = 32;
 
 /// Timeout of a check whether a member is reachable.
@@ -68,7 +68,8 @@ pub struct NetworkFactory {
 }
 
 impl NetworkFactory {
-    /// `message_bytes_max`: maximum size of a message in bytes. Must exceed the maximum value size plus overhead.
+    /// `message_bytes_max`: maximum size of a message in bytes. Must exceed the maximum value size plus
+    /// overhead.
     pub(in crate::raft) fn new(
         identity: Arc<PeerIdentity>,
         message_bytes_max: usize,
@@ -246,7 +247,8 @@ impl PeerClient {
         response.map_err(|status| self.to_rpc_error(status))
     }
 
-    /// Converts a status to an error that makes openraft pause (`Unreachable`) or retry immediately (`Network`).
+    /// Converts a status to an error that makes openraft pause (`Unreachable`) or retry immediately
+    /// (`Network`).
     fn to_rpc_error(&self, status: Status) -> RPCError<TypeConfig> {
         self.network.identity.stop_if_refused(&status);
         PEER_SEND_FAILURES
@@ -273,8 +275,8 @@ impl PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // Without this pause, openraft would retry in a busy loop if the peer always rejects the entries, for example
-        // because it lost acknowledged entries.
+        // Without this pause, openraft would retry in a busy loop if the peer always rejects the entries, for
+        // example because it lost acknowledged entries.
         if self.streams_without_progress.fetch_add(1, Ordering::Relaxed) >= STREAMS_WITHOUT_PROGRESS_MAX {
             tokio::time::sleep(REOPEN_PAUSE_MAX).await;
         }
@@ -405,8 +407,8 @@ fn append_to_peer(
     purge_limit: &PurgeLimit,
     contact: &LeaderContact,
 ) -> peer::AppendRequest {
-    // openraft reads the commit after it has checked the leadership. A commit of a later leader does not cover the entries of this
-    // request, which that leader may have overwritten (see OPENRAFT.md).
+    // openraft reads the commit after it has checked the leadership. A commit of a later leader does not
+    // cover the entries of this request, which that leader may have overwritten (see OPENRAFT.md).
     let leader_commit = request
         .leader_commit
         .filter(|commit| commit.leader_id <= request.vote.leader_id);
@@ -450,7 +452,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                         tracing::error!(
                             peer = self.target,
                             entry = %at,
-                            "peer lost log entries that it had acknowledged: its data directory is an older copy"
+                            "peer lost log entries that it had acknowledged: its data directory is an \
+                             older copy"
                         );
                     }
                     AppendEntriesResponse::Conflict

@@ -10,16 +10,17 @@ use tonic::transport::{Endpoint, Error};
 
 use crate::raft::types::NodeId;
 
-/// Maximum time to open a connection, including the TLS handshake. It is longer for log entries and snapshots, so that they also
-/// work over very slow networks.
+/// Maximum time to open a connection, including the TLS handshake. It is longer for log entries and
+/// snapshots, so that they also work over very slow networks.
 const CONTROL_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const BULK_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum time until a member responds to a ping on the connection for heartbeats and votes, which has no large messages. A network
-/// device can drop this connection although it accepts new ones.
+/// Maximum time until a member responds to a ping on the connection for heartbeats and votes, which has no
+/// large messages. A network device can drop this connection although it accepts new ones.
 const CONTROL_PONG_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Kind of messages on a connection. Separate connections ensure that replication never delays a heartbeat or a vote.
+/// Kind of messages on a connection. Separate connections ensure that replication never delays a heartbeat or
+/// a vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum ConnectionClass {
     Control,
@@ -47,8 +48,8 @@ impl Connections {
         }
     }
 
-    /// Returns the channel to member `target` at `addr`; a new one if another node has responded on the last one. Does not block: the
-    /// first request opens the connection.
+    /// Returns the channel to member `target` at `addr`; a new one if another node has responded on the last
+    /// one. Does not block: the first request opens the connection.
     pub(super) fn channel(
         &self,
         target: NodeId,

@@ -10,7 +10,8 @@ use crate::raft::types::NodeId;
 
 /// Time after which a failure is reported. An election, or the restart of a member, takes seconds.
 const REPORTED_AFTER: Duration = Duration::from_secs(5);
-/// Time after which a failure is outdated, because this member has not tried again: only leaders and candidates contact others.
+/// Time after which a failure is outdated, because this member has not tried again: only leaders and
+/// candidates contact others.
 const OUTDATED_AFTER: Duration = Duration::from_secs(10);
 
 /// An outage of a peer.
@@ -44,7 +45,8 @@ impl PeerFailures {
         self.0.lock().remove(&peer);
     }
 
-    /// Forgets all failures. A member that follows a leader sends no requests, so it cannot notice when an outage ends.
+    /// Forgets all failures. A member that follows a leader sends no requests, so it cannot notice when an
+    /// outage ends.
     pub(super) fn clear_all(&self) {
         self.0.lock().clear();
     }

@@ -15,8 +15,8 @@ use crate::raft::types::codec::{log_id_to_vlog, vote_to_vlog};
 
 /// Confirms the leader before openraft has processed its heartbeat.
 ///
-/// openraft responds to a heartbeat only after all earlier entries are durable. A linearizable read needs the responses of a
-/// majority, so it would wait for the writes of other clients.
+/// openraft responds to a heartbeat only after all earlier entries are durable. A linearizable read needs the
+/// responses of a majority, so it would wait for the writes of other clients.
 #[derive(Clone)]
 pub(super) struct LeaderConfirmation {
     raft: Raft,
@@ -36,10 +36,11 @@ impl LeaderConfirmation {
         }
     }
 
-    /// Returns whether `request` is a heartbeat of the leader that this member follows. Otherwise, openraft must respond.
+    /// Returns whether `request` is a heartbeat of the leader that this member follows. Otherwise, openraft
+    /// must respond.
     ///
-    /// An early response is safe. openraft saves a vote in the log before it grants the vote. If the log still has the vote for
-    /// this leader, this member has not voted for a later one.
+    /// An early response is safe. openraft saves a vote in the log before it grants the vote. If the log
+    /// still has the vote for this leader, this member has not voted for a later one.
     pub(super) fn confirm(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let has_entry = |id: nezha_vlog::LogId| self.log.log_ids(id.index..id.index + 1) == [id];
         let prev_log_id = request.prev_log_id.as_ref().map(log_id_to_vlog);
@@ -56,7 +57,8 @@ impl LeaderConfirmation {
 
     /// Returns whether openraft needs the next heartbeat, to reset the election timeout.
     ///
-    /// While a disk hangs, openraft keeps each heartbeat in memory, and reads can cause thousands of them per second.
+    /// While a disk hangs, openraft keeps each heartbeat in memory, and reads can cause thousands of them per
+    /// second.
     fn is_due(&self) -> bool {
         let interval = Duration::from_millis(self.raft.config().heartbeat_interval) / 2;
         let now = Instant::now();

@@ -133,7 +133,8 @@ impl PeerIdentity {
         self.known_peers.lock().advertised_addrs.remove(&id);
     }
 
-    /// Records that member `id` lost log entries that it had acknowledged to this member. Returns true the first time.
+    /// Records that member `id` lost log entries that it had acknowledged to this member. Returns true the
+    /// first time.
     pub fn lost_log(&self, id: NodeId) -> bool {
         self.known_peers.lock().lost_log.insert(id)
     }
@@ -168,10 +169,12 @@ impl PeerIdentity {
         response
     }
 
-    /// Checks that a request is from a recorded start of a member of this cluster, and returns the sender. The port has already
-    /// rejected requests for another member or cluster (`server/port/router/addressee.rs`).
+    /// Checks that a request is from a recorded start of a member of this cluster, and returns the sender.
+    /// The port has already rejected requests for another member or cluster
+    /// (`server/port/router/addressee.rs`).
     ///
-    /// Errors: FAILED_PRECONDITION with the difference; UNAVAILABLE if the sender has not announced its start yet.
+    /// Errors: FAILED_PRECONDITION with the difference; UNAVAILABLE if the sender has not announced its start
+    /// yet.
     pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<NodeId, Status> {
         let from = number(metadata, FROM_HEADER)?;
         self.check_sender(from, metadata).map_err(|refused| {
@@ -197,7 +200,8 @@ impl PeerIdentity {
         );
         if cluster != self.cluster_id || from != target {
             return Err(Status::failed_precondition(format!(
-                "wrong member: expected {target} of cluster {:016x}, connected to {from} of cluster {cluster:016x}",
+                "wrong member: expected {target} of cluster {:016x}, connected to {from} of cluster \
+                 {cluster:016x}",
                 self.cluster_id
             )));
         }
@@ -211,8 +215,8 @@ impl PeerIdentity {
         self.peers.check(from, value(FROM_INCARNATION), value(FROM_START))
     }
 
-    /// Stops the process if a peer rejected its data directory, because it was wiped or a later copy of it is in use.
-    /// Otherwise acknowledged entries could be lost.
+    /// Stops the process if a peer rejected its data directory, because it was wiped or a later copy of it is
+    /// in use. Otherwise acknowledged entries could be lost.
     pub(crate) fn stop_if_refused(&self, status: &Status) {
         if status.code() != Code::FailedPrecondition || status.metadata().get(REFUSED).is_none() {
             return;

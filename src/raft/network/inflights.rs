@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Requests that a peer has not responded to, in their order. One request is always allowed, whatever its size.
+/// Requests that a peer has not responded to, in their order. One request is always allowed, whatever its
+/// size.
 pub(crate) struct Inflights {
     window: u64,
     requests: Mutex<Requests>,

@@ -1,5 +1,5 @@
-//! Messages between members. `client` sends requests, `server` and `heartbeat` handle them, and `identity` verifies the other
-//! member.
+//! Messages between members. `client` sends requests, `server` and `heartbeat` handle them, and `identity`
+//! verifies the other member.
 
 mod client;
 mod connections;

@@ -57,8 +57,8 @@ pub struct PeerServer {
 }
 
 impl PeerServer {
-    /// Creates the service. `was_initialized`: whether this member belonged to an initialized cluster before it
-    /// started.
+    /// Creates the service. `was_initialized`: whether this member belonged to an initialized cluster before
+    /// it started.
     pub fn new(identity: Arc<PeerIdentity>, was_initialized: bool) -> Self {
         Self {
             identity,

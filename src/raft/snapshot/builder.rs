@@ -26,8 +26,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let index = self.store.index();
-        // Read before the flush: entries are applied during it, and a snapshot must not be ahead of the flushed index
-        // (I4, I8).
+        // Read before the flush: entries are applied during it, and a snapshot must not be ahead of the
+        // flushed index (I4, I8).
         let state = index.state();
         let meta = snapshot_meta(&state)?;
         let snapshot = SnapshotData::Metadata;

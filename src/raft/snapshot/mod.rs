@@ -37,8 +37,8 @@ pub(super) use stream::{Snapshot, SnapshotData, SnapshotStream};
 pub(super) struct TransferTimeouts {
     /// Keep-alive interval of an idle connection, on both sides.
     pub(super) keep_alive: Duration,
-    /// The sender aborts the transfer if all its connections fail for this time without progress. The receiver aborts it if
-    /// writing a chunk takes longer.
+    /// The sender aborts the transfer if all its connections fail for this time without progress. The
+    /// receiver aborts it if writing a chunk takes longer.
     pub(super) progress: Duration,
     /// The receiver removes the staged chunks after this time without a connection.
     pub(super) idle: Duration,
@@ -63,7 +63,8 @@ pub(super) struct TransferLimits {
 }
 
 impl TransferLimits {
-    /// `bytes_per_second`: limit for all transfers together; 0: unlimited. `catch_up_limiter` limits them while clients write.
+    /// `bytes_per_second`: limit for all transfers together; 0: unlimited. `catch_up_limiter` limits them
+    /// while clients write.
     pub(super) fn new(
         bytes_per_second: u64,
         timeouts: TransferTimeouts,

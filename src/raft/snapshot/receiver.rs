@@ -1,8 +1,8 @@
 //! Receives snapshots from other members: one transfer at a time, over one or more connections.
 //!
-//! A task per transfer owns the staged chunks, and outlives its connections. [`SnapshotReceiver`] passes new connections to
-//! the task; the newest connection replaces the earlier ones. The task ends when the snapshot is installed, when another
-//! transfer replaces it, or after an idle timeout.
+//! A task per transfer owns the staged chunks, and outlives its connections. [`SnapshotReceiver`] passes new
+//! connections to the task; the newest connection replaces the earlier ones. The task ends when the snapshot
+//! is installed, when another transfer replaces it, or after an idle timeout.
 
 use std::io::Write;
 use std::pin::{Pin, pin};
@@ -65,7 +65,8 @@ fn receive_ahead(mut parts: SnapshotParts) -> SnapshotParts {
 pub(in crate::raft) trait SnapshotInstaller: Send + Sync + 'static {
     /// Highest vote that this member has seen.
     fn vote(&self) -> Vote;
-    /// Installs a staged snapshot from the leader with this vote, and returns the vote of this member afterwards.
+    /// Installs a staged snapshot from the leader with this vote, and returns the vote of this member
+    /// afterwards.
     fn install(&self, vote: Vote, snapshot: Snapshot) -> BoxFuture<'static, Result<Vote, Status>>;
 }
 
@@ -119,10 +120,11 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Accepts a connection from member `from`. Starts a transfer, or continues the one that the header names.
+    /// Accepts a connection from member `from`. Starts a transfer, or continues the one that the header
+    /// names.
     ///
-    /// Errors: `InvalidArgument` if the header is malformed; `Aborted` if the sender has dropped chunks that are not staged
-    /// here; `Unavailable` if several connections arrive at the same time.
+    /// Errors: `InvalidArgument` if the header is malformed; `Aborted` if the sender has dropped chunks that
+    /// are not staged here; `Unavailable` if several connections arrive at the same time.
     pub(in crate::raft) async fn accept(
         &self,
         from: NodeId,
@@ -182,7 +184,8 @@ impl SnapshotReceiver {
         }
         if header.acknowledged > 0 {
             return Err(Status::aborted(format!(
-                "unknown snapshot transfer {:016x}: this member has restarted or dropped it; start a new transfer",
+                "unknown snapshot transfer {:016x}: this member has restarted or dropped it; start a new \
+                 transfer",
                 header.transfer_id
             )));
         }
@@ -274,7 +277,8 @@ impl Transfer {
         }
     }
 
-    /// Receives, stages and installs the snapshot. Errors: why the transfer failed; the staged store is closed.
+    /// Receives, stages and installs the snapshot. Errors: why the transfer failed; the staged store is
+    /// closed.
     async fn receive(&mut self) -> Result<Vote, Status> {
         let started = Instant::now();
         let store = self.shared.store.clone();
@@ -407,13 +411,15 @@ impl Transfer {
                 part = next_part(&mut self.connection) => match part {
                     Some(Ok(part)) => return Ok(part.part),
                     Some(Err(status)) => {
-                        tracing::info!(from = self.from, %status, "snapshot connection lost, waiting for the sender");
+                        tracing::info!(from = self.from, %status, "snapshot connection lost, waiting for \
+                            the sender");
                         self.connection_lost();
                     }
                     None => self.connection_lost(),
                 },
                 () = sleep_until(idle_deadline), if self.connection.is_none() => {
-                    return Err(Status::deadline_exceeded(format!("no connection from the sender for {idle:?}")));
+                    return Err(Status::deadline_exceeded(format!("no connection from the sender for \
+                        {idle:?}")));
                 }
             }
         }

@@ -50,7 +50,8 @@ pub(in crate::raft) struct SnapshotSender<'a> {
     bytes: u64,
     /// The receiver has responded at least once. Only then are failed connections replaced.
     has_responded: bool,
-    /// When the first connection failed after the last progress. A chunk that was read, staged or installed is progress.
+    /// When the first connection failed after the last progress. A chunk that was read, staged or installed
+    /// is progress.
     failing_since: Option<Instant>,
     /// When the rate limit allows the next chunk.
     next_read_at: Instant,
@@ -107,10 +108,11 @@ impl<'a> SnapshotSender<'a> {
         }
     }
 
-    /// Sends the snapshot and returns the receiver's vote. A vote higher than ours means that the receiver rejected it.
+    /// Sends the snapshot and returns the receiver's vote. A vote higher than ours means that the receiver
+    /// rejected it.
     ///
-    /// If the receiver never responds, this fails after the first connection: openraft pauses between calls, and a
-    /// snapshot that waits for a stopped member would keep obsolete files.
+    /// If the receiver never responds, this fails after the first connection: openraft pauses between calls,
+    /// and a snapshot that waits for a stopped member would keep obsolete files.
     pub(in crate::raft) async fn run(mut self) -> Result<Vote, StreamingError<TypeConfig>> {
         let mut pause = RECONNECT_PAUSE;
         loop {
@@ -184,7 +186,8 @@ impl<'a> SnapshotSender<'a> {
                 response = connection.responses.message() => {
                     let response = response.map_err(|status| self.classify(status))?;
                     let Some(progress) = response.and_then(|response| response.progress) else {
-                        return Err(ConnectionError::Retry(Status::unavailable("the receiver closed the stream")));
+                        return Err(ConnectionError::Retry(Status::unavailable("the receiver closed \
+                            the stream")));
                     };
                     if let Some(vote) = self.on_progress(progress, &mut connection)? {
                         return Ok(vote);
@@ -198,7 +201,8 @@ impl<'a> SnapshotSender<'a> {
                             Some(Part::End(_)) => connection.end_sent = true,
                             _ => {}
                         }
-                        let _ = permit.send(part(next.unwrap_or(Part::KeepAlive(peer::SnapshotKeepAlive {}))));
+                        let next = next.unwrap_or(Part::KeepAlive(peer::SnapshotKeepAlive {}));
+                        let _ = permit.send(part(next));
                         connection.last_sent = Instant::now();
                     }
                     Err(_) => connection.is_send_closed = true,
@@ -307,7 +311,8 @@ impl<'a> SnapshotSender<'a> {
     /// Decides by the status whether another connection may succeed.
     fn classify(&self, status: Status) -> ConnectionError {
         match status.code() {
-            // The receiver lost chunks that the window no longer has. openraft retries immediately with a new snapshot.
+            // The receiver lost chunks that the window no longer has. openraft retries immediately with a new
+            // snapshot.
             Code::Aborted => {
                 tracing::warn!(
                     peer = self.client.target(),

@@ -1,7 +1,7 @@
-//! Goal: a snapshot is received completely or not at all, whatever happens to its connections. A transfer restarts only
-//! if the receiver has lost the staged chunks. Method: the real client and a real server over loopback, with injected
-//! faults for each connection. The tests compare numbers of chunks and connections, and no durations except the minimum
-//! that the rate limit enforces.
+//! Goal: a snapshot is received completely or not at all, whatever happens to its connections. A transfer
+//! restarts only if the receiver has lost the staged chunks. Method: the real client and a real server over
+//! loopback, with injected faults for each connection. The tests compare numbers of chunks and connections,
+//! and no durations except the minimum that the rate limit enforces.
 
 mod member;
 
@@ -116,7 +116,8 @@ fn a_transfer_continues_after_each_disconnect() {
             chunks_before_disconnect.len() + 1,
             "one connection per disconnect, and the last one"
         );
-        // Each connection continues exactly after the staged chunks: every chunk that arrived before the disconnect.
+        // Each connection continues exactly after the staged chunks: every chunk that arrived before the
+        // disconnect.
         let all: Vec<u64> = arrived.concat();
         assert_eq!(all, (0..CHUNKS).collect::<Vec<_>>());
         assert_eq!(member.stores(), vec![2], "staged once: store 2 replaced store 1");
@@ -225,8 +226,9 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 async fn abandon(node: &mut MemberAddrs, member: &Arc<Member>, addr: &str) {
     let begun = member.connections.load(Ordering::Relaxed);
     let some_arrived = || matches!(member.arrived.lock().get(&begun), Some(chunks) if chunks.len() > 3);
+    let limits = TransferLimits::new(4 << 20, TIMEOUTS, CatchUpLimiter::new());
     tokio::select! {
-        sent = send(node, addr, TransferLimits::new(4 << 20, TIMEOUTS, CatchUpLimiter::new())) => panic!("{sent:?}"),
+        sent = send(node, addr, limits) => panic!("{sent:?}"),
         () = eventually("some chunks have arrived", some_arrived) => {}
     }
 }
@@ -335,7 +337,8 @@ fn the_rate_limit_is_respected() {
         )
         .await
         .unwrap();
-        // The sender does not wait after the last chunk, and the rate limit allows a small burst at the start.
+        // The sender does not wait after the last chunk, and the rate limit allows a small burst at the
+        // start.
         let waited_for = (CHUNKS - 1) * CHUNK_BYTES as u64;
         let least = waited_for as f64 / rate as f64 - 0.1;
         assert!(started.elapsed().as_secs_f64() >= least, "{least} s");

@@ -223,7 +223,8 @@ pub(crate) fn entry_from_peer(entry: peer::Entry) -> io::Result<Entry> {
     Ok(Entry { log_id, payload })
 }
 
-/// Checks that the log ids are consecutive after `prev`, and not newer than `vote`. openraft and the log rely on this.
+/// Checks that the log ids are consecutive after `prev`, and not newer than `vote`. openraft and the log rely
+/// on this.
 pub(crate) fn check_sequence(vote: &Vote, prev: Option<&LogId>, ids: &[LogId]) -> io::Result<()> {
     let mut last = prev;
     for id in ids {

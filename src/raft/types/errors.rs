@@ -10,7 +10,8 @@ use nezha_store::Executor;
 /// Exit code if this build cannot use the data of its member.
 pub const EXIT_DATA_REFUSED: i32 = 12;
 
-/// Ends the process because a log entry or a snapshot needs a newer build. Skipping it would make the replicas differ.
+/// Ends the process because a log entry or a snapshot needs a newer build. Skipping it would make the
+/// replicas differ.
 pub fn stop_unsupported(executor: &Executor, error: &dyn std::error::Error) {
     tracing::error!("{error}");
     crate::platform::exit(executor, EXIT_DATA_REFUSED);

@@ -4,8 +4,8 @@ use openraft::raft::responder::Responder;
 use openraft::type_config::alias::LogIdOf;
 use openraft::{OptionalSend, RaftTypeConfig};
 
-/// Calls the callback exactly once: with the result of a proposal, or with `None` if Raft stopped and dropped the
-/// proposal.
+/// Calls the callback exactly once: with the result of a proposal, or with `None` if Raft stopped and dropped
+/// the proposal.
 ///
 /// The callback runs on a task of Raft, so it must not block.
 pub struct CallbackResponder<T>(Option<Box<dyn FnOnce(Option<T>) + Send>>);

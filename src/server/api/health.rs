@@ -1,5 +1,5 @@
-//! `grpc.health.v1`: whether this member serves requests. Each request runs the checks, so that an unused service costs
-//! nothing.
+//! `grpc.health.v1`: whether this member serves requests. Each request runs the checks, so that an unused
+//! service costs nothing.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use super::maintenance::{Affects, HealthCheck, MaintenanceHandler};
 /// Interval between the checks of a watch.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Implements `Health`. The services that the cluster provides are healthy while this member serves linearizable reads and
-/// has no known corruption.
+/// Implements `Health`. The services that the cluster provides are healthy while this member serves
+/// linearizable reads and has no known corruption.
 #[derive(Clone)]
 pub struct HealthHandler(MaintenanceHandler);
 

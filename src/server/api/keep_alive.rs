@@ -1,5 +1,5 @@
-//! Routes the keep-alives of a stream in batches. A batch needs one confirmation of the leader, and at most one forwarded call. Each
-//! batch is routed separately, so that the stream survives a change of the leader.
+//! Routes the keep-alives of a stream in batches. A batch needs one confirmation of the leader, and at most
+//! one forwarded call. Each batch is routed separately, so that the stream survives a change of the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,8 @@ pub async fn serve(
         .gate
         .admit(&KEEP_ALIVE_STREAM, &LeaseKeepAliveRequest::default(), &call)?;
     let (responses, receiver) = mpsc::channel(1);
-    // In a task: the connection does not poll the stream of a client that stops reading, and a lease cannot expire during its renewal.
+    // In a task: the connection does not poll the stream of a client that stops reading, and a lease cannot
+    // expire during its renewal.
     tokio::spawn(async move {
         let result = tokio::select! {
             biased;
@@ -47,7 +48,8 @@ pub async fn serve(
     Ok(batches.try_flatten().boxed())
 }
 
-/// Renews leases until the end of `requests`. A batch has the requests that have arrived during the previous one.
+/// Renews leases until the end of `requests`. A batch has the requests that have arrived during the previous
+/// one.
 async fn renew_all(
     services: &Services,
     requests: Streaming<LeaseKeepAliveRequest>,

@@ -1,7 +1,8 @@
 //! Serves etcd's locks and elections, with transactions and watches. Any member serves them.
 //!
-//! Each caller creates the key `NAME/LEASE`, attached to its lease. The key with the lowest `create_revision` owns the lock, or is the
-//! leader of the election. etcd's client libraries use the same keys, so that they can share a lock with callers of these services.
+//! Each caller creates the key `NAME/LEASE`, attached to its lease. The key with the lowest `create_revision`
+//! owns the lock, or is the leader of the election. etcd's client libraries use the same keys, so that they
+//! can share a lock with callers of these services.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +41,8 @@ const DEFAULT_TTL: i64 = 60;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which a member tries to delete the key of a call that was canceled or has failed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum size of a value that `Observe` sends, in bytes, because each observer has its own copy. etcd accepts no larger request.
+/// Maximum size of a value that `Observe` sends, in bytes, because each observer has its own copy. etcd
+/// accepts no larger request.
 const OBSERVED_BYTES_MAX: usize = 3 << 19;
 
 /// One call of a lock or an election.
@@ -89,10 +91,12 @@ fn if_leader(leader: &LeaderKey, operation: Operation) -> TxnRequest {
     if_equal(leader.key.clone(), CompareTarget::Create, created, operation)
 }
 
-/// Returns the transaction that deletes the key of a call that was canceled or has failed. The call has written the key at revision `written`.
+/// Returns the transaction that deletes the key of a call that was canceled or has failed. The call has
+/// written the key at revision `written`.
 ///
-/// The client may have made another call with the same lease, which must not lose the lock. If that call was later, the key has another
-/// revision. If it was earlier, the key is older than `written`, and is deleted only while it has a predecessor.
+/// The client may have made another call with the same lease, which must not lose the lock. If that call was
+/// later, the key has another revision. If it was earlier, the key is older than `written`, and is deleted
+/// only while it has a predecessor.
 fn leave_queue(own: &LeaderKey, written: i64) -> TxnRequest {
     let mut leave = delete(own.key.clone());
     if own.rev < written {
@@ -164,7 +168,8 @@ impl LockCall {
         Ok(UnlockResponse { header }.into())
     }
 
-    /// Waits until the lease of the request is the leader. If the caller disconnects earlier, deletes its key.
+    /// Waits until the lease of the request is the leader. If the caller disconnects earlier, deletes its
+    /// key.
     pub async fn campaign(mut self, request: CampaignRequest) -> Reply<CampaignResponse> {
         let (mut watcher, slot) = self.services.watches.open(&self.call).await?;
         let (mut respond, response) = oneshot::channel();
@@ -197,7 +202,8 @@ impl LockCall {
         Ok(response.await.map_err(|_| stopping)??.into())
     }
 
-    /// Writes the key of a caller. An existing key keeps its position. Also returns the revision of the write.
+    /// Writes the key of a caller. An existing key keeps its position. Also returns the revision of the
+    /// write.
     async fn enqueue(&self, request: CampaignRequest) -> Result<(LeaderKey, i64), Status> {
         let lease = match request.lease {
             0 => self.grant_lease().await?,
@@ -240,7 +246,8 @@ impl LockCall {
         Ok(granted.await?.0.id)
     }
 
-    /// Waits until `own` is the oldest key of its lock. Each caller watches only its predecessor, so a release wakes one of them.
+    /// Waits until `own` is the oldest key of its lock. Each caller watches only its predecessor, so a
+    /// release wakes one of them.
     async fn wait_for_ownership(
         &self,
         own: &LeaderKey,

@@ -57,7 +57,8 @@ pub struct Services {
 }
 
 impl Services {
-    /// Waits until the admitted requests and the forwarded calls are complete. Returns `false` if this takes longer than `limit`.
+    /// Waits until the admitted requests and the forwarded calls are complete. Returns `false` if this takes
+    /// longer than `limit`.
     pub async fn wait_idle(&self, limit: Duration) -> bool {
         let forwarded = tokio::time::timeout(limit, self.forwarded_calls.closed());
         let (is_idle, forwarded) = tokio::join!(self.requests.wait_idle(limit), forwarded);
@@ -73,7 +74,8 @@ impl Services {
         })
     }
 
-    /// Creates the services of `node`. `version` is the version of the program. `dialer` connects to other members.
+    /// Creates the services of `node`. `version` is the version of the program. `dialer` connects to other
+    /// members.
     pub fn new(config: &Config, version: &str, node: &Arc<NodeState>, tasks: &Tasks, dialer: Dialer) -> Self {
         // Handlers receive these parts, and do not take them from `node`.
         let (store, raft) = (&node.store, &node.raft);

@@ -33,16 +33,18 @@ pub fn refusal_status(refusal: Refusal) -> Status {
         ),
         Refusal::TooManyKeys => (
             Reason::LimitExceeded,
-            "too many keys in one request: limit 1,000,000 keys, or 128 MiB of keys; use smaller ranges, and fewer range reads in a \
-             transaction that writes",
+            "too many keys in one request: limit 1,000,000 keys, or 128 MiB of keys; use smaller ranges, \
+             and fewer range reads in a transaction that writes",
         ),
         Refusal::ResponseTooLarge => (
             Reason::LimitExceeded,
-            "response too large: limit 64 MiB of previous values; use smaller ranges, or do not request `prev_kv`",
+            "response too large: limit 64 MiB of previous values; use smaller ranges, or do not request \
+             `prev_kv`",
         ),
         Refusal::Compacted(oldest) => {
             let text = format!(
-                "revision too old: the history starts at revision {}; to keep more, see --history and --auto-compaction-retention of kvd",
+                "revision too old: the history starts at revision {}; to keep more, see --history and \
+                 --auto-compaction-retention of kvd",
                 oldest.max(1)
             );
             return errors::refused(Reason::RevisionCompacted, &text);
@@ -59,11 +61,13 @@ pub fn refusal_status(refusal: Refusal) -> Status {
         Refusal::Alarm(AlarmType::Corrupt) => (Reason::CorruptCluster, CORRUPT_ALARM),
         Refusal::Alarm(_) => (
             Reason::NoSpace,
-            "the alarm NOSPACE is active, so only deletes are accepted; free disk space, then run `etcdctl alarm disarm`",
+            "the alarm NOSPACE is active, so only deletes are accepted; free disk space, then run `etcdctl \
+             alarm disarm`",
         ),
         Refusal::FeatureLevel(needed) => {
             let text = format!(
-                "this call needs feature level {needed}; upgrade and start all members, learners included, then retry"
+                "this call needs feature level {needed}; upgrade and start all members, learners included, \
+                 then retry"
             );
             return errors::refused(Reason::InvalidState, &text);
         }

@@ -22,8 +22,8 @@ const HAS_LEADER: &str = "hasleader";
 pub const ENCODING: &str = "grpc-encoding";
 /// Header with the timeout of the caller.
 pub const TIMEOUT: &str = "grpc-timeout";
-/// Timeout of a call without this header. It starts when the message has arrived, because a slow sender may need longer. Large messages
-/// have more time, see [`transfer_time`].
+/// Timeout of a call without this header. It starts when the message has arrived, because a slow sender may
+/// need longer. Large messages have more time, see [`transfer_time`].
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(60);
 /// Maximum timeout.
 const DEADLINE_MAX: Duration = Duration::from_secs(3600);
@@ -65,7 +65,8 @@ pub struct CallContext {
     pub requires_leader: bool,
     /// Arrival of the request.
     pub arrived: Instant,
-    /// Slightly before the deadline of the caller, so that it receives a specific error instead of its own timeout.
+    /// Slightly before the deadline of the caller, so that it receives a specific error instead of its own
+    /// timeout.
     pub deadline: Instant,
     /// Whether the caller has set the deadline.
     pub deadline_stated: bool,
@@ -116,7 +117,8 @@ impl CallContext {
         }
     }
 
-    /// Returns the metadata of a call that this member makes itself. `timeout`: as for [`CallContext::operation`].
+    /// Returns the metadata of a call that this member makes itself. `timeout`: as for
+    /// [`CallContext::operation`].
     pub fn internal(timeout: Duration) -> Self {
         let arrival = Arrival {
             at: Instant::now(),
@@ -138,8 +140,8 @@ impl CallContext {
         }
     }
 
-    /// Returns the metadata of an operation that just arrived on the stream of this call. `timeout` comes from the
-    /// caller; zero: none.
+    /// Returns the metadata of an operation that just arrived on the stream of this call. `timeout` comes
+    /// from the caller; zero: none.
     pub fn operation(&self, timeout: Duration, permit: Option<Permit>) -> CallContext {
         let stated = !timeout.is_zero();
         let arrived = Instant::now();
@@ -167,8 +169,8 @@ impl CallContext {
         self.origin != Origin::Member && !self.no_forward
     }
 
-    /// Whether the call waits while there is no leader. A forwarded call waits at the member that has forwarded it, which may know
-    /// the new leader first.
+    /// Whether the call waits while there is no leader. A forwarded call waits at the member that has
+    /// forwarded it, which may know the new leader first.
     pub fn waits_for_leader(&self) -> bool {
         self.is_etcd && !self.requires_leader && self.origin != Origin::Member
     }

@@ -41,9 +41,9 @@ impl Forwarder {
 
     /// Sends a unary call to the peer port of `leader`.
     ///
-    /// Errors: from the leader, unchanged. NOT_LEADER (proposed=false) if the leader is unreachable or stopping, or if the
-    /// connection broke or the leader changed during a read. TIMED_OUT if a read timed out. OUTCOME_UNKNOWN if the connection broke
-    /// or the deadline expired after a write may have been sent.
+    /// Errors: from the leader, unchanged. NOT_LEADER (proposed=false) if the leader is unreachable or
+    /// stopping, or if the connection broke or the leader changed during a read. TIMED_OUT if a read timed
+    /// out. OUTCOME_UNKNOWN if the connection broke or the deadline expired after a write may have been sent.
     pub async fn forward<Q, A>(
         &self,
         leader: &LeaderHint,
@@ -70,7 +70,8 @@ impl Forwarder {
         let mut response = self.wait_response(leader, access, call, sending).await?;
         self.node.log_slow_forward(call.arrived, sent, &leader.endpoint);
         if call.is_etcd {
-            // In etcd, the header (always field 1) names the member that the client has called. Merging keeps the revision.
+            // In etcd, the header (always field 1) names the member that the client has called. Merging keeps
+            // the revision.
             let mut header = Vec::new();
             prost::encoding::message::encode(1, &self.node.etcd_header(0), &mut header);
             response.merge(&header[..]).expect("each response has a header");
@@ -145,7 +146,8 @@ impl Forwarder {
             Ok(Ok(response)) => {
                 let revision = response.metadata().get(LEADER_REVISION);
                 let revision = revision.and_then(|text| text.to_str().ok()?.parse().ok());
-                // Health checks do not return this revision, and must not make the stale reads of a lagging member wait for it.
+                // Health checks do not return this revision, and must not make the stale reads of a lagging
+                // member wait for it.
                 if call.origin != Origin::Internal {
                     self.node.record_leader_revision(revision.unwrap_or(0));
                 }
@@ -225,8 +227,8 @@ mod tests {
         ApiError::from_status(&connection_error("n1", 7, &leader, access, status))
     }
 
-    /// Regression: a read failed with NOT_LEADER if the leader did not respond, and the client retried at the same
-    /// leader.
+    /// Regression: a read failed with NOT_LEADER if the leader did not respond, and the client retried at the
+    /// same leader.
     #[test]
     fn an_unresponsive_leader_causes_a_timeout_and_not_a_redirect() {
         for status in [

@@ -17,12 +17,14 @@ const CONNECT_WAIT: Duration = Duration::from_secs(1);
 const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = PEER_STREAMS_MAX * STREAM_WINDOW_BYTES;
 
-/// Messages above this size use a separate connection, so that other calls do not wait behind them if the network is slow.
+/// Messages above this size use a separate connection, so that other calls do not wait behind them if the
+/// network is slow.
 const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
 /// The connections to the leader: one for large messages, and one for all others.
 ///
-/// Invariant: at most one leader. A change of its address replaces the connections, and so does a response of another node.
+/// Invariant: at most one leader. A change of its address replaces the connections, and so does a response of
+/// another node.
 pub struct LeaderConnection {
     dialer: Dialer,
     cluster_id: u64,

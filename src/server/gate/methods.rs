@@ -10,7 +10,8 @@ use Permission::{Admin, Anybody, Member, Read, User, Write};
 use Ports::{Both, Client, Peer};
 use Size::{Pipeline, Small, SmallStream, Txn, Value, WatchStream};
 
-/// Prefix of the messages of Raft. The peer port passes them to `raft/network/server.rs`, which checks each sender.
+/// Prefix of the messages of Raft. The peer port passes them to `raft/network/server.rs`, which checks each
+/// sender.
 pub const RAFT_SERVICE: &str = "/nezha.peer.v1.PeerService/";
 
 /// Defines a [`Method`] for each row, and [`ROWS`].

@@ -1,7 +1,8 @@
-//! Admits each call, and decides which member runs it. `methods` has the rules, and [`Gate::admit`] applies them.
+//! Admits each call, and decides which member runs it. `methods` has the rules, and [`Gate::admit`] applies
+//! them.
 //!
-//! Calls have five entrances, and all pass this function: gRPC calls, the JSON gateway, the operations of a pipeline,
-//! the messages of watch and keep-alive streams, and the calls that locks and health checks make.
+//! Calls have five entrances, and all pass this function: gRPC calls, the JSON gateway, the operations of a
+//! pipeline, the messages of watch and keep-alive streams, and the calls that locks and health checks make.
 
 pub mod call_context;
 pub mod forward;
@@ -49,8 +50,8 @@ impl Gate {
     /// Decides whether a call may run now, and on which member. Does not wait. A stream passes with an empty
     /// request when it opens, and again with each message.
     ///
-    /// Errors: PERMISSION_DENIED; STOPPING; NOT_READY; NO_LEADER; TIMED_OUT; NOT_LEADER if the call may not be
-    /// forwarded.
+    /// Errors: PERMISSION_DENIED; STOPPING; NOT_READY; NO_LEADER; TIMED_OUT; NOT_LEADER if the call may not
+    /// be forwarded.
     pub fn admit<Q>(&self, method: &Method<Q>, request: &Q, call: &CallContext) -> Result<Route, Status> {
         let node = &self.node;
         if !method.row.permission.is_granted(call.origin) {

@@ -1,7 +1,8 @@
 //! Lets the watch streams of one connection send an event with one system call.
 //!
-//! tokio runs a task right after the one that has woken it. The task of a connection would therefore write the response of each stream
-//! separately. Instead, the hub wakes the streams of a connection one after another, and the connection yields to them before it writes.
+//! tokio runs a task right after the one that has woken it. The task of a connection would therefore write
+//! the response of each stream separately. Instead, the hub wakes the streams of a connection one after
+//! another, and the connection yields to them before it writes.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -23,7 +24,8 @@ impl WatchConnection {
         *self.0
     }
 
-    /// Runs the future of the connection, whose service has another clone. Yields before each poll while there are several streams.
+    /// Runs the future of the connection, whose service has another clone. Yields before each poll while
+    /// there are several streams.
     pub async fn serve<T>(self, connection: impl Future<Output = T>) -> T {
         let (mut connection, mut has_yielded) = (pin!(connection), false);
         poll_fn(|cx| {

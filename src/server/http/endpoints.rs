@@ -57,7 +57,8 @@ fn has_parameter(query: &str, parameter: &str) -> bool {
     query.split('&').any(|each| each == parameter)
 }
 
-/// Whether the response depends only on the memory of this member. Such requests never wait, and have no limit.
+/// Whether the response depends only on the memory of this member. Such requests never wait, and have no
+/// limit.
 fn is_local(path: &str, query: &str) -> bool {
     match path {
         "/health" => has_parameter(query, "serializable=true"),
@@ -79,7 +80,8 @@ async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -
         }
         "/readyz" => {
             let mut checks = checks(member, is_local).await;
-            // An orchestrator that counts a learner as ready would stop a voter that the majority still needs.
+            // An orchestrator that counts a learner as ready would stop a voter that the majority still
+            // needs.
             checks.extend(member.is_some().then(|| non_learner(member)));
             checks.retain(|check| check.affects != Affects::Writes && is_included(check.name));
             readiness(&checks, query.contains("verbose"))
@@ -148,7 +150,8 @@ async fn checks(member: Option<&MaintenanceHandler>, is_local: bool) -> Vec<Heal
     }
 }
 
-/// Returns whether a member is ready, in etcd's form. Lists the checks if one has failed, or if the caller wants it.
+/// Returns whether a member is ready, in etcd's form. Lists the checks if one has failed, or if the caller
+/// wants it.
 fn readiness(checks: &[HealthCheck], is_verbose: bool) -> Response<Body> {
     let has_failed = |check: &HealthCheck| check.affects == Affects::Reads && !check.problem.is_empty();
     let is_ready = !checks.iter().any(has_failed);

@@ -1,10 +1,11 @@
 //! Admission control: limits the bytes of requests and responses in flight, before a message is read.
 //!
-//! A gRPC server reads a complete message before it calls the handler. A limit in the handler would not help: a hundred
-//! connections that send 16 MiB each would already be in memory. Therefore [`AdmittedBody`] first reads only the five
-//! bytes with the length of the message, and the rest when the budget has enough free bytes. Until then, the rest
-//! remains in the flow-control window of the sender. A message may arrive slowly, unless others wait for its memory: see
-//! `slow_uploads`. The response to a forwarded call is admitted in the same way. (I12)
+//! A gRPC server reads a complete message before it calls the handler. A limit in the handler would not help:
+//! a hundred connections that send 16 MiB each would already be in memory. Therefore [`AdmittedBody`] first
+//! reads only the five bytes with the length of the message, and the rest when the budget has enough free
+//! bytes. Until then, the rest remains in the flow-control window of the sender. A message may arrive slowly,
+//! unless others wait for its memory: see `slow_uploads`. The response to a forwarded call is admitted in the
+//! same way. (I12)
 
 use std::collections::VecDeque;
 use std::pin::{Pin, pin};
@@ -24,9 +25,9 @@ use tonic::body::Body;
 
 use super::slow_uploads::{Upload, Uploads};
 
-/// Maximum number of messages that wait for a budget with their bytes unread; further ones are rejected immediately.
-/// Together with the window of a call, this limits the unread bytes to 256 MiB, and to the same number again for
-/// pipelines.
+/// Maximum number of messages that wait for a budget with their bytes unread; further ones are rejected
+/// immediately. Together with the window of a call, this limits the unread bytes to 256 MiB, and to the same
+/// number again for pipelines.
 pub const UNREAD_MAX: usize = 1024;
 /// Responses up to this size are not counted, because the limit of streams per connection is sufficient.
 pub const UNCOUNTED_BYTES_MAX: u64 = 16 << 10;
@@ -132,8 +133,8 @@ impl Budget {
             .map(Permit::from)
     }
 
-    /// Reserves `bytes`, at most the whole budget. Waits in order of arrival, until `until` or for the maximum wait of
-    /// the budget.
+    /// Reserves `bytes`, at most the whole budget. Waits in order of arrival, until `until` or for the
+    /// maximum wait of the budget.
     ///
     /// Errors: OVERLOADED with a retry delay; nothing was proposed.
     pub async fn acquire(&self, bytes: u64, until: Instant) -> Result<Permit, Status> {
@@ -157,8 +158,8 @@ impl Budget {
         errors::overloaded(&self.node, &what, RETRY_AFTER)
     }
 
-    /// Like [`Budget::acquire`], for a message that remains unread while it waits. Fails immediately if [`UNREAD_MAX`]
-    /// messages are waiting.
+    /// Like [`Budget::acquire`], for a message that remains unread while it waits. Fails immediately if
+    /// [`UNREAD_MAX`] messages are waiting.
     async fn acquire_unread(&self, bytes: u64, until: Instant) -> Result<Permit, Status> {
         let Ok(_slot) = self.unread.try_acquire() else {
             let what = format!(
@@ -179,8 +180,8 @@ impl Budget {
         taken.await.ok()?
     }
 
-    /// Reserves `bytes`, at most the whole budget. Waits in order of arrival, without a limit. If the budget stays exhausted,
-    /// cuts off slow uploads.
+    /// Reserves `bytes`, at most the whole budget. Waits in order of arrival, without a limit. If the budget
+    /// stays exhausted, cuts off slow uploads.
     pub async fn acquire_in_order(&self, bytes: u64) -> Option<Permit> {
         let count = self.clamp(bytes);
         let mut taken = pin!(self.free.clone().acquire_many_owned(count));
@@ -276,12 +277,14 @@ enum BodyState {
 /// Kind of a body, which decides how its messages are admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BodyKind {
-    /// One message. Further bytes are an error, and the message is rejected if the budget is exhausted for too long.
+    /// One message. Further bytes are an error, and the message is rejected if the budget is exhausted for
+    /// too long.
     Unary,
-    /// A stream of messages. Each waits for the budget without a limit, and there is no timeout between messages.
+    /// A stream of messages. Each waits for the budget without a limit, and there is no timeout between
+    /// messages.
     Stream,
-    /// The response to a write. If the budget is exhausted for too long, it is read without being counted: an error would say that
-    /// nothing was changed.
+    /// The response to a write. If the budget is exhausted for too long, it is read without being counted: an
+    /// error would say that nothing was changed.
     WriteResponse,
 }
 
@@ -296,14 +299,15 @@ pub struct MessageLimit {
     pub too_large: fn(actual: u64, limit: u64) -> Status,
     /// Whether this is an upload of a client. Otherwise the reader has its own deadline.
     pub is_upload: bool,
-    /// Messages up to this size are not counted, because the limits of calls and streams are sufficient for them. If it is 0, each
-    /// message has a permit.
+    /// Messages up to this size are not counted, because the limits of calls and streams are sufficient for
+    /// them. If it is 0, each message has a permit.
     pub uncounted_bytes_max: u64,
     /// Budget that counts larger messages.
     pub budget: Budget,
 }
 
-/// Body of a request, or of the response to a forwarded call, that admits each message by its length before it is read.
+/// Body of a request, or of the response to a forwarded call, that admits each message by its length before
+/// it is read.
 pub struct AdmittedBody {
     inner: Body,
     limit: MessageLimit,
@@ -332,8 +336,8 @@ impl AdmittedBody {
         }
     }
 
-    /// Returns the memory to reserve for a message of `bytes` bytes. For gzip, this is the largest possible size,
-    /// because a decoded field keeps the whole decompressed message in memory.
+    /// Returns the memory to reserve for a message of `bytes` bytes. For gzip, this is the largest possible
+    /// size, because a decoded field keeps the whole decompressed message in memory.
     fn memory_bytes(&self, bytes: u64) -> u64 {
         match self.buffered.first() {
             Some(0) | None => bytes,
@@ -360,8 +364,9 @@ impl AdmittedBody {
         }
     }
 
-    /// Polls for the next frame, and returns an error if the sender has failed. This includes a complete message whose stream
-    /// stays open, because the decoder reads to the end of the stream. A stream of messages may pause between them.
+    /// Polls for the next frame, and returns an error if the sender has failed. This includes a complete
+    /// message whose stream stays open, because the decoder reads to the end of the stream. A stream of
+    /// messages may pause between them.
     fn poll_sender(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let may_pause = self.limit.kind == BodyKind::Stream && matches!(self.state, BodyState::Prefix);
         match &mut self.upload {

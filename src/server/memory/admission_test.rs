@@ -1,5 +1,5 @@
-//! Goal: a message is read only after its bytes are reserved, and all bytes are released. Method: bodies of given
-//! frames, polled manually.
+//! Goal: a message is read only after its bytes are reserved, and all bytes are released. Method: bodies of
+//! given frames, polled manually.
 
 use std::collections::VecDeque;
 
@@ -216,8 +216,8 @@ async fn bytes_beyond_the_stated_length_are_rejected() {
     assert_eq!(reason(&status), Some(Reason::InvalidRequest));
 }
 
-/// Regression: with an empty body, half a prefix, half a message, or a complete message on a stream that stays open, a
-/// sender held bytes of the budget, or a slot, for a minute or forever.
+/// Regression: with an empty body, half a prefix, half a message, or a complete message on a stream that
+/// stays open, a sender held bytes of the budget, or a slot, for a minute or forever.
 #[tokio::test]
 async fn a_stalled_sender_times_out() {
     let whole = message(300);
@@ -365,7 +365,8 @@ async fn wait_idle_returns_when_nothing_is_acquired() {
     assert!(!budget.wait_idle(Duration::from_millis(1)).await);
     drop(held);
     assert!(budget.wait_idle(Duration::from_millis(1)).await);
-    // A request for more than the budget reserves all of it, so that the largest message can be admitted alone.
+    // A request for more than the budget reserves all of it, so that the largest message can be admitted
+    // alone.
     let whole = budget.try_acquire(1 << 40).unwrap();
     assert_eq!(budget.acquired(), 4000);
     drop(whole);

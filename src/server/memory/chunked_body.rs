@@ -16,8 +16,8 @@ use crate::metrics::calls::CallMetrics;
 /// Size of the chunks of a large response.
 pub const CHUNK_BYTES: usize = 128 << 10;
 
-/// Number of chunks of a response that the connection has taken, in the extensions of the response: a client that reads slowly
-/// makes progress.
+/// Number of chunks of a response that the connection has taken, in the extensions of the response: a client
+/// that reads slowly makes progress.
 #[derive(Debug, Clone, Default)]
 pub struct SentChunks(Arc<AtomicU64>);
 
@@ -35,8 +35,8 @@ impl SentChunks {
 
 /// Body of a large response, split into chunks. Releases its permit after the last chunk.
 ///
-/// The connection buffers a complete frame as soon as its window has one free byte. Small chunks limit these buffers to
-/// about the size of the window.
+/// The connection buffers a complete frame as soon as its window has one free byte. Small chunks limit these
+/// buffers to about the size of the window.
 pub struct ChunkedBody {
     inner: Body,
     rest: Bytes,

@@ -1,4 +1,5 @@
-//! Writes the messages of a gRPC response in small chunks, so that a large message is never held in memory as a whole.
+//! Writes the messages of a gRPC response in small chunks, so that a large message is never held in memory as
+//! a whole.
 //!
 //! tonic's encoder would copy each complete message into a buffer of the stream, and keep this buffer.
 
@@ -19,7 +20,8 @@ pub const RESPONSE_BYTES_MAX: usize = (2 << 30) - 1;
 /// Size at which a chunk is passed to the connection.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// The body of a gRPC response, while it is written. Writes wait for the client, and fail if it has disconnected.
+/// The body of a gRPC response, while it is written. Writes wait for the client, and fail if it has
+/// disconnected.
 pub struct ResponseWriter {
     chunks: mpsc::Sender<Result<Frame<Bytes>, Status>>,
     chunk: Vec<u8>,
@@ -61,7 +63,8 @@ impl ResponseWriter {
             .expect("the message length must equal its prefix");
     }
 
-    /// Continues the current message. Copies `bytes`, so that the buffers of the connection do not keep them in memory.
+    /// Continues the current message. Copies `bytes`, so that the buffers of the connection do not keep them
+    /// in memory.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Status> {
         for bytes in bytes.chunks(CHUNK_BYTES) {
             self.flush_if_full().await?;

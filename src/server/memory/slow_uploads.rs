@@ -1,8 +1,9 @@
 //! Uploads: request messages that are still arriving.
 //!
-//! An upload fails if no byte arrives for [`IDLE_WAIT`], or when the deadline of its caller has passed. Otherwise it may take any
-//! time, and keeps its reserved memory. If other requests wait for memory, or if all calls are in use, the server cuts off the
-//! slowest uploads. So a client that sends a byte now and then cannot block the others.
+//! An upload fails if no byte arrives for [`IDLE_WAIT`], or when the deadline of its caller has passed.
+//! Otherwise it may take any time, and keeps its reserved memory. If other requests wait for memory, or if
+//! all calls are in use, the server cuts off the slowest uploads. So a client that sends a byte now and then
+//! cannot block the others.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -80,8 +81,8 @@ impl Uploads {
         self.cut_off_slowest(1, |_| 1);
     }
 
-    /// Cuts off slow uploads until the sum of their `share` is `wanted`. Starts with the highest cost: the share, multiplied by
-    /// the average time for a received byte.
+    /// Cuts off slow uploads until the sum of their `share` is `wanted`. Starts with the highest cost: the
+    /// share, multiplied by the average time for a received byte.
     fn cut_off_slowest(&self, wanted: u64, share: impl Fn(&WaitingUpload) -> u64) {
         let now = Instant::now();
         let mut waiting = self.waiting.lock();
@@ -92,8 +93,8 @@ impl Uploads {
         let slow = waiting.uploads.iter().filter(|(_, upload)| !upload.is_fast(now));
         let mut slow: Vec<(f64, u64)> = slow.map(|(id, upload)| (cost(upload), *id)).collect();
         slow.sort_by(|(a, _), (b, _)| b.total_cmp(a));
-        // New uploads receive the released memory. Until their rates are known, uploads that cost much less than the last one
-        // that was cut off remain.
+        // New uploads receive the released memory. Until their rates are known, uploads that cost much less
+        // than the last one that was cut off remain.
         let cost_min = match waiting.last_cut_off {
             Some((at, cost)) if now < at + FIRST_BYTES_WAIT => cost / 2.0,
             _ => 0.0,
@@ -158,13 +159,14 @@ impl Upload {
         }
     }
 
-    /// Starts with the next message: `reserved` bytes of memory are reserved for it, and `received` bytes of it have arrived.
+    /// Starts with the next message: `reserved` bytes of memory are reserved for it, and `received` bytes of
+    /// it have arrived.
     pub fn start(&mut self, reserved: u64, received: u64) {
         (self.reserved, self.received, self.waiting) = (reserved, received, None);
     }
 
-    /// Receives the next frame of `body`. Errors: the upload was cut off, no byte has arrived for too long, or the deadline has
-    /// passed.
+    /// Receives the next frame of `body`. Errors: the upload was cut off, no byte has arrived for too long,
+    /// or the deadline has passed.
     pub async fn frame(&mut self, body: &mut Body) -> Option<Result<Frame<Bytes>, Status>> {
         poll_fn(|cx| self.poll_frame(cx, body)).await
     }
@@ -202,7 +204,8 @@ impl Upload {
         let node = &self.uploads.node;
         if Pin::new(&mut waiting.cut_off).poll(cx).is_ready() {
             let what = format!(
-                "{received} bytes of this request arrived in {:.1} s, which is too slow while other requests wait",
+                "{received} bytes of this request arrived in {:.1} s, which is too slow while other \
+                 requests wait",
                 waiting.since.elapsed().as_secs_f64()
             );
             return Poll::Ready(errors::overloaded(node, &what, RETRY_AFTER));

@@ -162,8 +162,8 @@ async fn slow_uploads_survive_while_the_budget_is_exhausted_for_a_moment() {
     assert!(tokio::join!(slow, bursts).0.is_ok());
 }
 
-/// Hundreds of connections that open a new request as soon as one was cut off do not keep the others from the memory, and a slow
-/// sender that makes progress is not cut off instead of them.
+/// Hundreds of connections that open a new request as soon as one was cut off do not keep the others from the
+/// memory, and a slow sender that makes progress is not cut off instead of them.
 #[tokio::test(start_paused = true)]
 async fn attackers_cannot_keep_the_memory() {
     const MESSAGE: usize = 100_000;

@@ -1,6 +1,7 @@
-//! Replaces the pseudo-header `:authority` of HTTP/2 requests, because the HTTP library rejects text that is no host name. No service
-//! uses it, and etcd accepts any text. Old Go clients send, for example, `#initially=[http://10.0.0.1:2379]`,
-//! and clients with the C library of gRPC send the list of their endpoints.
+//! Replaces the pseudo-header `:authority` of HTTP/2 requests, because the HTTP library rejects text that is
+//! no host name. No service uses it, and etcd accepts any text. Old Go clients send, for example,
+//! `#initially=[http://10.0.0.1:2379]`, and clients with the C library of gRPC send the list of their
+//! endpoints.
 
 /// Length of the header of a frame.
 const FRAME_HEADER_BYTES: usize = 9;
@@ -105,8 +106,8 @@ enum Next {
     Text,
 }
 
-/// Parses header fields (HPACK, RFC 7541, section 6). It needs no dynamic table: clients refer to the name `:authority` in the static
-/// table, or send it as a literal.
+/// Parses header fields (HPACK, RFC 7541, section 6). It needs no dynamic table: clients refer to the name
+/// `:authority` in the static table, or send it as a literal.
 #[derive(Default)]
 struct FieldDecoder {
     next: Next,
@@ -163,8 +164,9 @@ impl FieldDecoder {
                 self.text = usize::from(low);
                 self.add_to_name(&[*byte]);
                 if self.is_authority {
-                    // Clears the Huffman flag, because the replacement is plain text. It is not longer than the decoded original, so
-                    // the library's dynamic table never evicts an entry that the client still uses.
+                    // Clears the Huffman flag, because the replacement is plain text. It is not longer than
+                    // the decoded original, so the library's dynamic table never evicts an entry that the
+                    // client still uses.
                     *byte = low;
                 }
                 self.next = Next::MoreLength(0);

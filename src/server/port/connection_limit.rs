@@ -1,7 +1,7 @@
 //! Accepts the connections of a port, up to a limit.
 //!
-//! A connection is pending until its first request arrives. If the limit is reached, a new connection replaces the oldest
-//! pending one, so that clients that connect and send nothing cannot exclude others.
+//! A connection is pending until its first request arrives. If the limit is reached, a new connection
+//! replaces the oldest pending one, so that clients that connect and send nothing cannot exclude others.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -131,8 +131,8 @@ impl Pending {
         }
     }
 
-    /// Waits until the connection must be closed: another one needs its place, or the client has sent nothing for
-    /// [`PREFACE_WAIT`]. Never returns after a request has arrived.
+    /// Waits until the connection must be closed: another one needs its place, or the client has sent nothing
+    /// for [`PREFACE_WAIT`]. Never returns after a request has arrived.
     pub async fn expired(&self, mut evicted: oneshot::Receiver<()>) {
         let evicted_early = timeout(PREFACE_WAIT, &mut evicted).await;
         let is_evicted = match evicted_early {
@@ -161,8 +161,8 @@ mod tests {
     use super::*;
     use crate::platform::Transport;
 
-    /// Without free descriptors, accepting fails immediately and repeatedly: this must neither close the port nor loop
-    /// without a pause.
+    /// Without free descriptors, accepting fails immediately and repeatedly: this must neither close the port
+    /// nor loop without a pause.
     #[tokio::test]
     async fn accepting_pauses_after_a_failure_and_continues() {
         let listener = Transport::default().bind("127.0.0.1:0").await.unwrap();

@@ -29,8 +29,8 @@ const PREFACE_BYTES: usize = 24;
 const PREFACE_START: &[u8] = b"PRI ";
 /// Interval of HTTP/2 pings. Clients that do not respond are lost, see [`ProgressTimeout`].
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of streams that a client resets before they are accepted; more end the connection (rapid reset
-/// attack).
+/// Maximum number of streams that a client resets before they are accepted; more end the connection (rapid
+/// reset attack).
 const RESET_STREAMS_MAX: usize = 128;
 /// Maximum size of the headers of a request.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
@@ -39,13 +39,14 @@ const HTTP1_HEADER_WAIT: Duration = Duration::from_secs(75);
 /// File descriptors that are reserved for log segments, index and calls to other members.
 const FILES_RESERVED: u64 = 1024;
 
-/// Limits of one port. The unread bytes of a call are at most `stream_window_bytes`. The client port also limits the
-/// calls of all connections together, see [`crate::server::Router`].
+/// Limits of one port. The unread bytes of a call are at most `stream_window_bytes`. The client port also
+/// limits the calls of all connections together, see [`crate::server::Router`].
 #[derive(Debug, Clone, Copy)]
 pub struct PortLimits {
     /// Name of the port in metrics.
     pub port: &'static str,
-    /// Maximum number of connections. A further one replaces the oldest connection without a request, or is closed.
+    /// Maximum number of connections. A further one replaces the oldest connection without a request, or is
+    /// closed.
     pub connections_max: usize,
     /// Maximum number of concurrent calls per connection.
     pub streams_max: u32,
@@ -57,10 +58,11 @@ pub struct PortLimits {
     pub frame_bytes_max: u32,
 }
 
-/// Limits of the client port. The message of a call that waits for admission remains unread. This must not block other
-/// calls of the connection, so the window of the connection is the sum of the windows of its calls. The window of a
-/// call also limits the requests in flight on a pipeline: if it holds few values, client and server wait for each other
-/// at each value. Some clients open a stream for each watch or lock, so one connection may have as many as the node has calls.
+/// Limits of the client port. The message of a call that waits for admission remains unread. This must not
+/// block other calls of the connection, so the window of the connection is the sum of the windows of its
+/// calls. The window of a call also limits the requests in flight on a pipeline: if it holds few values,
+/// client and server wait for each other at each value. Some clients open a stream for each watch or lock, so
+/// one connection may have as many as the node has calls.
 pub const CLIENT_PORT: PortLimits = PortLimits {
     port: "client",
     connections_max: 16_384,
@@ -70,8 +72,8 @@ pub const CLIENT_PORT: PortLimits = PortLimits {
     frame_bytes_max: 64 << 10,
 };
 
-/// Limits of the peer port: few connections, each with the values of many clients. Forwarded calls also wait for
-/// admission. Their unread bytes are limited by the admission of the member that forwards them.
+/// Limits of the peer port: few connections, each with the values of many clients. Forwarded calls also wait
+/// for admission. Their unread bytes are limited by the admission of the member that forwards them.
 pub const PEER_PORT: PortLimits = PortLimits {
     port: "peer",
     connections_max: 256,
@@ -112,8 +114,8 @@ pub fn raise_open_files_limit() -> u64 {
 
 /// Returns the limits of the client port and of the peer port for a process with `open_files` descriptors.
 ///
-/// Reserves 1024 descriptors for files, or half if there are fewer than 2048: clients retry rejected connections, but a
-/// node that cannot open the next log segment stops.
+/// Reserves 1024 descriptors for files, or half if there are fewer than 2048: clients retry rejected
+/// connections, but a node that cannot open the next log segment stops.
 pub fn port_limits(open_files: u64) -> (PortLimits, PortLimits) {
     let (clients, members) = connections(open_files);
     if clients < CLIENT_PORT.connections_max || members < PEER_PORT.connections_max {
@@ -140,8 +142,9 @@ fn connections(open_files: u64) -> (usize, usize) {
     (CLIENT_PORT.connections_max.min(available - members), members)
 }
 
-/// Serves `service` on `listener`, with TLS if `tls` is set, until `stop` resolves. Then rejects new connections and
-/// returns when all calls have completed. An error of a connection closes only this connection.
+/// Serves `service` on `listener`, with TLS if `tls` is set, until `stop` resolves. Then rejects new
+/// connections and returns when all calls have completed. An error of a connection closes only this
+/// connection.
 pub async fn serve<S>(
     listener: Listener,
     limits: PortLimits,
@@ -215,7 +218,8 @@ pub async fn serve<S>(
             open.inc();
             tokio::select! {
                 () = serving => {}
-                () = waiting.expired(evicted) => tracing::debug!(%from, "closed a connection without a request"),
+                () = waiting.expired(evicted) => tracing::debug!(%from, "closed a connection without a \
+                    request"),
             }
             open.dec();
             drop(permit);
@@ -244,7 +248,8 @@ fn http(limits: &PortLimits) -> Builder<TokioExecutor> {
     http
 }
 
-/// Recognises HTTP/2. Counts the bytes of a client's connection, and changes its requests so that the HTTP/2 library accepts them.
+/// Recognises HTTP/2. Counts the bytes of a client's connection, and changes its requests so that the HTTP/2
+/// library accepts them.
 struct ConnectionInterceptor {
     is_client: bool,
     /// Received bytes, up to the length of the preface.

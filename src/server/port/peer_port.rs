@@ -1,8 +1,8 @@
-//! `PeerService` of a node in all phases: it responds to `Identify` immediately, and to other calls when Raft is
-//! running.
+//! `PeerService` of a node in all phases: it responds to `Identify` immediately, and to other calls when Raft
+//! is running.
 //!
-//! The nodes of a new cluster find each other before any of them has an identity. Such a node responds to `Identify`
-//! with node id 0 and its future incarnation.
+//! The nodes of a new cluster find each other before any of them has an identity. Such a node responds to
+//! `Identify` with node id 0 and its future incarnation.
 
 use std::sync::{Arc, OnceLock};
 
@@ -66,7 +66,8 @@ impl PeerPort {
         }
     }
 
-    /// Returns the peer address of the last member that has called this empty node as a member of its cluster.
+    /// Returns the peer address of the last member that has called this empty node as a member of its
+    /// cluster.
     pub fn caller(&self) -> watch::Receiver<Option<String>> {
         self.own.caller.subscribe()
     }
@@ -82,7 +83,8 @@ impl PeerPort {
         }
         peer::IdentifyResponse {
             incarnation: own.incarnation,
-            // Empty nodes must not create a new cluster. A removed member would join it, and delete the last copy of the data.
+            // Empty nodes must not create a new cluster. A removed member would join it, and delete the last
+            // copy of the data.
             initialized: own.contents == DirContents::RemovedMember || own.caller.borrow().is_some(),
             ..Default::default()
         }
@@ -120,7 +122,8 @@ impl PeerService for PeerPort {
     ) -> Result<Response<peer::IdentifyResponse>, Status> {
         let mut response = match self.server.get() {
             Some(server) => server.identify(request).await?,
-            // The response "no record of this member" would be wrong, and could accept a member whose disk was wiped.
+            // The response "no record of this member" would be wrong, and could accept a member whose disk
+            // was wiped.
             None if self.own.contents == DirContents::Member => {
                 return Err(self.starting());
             }

@@ -1,5 +1,7 @@
-//! Goal: transactions and leases have the effects and results of etcd, also in batches, and refused ones change nothing.
-//! Method: requests on a real store, with both index engines. Real clients compare all calls with etcd (`tests/etcd/`).
+//! Goal: transactions and leases have the effects and results of etcd, also in batches, and refused ones
+//! change nothing.
+//! Method: requests on a real store, with both index engines. Real clients compare all calls with etcd
+//! (`tests/etcd/`).
 
 mod changes;
 mod limits;
@@ -333,7 +335,8 @@ fn a_refused_transaction_changes_nothing() {
     });
 }
 
-/// The leader compares and copies values before apply. If they change until then, it must prepare the transaction again.
+/// The leader compares and copies values before apply. If they change until then, it must prepare the
+/// transaction again.
 #[test]
 fn a_transaction_with_outdated_values_is_refused() {
     Machine::each(|mut machine| {

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use crate::Store;
 use parking_lot::{Mutex, MutexGuard};
 
-/// Longest pause of apply at one index. Pinning the state takes no disk access; a slower waiter misses the index.
+/// Longest pause of apply at one index. Pinning the state takes no disk access; a slower waiter misses the
+/// index.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Interval at which a waiter checks whether it was canceled.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -62,7 +63,8 @@ impl ApplyBarrier {
             .map(|((index, _), _)| *index)
     }
 
-    /// Notifies the waiters for `applied`, and blocks until they have pinned the state, for [`PAUSE_MAX`] at most.
+    /// Notifies the waiters for `applied`, and blocks until they have pinned the state, for [`PAUSE_MAX`] at
+    /// most.
     ///
     /// Waiters for lower indices fail. The caller holds the lock that serializes commits.
     pub(crate) fn release(&self, applied: u64) {
@@ -114,8 +116,8 @@ impl Drop for Registration<'_> {
 impl Store {
     /// Waits until exactly `index` is applied, and pauses apply there until the result is dropped.
     ///
-    /// Stops waiting at `deadline`, or when `keep_going` returns false. Drop the result as soon as the state is pinned, because
-    /// writes wait for it. Blocking.
+    /// Stops waiting at `deadline`, or when `keep_going` returns false. Drop the result as soon as the state
+    /// is pinned, because writes wait for it. Blocking.
     pub(crate) fn pause_apply_at(
         &self,
         index: u64,

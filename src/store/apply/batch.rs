@@ -138,7 +138,8 @@ impl<'a> Batch<'a> {
         changed.map(|slot| (&slot.key, &slot.entry))
     }
 
-    /// Returns the keys in `range` that exist, in ascending order. The caller has read the range into the batch.
+    /// Returns the keys in `range` that exist, in ascending order. The caller has read the range into the
+    /// batch.
     pub(super) fn live_keys(&mut self, range: &ScanRange) -> Vec<Bytes> {
         let slots = &self.slots;
         if self.by_key.len() != slots.len() {

@@ -11,9 +11,10 @@ use crate::system::lease;
 
 /// A put or a delete that has taken effect.
 ///
-/// The changes of a log entry form one list, in the order of its operations. The list is never cut: the limits in `apply/txn.rs`
-/// bound its size. A key can occur more than once, for example if a transaction puts it and deletes a range without an end. Value
-/// locations are valid in the SuperVersion that was live during apply.
+/// The changes of a log entry form one list, in the order of its operations. The list is never cut: the
+/// limits in `apply/txn.rs` bound its size. A key can occur more than once, for example if a transaction puts
+/// it and deletes a range without an end. Value locations are valid in the SuperVersion that was live during
+/// apply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     /// Revision of the store after the log entry.
@@ -27,8 +28,8 @@ pub struct Change {
 }
 
 impl Batch<'_> {
-    /// Writes a record with a lease (0: none), or deletes an existing key if `put` is `None`. The first change of a log entry
-    /// increments the revision of the store.
+    /// Writes a record with a lease (0: none), or deletes an existing key if `put` is `None`. The first
+    /// change of a log entry increments the revision of the store.
     pub(super) fn change_key(
         &mut self,
         key: &Bytes,
@@ -70,7 +71,8 @@ impl Batch<'_> {
     }
 }
 
-/// Updates key count and live bytes when an index entry changes from `old` to `new`. The history counts its values separately.
+/// Updates key count and live bytes when an index entry changes from `old` to `new`. The history counts its
+/// values separately.
 pub(crate) fn account(
     state: &mut AppliedState,
     live_delta: &mut BTreeMap<SegmentId, i64>,

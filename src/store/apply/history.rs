@@ -1,6 +1,7 @@
 //! Records changes in the history, compacts it, and keeps it within its limit.
 //!
-//! Apply enforces the limit after each entry, so that it holds under any load and is the same on every replica (I11, I14).
+//! Apply enforces the limit after each entry, so that it holds under any load and is the same on every
+//! replica (I11, I14).
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,8 @@ use crate::txn::{CommandError, Refusal, check_revision};
 
 /// Number of buckets in a history that has reached its limit.
 const BUCKETS: u64 = 10;
-/// Size of a revision, in bytes, above which a compaction at this revision frees the values that it has replaced.
+/// Size of a revision, in bytes, above which a compaction at this revision frees the values that it has
+/// replaced.
 const KEPT_BYTES_MAX: u64 = 1 << 20;
 /// Highest revision that a bump can request. JSON parsers use 64-bit floats, which are exact only up to 2^53.
 const BUMPED_REVISION_MAX: u64 = 1 << 52;
@@ -43,8 +45,8 @@ impl Batch<'_> {
             self.past_changes.sort_by(|a, b| a.key.cmp(&b.key));
         }
         let bytes: u64 = self.past_changes.iter().map(PastChange::bytes).sum();
-        // A bucket with compacted revisions must not grow, or it could never be dropped. A bucket above the limit would be dropped
-        // with a revision that fits.
+        // A bucket with compacted revisions must not grow, or it could never be dropped. A bucket above the
+        // limit would be dropped with a revision that fits.
         let is_complete = |last: &Bucket| {
             last.bytes >= history.bytes_max / BUCKETS
                 || last.first < history.compacted
@@ -91,7 +93,8 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Makes the revisions below `revision` unreadable, and drops the buckets that contain only such revisions. Needs its own batch.
+    /// Makes the revisions below `revision` unreadable, and drops the buckets that contain only such
+    /// revisions. Needs its own batch.
     pub(super) fn compact(&mut self, revision: i64) -> Result<(), CommandError> {
         alarm::check(&mut self.system, false)?;
         check_revision(revision, &self.state)?;
@@ -119,8 +122,8 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Raises the revision of a store without keys to at least `revision`, and drops the whole history, so that the revisions in the
-    /// history stay consecutive. Needs its own batch.
+    /// Raises the revision of a store without keys to at least `revision`, and drops the whole history, so
+    /// that the revisions in the history stay consecutive. Needs its own batch.
     pub(super) fn bump_revision(&mut self, revision: u64) -> Result<(), CommandError> {
         alarm::check(&mut self.system, false)?;
         if revision > BUMPED_REVISION_MAX {
@@ -136,8 +139,9 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Gives the changes of the current revision their own bucket, so that the caller can drop all older buckets. No read needs these
-    /// changes, but a watch may start with them. Large ones lose the values of earlier revisions, as in etcd, to free their space.
+    /// Gives the changes of the current revision their own bucket, so that the caller can drop all older
+    /// buckets. No read needs these changes, but a watch may start with them. Large ones lose the values of
+    /// earlier revisions, as in etcd, to free their space.
     fn split_last_bucket(&mut self) -> Result<(), IndexError> {
         let (first, buckets, writer) = (
             self.state.revision,
@@ -191,7 +195,8 @@ impl Batch<'_> {
         }
     }
 
-    /// Returns the writes of the history, and subtracts the values of the dropped buckets from the live bytes. (I15)
+    /// Returns the writes of the history, and subtracts the values of the dropped buckets from the live
+    /// bytes. (I15)
     pub(super) fn take_history_writes(&mut self) -> HistoryWrites {
         self.history.end_block();
         let mut writes = self.history.take(&mut self.live_delta);

@@ -1,7 +1,7 @@
 //! Changes the index: applies committed entries, and relocates keys whose values gc has copied.
 //!
-//! Both take the same lock, so that neither overwrites a change of the other (I6). The effect of an entry depends on the log
-//! alone, and is the same with every index engine and on every replica (I11).
+//! Both take the same lock, so that neither overwrites a change of the other (I6). The effect of an entry
+//! depends on the log alone, and is the same with every index engine and on every replica (I11).
 
 #[cfg(test)]
 mod apply_test;
@@ -42,8 +42,8 @@ pub struct ApplyContext<'a> {
     pub max_node_id: &'a dyn Fn(&Bytes) -> u64,
     /// Whether this member responds to the client that has sent the entry with this log index.
     pub responds: &'a dyn Fn(u64) -> bool,
-    /// Receives all changes of each entry that has changed keys, in the order of the log, as soon as readers can see them. It must
-    /// not block. Without it, apply builds a list of changes only for the history.
+    /// Receives all changes of each entry that has changed keys, in the order of the log, as soon as readers
+    /// can see them. It must not block. Without it, apply builds a list of changes only for the history.
     pub on_changes: Option<&'a dyn Fn(Vec<Change>)>,
 }
 
@@ -61,12 +61,12 @@ impl Default for ApplyContext<'_> {
 impl Store {
     /// Applies committed entries to the live index, in order. Their commands must be without values.
     ///
-    /// The entries become visible atomically, except that apply pauses at each log index that [`Store::hash`] waits for, and that
-    /// requests that read key ranges are applied alone.
+    /// The entries become visible atomically, except that apply pauses at each log index that [`Store::hash`]
+    /// waits for, and that requests that read key ranges are applied alone.
     ///
-    /// Errors: `OutOfOrder` if the log indices do not ascend from the applied one; `UnsupportedLevel`; `UnknownRequest`;
-    /// errors of the engine.
-    /// Blocking: for each batch, one read of its keys, and one write without a sync.
+    /// Errors: `OutOfOrder` if the log indices do not ascend from the applied one; `UnsupportedLevel`;
+    /// `UnknownRequest`; errors of the engine. Blocking: for each batch, one read of its keys, and one write
+    /// without a sync.
     pub fn apply(
         &self,
         entries: Vec<Entry>,
@@ -146,7 +146,8 @@ fn records(entry: &Entry) -> &[RecordRef] {
     }
 }
 
-/// Whether this request needs its own batch: it reads the committed index and would miss earlier entries of the batch.
+/// Whether this request needs its own batch: it reads the committed index and would miss earlier entries of
+/// the batch.
 fn needs_own_batch(request: Option<&Request>, responds: &dyn Fn() -> bool) -> bool {
     match request {
         Some(Request::Txn(txn)) => txn::reads_committed_index(txn, responds),
@@ -174,8 +175,9 @@ pub fn apply_entries(
     apply_batch(index, &entries, &decode(&entries)?, &context, |_| Ok(()))
 }
 
-/// Applies entries, and commits them in one write together with the applied log id. Each entry sees the effects of all earlier ones.
-/// After an error, nothing is committed. `pin` receives each result before the commit.
+/// Applies entries, and commits them in one write together with the applied log id. Each entry sees the
+/// effects of all earlier ones. After an error, nothing is committed. `pin` receives each result before the
+/// commit.
 fn apply_batch(
     index: &dyn Index,
     entries: &[Entry],

@@ -39,10 +39,11 @@ impl Store {
             .find_map(|(bucket, segment)| (bucket > after && segments.contains(&segment)).then_some(bucket))
     }
 
-    /// Relocates keys to the copies of their values, if the index still refers to the originals. Either all or none of the values belong to
-    /// the history.
+    /// Relocates keys to the copies of their values, if the index still refers to the originals. Either all
+    /// or none of the values belong to the history.
     ///
-    /// Returns the number of values that were replaced or compacted since; `None` if `store_number` is no longer the live store.
+    /// Returns the number of values that were replaced or compacted since; `None` if `store_number` is no
+    /// longer the live store.
     pub fn relocate(&self, store_number: u64, relocations: &[Relocation]) -> Result<Option<u64>, StoreError> {
         let mut overtaken = 0;
         for batch in relocations.chunks(self.options.relocate_keys) {
@@ -67,7 +68,8 @@ impl Store {
     }
 }
 
-/// Relocates keys in one write of the index. Returns the number of keys that were written since they were copied.
+/// Relocates keys in one write of the index. Returns the number of keys that were written since they were
+/// copied.
 fn relocate_batch(
     _commits: &MutexGuard<'_, ()>,
     index: &dyn Index,
@@ -113,7 +115,8 @@ fn relocate_batch(
     Ok(overtaken)
 }
 
-/// Relocates values of the history in one write of the index. Returns the number of values whose buckets were dropped since.
+/// Relocates values of the history in one write of the index. Returns the number of values whose buckets were
+/// dropped since.
 fn relocate_history(
     _commits: &MutexGuard<'_, ()>,
     index: &dyn Index,

@@ -19,16 +19,18 @@ use crate::txn::{
 
 planted!(mod "../../../jepsen/planted/txn.rs");
 
-/// Limits of one delete: the keys of a lease or of a range are deleted at one revision, in one write of the index. They belong to
-/// the format of the log, because all replicas must refuse the same requests.
+/// Limits of one delete: the keys of a lease or of a range are deleted at one revision, in one write of the
+/// index. They belong to the format of the log, because all replicas must refuse the same requests.
 const DELETED_KEYS_MAX: u64 = 1_000_000;
 const DELETED_KEY_BYTES_MAX: u64 = 128 << 20;
 /// Maximum size of the previous values that one request returns.
 const PREVIOUS_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of keys that all range reads of a transaction must look up in its own writes: each read has a copy of them.
+/// Maximum number of keys that all range reads of a transaction must look up in its own writes: each read has
+/// a copy of them.
 const OVERLAY_KEYS_MAX: u64 = 1_000_000;
 
-/// Whether a transaction reads the index as it is before its batch. `responds`: whether this member needs the results of reads.
+/// Whether a transaction reads the index as it is before its batch. `responds`: whether this member needs the
+/// results of reads.
 pub(super) fn reads_committed_index(txn: &Txn, responds: &dyn Fn() -> bool) -> bool {
     let mut compares = txn.compare.iter().flat_map(|compare| &compare.compare);
     let mut operations = txn.success.iter().chain(&txn.failure);
@@ -94,7 +96,8 @@ impl TxnApplier<'_, '_> {
         Ok(self.run(&branch)?)
     }
 
-    /// Checks all operations on the state before the transaction, so that it takes effect completely or not at all.
+    /// Checks all operations on the state before the transaction, so that it takes effect completely or not
+    /// at all.
     fn check(&mut self, branch: &Branch<'_>) -> Result<(), CommandError> {
         let mut totals = Totals::default();
         // Puts come first, as in etcd 3.5, so that a request with several mistakes has the same error.

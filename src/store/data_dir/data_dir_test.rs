@@ -1,4 +1,5 @@
-//! Goal: only one process, of the node that it belongs to, can use a data directory, and errors name the reason.
+//! Goal: only one process, of the node that it belongs to, can use a data directory, and errors name the
+//! reason.
 //! Method: each error once, on real directories.
 
 use std::fs;
@@ -344,7 +345,8 @@ fn a_dangling_link_is_named() {
     assert!(error.to_string().contains("/no/such/disk"), "{error}");
 }
 
-/// Regression: a start was announced to an older copy. The latest directory did not know it, and was considered older.
+/// Regression: a start was announced to an older copy. The latest directory did not know it, and was
+/// considered older.
 #[test]
 fn a_peer_with_an_older_copy_is_known_before_anything_is_announced_to_it() {
     let pair = Pair::new();
@@ -363,8 +365,8 @@ fn a_peer_with_an_older_copy_is_known_before_anything_is_announced_to_it() {
     assert_eq!(find_older_copy(&old), (OlderCopy::Peer, OlderCopy::Local));
     assert_eq!(find_older_copy(&latest), (OlderCopy::None, OlderCopy::None));
 
-    // Member 1 announces its next start while its response is in flight: the response is outdated, but no member is
-    // older.
+    // Member 1 announces its next start while its response is in flight: the response is outdated, but no
+    // member is older.
     let (before, late) = (pair.peers(1).records(), pair.peers(0).starts(2));
     pair.announce(3).unwrap();
     assert_eq!(pair.peers(1).find_older_copy(&before, 1, late), OlderCopy::None);

@@ -1,7 +1,7 @@
 //! Divides the free disk space among writes, so that none of them takes the space that gc and deletes need.
 //!
-//! The free space is measured only a few times a second. Each write therefore takes its bytes from a budget before it reaches
-//! the log. They count until a measurement starts after the write has finished.
+//! The free space is measured only a few times a second. Each write therefore takes its bytes from a budget
+//! before it reaches the log. They count until a measurement starts after the write has finished.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,8 @@ use tokio::sync::watch;
 pub enum WriteKind {
     /// A proposal with values. It leaves the whole reserve.
     Put,
-    /// A proposal without values. It may use a quarter: otherwise, an operator could not free a disk that is full of live data.
+    /// A proposal without values. It may use a quarter: otherwise, an operator could not free a disk that is
+    /// full of live data.
     Delete,
     /// Entries from the leader. They may use a half.
     Append,
@@ -28,7 +29,8 @@ pub struct Disk {
     pub reserve_bytes: u64,
     /// The log waits for space: the disk refused its last write.
     pub full: bool,
-    /// All puts are rejected. Set when the disk is full or the reserve is reached, cleared when 5/4 of the reserve are free.
+    /// All puts are rejected. Set when the disk is full or the reserve is reached, cleared when 5/4 of the
+    /// reserve are free.
     pub low: bool,
     /// Size of the largest write that did not fit since the previous measurement; 0: none.
     stopped_bytes: u64,
@@ -135,9 +137,11 @@ impl DiskBudget {
         disk.free_bytes.saturating_sub(unmeasured)
     }
 
-    /// Returns how many bytes of puts the leader may send to this follower: the first quarter of the reserve included.
+    /// Returns how many bytes of puts the leader may send to this follower: the first quarter of the reserve
+    /// included.
     ///
-    /// The follower thus reaches its reserve, and runs gc with priority. The second quarter stays for deletes.
+    /// The follower thus reaches its reserve, and runs gc with priority. The second quarter stays for
+    /// deletes.
     pub fn follower_put_bytes(&self) -> u64 {
         let limit = self.disk.borrow().limit(WriteKind::Delete);
         limit.saturating_sub(self.admitted_bytes())
@@ -196,7 +200,8 @@ impl DiskBudget {
                 tracing::warn!(
                     free_bytes = disk.free_bytes,
                     append_bytes = bytes,
-                    "disk almost full: appends from the leader wait until space is freed (this member will lag)"
+                    "disk almost full: appends from the leader wait until space is freed (this member \
+                     will lag)"
                 );
             }
             self.record_stopped(bytes);

@@ -7,7 +7,8 @@ use thiserror::Error;
 
 /// The next step for a node that lost its data, for error messages.
 pub const REPLACE_NODE: &str = "replace the node: `kvctl member remove NAME`, then `kvctl member add NEWNAME \
-    --peer-addr HOST:PORT --client-addr HOST:PORT`, then start it with an empty --data-dir, --name NEWNAME and --join PEER_ADDRESS";
+    --peer-addr HOST:PORT --client-addr HOST:PORT`, then start it with an empty --data-dir, --name NEWNAME \
+    and --join PEER_ADDRESS";
 
 /// Error of a data directory. The messages contain the next step.
 #[derive(Debug, Error)]
@@ -33,7 +34,8 @@ pub enum DataDirError {
         reason: String,
     },
     /// The format version of a file is unknown.
-    #[error("unknown format version in {}: {found}, this build supports {supported}. Next: start the version of kvd that wrote it", path.display())]
+    #[error("unknown format version in {}: {found}, this build supports {supported}. Next: start the \
+             version of kvd that wrote it", path.display())]
     UnknownVersion {
         /// The file.
         path: PathBuf,
@@ -43,7 +45,10 @@ pub enum DataDirError {
         supported: u32,
     },
     /// Another process has locked the directory.
-    #[error("{} is in use by another process{}. Next: stop that process, or choose another --data-dir", dir.display(), holder_text(*holder))]
+    #[error(
+        "{} is in use by another process{}. Next: stop that process, or choose another --data-dir",
+        dir.display(), holder_text(*holder)
+    )]
     Locked {
         /// The directory.
         dir: PathBuf,
@@ -51,7 +56,8 @@ pub enum DataDirError {
         holder: Option<u32>,
     },
     /// The data directory is a symbolic link without a target.
-    #[error("{} is a symbolic link to {}, which does not exist. Next: mount or create that directory, or choose another --data-dir", link.display(), target.display())]
+    #[error("{} is a symbolic link to {}, which does not exist. Next: mount or create that directory, or \
+             choose another --data-dir", link.display(), target.display())]
     DanglingLink {
         /// The link.
         link: PathBuf,
@@ -59,7 +65,10 @@ pub enum DataDirError {
         target: PathBuf,
     },
     /// The directory contains data, but no identity.
-    #[error("{} contains {found}, but no IDENTITY. Next: choose an empty --data-dir, or {REPLACE_NODE}", dir.display())]
+    #[error(
+        "{} contains {found}, but no IDENTITY. Next: choose an empty --data-dir, or {REPLACE_NODE}",
+        dir.display()
+    )]
     Missing {
         /// The directory.
         dir: PathBuf,
@@ -67,7 +76,8 @@ pub enum DataDirError {
         found: String,
     },
     /// The directory belongs to another node.
-    #[error("{} belongs to node {found} (id {found_id}), not to {wanted}. Next: start with --name {found}, or choose the data directory of {wanted}", dir.display())]
+    #[error("{} belongs to node {found} (id {found_id}), not to {wanted}. Next: start with --name {found}, \
+             or choose the data directory of {wanted}", dir.display())]
     OtherNode {
         /// The directory.
         dir: PathBuf,
@@ -79,7 +89,10 @@ pub enum DataDirError {
         wanted: String,
     },
     /// The directory belongs to another cluster.
-    #[error("{} belongs to cluster {found:016x}, not to the cluster of --initial-cluster and --cluster-token (whose id starts with {wanted:08x}). Next: correct these options, or choose another --data-dir; if the peer address of a member has changed, start without --initial-cluster", dir.display())]
+    #[error("{} belongs to cluster {found:016x}, not to the cluster of --initial-cluster and \
+             --cluster-token (whose id starts with {wanted:08x}). Next: correct these options, or choose \
+             another --data-dir; if the peer address of a member has changed, start without \
+             --initial-cluster", dir.display())]
     OtherCluster {
         /// The directory.
         dir: PathBuf,
@@ -89,7 +102,10 @@ pub enum DataDirError {
         wanted: u32,
     },
     /// `kvd recover` was interrupted.
-    #[error("the recovery of {} was interrupted. Next: run `kvd recover {}` again", dir.display(), dir.display())]
+    #[error(
+        "the recovery of {} was interrupted. Next: run `kvd recover {}` again",
+        dir.display(), dir.display()
+    )]
     Recovering {
         /// The directory.
         dir: PathBuf,

@@ -36,8 +36,9 @@ impl Identity {
         }
     }
 
-    /// Returns the id of a new cluster. Its upper half is the hash of the first members and the token, by which a node recognizes its
-    /// cluster. Its lower half is random, so that clusters with the same configuration differ.
+    /// Returns the id of a new cluster. Its upper half is the hash of the first members and the token, by
+    /// which a node recognizes its cluster. Its lower half is random, so that clusters with the same
+    /// configuration differ.
     pub fn new_cluster_id(config_hash: u32) -> u64 {
         u64::from(config_hash) << 32 | u64::from(rand::random::<u32>())
     }
@@ -64,7 +65,8 @@ impl Identity {
 #[derive(Serialize, Deserialize)]
 struct IdentityFile {
     identity: Identity,
-    /// Differs from the current id after `kvd recover`. The configuration may still list the first members, which determine its upper half.
+    /// Differs from the current id after `kvd recover`. The configuration may still list the first members,
+    /// which determine its upper half.
     first_cluster_id: u64,
     /// Whether `kvd recover` has started and not finished.
     is_recovering: bool,
@@ -112,8 +114,8 @@ impl DataDir {
         Ok(self.read_identity()?.map(|file| file.identity))
     }
 
-    /// Replaces the identity by that of a new cluster, and removes the records of the old members. The directory cannot
-    /// be used until [`DataDir::finish_recovery`].
+    /// Replaces the identity by that of a new cluster, and removes the records of the old members. The
+    /// directory cannot be used until [`DataDir::finish_recovery`].
     pub fn begin_recovery(&self, identity: &Identity) -> Result<(), DataDirError> {
         self.write_identity(identity, true)?;
         Peers::remove(self.fs.as_ref(), &self.path)
@@ -137,11 +139,11 @@ impl DataDir {
         self.sync_parent()
     }
 
-    /// Deletes the data of a removed member, if there is any, and writes a new identity; durable on return. `config_hash` is
-    /// that of the configuration, if it lists the first members.
+    /// Deletes the data of a removed member, if there is any, and writes a new identity; durable on return.
+    /// `config_hash` is that of the configuration, if it lists the first members.
     ///
-    /// After a crash, the directory may still have the old identity with a part of its data. The cluster has removed that identity, so
-    /// the node repeats this call when another member responds at its start.
+    /// After a crash, the directory may still have the old identity with a part of its data. The cluster has
+    /// removed that identity, so the node repeats this call when another member responds at its start.
     pub fn reset(&self, identity: &Identity, config_hash: Option<u32>) -> Result<(), DataDirError> {
         identity.validate()?;
         while let Some(name) = self.find_data()? {
@@ -165,13 +167,15 @@ impl DataDir {
         self.sync_parent()
     }
 
-    /// Syncs the parent directory. The process that created the directory may have been killed before it was durable.
+    /// Syncs the parent directory. The process that created the directory may have been killed before it was
+    /// durable.
     fn sync_parent(&self) -> Result<(), DataDirError> {
         sync_parent(self.fs.as_ref(), &self.path)
             .map_err(io_error("sync the parent directory of", &self.path))
     }
 
-    /// Checks that the identity belongs to node `name` of a cluster that was created with `config_hash` (`None`: any).
+    /// Checks that the identity belongs to node `name` of a cluster that was created with `config_hash`
+    /// (`None`: any).
     pub fn expect(
         &self,
         found: &Identity,

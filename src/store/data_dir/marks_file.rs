@@ -1,7 +1,8 @@
-//! The file MARKS of a store. It has a fixed size and is overwritten in place, so that it can change while the disk is full.
+//! The file MARKS of a store. It has a fixed size and is overwritten in place, so that it can change while
+//! the disk is full.
 //!
-//! Both halves have the same content, in the format of `checksummed_file`, followed by zeros. The second half is written after the
-//! first is durable, so a crash leaves at least one valid half.
+//! Both halves have the same content, in the format of `checksummed_file`, followed by zeros. The second half
+//! is written after the first is durable, so a crash leaves at least one valid half.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -53,7 +54,8 @@ impl MarksFile {
         decode(first).or_else(|_| decode(second)).map(Some)
     }
 
-    /// Writes `content` durably. It must [fit](MarksFile::fits). Only the first write needs free space. Blocking: two syncs.
+    /// Writes `content` durably. It must [fit](MarksFile::fits). Only the first write needs free space.
+    /// Blocking: two syncs.
     pub fn write(&self, content: &impl Serialize) -> Result<(), DataDirError> {
         let (fs, path) = (self.fs.as_ref(), &self.path);
         let mut half = checksummed_file::encode(KIND, content);

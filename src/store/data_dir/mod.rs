@@ -51,8 +51,8 @@ impl DataDir {
         DataDir::open_on(Arc::new(OsFs), path)
     }
 
-    /// Like [`DataDir::open`], but accesses all files except LOCK through `on`, which must use the same files as the
-    /// operating system.
+    /// Like [`DataDir::open`], but accesses all files except LOCK through `on`, which must use the same files
+    /// as the operating system.
     pub fn open_on(on: Arc<dyn Fs>, path: &Path) -> Result<DataDir, DataDirError> {
         create_dir_durable(on.as_ref(), path).map_err(|error| match fs::read_link(path) {
             Ok(target) => DataDirError::DanglingLink {
@@ -62,7 +62,8 @@ impl DataDir {
             Err(_) => io_error("create", path)(error),
         })?;
         let lock = lock(path)?;
-        // The process id is only for error messages, so it is not synced, and a full disk does not prevent the start.
+        // The process id is only for error messages, so it is not synced, and a full disk does not prevent
+        // the start.
         let noted = lock
             .set_len(0)
             .and_then(|()| writeln!(&lock, "{}", std::process::id()));
@@ -92,8 +93,8 @@ impl DataDir {
         })
     }
 
-    /// Opens a directory without locking it, and creates it if needed; for tests and simulations, whose files no other
-    /// process can access.
+    /// Opens a directory without locking it, and creates it if needed; for tests and simulations, whose files
+    /// no other process can access.
     pub fn unlocked(fs: Arc<dyn Fs>, path: &Path) -> Result<DataDir, DataDirError> {
         fs.create_dir_all(path).map_err(io_error("create", path))?;
         Ok(DataDir {

@@ -1,8 +1,8 @@
 //! Durable records about the data directories of the other members.
 //!
-//! Each start of a member has a number per pair of members. Both write it to disk before they exchange Raft messages.
-//! If a directory is replaced by an older copy, it contains a lower number than the other members have recorded, and is
-//! rejected.
+//! Each start of a member has a number per pair of members. Both write it to disk before they exchange Raft
+//! messages. If a directory is replaced by an older copy, it contains a lower number than the other members
+//! have recorded, and is rejected.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,8 +17,8 @@ use super::error::{DataDirError, REPLACE_NODE};
 
 const PEERS: &str = "PEERS";
 
-/// Maximum number of members that one process adds to the file. The file is rewritten for each and never shrinks, and
-/// before Raft runs, any client of the peer port can claim to be a member.
+/// Maximum number of members that one process adds to the file. The file is rewritten for each and never
+/// shrinks, and before Raft runs, any client of the peer port can claim to be a member.
 const ADDED_MAX: usize = 1024;
 
 /// The file PEERS.
@@ -79,7 +79,8 @@ pub enum PeerError {
     },
     /// The data directory of the member was wiped or replaced.
     #[error(
-        "the data directory of member {id} was wiped or replaced: its incarnation is {got:016x}, recorded {known:016x}. Next: {REPLACE_NODE}"
+        "the data directory of member {id} was wiped or replaced: its incarnation is {got:016x}, recorded \
+         {known:016x}. Next: {REPLACE_NODE}"
     )]
     OtherIncarnation {
         /// Its id.
@@ -91,7 +92,8 @@ pub enum PeerError {
     },
     /// A later start of the same data directory is recorded: two processes use copies of it.
     #[error(
-        "message from start {got} of member {id}, but start {known} is recorded: two processes use copies of its data directory. Next: stop one of them, and replace the member if the copy is older"
+        "message from start {got} of member {id}, but start {known} is recorded: two processes use copies \
+         of its data directory. Next: stop one of them, and replace the member if the copy is older"
     )]
     Superseded {
         /// Its id.
@@ -103,7 +105,8 @@ pub enum PeerError {
     },
     /// The data directory of this member is older than a start that the other member has announced to it.
     #[error(
-        "message from start {got} of member {id}, but only start {known} is recorded: this member runs with an older copy of its data directory"
+        "message from start {got} of member {id}, but only start {known} is recorded: this member runs with \
+         an older copy of its data directory"
     )]
     OlderCopy {
         /// Id of the member.
@@ -115,7 +118,8 @@ pub enum PeerError {
     },
     /// Too many new members.
     #[error(
-        "too many new members: {ADDED_MAX} since the start of this process, rejecting member {id}. Next: check which clients use the peer port, then restart this member"
+        "too many new members: {ADDED_MAX} since the start of this process, rejecting member {id}. Next: \
+         check which clients use the peer port, then restart this member"
     )]
     TooMany {
         /// Its id.
@@ -185,7 +189,8 @@ impl Peers {
         addrs.filter(|(_, addr)| !addr.is_empty()).collect()
     }
 
-    /// Checks that a message of member `from` has the recorded incarnation and start. Never blocks on the disk.
+    /// Checks that a message of member `from` has the recorded incarnation and start. Never blocks on the
+    /// disk.
     pub fn check(&self, from: u64, incarnation: u64, start: u64) -> Result<(), PeerError> {
         match self.lock().peers.get(&from) {
             Some(peer) => peer.check(from, incarnation, start),
@@ -215,15 +220,16 @@ impl Peers {
         })
     }
 
-    /// Returns a copy of the records, to be made before a request to another member: see [`Peers::find_older_copy`].
+    /// Returns a copy of the records, to be made before a request to another member: see
+    /// [`Peers::find_older_copy`].
     pub fn records(&self) -> PeerRecords {
         PeerRecords(self.lock().peers.clone())
     }
 
     /// Compares the records of member `id`, as in its response to a request, with the records of this member.
     ///
-    /// Both members may announce further starts while the response is in flight. The response must therefore contain at
-    /// least what was recorded `before` the request, and at most what is recorded now.
+    /// Both members may announce further starts while the response is in flight. The response must therefore
+    /// contain at least what was recorded `before` the request, and at most what is recorded now.
     pub fn find_older_copy(&self, before: &PeerRecords, id: u64, theirs: StartRecord) -> OlderCopy {
         let before = before.0.get(&id).cloned().unwrap_or_default();
         let ours = self.starts(id);
@@ -238,7 +244,8 @@ impl Peers {
 
     /// Returns an unused number for announcing a start of this member to member `id`.
     ///
-    /// It is durable before it is sent, so that each later copy of this directory contains it. Blocking: two syncs.
+    /// It is durable before it is sent, so that each later copy of this directory contains it. Blocking: two
+    /// syncs.
     pub fn next_own_start(&self, id: u64, incarnation: u64) -> Result<u64, RecordError> {
         let mut next = 0;
         self.change(id, incarnation, |peer| {

@@ -13,7 +13,8 @@ use super::lock::LOCK;
 const SHARED: u32 = 0o077;
 
 impl DataDir {
-    /// Removes all permissions of other users from the files of the node, and from the directory unless it has other files.
+    /// Removes all permissions of other users from the files of the node, and from the directory unless it
+    /// has other files.
     ///
     /// A directory with other files may be shared on purpose, like `/tmp`.
     pub fn make_private(&self) -> Result<(), DataDirError> {
@@ -44,8 +45,8 @@ fn restrict_all(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Skips a file of another user, such as the root of a Kubernetes volume, which the process reaches through its group.
-/// Skips a file that is gone: `kvd local` renames its own files at any time.
+/// Skips a file of another user, such as the root of a Kubernetes volume, which the process reaches through
+/// its group. Skips a file that is gone: `kvd local` renames its own files at any time.
 fn restrict(path: &Path) -> io::Result<()> {
     let restricted = fs::metadata(path).and_then(|metadata| match metadata.permissions().mode() {
         mode if mode & SHARED == 0 => Ok(()),

@@ -1,6 +1,7 @@
-//! Goal: gc changes no read, loses nothing in a crash, keeps pinned files, and frees the space of garbage (I4, I5, I6).
-//! Method: the node without Raft of `store_test`, and jobs over all sealed segments. Jobs are stopped after each record, and race
-//! with writes. Crashes at each step of a job are in `steps_test`.
+//! Goal: gc changes no read, loses nothing in a crash, keeps pinned files, and frees the space of garbage
+//! (I4, I5, I6).
+//! Method: the node without Raft of `store_test`, and jobs over all sealed segments. Jobs are stopped after
+//! each record, and race with writes. Crashes at each step of a job are in `steps_test`.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -150,8 +151,8 @@ fn gc_changes_no_read_and_frees_space() {
     assert_eq!(verified_rows(&node), expected(&node));
 }
 
-/// Runs the same job over random log segments with lookups and with a scan of the index. A segment can have several records of a
-/// key, and records of deleted and overwritten keys.
+/// Runs the same job over random log segments with lookups and with a scan of the index. A segment can have
+/// several records of a key, and records of deleted and overwritten keys.
 #[test]
 fn lookups_find_the_same_records_as_a_scan() {
     for seed in seeds(30) {

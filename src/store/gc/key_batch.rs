@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 /// A part of the keys of a gc job, limited in memory.
 ///
-/// If the inputs have more keys, the job reads them again for the next batch, which starts at [`KeyBatch::end`].
+/// If the inputs have more keys, the job reads them again for the next batch, which starts at
+/// [`KeyBatch::end`].
 #[derive(Debug)]
 pub(crate) struct KeyBatch {
     start: Bytes,
@@ -28,7 +29,8 @@ impl KeyBatch {
         }
     }
 
-    /// Adds a key if it belongs to this batch. If the memory is full, the largest keys move to the next batch.
+    /// Adds a key if it belongs to this batch. If the memory is full, the largest keys move to the next
+    /// batch.
     pub(crate) fn push(&mut self, key: &[u8]) {
         if *key < *self.start || self.end.as_ref().is_some_and(|end| *key >= **end) {
             return;

@@ -1,8 +1,8 @@
 //! Finds the live records of a gc job: the index entries whose values are in its input segments.
 //!
-//! The cost of a scan grows with the index; the cost of lookups grows with the inputs. If the inputs are log segments with few
-//! records compared with the index, the job therefore reads their keys and looks them up. Value segments are sorted, so the job
-//! scans only their key ranges.
+//! The cost of a scan grows with the index; the cost of lookups grows with the inputs. If the inputs are log
+//! segments with few records compared with the index, the job therefore reads their keys and looks them up.
+//! Value segments are sorted, so the job scans only their key ranges.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -16,18 +16,21 @@ use crate::history::HistoryReader;
 use crate::index::{IndexEntry, ScanItem, ScanRange};
 use crate::{StoreError, SuperVersion};
 
-/// Maximum length of the keys that are looked up together, in bytes. Unit tests use a small limit to test several batches.
+/// Maximum length of the keys that are looked up together, in bytes. Unit tests use a small limit to test
+/// several batches.
 const KEYS_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 32 << 20 };
 /// Maximum number of batches. Each reads the inputs again, so a scan is cheaper for the remaining keys.
 const BATCHES_MAX: usize = 4;
-/// Maximum number of keys in one `multi_get`. It takes less than a few milliseconds, so that a pause takes effect soon.
+/// Maximum number of keys in one `multi_get`. It takes less than a few milliseconds, so that a pause takes
+/// effect soon.
 const LOOKUP_KEYS: usize = 256;
-/// Number of index entries between two progress events of a scan, which also takes less than a few milliseconds.
+/// Number of index entries between two progress events of a scan, which also takes less than a few
+/// milliseconds.
 const SCAN_ENTRIES: u64 = 4096;
 /// Length of an index entry without its key, for the rate limiter.
 const ENTRY_BYTES: u64 = 40;
-/// Bytes for the rate limiter of an entry that a scan visits. Scanned entries are much cheaper than lookups. If they counted fully,
-/// a scan could use up the rate that gc needs for copying.
+/// Bytes for the rate limiter of an entry that a scan visits. Scanned entries are much cheaper than lookups.
+/// If they counted fully, a scan could use up the rate that gc needs for copying.
 const SCANNED_ENTRY_BYTES: u64 = 3;
 
 /// Event of a search for live records.
@@ -47,10 +50,11 @@ pub(crate) enum SearchEvent {
 
 /// Calls `visit` with each index entry that refers to one of `inputs`, in key order, until it breaks.
 ///
-/// `key_ranges` are disjoint and ascending, and contain the keys of all inputs; `None` if that is not known. `lookup_cost`: see
-/// [`StoreOptions::gc_lookup_cost`](crate::StoreOptions::gc_lookup_cost).
+/// `key_ranges` are disjoint and ascending, and contain the keys of all inputs; `None` if that is not known.
+/// `lookup_cost`: see [`StoreOptions::gc_lookup_cost`](crate::StoreOptions::gc_lookup_cost).
 ///
-/// Clients may write in the meantime. The search visits every entry that refers to an input during the whole call.
+/// Clients may write in the meantime. The search visits every entry that refers to an input during the whole
+/// call.
 pub(crate) fn find_live(
     super_version: &SuperVersion,
     inputs: &BTreeSet<SegmentId>,
@@ -94,7 +98,8 @@ pub(crate) fn find_live(
     Ok(())
 }
 
-/// Calls `visit` with each old index entry in `bucket` that refers to one of `inputs`, in the order of the history, until it breaks.
+/// Calls `visit` with each old index entry in `bucket` that refers to one of `inputs`, in the order of the
+/// history, until it breaks.
 pub(crate) fn find_in_bucket(
     super_version: &SuperVersion,
     inputs: &BTreeSet<SegmentId>,

@@ -1,7 +1,7 @@
 //! Deletes obsolete files: segments that gc has rewritten, and replaced stores.
 //!
-//! A segment is deleted when the flushed index does not refer to it and no reader pins a SuperVersion that does (I5). A log
-//! segment is also kept until Raft has durably purged it (I4).
+//! A segment is deleted when the flushed index does not refer to it and no reader pins a SuperVersion that
+//! does (I5). A log segment is also kept until Raft has durably purged it (I4).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,7 +43,8 @@ impl Store {
         pinned
     }
 
-    /// Deletes all obsolete files that are not pinned: rewritten segments, replaced stores, and incomplete snapshots.
+    /// Deletes all obsolete files that are not pinned: rewritten segments, replaced stores, and incomplete
+    /// snapshots.
     ///
     /// The next open deletes what an error or a crash leaves. Blocking: closes indexes and deletes files.
     pub fn delete_obsolete_files(&self) -> Result<DeletedFiles, StoreError> {
@@ -76,8 +77,8 @@ impl Store {
         Ok(DeletedFiles { pinned, files })
     }
 
-    /// Marks the segments that gc has rewritten as obsolete. New readers get a new SuperVersion, and the files are deleted when no
-    /// reader pins an older one.
+    /// Marks the segments that gc has rewritten as obsolete. New readers get a new SuperVersion, and the
+    /// files are deleted when no reader pins an older one.
     ///
     /// Returns false if the store of `super_version` was replaced; it will be deleted as a whole.
     /// Blocking: flushes the index, so that it does not refer to the segments after a crash. (I6)
@@ -108,7 +109,8 @@ impl Store {
         Ok(true)
     }
 
-    /// Deletes obsolete log segments up to the purge point, and returns their number. The others are kept for the next call.
+    /// Deletes obsolete log segments up to the purge point, and returns their number. The others are kept for
+    /// the next call.
     fn remove_log_segments(&self, obsolete: Vec<SegmentId>) -> Result<u64, StoreError> {
         let mut unpurged = std::mem::take(&mut self.obsolete_files().unpurged);
         unpurged.extend(obsolete);
@@ -141,9 +143,9 @@ pub struct DeletedFiles {
 
 /// Deletes all segments without live bytes; log segments only up to the purge point.
 ///
-/// A crash leaves such segments if it comes before a relocation, or between the flush of the index and the deletion. Call this
-/// only while opening a store: the index is as on disk then, and there are no readers (I5). The entries that Raft replays later
-/// are in unpurged log segments.
+/// A crash leaves such segments if it comes before a relocation, or between the flush of the index and the
+/// deletion. Call this only while opening a store: the index is as on disk then, and there are no readers
+/// (I5). The entries that Raft replays later are in unpurged log segments.
 pub(crate) fn delete_unreferenced(super_version: &SuperVersion) -> Result<(), StoreError> {
     let live_bytes = super_version.index.live_bytes();
     let is_unreferenced = |id: &SegmentId| !live_bytes.contains_key(id);
@@ -216,7 +218,8 @@ impl ObsoleteFiles {
 
     /// Takes the SuperVersions that are not pinned, and returns the number of the others.
     ///
-    /// An older SuperVersion refers to all files that a newer one refers to, so a pinned one also keeps all after it.
+    /// An older SuperVersion refers to all files that a newer one refers to, so a pinned one also keeps all
+    /// after it.
     fn take_unpinned(&mut self, live: u64) -> (Vec<Replaced>, usize) {
         let is_pinned = |super_version: &Arc<SuperVersion>| {
             planted!("unlink-pinned" => return false);

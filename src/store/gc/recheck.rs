@@ -1,8 +1,8 @@
 //! Clears the marks of corrupt files whose cause is gone.
 //!
-//! A quarantined segment is cleared when all its live records can be read, for example after clients have overwritten the corrupt
-//! ones and the history has dropped them. Gc can then collect it. A log segment in which Raft has found corruption must also be purged.
-//! Any other file is cleared when it no longer exists.
+//! A quarantined segment is cleared when all its live records can be read, for example after clients have
+//! overwritten the corrupt ones and the history has dropped them. Gc can then collect it. A log segment in
+//! which Raft has found corruption must also be purged. Any other file is cleared when it no longer exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -18,7 +18,8 @@ use crate::{CorruptFile, Store, StoreError, SuperVersion};
 /// A check scans the whole index. The pause after it is this many times as long.
 const PAUSE_FACTOR: u32 = 20;
 
-/// Live bytes of a segment, and whether its file exists. A corrupt segment is checked again only after one of them has changed.
+/// Live bytes of a segment, and whether its file exists. A corrupt segment is checked again only after one of
+/// them has changed.
 type SegmentState = (Option<u64>, bool);
 
 /// Checks the corrupt files of a store again.
@@ -29,7 +30,8 @@ pub struct Recheck {
 }
 
 impl Recheck {
-    /// Clears the marks whose cause is gone. Blocking: may scan the index, and read the live records of quarantined segments.
+    /// Clears the marks whose cause is gone. Blocking: may scan the index, and read the live records of
+    /// quarantined segments.
     pub fn run(&mut self, store: &Store) -> Result<(), StoreError> {
         let (marks, started) = (store.marks(), Instant::now());
         marks.save();
@@ -99,7 +101,8 @@ fn intact_segments(
             ControlFlow::Continue(())
         }
     };
-    // The history comes last, because it receives the index entries that clients have replaced in the meantime.
+    // The history comes last, because it receives the index entries that clients have replaced in the
+    // meantime.
     if scan(super_version, &segments, ScanRange::all(), &mut verify)?.is_continue() {
         let mut last_bucket = 0;
         while let Some(bucket) = store.next_bucket_in(super_version, &segments, last_bucket) {

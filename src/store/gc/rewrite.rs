@@ -2,7 +2,8 @@
 //!
 //! The order of the steps makes it safe (I6):
 //! 1. Sync the copies.
-//! 2. Relocate each key whose index entry still points to the old record. Repeat both steps for each bucket of the history.
+//! 2. Relocate each key whose index entry still points to the old record. Repeat both steps for each bucket
+//!    of the history.
 //! 3. Flush the index.
 //! 4. Mark the inputs as obsolete. They are deleted when no reader pins them.
 
@@ -26,7 +27,8 @@ pub struct RewriteStats {
     pub records: u64,
     /// Bytes copied.
     pub bytes: u64,
-    /// Copied records that were garbage at once, because a client overwrote the key or compacted the history during the job.
+    /// Copied records that were garbage at once, because a client overwrote the key or compacted the history
+    /// during the job.
     pub overtaken: u64,
     /// The job was not stopped early, and its inputs are obsolete now.
     pub finished: bool,
@@ -43,13 +45,15 @@ pub enum GcStep {
 
 /// Runs one gc job.
 ///
-/// All inputs are sealed. Log segments may be rewritten before Raft has purged them, but not deleted. The job does nothing if
-/// the live store is no longer `store_number`, for which it was planned, because segments of another store may have the same
-/// names. `on_step` is called before each copy, and every few milliseconds during the search for live records. It may sleep, and
-/// stops the job with `Break`. A stopped or failed job loses nothing: relocated keys stay relocated, and the inputs are kept.
+/// All inputs are sealed. Log segments may be rewritten before Raft has purged them, but not deleted. The job
+/// does nothing if the live store is no longer `store_number`, for which it was planned, because segments of
+/// another store may have the same names. `on_step` is called before each copy, and every few milliseconds
+/// during the search for live records. It may sleep, and stops the job with `Break`. A stopped or failed job
+/// loses nothing: relocated keys stay relocated, and the inputs are kept.
 ///
-/// Errors: `Corruption` with file and offset, because corrupt records are never copied; errors of log, values and index.
-/// Blocking: finds the live records (see `store/gc/live_entries.rs`), and reads and writes each of them once.
+/// Errors: `Corruption` with file and offset, because corrupt records are never copied; errors of log, values
+/// and index. Blocking: finds the live records (see `store/gc/live_entries.rs`), and reads and writes each of
+/// them once.
 /// Memory: up to 64 MiB of keys of the inputs, the keys of one output segment, and a [`ValueReader`].
 pub fn rewrite(
     store: &Store,
@@ -79,7 +83,8 @@ pub fn rewrite(
     let mut flow = rewriter.copy_found(on_step, |visit| {
         find_live(&super_version, &inputs, key_ranges, lookup_cost, visit)
     })?;
-    // The history comes last, because it receives the index entries that clients have replaced in the meantime.
+    // The history comes last, because it receives the index entries that clients have replaced in the
+    // meantime.
     (rewriter.level, rewriter.split_keys) = (LEVEL_HISTORY, &[]);
     let mut last_bucket = 0;
     while flow.is_continue()

@@ -37,9 +37,9 @@ impl StoreStats {
 impl Store {
     /// Returns the statistics of the live store.
     ///
-    /// Log segments beyond the log index `purgeable` are not eligible, because Raft needs them. Corrupt segments with live bytes
-    /// are not eligible either, because each job would fail there.
-    /// Blocking: the first call reads the key ranges of value segments.
+    /// Log segments beyond the log index `purgeable` are not eligible, because Raft needs them. Corrupt
+    /// segments with live bytes are not eligible either, because each job would fail there. Blocking: the
+    /// first call reads the key ranges of value segments.
     pub fn segment_stats(&self, purgeable: u64) -> Result<StoreStats, StoreError> {
         let super_version = self.super_version();
         let live = super_version.index.live_bytes();

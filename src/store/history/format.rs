@@ -7,8 +7,10 @@
 //!
 //! revision     u64, big-endian
 //! escaped key  each byte 00 is followed by ff, so that rows are in the order of their keys
-//! change       varints: revision and time, each minus that of the previous change in the block; position * 2 + is_delete;
-//!              length of the key. Then the key, the length of the old index entry (u32, little-endian; 0: none), and this entry
+//! change       varints: revision and time, each minus that of the previous change in the block; position * 2
+//!              + is_delete;
+//!              length of the key. Then the key, the length of the old index entry (u32, little-endian; 0:
+//!              none), and this entry
 //! ```
 #![allow(
     clippy::big_endian_bytes,
@@ -76,7 +78,8 @@ pub(super) fn put_change(change: &PastChange, previous: Option<&PastChange>, blo
     }
 }
 
-/// Returns the changes of a block; `None` if it is invalid or empty. Their keys share the memory of the block.
+/// Returns the changes of a block; `None` if it is invalid or empty. Their keys share the memory of the
+/// block.
 pub(super) fn decode_block(block: &Bytes) -> Option<Vec<PastChange>> {
     let (mut changes, mut rest) = (Vec::new(), &block[..]);
     let (mut revision, mut time_ms) = (0u64, 0u64);

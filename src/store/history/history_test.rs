@@ -1,5 +1,6 @@
 //! Goal: each revision that is not compacted can be read exactly as it was, and the live bytes stay exact.
-//! Method: a store on RocksDB is compared with a copy of its rows at each revision. `metamorphic_test.rs` adds crashes and snapshots.
+//! Method: a store on RocksDB is compared with a copy of its rows at each revision. `metamorphic_test.rs`
+//! adds crashes and snapshots.
 
 mod bump;
 mod counterexamples;
@@ -141,7 +142,8 @@ impl Fixture {
         }
     }
 
-    /// Runs gc on all applied entries, and calls `on_copy` before each copy. Returns the statistics of all jobs.
+    /// Runs gc on all applied entries, and calls `on_copy` before each copy. Returns the statistics of all
+    /// jobs.
     fn gc(&mut self, on_copy: impl Fn(&Fixture)) -> Vec<RewriteStats> {
         let applied = self.node.store.flush().unwrap().unwrap();
         self.node.store.log().purge(applied, Box::new(|_| {})).unwrap();
@@ -356,7 +358,8 @@ fn check_revision(store: &Fixture, past: &BTreeMap<u64, Rows>, revision: u64, rn
     );
 }
 
-/// Regression: each page read the rest of its range. The function for cancellation counts the keys that are read.
+/// Regression: each page read the rest of its range. The function for cancellation counts the keys that are
+/// read.
 #[test]
 fn pages_read_each_key_only_a_few_times_during_writes() {
     let mut store = Fixture::new(UNLIMITED);
@@ -423,7 +426,8 @@ fn a_page_of_a_deleted_range_steps_over_few_keys() {
     assert!((1..10).contains(&skipped), "{skipped}");
 }
 
-/// Regression: `count` undid all overwrites of each key, so that the first page of a long range could exceed its deadline.
+/// Regression: `count` undid all overwrites of each key, so that the first page of a long range could exceed
+/// its deadline.
 #[test]
 fn a_count_of_the_past_does_not_read_overwrites() {
     let mut store = Fixture::new(UNLIMITED);

@@ -1,13 +1,17 @@
-//! The history: all changes of keys since the compacted revision, each with the index entry that it has replaced.
+//! The history: all changes of keys since the compacted revision, each with the index entry that it has
+//! replaced.
 //!
-//! Changes are stored in the order of their revisions, many in one row of the index, so that a write adds almost no work for RocksDB.
-//! They form a chain for each key: the `mod_revision` of an index entry leads to the change that wrote it, and this change has the
-//! previous index entry. A read of the past follows this chain backwards.
+//! Changes are stored in the order of their revisions, many in one row of the index, so that a write adds
+//! almost no work for RocksDB. They form a chain for each key: the `mod_revision` of an index entry leads to
+//! the change that wrote it, and this change has the previous index entry. A read of the past follows this
+//! chain backwards.
 //!
-//! A **shortcut** is a row that is sorted by key, and names the revision of one change. Each delete has one, because the chain of a
-//! deleted key has no other start. Every [`SHORTCUT_INTERVAL`]th version has one too, which bounds the steps of a read.
+//! A **shortcut** is a row that is sorted by key, and names the revision of one change. Each delete has one,
+//! because the chain of a deleted key has no other start. Every [`SHORTCUT_INTERVAL`]th version has one too,
+//! which bounds the steps of a read.
 //!
-//! `store/apply/history.rs` records changes and drops buckets. `compactor/` decides how long the cluster keeps them.
+//! `store/apply/history.rs` records changes and drops buckets. `compactor/` decides how long the cluster
+//! keeps them.
 
 mod format;
 #[cfg(test)]
@@ -25,7 +29,8 @@ pub use writer::HistoryWriter;
 
 /// Number of versions of a key from one shortcut to the next.
 const SHORTCUT_INTERVAL: u64 = 32;
-/// Bytes that each change and each shortcut counts for revision, time and metadata, in addition to key and value record.
+/// Bytes that each change and each shortcut counts for revision, time and metadata, in addition to key and
+/// value record.
 const OVERHEAD_BYTES: u64 = 48;
 
 /// A put or a delete in the history. The history is sorted by revision, key and position.
@@ -46,8 +51,8 @@ pub struct PastChange {
 }
 
 impl PastChange {
-    /// Returns the size that counts for the limit of the history. It does not depend on the location of the value, so that all
-    /// replicas drop the same buckets (I11).
+    /// Returns the size that counts for the limit of the history. It does not depend on the location of the
+    /// value, so that all replicas drop the same buckets (I11).
     pub fn bytes(&self) -> u64 {
         let rows = 1 + u64::from(self.has_shortcut());
         let record = self.old.as_ref().map_or(0, |old| old.record_len(&self.key));

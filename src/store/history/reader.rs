@@ -7,7 +7,8 @@ use bytes::Bytes;
 use super::{PastChange, SHORTCUT_INTERVAL, format};
 use crate::index::{HistoryState, IndexEntry, IndexError, IndexView};
 
-/// Reads the history in a view of the index. The caller has checked that the revisions of its reads are not compacted in this view.
+/// Reads the history in a view of the index. The caller has checked that the revisions of its reads are not
+/// compacted in this view.
 ///
 /// Errors: `Corruption` if a row is invalid or missing. Blocking: every method.
 pub struct HistoryReader<'a> {
@@ -40,7 +41,8 @@ impl<'a> HistoryReader<'a> {
         }
     }
 
-    /// Lets scans fail with `Canceled` when `is_canceled` returns true. A scan may skip millions of keys without calling its visitor.
+    /// Lets scans fail with `Canceled` when `is_canceled` returns true. A scan may skip millions of keys
+    /// without calling its visitor.
     pub fn cancelable(self, is_canceled: &'a dyn Fn() -> bool) -> Self {
         Self { is_canceled, ..self }
     }
@@ -55,7 +57,8 @@ impl<'a> HistoryReader<'a> {
         self.undo(key, current, revision, buckets.map(|bucket| bucket.first))
     }
 
-    /// Returns up to `limit` versions of `key`, from the one at `revision` back to the one at the compacted revision.
+    /// Returns up to `limit` versions of `key`, from the one at `revision` back to the one at the compacted
+    /// revision.
     pub fn versions(
         &mut self,
         key: &[u8],
@@ -91,7 +94,8 @@ impl<'a> HistoryReader<'a> {
         Ok(versions)
     }
 
-    /// Returns the stored changes of `revisions`, in order. The oldest bucket may have some below the compacted revision.
+    /// Returns the stored changes of `revisions`, in order. The oldest bucket may have some below the
+    /// compacted revision.
     pub fn changes(&self, revisions: Range<u64>) -> impl Iterator<Item = Result<PastChange, IndexError>> {
         let mut buckets = self.state.buckets_from(revisions.start);
         let mut next_row = format::block_key(revisions.start, b"");
@@ -114,7 +118,8 @@ impl<'a> HistoryReader<'a> {
         })
     }
 
-    /// Returns the time of `revision`, as in [`PastChange`] but corrected for wrong clocks; `None` if the history does not have its changes.
+    /// Returns the time of `revision`, as in [`PastChange`] but corrected for wrong clocks; `None` if the
+    /// history does not have its changes.
     pub fn time_of(&self, revision: u64) -> Result<Option<u64>, IndexError> {
         let first = self.changes(revision..revision + 1).next().transpose()?;
         Ok(first.map(|change| self.state.corrected_ms(revision, change.time_ms)))
@@ -128,7 +133,8 @@ impl<'a> HistoryReader<'a> {
             .unwrap_or(state.corrected_ms(state.compacted, state.start_ms)))
     }
 
-    /// Returns the revision that the store had at a time, in milliseconds since 1970; `None` if the history starts later.
+    /// Returns the revision that the store had at a time, in milliseconds since 1970; `None` if the history
+    /// starts later.
     pub fn revision_at(&self, time_ms: u64) -> Result<Option<u64>, IndexError> {
         if !self.state.is_on() || time_ms < self.start_ms()? {
             return Ok(None);
@@ -171,7 +177,8 @@ impl<'a> HistoryReader<'a> {
         Ok(&self.block)
     }
 
-    /// Undoes the changes of `key` after `revision`. `buckets` ascend, and include all that have a later shortcut of the key.
+    /// Undoes the changes of `key` after `revision`. `buckets` ascend, and include all that have a later
+    /// shortcut of the key.
     pub(super) fn undo(
         &mut self,
         key: &[u8],
@@ -186,7 +193,8 @@ impl<'a> HistoryReader<'a> {
         Ok(entry)
     }
 
-    /// Returns the index entry from which [`HistoryReader::undo`] steps back; `None` if `key` did not exist at `revision`.
+    /// Returns the index entry from which [`HistoryReader::undo`] steps back; `None` if `key` did not exist
+    /// at `revision`.
     pub(super) fn chain_start(
         &mut self,
         key: &[u8],

@@ -1,4 +1,5 @@
-//! Scans a key range at a past revision: merges the current keys with the keys of the shortcuts, which include all deleted keys.
+//! Scans a key range at a past revision: merges the current keys with the keys of the shortcuts, which
+//! include all deleted keys.
 
 use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow};
@@ -23,7 +24,8 @@ impl HistoryReader<'_> {
         self.scan_with(range, revision, false, visit)
     }
 
-    /// Like [`HistoryReader::scan`], without index entries. It is faster, because it does not undo overwrites.
+    /// Like [`HistoryReader::scan`], without index entries. It is faster, because it does not undo
+    /// overwrites.
     pub fn scan_keys(
         &mut self,
         range: &ScanRange,
@@ -104,7 +106,8 @@ struct PastScan<'s, 'a> {
 }
 
 impl PastScan<'_, '_> {
-    /// Scans the range in bounded parts. Without a bound, RocksDB would skip all tombstones of a deleted range again for each page.
+    /// Scans the range in bounded parts. Without a bound, RocksDB would skip all tombstones of a deleted
+    /// range again for each page.
     fn run(mut self) -> Result<(), IndexError> {
         let (mut rest, mut keys_ahead) = (self.range.clone(), 2);
         while let Some(last) = self.read_ahead(keys_ahead)? {
@@ -123,7 +126,8 @@ impl PastScan<'_, '_> {
         self.visit_part(&rest).map(drop)
     }
 
-    /// Reads up to `count` keys of each bucket. Returns the key up to which all buckets are read; `None`: to the end of the range.
+    /// Reads up to `count` keys of each bucket. Returns the key up to which all buckets are read; `None`: to
+    /// the end of the range.
     fn read_ahead(&mut self, count: usize) -> Result<Option<Bytes>, IndexError> {
         for next in &mut self.buckets {
             while next.keys.len() < count
@@ -164,7 +168,8 @@ impl PastScan<'_, '_> {
         self.visit_deleted(part, None)
     }
 
-    /// Visits the deleted keys in `part` that come before the current key `until`; all remaining ones if it is `None`.
+    /// Visits the deleted keys in `part` that come before the current key `until`; all remaining ones if it
+    /// is `None`.
     fn visit_deleted(
         &mut self,
         part: &ScanRange,

@@ -8,7 +8,8 @@ use nezha_vlog::SegmentId;
 use super::{PastChange, format};
 use crate::index::HistoryWrites;
 
-/// Length at which a block ends, in bytes. Each step of a read decodes one block, and each block costs one insert into RocksDB.
+/// Length at which a block ends, in bytes. Each step of a read decodes one block, and each block costs one
+/// insert into RocksDB.
 const BLOCK_BYTES: usize = 2 << 10;
 
 /// Collects changes for writes of the index.
@@ -23,7 +24,8 @@ pub struct HistoryWriter {
 impl HistoryWriter {
     /// Adds the next change, in the order of [`PastChange`].
     pub fn push(&mut self, bucket: u64, change: PastChange) {
-        // The changes of one key at one revision stay together, because the key of the row would not distinguish two blocks.
+        // The changes of one key at one revision stay together, because the key of the row would not
+        // distinguish two blocks.
         if let Some((last_bucket, last)) = &self.last
             && (*last_bucket != bucket
                 || self.block.len() >= BLOCK_BYTES && last.sort_key() != change.sort_key())

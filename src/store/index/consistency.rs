@@ -23,8 +23,10 @@ pub struct LogFacts {
 /// Difference between index and log. None of them can be repaired from the files of this node alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Inconsistency {
-    /// The index has applied entries that the log has lost: acknowledged writes are lost, and value pointers may be invalid.
-    #[error("log lost acknowledged entries: index has applied {applied}, log ends at {} (I3). To recover, {REPLACE_NODE}", display(*last))]
+    /// The index has applied entries that the log has lost: acknowledged writes are lost, and value pointers
+    /// may be invalid.
+    #[error("log lost acknowledged entries: index has applied {applied}, log ends at {} (I3). To recover, \
+             {REPLACE_NODE}", display(*last))]
     IndexAhead {
         /// Applied log id of the index.
         applied: LogId,
@@ -33,7 +35,8 @@ pub enum Inconsistency {
     },
     /// At the applied log index, the log has a different entry.
     #[error(
-        "index and log differ: index has applied {applied}, log has {log} at that position (I3). To recover, {REPLACE_NODE}"
+        "index and log differ: index has applied {applied}, log has {log} at that position (I3). To \
+         recover, {REPLACE_NODE}"
     )]
     IndexDisagrees {
         /// Applied log id of the index.
@@ -42,7 +45,8 @@ pub enum Inconsistency {
         log: LogId,
     },
     /// The log is purged beyond the index, so the index cannot replay the missing entries.
-    #[error("index was lost or rolled back: index has applied {}, log is purged up to {purged} (I4). To recover, {REPLACE_NODE}", display(*applied))]
+    #[error("index was lost or rolled back: index has applied {}, log is purged up to {purged} (I4). To \
+             recover, {REPLACE_NODE}", display(*applied))]
     IndexBehindPurge {
         /// Applied log id of the index.
         applied: Option<LogId>,
@@ -51,7 +55,8 @@ pub enum Inconsistency {
     },
     /// A segment with live bytes is missing or too short.
     #[error(
-        "{segment} is missing or truncated: {bytes} bytes found, {live} live bytes expected (I5). To recover, {REPLACE_NODE}"
+        "{segment} is missing or truncated: {bytes} bytes found, {live} live bytes expected (I5). To \
+         recover, {REPLACE_NODE}"
     )]
     SegmentLost {
         /// The segment.
@@ -69,7 +74,8 @@ fn display(log_id: Option<LogId>) -> String {
 
 /// Checks that `purged <= flushed applied <= durable log`.
 ///
-/// Exception: an index that was installed from a snapshot and has applied nothing since may be ahead of the log.
+/// Exception: an index that was installed from a snapshot and has applied nothing since may be ahead of the
+/// log.
 pub fn check_order(state: &AppliedState, log: &LogFacts) -> Result<(), Inconsistency> {
     let Some(applied) = state.applied else {
         return match log.purged {
@@ -106,7 +112,8 @@ pub fn check_order(state: &AppliedState, log: &LogFacts) -> Result<(), Inconsist
     Ok(())
 }
 
-/// Checks that each segment with live bytes exists and is long enough. `bytes_of` returns the length of an existing segment.
+/// Checks that each segment with live bytes exists and is long enough. `bytes_of` returns the length of an
+/// existing segment.
 pub fn check_segments(
     live_bytes: impl IntoIterator<Item = (SegmentId, u64)>,
     bytes_of: impl Fn(SegmentId) -> Option<u64>,

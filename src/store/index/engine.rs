@@ -16,7 +16,8 @@ pub trait Engine: Send + Sync {
     fn removed(&self, dir: &Path);
 }
 
-/// Opens [`RocksIndex`]es that share one block cache, so that receiving a snapshot does not double the memory.
+/// Opens [`RocksIndex`]es that share one block cache, so that receiving a snapshot does not double the
+/// memory.
 pub struct RocksEngine {
     options: rocksdb::Options,
     flush_bytes: u64,
@@ -59,8 +60,8 @@ impl MapEngine {
         }
     }
 
-    /// Returns an independent engine in the state after a crash. `kept` receives the number of unflushed commits of an index, and
-    /// returns how many of them survive.
+    /// Returns an independent engine in the state after a crash. `kept` receives the number of unflushed
+    /// commits of an index, and returns how many of them survive.
     pub fn after_crash(&self, mut kept: impl FnMut(usize) -> usize) -> MapEngine {
         let by_dir = self.by_dir.lock();
         let remaining = by_dir

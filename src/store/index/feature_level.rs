@@ -1,4 +1,5 @@
-//! Feature levels: which kinds of log entries this build supports. `tasks/upgrade.rs` raises the level of a cluster.
+//! Feature levels: which kinds of log entries this build supports. `tasks/upgrade.rs` raises the level of a
+//! cluster.
 //!
 //! All replicas must apply an entry in the same way. So each new request, each new field of a request or
 //! of the header, and each change of their effect needs a new level: increment [`LEVEL_MAX`], and return
@@ -15,7 +16,8 @@ const LEVEL_MAX: u32 = 3;
 /// Data needs a newer build.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{what} needs feature level {needed}, but this build of kvd supports only level {}. Next: upgrade kvd on this member",
+    "{what} needs feature level {needed}, but this build of kvd supports only level {}. Next: upgrade kvd \
+     on this member",
     supported()
 )]
 pub struct UnsupportedLevel {
@@ -53,7 +55,8 @@ pub fn needed_by(request: &Request) -> u32 {
     }
 }
 
-/// Whether this is a test build of the next release, in which alarms are a new kind of entry. Needs debug assertions.
+/// Whether this is a test build of the next release, in which alarms are a new kind of entry. Needs debug
+/// assertions.
 fn has_next_level() -> bool {
     cfg!(debug_assertions) && std::env::var_os("NEZHA_NEXT_FEATURE_LEVEL").is_some()
 }

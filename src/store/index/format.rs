@@ -1,5 +1,5 @@
-//! Byte format of the index in RocksDB. All records are in one column family, and the first byte of a key is its type.
-//! Integers are little-endian. Varints are encoded as in protobuf.
+//! Byte format of the index in RocksDB. All records are in one column family, and the first byte of a key is
+//! its type. Integers are little-endian. Varints are encoded as in protobuf.
 //!
 //! ```text
 //! key                     value
@@ -12,12 +12,14 @@
 //! 00 'L' segment u64      live bytes of the segment u64; absent when 0
 //! 00 'H' bucket u64 segment u64      the part of these bytes that belongs to the bucket u64; absent when 0
 //! 01 key...               entry
-//! 02 bucket key...        a row of the history, see `store/history/format.rs`; the bucket is a big-endian u64
+//! 02 bucket key...        a row of the history, see `store/history/format.rs`; the bucket is a big-endian
+//!                         u64
 //! 03 table u8 key...      a row of the system table, see `store/system/`
 //!
 //! opt: present u8 (0 or 1), term u64, node u64, index u64 (zeros when absent)
 //!
-//! entry  format u8: version 2 in the high half. Bit 0: inline; bit 1: the value is in a value segment; bit 2: the key has a lease
+//! entry  format u8: version 2 in the high half. Bit 0: inline; bit 1: the value is in a value segment; bit
+//!        2: the key has a lease
 //!        varints: create_revision, mod_revision, version of the key, log_index, lease (if it has one)
 //!        inline:  the value to the end
 //!        else     varints: segment without its highest bit, offset, value_len

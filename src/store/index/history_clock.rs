@@ -1,8 +1,9 @@
 //! The replicated time of the history, which follows the wall clock of the leader.
 //!
-//! A change keeps the time with which it was stored. If the clock goes back, the stored times no longer ascend, and those on one side
-//! of this **step** are wrong. The newest clock decides which side: the earlier times were ahead, unless the clock jumps back to them.
-//! [`HistoryState::corrected_ms`] moves the wrong times to the nearest right one, so that times ascend with revisions again.
+//! A change keeps the time with which it was stored. If the clock goes back, the stored times no longer
+//! ascend, and those on one side of this **step** are wrong. The newest clock decides which side: the earlier
+//! times were ahead, unless the clock jumps back to them. [`HistoryState::corrected_ms`] moves the wrong
+//! times to the nearest right one, so that times ascend with revisions again.
 
 use super::HistoryState;
 
@@ -71,8 +72,9 @@ impl HistoryState {
         })
     }
 
-    /// Whether the leader must log its clock even without a write: it has gone back, or it reaches the time before a step. Without
-    /// entries shortly before this time, a pause between two writes would look like a jump.
+    /// Whether the leader must log its clock even without a write: it has gone back, or it reaches the time
+    /// before a step. Without entries shortly before this time, a pause between two writes would look like a
+    /// jump.
     pub fn needs_clock(&self, clock_ms: u64) -> bool {
         let is_reached = |step: &ClockStep| {
             self.time_ms < step.before_ms && step.before_ms <= clock_ms.saturating_add(JUMP_MIN_MS)
@@ -88,7 +90,8 @@ mod tests {
 
     use super::*;
 
-    /// Writes one revision at each of `seconds`, and returns their corrected times. No client writes during `idle`.
+    /// Writes one revision at each of `seconds`, and returns their corrected times. No client writes during
+    /// `idle`.
     fn corrected(seconds: &[u64], idle: std::ops::Range<u64>) -> Vec<u64> {
         let (mut clock, mut stored) = (HistoryState::default(), Vec::new());
         for (revision, second) in (0..).zip(seconds) {

@@ -1,4 +1,5 @@
-//! State of the history in the index, which stores it as buckets of ordered rows. `store/history/` defines their content.
+//! State of the history in the index, which stores it as buckets of ordered rows. `store/history/` defines
+//! their content.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,7 +1,7 @@
-//! Goal: both engines have the same content after the same log, the live bytes are always exact, and a crash of RocksDB leaves an
-//! exact prefix of the commits.
-//! Method: seeded logs of puts, deletes and preconditions, compared with a simple model. A copy of the open directory simulates a
-//! crash.
+//! Goal: both engines have the same content after the same log, the live bytes are always exact, and a crash
+//! of RocksDB leaves an exact prefix of the commits.
+//! Method: seeded logs of puts, deletes and preconditions, compared with a simple model. A copy of the open
+//! directory simulates a crash.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -5,7 +5,8 @@ use std::fmt::Debug;
 
 use nezha_vlog::SegmentId;
 
-/// Live bytes per segment, or per bucket and segment: the sum of the lengths of its live records. Always exact.
+/// Live bytes per segment, or per bucket and segment: the sum of the lengths of its live records. Always
+/// exact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LiveBytes<K = SegmentId>(BTreeMap<K, u64>);
 

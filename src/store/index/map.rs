@@ -149,8 +149,8 @@ impl MapIndex {
         self.lock().unflushed.len()
     }
 
-    /// Returns an independent index in the state after a crash, with the first `kept` unflushed commits. A real engine may flush
-    /// at any time, so a crash may leave any prefix.
+    /// Returns an independent index in the state after a crash, with the first `kept` unflushed commits. A
+    /// real engine may flush at any time, so a crash may leave any prefix.
     pub fn after_crash(&self, kept: usize) -> MapIndex {
         let inner = self.lock();
         let mut image = inner.flushed.clone();

@@ -86,8 +86,8 @@ impl IndexEntry {
         }
     }
 
-    /// Returns the length of the value record in bytes, headers included. Inline values count the same, so that the result does
-    /// not depend on `inline_value_max`.
+    /// Returns the length of the value record in bytes, headers included. Inline values count the same, so
+    /// that the result does not depend on `inline_value_max`.
     pub fn record_len(&self, key: &[u8]) -> u64 {
         record_len(key.len(), self.value_len())
     }
@@ -159,18 +159,20 @@ pub struct AppliedState {
     pub membership_log_id: Option<LogId>,
     /// Encoded membership, as in the log; empty before the first one.
     pub membership: Bytes,
-    /// Last log id of the snapshot from which the index was installed, if any. While it equals `applied`, the log may end before
-    /// `applied` (I3).
+    /// Last log id of the snapshot from which the index was installed, if any. While it equals `applied`, the
+    /// log may end before `applied` (I3).
     pub installed_at: Option<LogId>,
     /// Highest node id ever seen in a membership. Node ids are never reused.
     pub max_node_id: u64,
     /// Number of live keys.
     pub keys: u64,
-    /// Sum of the record lengths of all live keys in bytes, inline values included. It is the same on every replica.
+    /// Sum of the record lengths of all live keys in bytes, inline values included. It is the same on every
+    /// replica.
     pub live_bytes: u64,
     /// Id of the next value segment. Ids are never reused.
     pub next_value_segment: u64,
-    /// Feature level of the cluster: the leader proposes no entries that need a higher one. It never decreases.
+    /// Feature level of the cluster: the leader proposes no entries that need a higher one. It never
+    /// decreases.
     pub feature_level: u32,
     /// Which past revisions the index keeps.
     pub history: HistoryState,
@@ -204,8 +206,8 @@ impl AppliedState {
         }
     }
 
-    /// Returns the oldest revision from which on the history has all changes. It follows the compacted revision if the changes of this
-    /// revision were never recorded, or were dropped for their size.
+    /// Returns the oldest revision from which on the history has all changes. It follows the compacted
+    /// revision if the changes of this revision were never recorded, or were dropped for their size.
     pub fn oldest_changes(&self) -> u64 {
         let first = self.history.buckets.first();
         first.map_or(self.revision + 1, |bucket| bucket.first.max(self.compacted()))
@@ -221,7 +223,8 @@ pub struct WriteSet {
     pub system: Vec<(Bytes, Option<Bytes>)>,
     /// Changes of the history.
     pub history: HistoryWrites,
-    /// Change of the live bytes per segment, which include the values of the history. Inline values do not count.
+    /// Change of the live bytes per segment, which include the values of the history. Inline values do not
+    /// count.
     pub live_delta: BTreeMap<SegmentId, i64>,
     /// The state after this change.
     pub state: AppliedState,
@@ -296,7 +299,8 @@ pub enum ScanItem {
 /// Part of the text of [`IndexError::NoSpace`], for callers that receive only the text.
 pub const NO_SPACE_LEFT: &str = "no space left on disk";
 
-/// Error of an index. All of them are fatal for the node, except `Canceled` and `Corruption` on a read, which fail only that read.
+/// Error of an index. All of them are fatal for the node, except `Canceled` and `Corruption` on a read, which
+/// fail only that read.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexError {
     /// The engine failed.
@@ -340,7 +344,8 @@ pub enum IndexError {
         reason: String,
     },
     /// The index has an unsupported format version.
-    #[error("unsupported index format version in {}: {found}, supported: {supported}; start the kvd version that wrote it", dir.display())]
+    #[error("unsupported index format version in {}: {found}, supported: {supported}; start the kvd version \
+             that wrote it", dir.display())]
     UnknownFormat {
         /// Directory of the index.
         dir: PathBuf,
@@ -401,7 +406,8 @@ pub trait IndexView: Send + Sync {
     /// `start` must not be above `end`.
     fn scan_system(&self, start: &[u8], end: &[u8], visit: &mut RowVisitor<'_>) -> Result<(), IndexError>;
 
-    /// Returns key and value of the first row of a bucket at or after `key`; with `reverse`, of the last row at or before it.
+    /// Returns key and value of the first row of a bucket at or after `key`; with `reverse`, of the last row
+    /// at or before it.
     fn seek_history(
         &self,
         bucket: u64,
@@ -415,9 +421,9 @@ pub trait IndexView: Send + Sync {
 
 /// An index engine.
 ///
-/// Blocking: every call except `try_get`, `try_get_at_revision`, `state`, `revision`, `live_bytes`, `history_value_bytes`, `flushed` and
-/// `flushed_live_bytes` may read or write files. Calls of `commit` must not run concurrently; all other
-/// methods may be called from any thread.
+/// Blocking: every call except `try_get`, `try_get_at_revision`, `state`, `revision`, `live_bytes`,
+/// `history_value_bytes`, `flushed` and `flushed_live_bytes` may read or write files. Calls of `commit` must
+/// not run concurrently; all other methods may be called from any thread.
 pub trait Index: Send + Sync {
     /// Returns the entry of `key`.
     ///
@@ -429,14 +435,15 @@ pub trait Index: Send + Sync {
 
     /// Returns the revision of the store and the entry that `key` has at this revision.
     ///
-    /// Never blocks: `None` if the entry is not in memory or if a commit is running. Use [`Index::view`] then.
+    /// Never blocks: `None` if the entry is not in memory or if a commit is running. Use [`Index::view`]
+    /// then.
     fn try_get_at_revision(&self, key: &[u8]) -> Result<Option<(u64, Option<IndexEntry>)>, IndexError>;
 
     /// Returns the entries of `keys`, in their order.
     fn multi_get(&self, keys: &[Bytes]) -> Result<Vec<Option<IndexEntry>>, IndexError>;
 
-    /// Returns the metadata of the entries of `keys`, in their order. Each write calls it, so an engine with long inline values
-    /// should not read them here.
+    /// Returns the metadata of the entries of `keys`, in their order. Each write calls it, so an engine with
+    /// long inline values should not read them here.
     fn multi_get_meta(&self, keys: &[Bytes]) -> Result<Vec<Option<IndexEntryMeta>>, IndexError> {
         let entries = self.multi_get(keys)?;
         Ok(entries
@@ -476,14 +483,15 @@ pub trait Index: Send + Sync {
 
     /// Applies one change atomically.
     ///
-    /// It is durable after the next [`Index::flush`] at the latest, but may be durable at any time before. The caller therefore
-    /// commits only entries that are durable in the log (I3).
+    /// It is durable after the next [`Index::flush`] at the latest, but may be durable at any time before.
+    /// The caller therefore commits only entries that are durable in the log (I3).
     fn commit(&self, set: WriteSet) -> Result<(), IndexError>;
 
     /// Returns a consistent state, which later commits do not change.
     fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError>;
 
-    /// Visits a consistent state of the index: `ScanItem::Applied` first, then rows until `visit` breaks or the range ends.
+    /// Visits a consistent state of the index: `ScanItem::Applied` first, then rows until `visit` breaks or
+    /// the range ends.
     fn scan(
         &self,
         range: &ScanRange,

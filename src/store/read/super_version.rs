@@ -13,15 +13,16 @@ use crate::history::HistoryReader;
 use crate::index::{Index, IndexEntry, ValueLocation};
 use crate::marks::Marks;
 
-/// Returns the verified record of an index entry and its key from another member; `None` if no member returns it. Blocking.
+/// Returns the verified record of an index entry and its key from another member; `None` if no member returns
+/// it. Blocking.
 pub type ReadRemote = Box<dyn Fn(&IndexEntry, &[u8]) -> Option<Bytes> + Send + Sync>;
 /// Shared by all stores of a node; empty until Raft runs.
 pub(crate) type RemoteRecords = Arc<OnceLock<ReadRemote>>;
 
 /// A pinned, consistent read state: an index and the segments that it refers to.
 ///
-/// While a reader holds it, every index entry stays readable, even after gc has rewritten segments or a snapshot was installed:
-/// files are deleted only when no SuperVersion that refers to them is left (I5).
+/// While a reader holds it, every index entry stays readable, even after gc has rewritten segments or a
+/// snapshot was installed: files are deleted only when no SuperVersion that refers to them is left (I5).
 #[derive(Clone)]
 pub struct SuperVersion {
     pub(crate) number: u64,
@@ -69,7 +70,8 @@ impl SuperVersion {
         &self.marks
     }
 
-    /// Reads the value of `key`, from another member if its record is corrupt. `entry` must come from the index of this SuperVersion.
+    /// Reads the value of `key`, from another member if its record is corrupt. `entry` must come from the
+    /// index of this SuperVersion.
     ///
     /// Errors: as [`SuperVersion::read_local`], if no other member returns the record either. Blocking.
     pub fn read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
@@ -79,7 +81,8 @@ impl SuperVersion {
         })
     }
 
-    /// Returns the record of `key` from another member if `error` is a corruption, and otherwise `error`. Blocking.
+    /// Returns the record of `key` from another member if `error` is a corruption, and otherwise `error`.
+    /// Blocking.
     pub(crate) fn read_remote(
         &self,
         entry: &IndexEntry,
@@ -148,7 +151,8 @@ impl SuperVersion {
         }
     }
 
-    /// Returns the first and last key of a value segment. Blocking: the first call reads the table of the segment.
+    /// Returns the first and last key of a value segment. Blocking: the first call reads the table of the
+    /// segment.
     pub fn key_range(&self, segment: &ValueSegment) -> Result<KeyRange, StoreError> {
         self.record_corruption(segment.summary().id, || {
             let (first, last) = self.values_result(segment.key_range())?;
@@ -187,8 +191,8 @@ impl SuperVersion {
         Ok(Some((entry, value)))
     }
 
-    /// Returns the record that log entry `log_index` has written for `key` at `mod_revision`, for another member; `None` if this
-    /// member does not have it, or is in the minority. Blocking.
+    /// Returns the record that log entry `log_index` has written for `key` at `mod_revision`, for another
+    /// member; `None` if this member does not have it, or is in the minority. Blocking.
     pub fn find_record(
         &self,
         key: &[u8],

@@ -1,13 +1,14 @@
 //! Reads the values of many index entries, with read-ahead.
 //!
-//! Rows are collected in batches, and each batch is read in the order of its records on disk. Adjacent records are read
-//! together. Gc leaves them adjacent in sorted segments, even where several segments overlap or the scan is reversed. If a batch
-//! is not in memory, the reader prefetches it and the following batches before it waits for the first one, so that the disk has
-//! up to [`BATCHES_AHEAD`] batches to work on. It never reads beyond the pushed rows, so a short scan reads only what it returns.
+//! Rows are collected in batches, and each batch is read in the order of its records on disk. Adjacent
+//! records are read together. Gc leaves them adjacent in sorted segments, even where several segments overlap
+//! or the scan is reversed. If a batch is not in memory, the reader prefetches it and the following batches
+//! before it waits for the first one, so that the disk has up to [`BATCHES_AHEAD`] batches to work on. It
+//! never reads beyond the pushed rows, so a short scan reads only what it returns.
 //!
-//! Memory: the index entries of up to [`BATCHES_AHEAD`] + 2 batches, and the records of one. A batch has up to [`BATCH_ROWS`]
-//! rows and [`BATCH_BYTES`] of records and keys. The gaps between its records add at most half of that. Longer records are read
-//! one at a time. Rows share the memory of the read that returned them.
+//! Memory: the index entries of up to [`BATCHES_AHEAD`] + 2 batches, and the records of one. A batch has up
+//! to [`BATCH_ROWS`] rows and [`BATCH_BYTES`] of records and keys. The gaps between its records add at most
+//! half of that. Longer records are read one at a time. Rows share the memory of the read that returned them.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -136,7 +137,8 @@ impl ValueReader {
         }
     }
 
-    /// Returns the next of `rows` with its verified value, and pushes as many as the read-ahead needs; `None` after the last one.
+    /// Returns the next of `rows` with its verified value, and pushes as many as the read-ahead needs; `None`
+    /// after the last one.
     ///
     /// Errors and blocking: as [`ValueReader::pop`].
     pub fn next_of(
@@ -293,7 +295,8 @@ impl ReadBatch {
         self.popped += 1;
         let record = match source {
             Source::Read(record) if verify_record(&record, &key, entry.log_index).is_ok() => Some(record),
-            // Inline values, single reads, and corrupt records: this read returns the error with file and offset.
+            // Inline values, single reads, and corrupt records: this read returns the error with file and
+            // offset.
             _ => match super_version.read_record(&entry, &key) {
                 Err(error) if !is_local => Some(super_version.read_remote(&entry, &key, error)?),
                 read => read?,

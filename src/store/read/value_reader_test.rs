@@ -1,6 +1,7 @@
-//! Goal: the reader returns correct values in order, wherever they are on disk, and reads nothing beyond the pushed rows.
-//! Method: random stores before and after gc, with all ways of pushing and popping, on a file system that counts reads and can
-//! simulate a cold cache.
+//! Goal: the reader returns correct values in order, wherever they are on disk, and reads nothing beyond the
+//! pushed rows.
+//! Method: random stores before and after gc, with all ways of pushing and popping, on a file system that
+//! counts reads and can simulate a cold cache.
 
 use std::io::{self, IoSlice};
 use std::ops::ControlFlow;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use crate::read::super_version::SuperVersion;
 use parking_lot::{Mutex, MutexGuard};
 
-/// How long a pin outlives its transfer: the receiver still has to fetch the entries that were written during the transfer, and
-/// may lag further than the log is kept for other members.
+/// How long a pin outlives its transfer: the receiver still has to fetch the entries that were written during
+/// the transfer, and may lag further than the log is kept for other members.
 const LINGER: Duration = Duration::from_secs(60);
 
 /// Pins of current and recent snapshot transfers. Clones share them.
@@ -73,7 +73,8 @@ impl SnapshotPins {
 
     /// Returns the log indices after which the log is pinned.
     ///
-    /// `matched` returns up to which log index a member has the log. After a transfer, the pin advances with its receiver.
+    /// `matched` returns up to which log index a member has the log. After a transfer, the pin advances with
+    /// its receiver.
     pub fn log_indices(&self, matched: impl Fn(u64) -> Option<u64>) -> Vec<u64> {
         self.log_indices_at(Instant::now(), matched)
     }

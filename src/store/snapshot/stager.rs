@@ -150,7 +150,8 @@ impl SnapshotStager {
         self.write_if_full()
     }
 
-    /// Verifies a record, writes it to a segment unless its value is short, and returns its key and its index entry.
+    /// Verifies a record, writes it to a segment unless its value is short, and returns its key and its index
+    /// entry.
     fn write_value(&mut self, meta: KeyMeta, bytes: Bytes) -> Result<(Bytes, IndexEntry), StoreError> {
         let KeyMeta {
             create_revision,
@@ -169,7 +170,8 @@ impl SnapshotStager {
         }
         if create_revision > mod_revision || version == 0 {
             return Err(invalid(format!(
-                "create revision {create_revision} or version {version} does not match mod revision {mod_revision}"
+                "create revision {create_revision} or version {version} does not match mod revision \
+                 {mod_revision}"
             )));
         }
         let inline = record.value.len() <= self.options.inline_value_max as usize;
@@ -207,8 +209,8 @@ impl SnapshotStager {
         Ok(())
     }
 
-    /// Completes and syncs the store, and opens it, so that the install is fast. `sent` is the state of the sender; its
-    /// counts and segment ids are ignored.
+    /// Completes and syncs the store, and opens it, so that the install is fast. `sent` is the state of the
+    /// sender; its counts and segment ids are ignored.
     pub(crate) fn finish(mut self, sent: AppliedState) -> Result<StagedSnapshot, StoreError> {
         self.finish_segment()?;
         let Some(applied) = sent.applied else {
@@ -333,7 +335,8 @@ impl StagedSnapshot {
     }
 }
 
-/// Store directories to delete. Dropping a snapshot only records its directory, because `Drop` must not block.
+/// Store directories to delete. Dropping a snapshot only records its directory, because `Drop` must not
+/// block.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AbandonedStores(Arc<Mutex<Vec<u64>>>);
 

@@ -1,5 +1,6 @@
 //! Goal: an install is atomic, and readers of the old store can continue.
-//! Method: small snapshots on `CrashFs`, and one with RocksDB in a real directory. Crashes are in `steps_test`.
+//! Method: small snapshots on `CrashFs`, and one with RocksDB in a real directory. Crashes are in
+//! `steps_test`.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,8 @@
-//! Goal: a read or a gc job that finds a corrupt record quarantines the segment. The job stops without copying the record, later
-//! jobs rewrite only the other segments, and the corrupt one is deleted when it has no live records.
-//! Method: the node without Raft of `store_test`, with flipped bits in sealed log segments and in value segments.
+//! Goal: a read or a gc job that finds a corrupt record quarantines the segment. The job stops without
+//! copying the record, later jobs rewrite only the other segments, and the corrupt one is deleted when it has
+//! no live records.
+//! Method: the node without Raft of `store_test`, with flipped bits in sealed log segments and in value
+//! segments.
 
 use nezha_gc::plan::{GcJob, GcReason, LEVEL_LOG, SegmentStat};
 use nezha_vlog::SegmentId;
@@ -151,7 +153,8 @@ fn gc_job_quarantines_a_corrupt_segment() {
     assert_only_corrupt(&node, &[]);
 }
 
-/// Gc reads the keys of log segments to find their live records. If they are corrupt, only live records matter.
+/// Gc reads the keys of log segments to find their live records. If they are corrupt, only live records
+/// matter.
 #[test]
 fn corrupt_key_stops_gc_only_if_its_record_is_live() {
     let fs = CrashFs::new();

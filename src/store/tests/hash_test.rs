@@ -1,7 +1,7 @@
-//! Goal: the hash depends on each field of each key, and not on the locations of values. It covers exactly the requested log
-//! index, even while entries are applied.
-//! Method: golden values, and one change per field; the node without Raft of `store_test`, before and after gc, and with another
-//! inline limit; threads that request future log indices.
+//! Goal: the hash depends on each field of each key, and not on the locations of values. It covers exactly
+//! the requested log index, even while entries are applied.
+//! Method: golden values, and one change per field; the node without Raft of `store_test`, before and after
+//! gc, and with another inline limit; threads that request future log indices.
 
 use std::ops::Bound;
 use std::ops::ControlFlow;

@@ -1,8 +1,8 @@
-//! Goal: gc, file sizes, inline limit, crashes and snapshots change nothing that a client can see: rows, order, revisions,
-//! versions, counts, past revisions, and results of writes.
-//! Method: replicas with different settings apply the same seeded sequence at different speeds. The test regularly compares each
-//! replica with a simple model, and its state hash with those of the others. It counts the events, and fails if one never happens.
-//! `NEZHA_SEED=n` replays one sequence.
+//! Goal: gc, file sizes, inline limit, crashes and snapshots change nothing that a client can see: rows,
+//! order, revisions, versions, counts, past revisions, and results of writes.
+//! Method: replicas with different settings apply the same seeded sequence at different speeds. The test
+//! regularly compares each replica with a simple model, and its state hash with those of the others. It
+//! counts the events, and fails if one never happens. `NEZHA_SEED=n` replays one sequence.
 
 mod model;
 mod past;

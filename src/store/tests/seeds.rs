@@ -40,7 +40,8 @@ fn reason(output: &Output) -> String {
     lines.nth(1).unwrap_or_default().to_owned()
 }
 
-/// Runs `test` in a child process for each of [`SEEDS`]. It must fail with the planted `bug`, and pass without it.
+/// Runs `test` in a child process for each of [`SEEDS`]. It must fail with the planted `bug`, and pass
+/// without it.
 #[cfg(debug_assertions)]
 #[allow(clippy::print_stdout, reason = "the test runner captures the output")]
 pub(crate) fn is_caught(bug: &str, test: &str) {

@@ -1,7 +1,7 @@
-//! Goal: a store opens with all acknowledged writes, or returns a precise error. Reads return correct values, or an error with
-//! file and offset.
-//! Method: a node without Raft, in one thread: each write is synced and then applied. `CrashFs` simulates crashes of log and
-//! values; a copy of the directory simulates a crash of RocksDB.
+//! Goal: a store opens with all acknowledged writes, or returns a precise error. Reads return correct values,
+//! or an error with file and offset.
+//! Method: a node without Raft, in one thread: each write is synced and then applied. `CrashFs` simulates
+//! crashes of log and values; a copy of the directory simulates a crash of RocksDB.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -383,7 +383,8 @@ fn crashes_lose_no_acknowledged_write() {
     }
 }
 
-/// A leader with corrupt files transfers leadership only to a member that returns its status, which contains the disk usage.
+/// A leader with corrupt files transfers leadership only to a member that returns its status, which contains
+/// the disk usage.
 #[test]
 fn the_disk_usage_is_known_without_rocksdb() {
     let node = map_node(&CrashFs::new(), &Arc::new(MapEngine::default())).unwrap();
@@ -487,7 +488,8 @@ fn missing_files_are_reported() {
     lost.remove(&data.current_path()).unwrap();
     let error = map_node(&lost, &engine).err().unwrap();
     assert!(
-        matches!(&error, StoreError::IncompleteDataDir { reason, .. } if reason.contains("CURRENT is missing")),
+        matches!(&error, StoreError::IncompleteDataDir { reason, .. }
+            if reason.contains("CURRENT is missing")),
         "{error}"
     );
 
@@ -506,7 +508,8 @@ fn missing_files_are_reported() {
     for attempt in 1..=2 {
         let error = map_node(&young_fs, &young_engine).err().unwrap();
         assert!(
-            matches!(&error, StoreError::IncompleteDataDir { reason, .. } if reason.contains("the log is missing")),
+            matches!(&error, StoreError::IncompleteDataDir { reason, .. }
+                if reason.contains("the log is missing")),
             "attempt {attempt}: {error}"
         );
     }

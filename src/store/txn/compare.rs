@@ -13,8 +13,8 @@ use super::{CommandError, PrepareError, Refusal, key_range};
 use crate::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
 use crate::{StoreError, SuperVersion};
 
-/// Maximum number of keys that the comparisons of a transaction read. Belongs to the format of the log, because all replicas must
-/// refuse the same requests.
+/// Maximum number of keys that the comparisons of a transaction read. Belongs to the format of the log,
+/// because all replicas must refuse the same requests.
 const COMPARED_KEYS_MAX: u64 = 1_000_000;
 
 /// State of the keys before a transaction.
@@ -55,8 +55,8 @@ pub enum Step<'a> {
 impl<'a> Branch<'a> {
     /// Evaluates all comparisons on `state`, nested transactions included.
     ///
-    /// Refuses with `Conflict` if a key has changed whose value the leader has compared, and with `TooManyKeys` above
-    /// [`COMPARED_KEYS_MAX`].
+    /// Refuses with `Conflict` if a key has changed whose value the leader has compared, and with
+    /// `TooManyKeys` above [`COMPARED_KEYS_MAX`].
     pub fn choose(txn: &'a Txn, state: &mut dyn TxnState) -> Result<Branch<'a>, CommandError> {
         let keys_left = COMPARED_KEYS_MAX;
         Chooser { state, keys_left }.branch(txn)
@@ -141,8 +141,8 @@ impl Chooser<'_> {
     }
 }
 
-/// Compares the values in the range of `compare` with `requested`. The leader does this before it proposes the transaction, and apply
-/// checks that the keys have not changed since.
+/// Compares the values in the range of `compare` with `requested`. The leader does this before it proposes
+/// the transaction, and apply checks that the keys have not changed since.
 ///
 /// Blocking: reads values, until `is_canceled` returns true.
 pub(super) fn compare_values(
@@ -231,7 +231,8 @@ fn number_holds(compare: &etcd::Compare, meta: Option<IndexEntryMeta>) -> bool {
     result_holds(compare.result, actual.cmp(&requested))
 }
 
-/// Whether `ordering` of the actual and the requested value satisfies a comparison. As in etcd, an unknown `result` always holds.
+/// Whether `ordering` of the actual and the requested value satisfies a comparison. As in etcd, an unknown
+/// `result` always holds.
 fn result_holds(result: i32, ordering: Ordering) -> bool {
     match CompareResult::try_from(result) {
         Ok(CompareResult::Equal) => ordering.is_eq(),

@@ -1,7 +1,8 @@
 //! Counts the keys of long ranges without reading all of them for each page.
 //!
-//! etcd's `count` is the number of keys from the start of a page to the end of its range. It follows from the count of the previous page:
-//! subtract the keys between the two starts, and apply the changes between the two revisions.
+//! etcd's `count` is the number of keys from the start of a page to the end of its range. It follows from the
+//! count of the previous page: subtract the keys between the two starts, and apply the changes between the
+//! two revisions.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -35,7 +36,8 @@ struct RangeCount {
     keys: u64,
 }
 
-/// Returns the number of keys at the start of the range that decide `kvs` and `more`; `None` if the response needs all keys.
+/// Returns the number of keys at the start of the range that decide `kvs` and `more`; `None` if the response
+/// needs all keys.
 pub(super) fn page_keys(request: &RangeRequest) -> Option<u64> {
     let in_key_order = request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
     if request.range_end.is_empty() {
@@ -85,7 +87,8 @@ impl CountCache {
         Ok(keys)
     }
 
-    /// Returns the cached counts that are closest to `request` in revision and in key. One of them is usually its previous page.
+    /// Returns the cached counts that are closest to `request` in revision and in key. One of them is usually
+    /// its previous page.
     fn closest(&self, request: &RangeRequest, revision: u64, state: &AppliedState) -> Vec<RangeCount> {
         let distance = |known: &RangeCount| known.revision.abs_diff(revision);
         let counts = self.0.lock();
@@ -148,7 +151,8 @@ impl Counter<'_> {
         Ok(keys)
     }
 
-    /// Converts the count of `range` to the revision of the request; `None` if it is cheaper to count its keys again.
+    /// Converts the count of `range` to the revision of the request; `None` if it is cheaper to count its
+    /// keys again.
     fn apply_changes(&self, range: &ScanRange, known: &RangeCount) -> Result<Option<u64>, IndexError> {
         let revisions = known.revision.min(self.revision) + 1..known.revision.max(self.revision) + 1;
         let mut created = 0;

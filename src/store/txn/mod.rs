@@ -1,8 +1,9 @@
 //! Evaluates transactions. This module only reads; `store/apply/txn.rs` changes the index.
 //!
-//! 1. [`prepare`] converts a valid transaction for the Raft log. The leader reads the values that it compares or keeps, because
-//!    apply reads no values.
-//! 2. [`Branch::choose`] evaluates all comparisons on the state before the transaction, and returns the operations to run.
+//! 1. [`prepare`] converts a valid transaction for the Raft log. The leader reads the values that it compares
+//!    or keeps, because apply reads no values.
+//! 2. [`Branch::choose`] evaluates all comparisons on the state before the transaction, and returns the
+//!    operations to run.
 //! 3. [`collect_range`] collects the keys of a range for the response.
 
 mod compare;
@@ -26,6 +27,6 @@ pub use result::{
     CommandError, CommandResult, OperationResult, PrepareError, RangeRead, Refusal, TxnResult, check_revision,
 };
 
-/// Maximum number of transactions inside of each other. All members must be able to decode the log entry, and protobuf decoders
-/// refuse messages with more than 100 levels, of which a nested transaction takes two.
+/// Maximum number of transactions inside of each other. All members must be able to decode the log entry, and
+/// protobuf decoders refuse messages with more than 100 levels, of which a nested transaction takes two.
 pub const LEVELS_MAX: usize = 32;

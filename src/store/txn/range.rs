@@ -74,7 +74,8 @@ pub struct RangeResult {
 pub enum RangeError {
     /// Too many keys are selected.
     #[error(
-        "range too large: its keys, metadata and sorted values exceed {0} bytes; use a smaller range or a smaller `limit`"
+        "range too large: its keys, metadata and sorted values exceed {0} bytes; use a smaller range or a \
+         smaller `limit`"
     )]
     TooLarge(u64),
     /// The caller no longer waits for the result.
@@ -106,8 +107,9 @@ pub type Visitor<'a> = dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()> + 'a;
 
 /// Selects the keys for the response to `request`. `visit` passes all keys in its range to a visitor.
 ///
-/// `memory` counts the bytes that all ranges of a transaction hold. `value` reads a value: a range that is sorted by values returns
-/// them inline. Errors: `TooLarge`, `Canceled` as soon as `is_canceled` returns true, or an error of a closure.
+/// `memory` counts the bytes that all ranges of a transaction hold. `value` reads a value: a range that is
+/// sorted by values returns them inline. Errors: `TooLarge`, `Canceled` as soon as `is_canceled` returns
+/// true, or an error of a closure.
 pub fn collect_range(
     request: &RangeRequest,
     memory: &mut RangeMemory,
@@ -153,7 +155,8 @@ pub fn collect_range(
             memory.add(memory.bytes_of(&pair))?;
         }
         result.pairs.push(pair);
-        // Sorts early and drops the keys beyond `limit`, to bound the memory. The sort is stable, so the result stays the same.
+        // Sorts early and drops the keys beyond `limit`, to bound the memory. The sort is stable, so the
+        // result stays the same.
         if kept == usize::MAX && result.pairs.len() / 2 >= limit {
             sort(&mut result.pairs, target, is_descending);
             memory.used -= result.pairs[limit..]
@@ -187,7 +190,8 @@ pub fn pair_bytes((key, entry): &Pair) -> u64 {
     PAIR_BYTES + (key.len() + inline(entry).map_or(0, Bytes::len)) as u64
 }
 
-/// Returns the most memory that [`collect_range`] can need for `request`, in bytes. Ignores inline values, which are short.
+/// Returns the most memory that [`collect_range`] can need for `request`, in bytes. Ignores inline values,
+/// which are short.
 pub fn range_bytes_max(request: &RangeRequest) -> u64 {
     if request.count_only {
         0
@@ -202,8 +206,8 @@ pub fn range_bytes_max(request: &RangeRequest) -> u64 {
     }
 }
 
-/// Visits the keys in the range of `request`, at its revision in `view` and changed by `overlay`. The caller has checked
-/// the revision.
+/// Visits the keys in the range of `request`, at its revision in `view` and changed by `overlay`. The caller
+/// has checked the revision.
 ///
 /// Blocking: reads the index.
 pub fn visit_range(

@@ -154,7 +154,8 @@ impl From<IndexError> for CommandError {
 /// Why a command has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
-    /// A value or the membership has changed since the leader has read it. The leader must prepare the command again.
+    /// A value or the membership has changed since the leader has read it. The leader must prepare the
+    /// command again.
     Conflict,
     /// No lease has this id.
     LeaseNotFound,
@@ -184,7 +185,8 @@ pub enum Refusal {
     FeatureLevel(u32),
 }
 
-/// Returns the revision at which a request reads; `requested` 0 means the current one. Errors: the store does not have it. (I14)
+/// Returns the revision at which a request reads; `requested` 0 means the current one. Errors: the store does
+/// not have it. (I14)
 pub fn check_revision(requested: impl Into<i128>, state: &AppliedState) -> Result<u64, Refusal> {
     match u64::try_from(requested.into()) {
         Ok(0) => Ok(state.revision),

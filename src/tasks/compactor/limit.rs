@@ -10,9 +10,11 @@ use crate::raft::MemberDisk;
 use crate::space::Space;
 use nezha_store::index::AppliedState;
 
-/// Time for which a disk must be short of space before the limit falls. Other files often fill a disk only briefly.
+/// Time for which a disk must be short of space before the limit falls. Other files often fill a disk only
+/// briefly.
 const SHORTAGE_GRACE: Duration = Duration::from_mins(5);
-/// Time for which the default limit stays after the live bytes have fallen, so that a large delete can be undone.
+/// Time for which the default limit stays after the live bytes have fallen, so that a large delete can be
+/// undone.
 const PEAK_PERIOD: Duration = Duration::from_hours(1);
 
 /// Computes the limit of the history while this member leads.
@@ -20,7 +22,8 @@ pub(super) struct LimitController {
     config: HistoryConfig,
     /// Since when the limit has been too high for the fullest disk.
     short_since: Option<Instant>,
-    /// Default limits of the last [`PEAK_PERIOD`], each with the last time at which it applied. Times ascend, and limits descend.
+    /// Default limits of the last [`PEAK_PERIOD`], each with the last time at which it applied. Times ascend,
+    /// and limits descend.
     peaks: VecDeque<(Instant, u64)>,
 }
 
@@ -35,7 +38,8 @@ impl LimitController {
 
     /// Returns the limit in bytes; 0 switches the history off.
     ///
-    /// It falls at once if the leader and a majority are short of space, and otherwise after [`SHORTAGE_GRACE`].
+    /// It falls at once if the leader and a majority are short of space, and otherwise after
+    /// [`SHORTAGE_GRACE`].
     pub(super) fn next(&mut self, now: Instant, state: &AppliedState, disks: &[MemberDisk]) -> u64 {
         let (current, wanted) = (state.history.bytes_max, self.wanted(now, state));
         let limit = |space| wanted.min(share(current, space));
@@ -57,7 +61,8 @@ impl LimitController {
         let for_majority = voters.iter().rev().nth(voters.len() / 2).copied();
         let for_leader = disks.iter().find(|disk| disk.is_local).map(free);
         let needed = for_majority.max(for_leader).unwrap_or(wanted).min(current);
-        // A small disk counts at once only if this drops no revision: on some file systems, other files reduce the reported size.
+        // A small disk counts at once only if this drops no revision: on some file systems, other files
+        // reduce the reported size.
         if state.history.bytes() <= for_sizes {
             needed.min(for_sizes)
         } else {
@@ -65,7 +70,8 @@ impl LimitController {
         }
     }
 
-    /// Returns the limit for large disks. The default follows the highest live bytes of the last [`PEAK_PERIOD`].
+    /// Returns the limit for large disks. The default follows the highest live bytes of the last
+    /// [`PEAK_PERIOD`].
     fn wanted(&mut self, now: Instant, state: &AppliedState) -> u64 {
         let limit = self.config.limit(state.live_bytes);
         if limit == 0 || self.config.bytes_max.is_some() {
@@ -92,7 +98,8 @@ fn share(current: u64, space: u64) -> u64 {
     }
 }
 
-/// Returns the lowest limit for the next step. The space limit of the store falls with it, and gc needs time to follow.
+/// Returns the lowest limit for the next step. The space limit of the store falls with it, and gc needs time
+/// to follow.
 pub(super) fn lowest_limit(current: u64, space: &Space) -> u64 {
     let pressure = space
         .pressure
@@ -133,7 +140,8 @@ mod tests {
         state
     }
 
-    /// Returns the limit at each of `minutes`, for voters with these total and free sizes. The first one leads. All sizes are in MiB.
+    /// Returns the limit at each of `minutes`, for voters with these total and free sizes. The first one
+    /// leads. All sizes are in MiB.
     fn limits<const N: usize>(state: &AppliedState, disks: &[(u64, u64)], minutes: [u64; N]) -> [u64; N] {
         let disk = |(i, (total, free)): (usize, &(u64, u64))| MemberDisk {
             is_voter: true,

@@ -1,4 +1,5 @@
-//! Sets the limit of the history, and compacts old revisions. Acts only on the leader, and only through log entries.
+//! Sets the limit of the history, and compacts old revisions. Acts only on the leader, and only through log
+//! entries.
 
 mod limit;
 mod schedule;
@@ -104,7 +105,8 @@ impl Compactor {
     }
 }
 
-/// Whether writes will soon be delayed because gc does not keep up. Pinned garbage does not count: a compaction cannot free it.
+/// Whether writes will soon be delayed because gc does not keep up. Pinned garbage does not count: a
+/// compaction cannot free it.
 fn is_close_to_stall(space: &Space) -> bool {
     space.pressure.filter(|_| !space.paused).is_some_and(|now| {
         let margin = now.slow_bytes.saturating_sub(now.urgent_bytes) / 8;

@@ -1,5 +1,5 @@
-//! Times of automatic compactions, as in etcd. They follow the monotonic clock, so that a wrong wall clock neither stops them nor drops
-//! recent revisions.
+//! Times of automatic compactions, as in etcd. They follow the monotonic clock, so that a wrong wall clock
+//! neither stops them nor drops recent revisions.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -35,7 +35,8 @@ impl Schedule {
         }
     }
 
-    /// Records the current revision. Returns the revision of the last compaction that was due, so that the caller can retry it.
+    /// Records the current revision. Returns the revision of the last compaction that was due, so that the
+    /// caller can retry it.
     pub(super) fn next(&mut self, now: Instant, revision: u64) -> Option<u64> {
         let (interval, expired) = match self.retention {
             Retention::Unlimited => return None,

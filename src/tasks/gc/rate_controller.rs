@@ -1,9 +1,10 @@
 //! Adapts the copy rate of a gc job, so that it hardly slows the foreground.
 //!
-//! The foreground waits for the group commits of the log: one write and one sync each. A job copies for [`COPY_TICKS`] and
-//! pauses for [`PAUSE_TICKS`]. The controller compares the mean latency of a group commit in both phases, under the same
-//! load. If copying adds more than [`SLOWDOWN_PER_MILLE`], the rate decreases, otherwise it increases. Without group commits
-//! the job is not limited and the rate does not change: the next foreground load starts with the rate that suited the last one.
+//! The foreground waits for the group commits of the log: one write and one sync each. A job copies for
+//! [`COPY_TICKS`] and pauses for [`PAUSE_TICKS`]. The controller compares the mean latency of a group commit
+//! in both phases, under the same load. If copying adds more than [`SLOWDOWN_PER_MILLE`], the rate decreases,
+//! otherwise it increases. Without group commits the job is not limited and the rate does not change: the
+//! next foreground load starts with the rate that suited the last one.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use crate::space::rate_limiter::UNBOUNDED;
 
 /// Interval between two calls of [`RateController::next`].
 pub(super) const TICK: Duration = Duration::from_millis(100);
-/// Lengths of the two phases. The first sample of each phase is ignored, because it still belongs to the other one.
+/// Lengths of the two phases. The first sample of each phase is ignored, because it still belongs to the
+/// other one.
 const COPY_TICKS: u32 = 17;
 const PAUSE_TICKS: u32 = 3;
 /// Accepted increase of the group commit latency while a job copies, per 1000.
@@ -131,8 +133,8 @@ mod tests {
         needed: 0,
     };
 
-    /// Runs cycles in which a group commit takes `copy` nanoseconds while a job copies and `pause` otherwise. Returns the last
-    /// rate above 0.
+    /// Runs cycles in which a group commit takes `copy` nanoseconds while a job copies and `pause` otherwise.
+    /// Returns the last rate above 0.
     fn after_cycles(
         rate_controller: &mut RateController,
         cycles: u32,

@@ -1,4 +1,5 @@
-//! Measures space and foreground latency several times a second, and updates the write controller and the gc rate.
+//! Measures space and foreground latency several times a second, and updates the write controller and the gc
+//! rate.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -100,8 +101,8 @@ impl GcWorker {
         }
     }
 
-    /// Limits the puts of a leader to the disk space of a majority. A put that no majority can store would block the log, and
-    /// all deletes after it. Runs until the runtime ends.
+    /// Limits the puts of a leader to the disk space of a majority. A put that no majority can store would
+    /// block the log, and all deletes after it. Runs until the runtime ends.
     pub async fn monitor_followers(self: Arc<Self>) {
         let mut has_limit = false;
         loop {
@@ -113,7 +114,8 @@ impl GcWorker {
             }
             // Each follower has either counted these writes, or has them in its backlog.
             let finished_bytes = self.store.disk_budget().finished_bytes();
-            // A new leader must not wait for its predecessor, which may hang. After an error, the last limit stays.
+            // A new leader must not wait for its predecessor, which may hang. After an error, the last limit
+            // stays.
             let is_urgent = !has_limit;
             if let Ok(follower) = self.raft.fullest_needed_follower(is_urgent).await {
                 let limit = follower.map(|(name, bytes)| (name, finished_bytes.saturating_add(bytes)));
@@ -215,8 +217,9 @@ impl GcWorker {
 
 /// Returns the copy rate at which gc keeps up with `write_rate`, both in bytes per second.
 ///
-/// It is close to 0 while there is little garbage, because a record that is rewritten later is more likely to be garbage by
-/// then. It rises to twice the write rate at the threshold where gc gets priority, so that this threshold is seldom reached.
+/// It is close to 0 while there is little garbage, because a record that is rewritten later is more likely to
+/// be garbage by then. It rises to twice the write rate at the threshold where gc gets priority, so that this
+/// threshold is seldom reached.
 fn needed_rate(write_rate: u64, pressure: Option<Pressure>) -> u64 {
     let Some(pressure) = pressure else { return 0 };
     let garbage = pressure.file_bytes.saturating_sub(pressure.live_bytes);

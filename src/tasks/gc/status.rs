@@ -31,8 +31,9 @@ pub struct PinnedFile {
     pub file: String,
     /// Length in bytes.
     pub bytes: u64,
-    /// `read`: an open scan may read it. `snapshot`: an outgoing snapshot may read it, or the receiver needs the log after
-    /// it. `log`: Raft or a lagging follower may need its entries. `corruption`: it is corrupt and still has live records.
+    /// `read`: an open scan may read it. `snapshot`: an outgoing snapshot may read it, or the receiver needs
+    /// the log after it. `log`: Raft or a lagging follower may need its entries. `corruption`: it is corrupt
+    /// and still has live records.
     pub reason: &'static str,
 }
 

@@ -1,12 +1,12 @@
 //! The gc worker: plans jobs, runs them one at a time at a limited rate, and deletes obsolete files.
 //!
-//! A log segment can be deleted only after Raft has purged it. Before a job rewrites log segments, the worker therefore
-//! builds a snapshot (metadata only) and purges the log up to the end of the inputs. It never purges beyond
-//! [`RaftHandle::purgeable`], so that a lagging follower still finds its entries.
+//! A log segment can be deleted only after Raft has purged it. Before a job rewrites log segments, the worker
+//! therefore builds a snapshot (metadata only) and purges the log up to the end of the inputs. It never
+//! purges beyond [`RaftHandle::purgeable`], so that a lagging follower still finds its entries.
 //!
-//! There are three tasks. `run` plans and runs jobs, each on its own thread with low priority. `monitor_space` measures space
-//! and foreground latency several times a second, for the [`WriteController`] and for the rate of the running job.
-//! `monitor_followers` requests the free space of the followers.
+//! There are three tasks. `run` plans and runs jobs, each on its own thread with low priority.
+//! `monitor_space` measures space and foreground latency several times a second, for the [`WriteController`]
+//! and for the rate of the running job. `monitor_followers` requests the free space of the followers.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -38,8 +38,8 @@ const NICENESS: i32 = 10;
 /// Settings of the gc worker.
 #[derive(Debug, Clone, Default)]
 pub struct GcSettings {
-    /// Jobs start automatically when a limit is exceeded. If false, jobs start only after [`GcWorker::run_now`], and there is
-    /// no space limit.
+    /// Jobs start automatically when a limit is exceeded. If false, jobs start only after
+    /// [`GcWorker::run_now`], and there is no space limit.
     pub automatic: bool,
     /// Log kept for a lagging member, in bytes; less while space is short.
     pub lagging_log_bytes_max: u64,
@@ -153,7 +153,8 @@ impl GcWorker {
                     }
                     // The planner excludes the corrupt segment from now on, so there is no reason to wait.
                     Err(JobError::Store(error)) if self.store.marks().is_quarantined(&error) => {
-                        tracing::warn!(%error, "gc job stopped at a corrupt segment, continuing with other segments");
+                        tracing::warn!(%error, "gc job stopped at a corrupt segment, continuing with other \
+                            segments");
                         self.state().last_error = Some(error.to_string());
                     }
                     // The node is stopping. Its next start deletes the output of the job.
@@ -271,7 +272,8 @@ impl GcWorker {
         Ok(receiver.await??)
     }
 
-    /// Rewrites the inputs of a job at the current rate limit, which applies to the search and to the copies. Blocking.
+    /// Rewrites the inputs of a job at the current rate limit, which applies to the search and to the copies.
+    /// Blocking.
     fn rewrite(&self, job: &GcJob, store_number: u64) -> Result<RewriteStats, StoreError> {
         let mut rate_limiter = BlockingRateLimiter::new();
         let rate = || self.rate.load(Ordering::Relaxed);
@@ -302,8 +304,9 @@ impl GcWorker {
 
     /// Returns the log index up to which the log may be purged.
     ///
-    /// While space is short, the node keeps less log for a lagging member: a quarter of the allowed garbage, and on an almost
-    /// full disk at most the disk reserve. Sending a snapshot costs less than rejecting writes.
+    /// While space is short, the node keeps less log for a lagging member: a quarter of the allowed garbage,
+    /// and on an almost full disk at most the disk reserve. Sending a snapshot costs less than rejecting
+    /// writes.
     pub(super) fn purgeable(&self) -> Purgeable {
         let space = self.write_controller.space();
         let mut lagging_bytes_max = self.settings.lagging_log_bytes_max;
@@ -320,8 +323,8 @@ impl GcWorker {
         self.raft.purgeable(lagging_bytes_max)
     }
 
-    /// Purges the Raft log if it is longer than the log that is kept for a lagging member. A new member then receives a
-    /// snapshot, and not all writes since the first one.
+    /// Purges the Raft log if it is longer than the log that is kept for a lagging member. A new member then
+    /// receives a snapshot, and not all writes since the first one.
     ///
     /// Jobs also purge the log, but gc does not sort long values, and so may not need a job for a long time.
     async fn purge_long_log(&self) -> Result<(), AdminError> {

@@ -1,13 +1,15 @@
 //! The lessor: revokes expired leases. Raft replicates the leases (`store/system/lease.rs`), but only the
 //! leader tracks when they expire. It revokes a lease by a request in the log.
 //!
-//! A lease lasts at least its TTL, counted from the time at which the client sent the last acknowledged keep-alive:
+//! A lease lasts at least its TTL, counted from the time at which the client sent the last acknowledged
+//! keep-alive:
 //!
-//! - A keep-alive is acknowledged only after a majority has confirmed the leader, and no lease expires while one of its
-//!   keep-alives waits for that.
-//! - A new leader gives each lease its whole TTL, or the remaining time of its last checkpoint, and one election timeout.
-//!   So does a leader that regains its majority: no keep-alive was acknowledged without it.
-//! - After a pause of the process, every lease is extended by the pause: its keep-alives may still wait in the sockets.
+//! - A keep-alive is acknowledged only after a majority has confirmed the leader, and no lease expires while
+//!   one of its keep-alives waits for that.
+//! - A new leader gives each lease its whole TTL, or the remaining time of its last checkpoint, and one
+//!   election timeout. So does a leader that regains its majority: no keep-alive was acknowledged without it.
+//! - After a pause of the process, every lease is extended by the pause: its keep-alives may still wait in
+//!   the sockets.
 
 mod timers;
 
@@ -79,7 +81,8 @@ impl LessorState {
     fn grant(&mut self, term: u64, id: i64, lease: &Lease, now: Instant) {
         // The leader may grant leases before `Lessor::run` notices its election.
         self.start_term(term);
-        // `Lessor::load` may have found the lease first, and has then extended it like the leases of earlier terms.
+        // `Lessor::load` may have found the lease first, and has then extended it like the leases of earlier
+        // terms.
         self.timers.renew(id, lease, now);
     }
 
@@ -148,14 +151,16 @@ impl Lessor {
         }
     }
 
-    /// Starts to measure the time of all leases, when this leader has applied all entries that were proposed until now.
+    /// Starts to measure the time of all leases, when this leader has applied all entries that were proposed
+    /// until now.
     async fn load(&self, term: u64) {
         // `granted` adds the leases of this term. Older ones are applied before the barrier.
         self.state.lock().start_term(term);
         if self.raft.confirm_leader().await.is_err() {
             return;
         }
-        // The barrier does not cover the revocations and checkpoints that this leader has proposed before it lost its majority.
+        // The barrier does not cover the revocations and checkpoints that this leader has proposed before it
+        // lost its majority.
         let mut applied = pin!(self.raft.wait_applied(self.raft.metrics().last_log_index));
         while tokio::time::timeout(INTERVAL, &mut applied).await.is_err() {
             if !self.raft.metrics().is_leader() {
@@ -281,7 +286,8 @@ impl Lessor {
         }
     }
 
-    /// Gives up to [`RENEWALS_MAX`] leases their whole TTL again. Returns the TTL of each; 0 if it does not exist.
+    /// Gives up to [`RENEWALS_MAX`] leases their whole TTL again. Returns the TTL of each; 0 if it does not
+    /// exist.
     ///
     /// Errors: this member is not the leader, or cannot confirm it.
     pub async fn renew(&self, ids: &[i64]) -> Result<Vec<i64>, ReadError> {
@@ -312,7 +318,8 @@ impl Lessor {
         Ok(ttls)
     }
 
-    /// Restarts the timer of a lease when no revocation or checkpoint of it is in flight. Returns the lease; `None` if it does not exist.
+    /// Restarts the timer of a lease when no revocation or checkpoint of it is in flight. Returns the lease;
+    /// `None` if it does not exist.
     async fn restart_timer(&self, id: i64) -> Result<Option<Lease>, ReadError> {
         loop {
             // Registers before the check, so that no notification is lost.
@@ -390,7 +397,8 @@ impl Drop for Renewal<'_> {
 mod tests {
     use super::*;
 
-    /// Regression: the expiry of a lease that was granted right after an election was one election timeout late.
+    /// Regression: the expiry of a lease that was granted right after an election was one election timeout
+    /// late.
     #[test]
     fn a_lease_that_is_granted_while_the_others_are_loaded_keeps_its_expiry() {
         let lease = Lease {

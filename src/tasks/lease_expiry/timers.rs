@@ -54,8 +54,8 @@ impl Timers {
         self.by_id.insert(id, timer);
     }
 
-    /// Gives a lease its whole TTL again. Returns false while its revocation or a checkpoint is proposed: a new leader would use
-    /// the remaining time in the checkpoint.
+    /// Gives a lease its whole TTL again. Returns false while its revocation or a checkpoint is proposed: a
+    /// new leader would use the remaining time in the checkpoint.
     pub(super) fn renew(&mut self, id: i64, lease: &Lease, now: Instant) -> bool {
         // The lease may have been granted a moment ago.
         self.insert(id, lease, now);
@@ -72,7 +72,8 @@ impl Timers {
         true
     }
 
-    /// Returns id and log index of the grant of up to `max` expired leases. Their revocation must be proposed.
+    /// Returns id and log index of the grant of up to `max` expired leases. Their revocation must be
+    /// proposed.
     pub(super) fn take_expired(&mut self, now: Instant, max: usize) -> Vec<(i64, u64)> {
         let expired = self.by_expiry.iter().take_while(|(expires, _)| *expires <= now);
         let is_renewing = |id: &i64| self.renewals.contains_key(id);

@@ -1,8 +1,10 @@
-//! Checks the dependencies between workspace crates, and the crates that they must not depend on, even indirectly.
+//! Checks the dependencies between workspace crates, and the crates that they must not depend on, even
+//! indirectly.
 
 use crate::graph::{Graph, metadata};
 
-/// Allowed dependencies of each workspace crate. Any other dependency is a violation, and so is a crate without a row.
+/// Allowed dependencies of each workspace crate. Any other dependency is a violation, and so is a crate
+/// without a row.
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "nezha",

@@ -1,7 +1,8 @@
 //! Goal: `src/` has no import cycles. Inside a subfolder, only the halves of one type may import each other.
 //!
-//! Method: each folder has a graph whose nodes are its files and subfolders. A node that defines a type and the nodes with
-//! inherent `impl` blocks of it are the *halves* of that type. They count as one node, except directly in `src/`.
+//! Method: each folder has a graph whose nodes are its files and subfolders. A node that defines a type and
+//! the nodes with inherent `impl` blocks of it are the *halves* of that type. They count as one node, except
+//! directly in `src/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,7 +57,8 @@ impl Folder {
     }
 }
 
-/// Returns the folders that contain a file, followed by its name. A file with the name of a folder belongs to that folder.
+/// Returns the folders that contain a file, followed by its name. A file with the name of a folder belongs to
+/// that folder.
 fn location(tree: &Tree, file: &str) -> Vec<String> {
     let mut parts: Vec<String> = file.split_inclusive('/').map(String::from).collect();
     let folder = file.replace(".rs", "/");

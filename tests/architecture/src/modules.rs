@@ -78,7 +78,8 @@ impl Modules {
         self.0.insert(path.to_vec(), module);
     }
 
-    /// Returns the file and the name of the item that `path` means in `module`. Modules and other crates give `None`.
+    /// Returns the file and the name of the item that `path` means in `module`. Modules and other crates give
+    /// `None`.
     pub fn definition(&self, module: &[String], path: &[String]) -> Option<(&str, String)> {
         let (module, item) = self.resolve(module, path, 0)?;
         Some((&self.0[&module].file, item?))

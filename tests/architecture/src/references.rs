@@ -1,7 +1,7 @@
 //! Goal: documents and comments contain no paths, names and versions that do not exist any more.
 //!
-//! Method: each file is split into *prose* (documents and comments) and code. The references in the prose are compared with
-//! the list of files and with the code. `allowed_references.txt` lists the exceptions.
+//! Method: each file is split into *prose* (documents and comments) and code. The references in the prose are
+//! compared with the list of files and with the code. `allowed_references.txt` lists the exceptions.
 
 mod names;
 mod paths;

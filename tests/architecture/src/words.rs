@@ -1,4 +1,5 @@
-//! Goal: the words that are wrong in every sentence of this project do not come back, neither in code nor in documents.
+//! Goal: the words that are wrong in every sentence of this project do not come back, neither in code nor in
+//! documents.
 //! Method: every text file of the repository is searched; a planted sentence is found first.
 
 use crate::tree;

@@ -24,7 +24,8 @@ def events_expire(cluster):
     return None if is_in_time else "the machine was too slow to check for an early expiry"
 
 
-# The API server compacts the revision of `first_page` about 60 s after its start. Other checks use a part of this time.
+# The API server compacts the revision of `first_page` about 60 s after its start. Other checks use a part of
+# this time.
 @check(seconds=35)
 def compaction(cluster):
     """After a compaction, an old resourceVersion fails with 410 Gone, and a new list and its watch succeed."""

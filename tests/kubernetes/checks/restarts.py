@@ -63,7 +63,8 @@ def second_apiserver(cluster):
 @check(seconds=7, mandatory=True, needs=large_objects)
 def restart_apiserver(cluster):
     """After SIGKILL, the API server reads the same state from the store, with all ConfigMaps in one response."""
-    # The controller manager adds objects to each new namespace. It has processed all earlier namespaces after this one.
+    # The controller manager adds objects to each new namespace. It has processed all earlier namespaces after
+    # this one.
     path = cluster.api.create_namespace("restart")
     cluster.wait_for_service_account("restart")
     wait_for("the root certificate", lambda: cluster.api.exists(f"{path}/configmaps/kube-root-ca.crt"))

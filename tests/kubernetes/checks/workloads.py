@@ -65,7 +65,8 @@ def garbage_collection(cluster):
         uid = api.post(path, config_map(owner))["metadata"]["uid"]
         for i in range(10):
             create_dependent(f"{owner}-{i}", owner, uid)
-    # The collector orphans only dependents that its watch has delivered. It receives this object after all of them.
+    # The collector orphans only dependents that its watch has delivered. It receives this object after all of
+    # them.
     create_dependent("marker", "missing", "missing")
     wait_for("the deletion of an object without owner", lambda: not api.exists(f"{path}/marker"))
     for owner in owners:

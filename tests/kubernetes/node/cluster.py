@@ -113,7 +113,8 @@ class RealCluster(Cluster):
         return path
 
     def create_network(self):
-        # A bridge without a fixed MAC address changes it when a pod ends, and the other pods lose the node until ARP expires.
+        # A bridge without a fixed MAC address changes it when a pod ends, and the other pods lose the node
+        # until ARP expires.
         run("ip", "link", "add", BRIDGE, "address", "02:00:00:00:00:01", "type", "bridge")
         run("ip", "address", "add", f"{ADDRESS}/24", "dev", BRIDGE)
         run("ip", "link", "set", BRIDGE, "up")
@@ -143,8 +144,9 @@ class RealCluster(Cluster):
 
     def start_provisioner(self):
         metadata = {"name": STORAGE_CLASS, "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}
-        # With Immediate, the scheduler of Kubernetes 1.34 can miss that a claim has been bound, and retry the pod only after five
-        # minutes (https://github.com/kubernetes/kubernetes/issues/93552). With WaitForFirstConsumer, it polls the claim.
+        # With Immediate, the scheduler of Kubernetes 1.34 can miss that a claim has been bound, and retry the
+        # pod only after five minutes (https://github.com/kubernetes/kubernetes/issues/93552). With
+        # WaitForFirstConsumer, it polls the claim.
         storage_class = {"metadata": metadata, "provisioner": "nezha.test/local", "volumeBindingMode": "WaitForFirstConsumer"}
         self.api.post("/apis/storage.k8s.io/v1/storageclasses", storage_class)
         Informer(self.api, "/api/v1/persistentvolumeclaims", self.provision)

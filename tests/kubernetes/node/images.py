@@ -10,7 +10,8 @@ import tarfile
 
 from client import ROOT, expect
 
-# The images of Nezha have the same programs and different digests. An upgrade changes from the first to the second.
+# The images of Nezha have the same programs and different digests. An upgrade changes from the first to the
+# second.
 IMAGE, NEXT_IMAGE = "nezha:dev", "nezha:next"
 # The process of this image holds the namespaces of a pod.
 SANDBOX_IMAGE = "pause:dev"

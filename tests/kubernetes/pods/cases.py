@@ -12,7 +12,8 @@ from node.images import NEXT_IMAGE
 from pods.installation import NAMESPACE, is_ready, restarts_of
 
 CASES = {}
-# Seconds for which a case checks that the members do not change. This covers several retries of a pod that cannot join.
+# Seconds for which a case checks that the members do not change. This covers several retries of a pod that
+# cannot join.
 OBSERVATION_SECONDS = 10
 
 
@@ -46,7 +47,8 @@ def scale_up(nezha, during=lambda: None):
 
 
 def scale_down(nezha, during=None):
-    # During a fault of the API server, a pod may stop without waiting for its removal. The leader removes such a member first.
+    # During a fault of the API server, a pod may stop without waiting for its removal. The leader removes
+    # such a member first.
     with member_changes(nezha, ["removed 4", "removed 3"], is_ordered=not during):
         nezha.scale(3)
         if during:

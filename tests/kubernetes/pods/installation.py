@@ -23,7 +23,8 @@ CORE = f"/api/v1/namespaces/{NAMESPACE}"
 HOST, PORT = f"nezha.{NAMESPACE}.svc", 7379
 # Seconds for each step of Kubernetes or Nezha, on a machine that also runs other tests.
 TIMEOUT = 240
-# Replaces the 30 s of values.yaml, which are meant for a DNS cache. The DNS records of the node are valid for 5 s.
+# Replaces the 30 s of values.yaml, which are meant for a DNS cache. The DNS records of the node are valid for
+# 5 s.
 MIN_READY_SECONDS = 5
 # Exit codes of `kvctl check replicas` that a retry must not hide: equal, corrupt, inconsistent.
 CONCLUSIVE = (0, 8, 9)

@@ -1,6 +1,6 @@
 //! Goal: every call of the client API behaves as its .proto file documents, on each of three nodes.
-//! Method: the test sends the calls to the leader and the followers of a real cluster and compares the responses
-//! exactly.
+//! Method: the test sends the calls to the leader and the followers of a real cluster and compares the
+//! responses exactly.
 
 use bytes::Bytes;
 use nezha_api::v1::precondition::Condition;

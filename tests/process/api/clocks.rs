@@ -22,7 +22,8 @@ const LIBRARY: &str = r#"
 int clock_gettime(clockid_t clock, struct timespec *now) {
     char offset[32] = {0};
     int result = syscall(SYS_clock_gettime, clock, now);
-    if (clock == CLOCK_REALTIME && readlink(getenv("CLOCK_OFFSET"), offset, 31) > 0) now->tv_sec += atol(offset);
+    if (clock == CLOCK_REALTIME && readlink(getenv("CLOCK_OFFSET"), offset, 31) > 0)
+        now->tv_sec += atol(offset);
     return result;
 }"#;
 

@@ -1,6 +1,6 @@
 //! Goal: programs written for etcd keep their guarantees on a cluster whose leader is killed.
-//! Method: the crate etcd-client: compare-and-swap loops, leases, and values above etcd's limit. `tests/etcd/` compares all calls
-//! with a real etcd.
+//! Method: the crate etcd-client: compare-and-swap loops, leases, and values above etcd's limit.
+//! `tests/etcd/` compares all calls with a real etcd.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +34,8 @@ fn cluster() -> Cluster {
     Cluster::new(3).steady().plaintext().start_and_serve()
 }
 
-/// Repeats a call until it succeeds. It must not fail before it has waited for a leader, which may take long on a busy machine.
+/// Repeats a call until it succeeds. It must not fail before it has waited for a leader, which may take long
+/// on a busy machine.
 async fn succeeds_or_waits<T>(mut call: impl AsyncFnMut() -> Result<T, Error>) -> T {
     loop {
         let began = Instant::now();
@@ -45,7 +46,8 @@ async fn succeeds_or_waits<T>(mut call: impl AsyncFnMut() -> Result<T, Error>) -
     }
 }
 
-/// Regression: calls failed until there was a leader. Clients of etcd do not repeat writes, because etcd waits.
+/// Regression: calls failed until there was a leader. Clients of etcd do not repeat writes, because etcd
+/// waits.
 #[test]
 fn the_first_call_succeeds_while_the_cluster_still_starts() {
     let mut cluster = Cluster::new(3).plaintext();
@@ -82,7 +84,8 @@ fn calls_wait_for_the_successor_of_a_dead_leader() {
     });
 }
 
-/// Regression: a leader without a majority reported itself as the leader, and its reads failed only after 4.5 s.
+/// Regression: a leader without a majority reported itself as the leader, and its reads failed only after 4.5
+/// s.
 #[test]
 fn a_leader_without_a_majority_reports_no_leader() {
     let mut cluster = Cluster::new(3).plaintext().start_and_serve();
@@ -226,7 +229,8 @@ fn compare_and_swap_loops_lose_no_increment() {
     });
 }
 
-/// A lease that its client keeps alive survives the leader. Without keep-alives it ends in time, with its keys.
+/// A lease that its client keeps alive survives the leader. Without keep-alives it ends in time, with its
+/// keys.
 #[test]
 fn leases_survive_the_leader_and_end_in_time() {
     const TTL: i64 = 4;

@@ -1,6 +1,7 @@
-//! Goal: a follower has each revision that it has returned, knows whether it has a leader, and renews leases without one round trip
-//! for each.
-//! Method: calls of the etcd API to a follower with a slow disk, to a minority, and to members that are far apart.
+//! Goal: a follower has each revision that it has returned, knows whether it has a leader, and renews leases
+//! without one round trip for each.
+//! Method: calls of the etcd API to a follower with a slow disk, to a minority, and to members that are far
+//! apart.
 
 use std::time::{Duration, Instant};
 
@@ -47,7 +48,8 @@ fn stale_range(revision: u64) -> RangeRequest {
     }
 }
 
-/// Regression: after a put through a follower, its stale reads, its status and its progress notifications had an older revision.
+/// Regression: after a put through a follower, its stale reads, its status and its progress notifications had
+/// an older revision.
 #[test]
 fn a_follower_has_each_revision_that_it_has_returned() {
     let mut cluster = Cluster::serving_steadily(3);
@@ -186,7 +188,8 @@ fn a_minority_has_no_leader() {
     });
 }
 
-/// Regression: each keep-alive of a stream waited for the previous one. These would need ten times the timeout.
+/// Regression: each keep-alive of a stream waited for the previous one. These would need ten times the
+/// timeout.
 #[test]
 fn the_keep_alives_of_a_stream_share_their_round_trips() {
     const KEEP_ALIVES: i64 = 3000;

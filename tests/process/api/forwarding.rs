@@ -91,7 +91,8 @@ fn each_method_is_served_by_the_right_member() {
     });
 }
 
-/// Regression: the client port ran `Join`, and believed a header that said that a member had forwarded the call.
+/// Regression: the client port ran `Join`, and believed a header that said that a member had forwarded the
+/// call.
 #[test]
 fn the_port_states_where_a_call_comes_from() {
     let cluster = Cluster::new(3).steady().plaintext().start_and_serve();

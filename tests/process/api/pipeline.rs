@@ -1,5 +1,5 @@
-//! Goal: an operation on a pipeline has the same effect as the same unary call, on the leader and on a follower, while
-//! other operations are in progress. A client that does not read ends only its own stream.
+//! Goal: an operation on a pipeline has the same effect as the same unary call, on the leader and on a
+//! follower, while other operations are in progress. A client that does not read ends only its own stream.
 //! Method: raw streams to real nodes.
 
 use std::collections::BTreeMap;

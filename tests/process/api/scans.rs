@@ -1,7 +1,7 @@
 //! Goal: a keys-only scan reads no values. A scan whose client stops reading expires and can be resumed.
-//! Method: strace records every call that opens or reads a file during a keys-only scan. The same trace of a scan with
-//! values proves that it would show such reads. Another client reads one chunk and then waits for longer than the
-//! lifetime of a scan.
+//! Method: strace records every call that opens or reads a file during a keys-only scan. The same trace of a
+//! scan with values proves that it would show such reads. Another client reads one chunk and then waits for
+//! longer than the lifetime of a scan.
 
 use std::path::Path;
 use std::time::Duration;
@@ -45,7 +45,8 @@ fn assert_rows(rows: &[Row], seed: u64, count: usize, value_bytes: usize) {
     }
 }
 
-/// Scans with a trace of `pid`, and returns the rows and the calls that opened or read files of log and values.
+/// Scans with a trace of `pid`, and returns the rows and the calls that opened or read files of log and
+/// values.
 async fn traced(conn: &Conn, pid: u32, trace: &Path, request: ScanRequest) -> (Vec<Row>, Vec<String>) {
     let tracer = Tracer::attach_to_reads(pid, trace.to_path_buf()).unwrap();
     let (rows, _) = conn.scan(request).await.unwrap();

@@ -1,5 +1,5 @@
-//! Goal: the Rust client and `kvctl watch` deliver each change once and in order, and `kvctl lock` runs one command at a time, also
-//! while members fail.
+//! Goal: the Rust client and `kvctl watch` deliver each change once and in order, and `kvctl lock` runs one
+//! command at a time, also while members fail.
 //! Method: real clusters and the real kvctl. The commands under a lock report their state in their output.
 
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -25,7 +25,8 @@ fn client(nodes: &[Node]) -> Client {
     Client::connect(nodes.iter().map(|node| &node.client), options).unwrap()
 }
 
-/// Starts kvctl in the directory of the cluster, without a controlling terminal. Its log has stdout and stderr.
+/// Starts kvctl in the directory of the cluster, without a controlling terminal. Its log has stdout and
+/// stderr.
 fn start(cluster: &Cluster, args: &[&str]) -> Process {
     static STARTED: AtomicU32 = AtomicU32::new(0);
     let log = format!("kvctl-{}.out", STARTED.fetch_add(1, Ordering::Relaxed));

@@ -1,5 +1,7 @@
-//! Goal: a member serves watches and locks within its limits, also to clients that are slow, disconnect, or are cut off with it.
-//! Method: gRPC calls without a client library. `watch_clients.rs` tests the libraries, and `tests/etcd/` compares with a real etcd.
+//! Goal: a member serves watches and locks within its limits, also to clients that are slow, disconnect, or
+//! are cut off with it.
+//! Method: gRPC calls without a client library. `watch_clients.rs` tests the libraries, and `tests/etcd/`
+//! compares with a real etcd.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! Goal: gc neither loses nor changes data, even if nodes are killed or have different gc settings. It deletes no data
-//! that a lagging member or an open scan needs, and it frees the space.
-//! Method: small segments, so that gc has many segments to rewrite. Gc runs are requested continuously on every node,
-//! during overwrites and kills. Afterwards the test compares every value on every node. The history is off, so
-//! that overwritten values are garbage at once.
+//! Goal: gc neither loses nor changes data, even if nodes are killed or have different gc settings. It
+//! deletes no data that a lagging member or an open scan needs, and it frees the space.
+//! Method: small segments, so that gc has many segments to rewrite. Gc runs are requested continuously on
+//! every node, during overwrites and kills. Afterwards the test compares every value on every node. The
+//! history is off, so that overwritten values are garbage at once.
 
 use std::time::Duration;
 
@@ -65,7 +65,8 @@ fn gc_under_kills_loses_nothing() {
                     let status = collect_all(&cluster, i).await;
                     let (name, sum) = (&cluster.nodes[i].name, jobs(&cluster, i));
                     println!(
-                        "{name}: {} bytes in files, {} live; {sum:?}; since its last start {} jobs, {} files removed",
+                        "{name}: {} bytes in files, {} live; {sum:?}; since its last start {} jobs, {} \
+                         files removed",
                         status.file_bytes, status.live_bytes, status.jobs_finished, status.files_deleted
                     );
                     assert!(status.jobs_finished > 0 && status.files_deleted > 0, "{status:?}");
@@ -117,8 +118,8 @@ fn nodes_with_different_gc_settings_stay_equal() {
             cluster.start_all();
             cluster.wait_serving().await;
         }
-        // From now on segments contain only values that are soon overwritten, so that they exceed even the default
-        // limits of gc.
+        // From now on segments contain only values that are soon overwritten, so that they exceed even the
+        // default limits of gc.
         load.stop().await;
         eventually("an automatic gc job on n2", SERVING_PATIENCE, || async {
             match jobs(&cluster, 1).count {
@@ -171,7 +172,8 @@ fn one_lags(name: &str, default_seed: u64, bound: &str, by_snapshot: bool) {
         assert_filled(&cluster, seed, 60, 20).await;
         let installed = logged(&cluster, away, "installed a snapshot");
         assert_eq!(installed > 0, by_snapshot, "bound {bound}");
-        // A snapshot transfer pins the log for a minute. After catching up from the log alone, nothing is pinned.
+        // A snapshot transfer pins the log for a minute. After catching up from the log alone, nothing is
+        // pinned.
         if !by_snapshot {
             collect_all(&cluster, leader).await;
         }

@@ -1,8 +1,9 @@
-//! Goal: gc never deletes data that Raft needs. Leaders change, uncommitted entries are truncated, and followers read
-//! old entries and receive snapshots, while every node moves values and purges its log. Afterwards gc frees the space.
-//! Method: small segments and a small log cache. Clients overwrite few keys at full speed, while gc runs are requested
-//! continuously on every node. The test counts each kind of event and fails if one did not happen. At the end all nodes
-//! must have the same state, and it must match the responses to the clients.
+//! Goal: gc never deletes data that Raft needs. Leaders change, uncommitted entries are truncated, and
+//! followers read old entries and receive snapshots, while every node moves values and purges its log.
+//! Afterwards gc frees the space.
+//! Method: small segments and a small log cache. Clients overwrite few keys at full speed, while gc runs are
+//! requested continuously on every node. The test counts each kind of event and fails if one did not happen.
+//! At the end all nodes must have the same state, and it must match the responses to the clients.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -97,7 +98,8 @@ fn leaders_change_during_gc() {
     cluster.kill_and_check();
 }
 
-/// Kills the followers, and writes to the leader, which appends the entry but cannot commit it. Returns the leader.
+/// Kills the followers, and writes to the leader, which appends the entry but cannot commit it. Returns the
+/// leader.
 async fn strand_an_entry(cluster: &mut Cluster) -> usize {
     for _ in 0..5 {
         let leader = cluster.leader().await;
@@ -118,8 +120,8 @@ async fn strand_an_entry(cluster: &mut Cluster) -> usize {
     panic!("no leader has appended the write");
 }
 
-/// Leaves the leader with entries that no other node has. The other nodes continue without it, and it must truncate
-/// these entries.
+/// Leaves the leader with entries that no other node has. The other nodes continue without it, and it must
+/// truncate these entries.
 async fn overrule_the_leader(cluster: &mut Cluster, churn: &Churn) {
     let old = strand_an_entry(cluster).await;
     let truncated = logged(cluster, old, TRUNCATED);
@@ -174,8 +176,8 @@ fn followers_catch_up_during_gc() {
         })
         .await;
 
-        // The follower lacks less log than the bound, but more than the cache contains. The leader therefore reads old
-        // entries from its segments.
+        // The follower lacks less log than the bound, but more than the cache contains. The leader therefore
+        // reads old entries from its segments.
         let installed = logged(&cluster, away, INSTALLED);
         cluster.nodes[away].kill();
         churn.wait_acknowledged(900, SERVING_PATIENCE).await;
@@ -208,8 +210,8 @@ fn followers_catch_up_during_gc() {
         })
         .await;
 
-        // A transfer pins the log after its snapshot for a minute, unless the process ends. Restart the leader to
-        // release it.
+        // A transfer pins the log after its snapshot for a minute, unless the process ends. Restart the
+        // leader to release it.
         cluster.nodes[leader].kill();
         cluster.start_all();
         cluster.wait_serving().await;
@@ -219,8 +221,8 @@ fn followers_catch_up_during_gc() {
     cluster.kill_and_check();
 }
 
-/// Starts a member that needs a snapshot, and pauses it during the transfer. The leader must keep the files that the
-/// transfer still reads, and delete other garbage. Returns the files that only the transfer pinned.
+/// Starts a member that needs a snapshot, and pauses it during the transfer. The leader must keep the files
+/// that the transfer still reads, and delete other garbage. Returns the files that only the transfer pinned.
 async fn stall_a_transfer(cluster: &mut Cluster, away: usize, leader: usize) -> BTreeSet<String> {
     let (receiving, installed) = (logged(cluster, away, RECEIVING), logged(cluster, away, INSTALLED));
     cluster.nodes[away].start();
@@ -280,8 +282,8 @@ async fn wait_for_all_of(cluster: &Cluster, behind: usize, leader: usize) {
     .await;
 }
 
-/// Pauses one follower while gc runs on every other member. Then `fail_over` makes `next` the leader. The log of the
-/// new leader must still contain the entries that the follower lacks.
+/// Pauses one follower while gc runs on every other member. Then `fail_over` makes `next` the leader. The log
+/// of the new leader must still contain the entries that the follower lacks.
 fn a_lagging_follower_catches_up_from_the_log(
     seed: u64,
     fail_over: impl AsyncFn(&mut Cluster, usize, usize),
@@ -316,8 +318,8 @@ fn a_lagging_follower_catches_up_from_the_log(
     cluster.kill_and_check();
 }
 
-/// Regression test: followers purged entries that another member still needed, and writes waited for a whole snapshot
-/// transfer.
+/// Regression test: followers purged entries that another member still needed, and writes waited for a whole
+/// snapshot transfer.
 #[test]
 fn a_failover_leaves_a_lagging_follower_its_log() {
     let seed = random::seed("a_failover_leaves_a_lagging_follower_its_log", 45);
@@ -326,7 +328,8 @@ fn a_failover_leaves_a_lagging_follower_its_log() {
     });
 }
 
-/// Regression: the leader kept all entries after the snapshot for another minute, and stalled writes when space was short.
+/// Regression: the leader kept all entries after the snapshot for another minute, and stalled writes when
+/// space was short.
 #[test]
 fn the_leader_keeps_no_log_for_a_removed_receiver_of_a_snapshot() {
     let seed = random::seed("the_leader_keeps_no_log_for_a_removed_receiver_of_a_snapshot", 26);

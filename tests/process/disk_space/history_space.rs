@@ -1,5 +1,7 @@
-//! Goal: under endless overwrites, history and files stay within their limits, gc keeps up, and no write is rejected.
-//! Method: clients overwrite random keys as fast as they can, for one minute; with `NEZHA_TEST_ALL`, for ten minutes with larger limits.
+//! Goal: under endless overwrites, history and files stay within their limits, gc keeps up, and no write is
+//! rejected.
+//! Method: clients overwrite random keys as fast as they can, for one minute; with `NEZHA_TEST_ALL`, for ten
+//! minutes with larger limits.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +20,8 @@ use crate::harness::{block_on, eventually, random};
 const WRITERS: u64 = 8;
 const VALUE_BYTES_MAX: usize = 16 << 10;
 
-/// Writes values of random sizes while `continues` returns true for the bytes so far. Each write must succeed.
+/// Writes values of random sizes while `continues` returns true for the bytes so far. Each write must
+/// succeed.
 async fn overwrite(conn: &Conn, seed: u64, keys: u64, continues: impl Fn(u64) -> bool) {
     let written = std::cell::Cell::new(0);
     let write = async |writer| {
@@ -128,7 +131,8 @@ fn the_history_is_shorter_if_a_follower_has_a_small_disk() {
     cluster.kill_and_check();
 }
 
-/// Regression: the leader dropped the history at once. `src/tasks/compactor/limit.rs` tests a lasting shortage.
+/// Regression: the leader dropped the history at once. `src/tasks/compactor/limit.rs` tests a lasting
+/// shortage.
 #[test]
 fn the_history_survives_a_short_lack_of_space_on_one_follower() {
     let seed = random::seed("the_history_survives_a_short_lack_of_space_on_one_follower", 35);

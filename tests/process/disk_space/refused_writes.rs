@@ -1,7 +1,8 @@
-//! Goal: a node waits for disk space only while its file system is full, and shows that it waits. If the disk refuses writes for
-//! another reason, the node ends, so that it does not block the cluster as the leader.
-//! Method: the leader's data is on a loop device whose image is on a smaller file system, like a thin volume in a full pool. The
-//! values are so large that the log writes them with direct I/O, which returns the error of the device.
+//! Goal: a node waits for disk space only while its file system is full, and shows that it waits. If the disk
+//! refuses writes for another reason, the node ends, so that it does not block the cluster as the leader.
+//! Method: the leader's data is on a loop device whose image is on a smaller file system, like a thin volume
+//! in a full pool. The values are so large that the log writes them with direct I/O, which returns the error
+//! of the device.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use crate::harness::{block_on, eventually, random};
 const LOG_FAILED: i32 = 11;
 const DISK_MIB: u64 = 256;
 
-/// Regression test: the leader repeated the write for ever without a message, and the cluster acknowledged no more writes.
+/// Regression test: the leader repeated the write for ever without a message, and the cluster acknowledged no
+/// more writes.
 #[test]
 fn a_leader_on_a_full_thin_volume_ends_and_another_member_leads() {
     let seed = random::seed("a_leader_on_a_full_thin_volume_ends_and_another_member_leads", 39);

@@ -1,8 +1,9 @@
-//! Goal: log and values stay below the limit on space amplification under any overwrites. Nodes delay or reject writes,
-//! with a reason, before they exceed the limit. An almost full disk loses no data, and gc frees space automatically.
-//! Method: small segments and a small minimum limit. The test overwrites keys while it monitors the space of every
-//! node, pauses gc until the leader rejects writes, and uses real file systems of 160 MiB. The tests of the limit have no
-//! history, which would add 1 GiB to it.
+//! Goal: log and values stay below the limit on space amplification under any overwrites. Nodes delay or
+//! reject writes, with a reason, before they exceed the limit. An almost full disk loses no data, and gc
+//! frees space automatically.
+//! Method: small segments and a small minimum limit. The test overwrites keys while it monitors the space of
+//! every node, pauses gc until the leader rejects writes, and uses real file systems of 160 MiB. The tests of
+//! the limit have no history, which would add 1 GiB to it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -330,8 +331,8 @@ fn a_purge_waits_for_space() {
     drop(disks);
 }
 
-/// Regression test: the cluster rejected all writes while the leader's disk was full, although other members had free
-/// space.
+/// Regression test: the cluster rejected all writes while the leader's disk was full, although other members
+/// had free space.
 #[test]
 fn a_leader_with_a_full_disk_transfers_leadership() {
     let seed = random::seed("a_leader_with_a_full_disk_transfers_leadership", 36);
@@ -343,8 +344,8 @@ fn a_leader_with_a_full_disk_transfers_leadership() {
         let first = cluster.leader().await;
         write_round(&cluster.nodes[first].conn(), seed, 1).await;
         cluster.wait_caught_up().await;
-        // The disk of the next follower is full too, so it must not become the leader. Both members still store
-        // puts in a quarter of their reserves, and gc frees what these overwrite.
+        // The disk of the next follower is full too, so it must not become the leader. Both members still
+        // store puts in a quarter of their reserves, and gc frees what these overwrite.
         let others = [(first + 1) % 3, (first + 2) % 3];
         let full = fill(disks[others[0]].path(), 46 << 20);
         let ballast = fill(disks[first].path(), 46 << 20);
@@ -377,7 +378,8 @@ fn a_leader_with_a_full_disk_transfers_leadership() {
     drop(disks);
 }
 
-/// A member whose disk is full for another reason lags behind but keeps running. The others continue without it.
+/// A member whose disk is full for another reason lags behind but keeps running. The others continue without
+/// it.
 #[test]
 fn a_follower_with_a_full_disk_lags_and_catches_up() {
     let seed = random::seed("a_follower_with_a_full_disk_lags_and_catches_up", 34);
@@ -403,8 +405,8 @@ fn a_follower_with_a_full_disk_lags_and_catches_up() {
     drop(disks);
 }
 
-/// Regression test: followers kept the whole log for a dead member until their disks were full of garbage, and the
-/// cluster lost its majority.
+/// Regression test: followers kept the whole log for a dead member until their disks were full of garbage,
+/// and the cluster lost its majority.
 #[test]
 fn log_for_a_dead_member_does_not_fill_the_disks_of_the_others() {
     let seed = random::seed("log_for_a_dead_member_does_not_fill_the_disks_of_the_others", 38);
@@ -469,7 +471,8 @@ fn a_disk_full_of_live_data_is_freed_by_deletes() {
     drop(disk);
 }
 
-/// Leaves `left` bytes on the disk of member `i`, and waits until the member has measured that. Returns the path of the ballast.
+/// Leaves `left` bytes on the disk of member `i`, and waits until the member has measured that. Returns the
+/// path of the ballast.
 async fn leave(cluster: &Cluster, disks: &[LoopDisk], i: usize, left: u64) -> PathBuf {
     let ballast = fill(disks[i].path(), left);
     eventually("a measurement of the disk", SERVING_PATIENCE, || async {
@@ -482,8 +485,8 @@ async fn leave(cluster: &Cluster, disks: &[LoopDisk], i: usize, left: u64) -> Pa
     ballast
 }
 
-/// Regression test: only the free space before a put was checked, and only on the leader. A large put filled the disk, and
-/// blocked the log and all deletes.
+/// Regression test: only the free space before a put was checked, and only on the leader. A large put filled
+/// the disk, and blocked the log and all deletes.
 #[test]
 fn large_puts_leave_the_space_for_gc_and_deletes_on_every_member() {
     let mut cluster = cluster(&["--disk-reserve-bytes", "8MiB"]);
@@ -535,8 +538,8 @@ fn large_puts_leave_the_space_for_gc_and_deletes_on_every_member() {
     drop(disks);
 }
 
-/// openraft stops permanently at the first storage error. A member on a completely full disk must therefore keep
-/// running: it votes and follows, and it purges and receives entries as soon as there is space.
+/// openraft stops permanently at the first storage error. A member on a completely full disk must therefore
+/// keep running: it votes and follows, and it purges and receives entries as soon as there is space.
 /// `src/raft/log/wait_for_space_test.rs` tests the part of RocksDB.
 #[test]
 fn a_disk_without_a_byte_left_stops_no_member() {

@@ -1,7 +1,7 @@
 //! Goal: the index never becomes durable before the log (I3), even if a client requests a flush.
-//! Method: strace delays each sync of the log on one follower, while the other two nodes commit at full speed. A purge
-//! request makes that follower flush its index. Then the test cuts its power: its disk is a loop-mounted image. The
-//! node must start again, catch up and have all data.
+//! Method: strace delays each sync of the log on one follower, while the other two nodes commit at full
+//! speed. A purge request makes that follower flush its index. Then the test cuts its power: its disk is a
+//! loop-mounted image. The node must start again, catch up and have all data.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -54,8 +54,8 @@ pub fn fault_after_cut(program: PathBuf, env: &[(String, String)], seed: u64) ->
         let others = vec![cluster.nodes[0].conn(), cluster.nodes[1].conn()];
         let load = Load::start(others, &ledger, 0, 8, |_| 500);
         load.wait_acknowledged(500, SERVING_PATIENCE).await;
-        // The purge flushes the index up to the last applied entry. Its own record waits for the slow log, so the call
-        // times out.
+        // The purge flushes the index up to the last applied entry. Its own record waits for the slow log, so
+        // the call times out.
         let applied = cluster.status(at).await.applied_index;
         let conn = cluster.nodes[at].conn().patience(Duration::from_millis(800));
         let _ = conn.purge(0).await;

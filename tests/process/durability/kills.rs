@@ -1,7 +1,7 @@
 //! Goal: kill -9 of any node neither loses nor changes an acknowledged write, and all nodes stay equal.
-//! Method: 24 clients write unique keys of mixed sizes. The seed determines when the leader, a follower or all three
-//! nodes are killed. Afterwards the test compares every key on every node with the response to its client, and runs
-//! `kvd check` on all directories.
+//! Method: 24 clients write unique keys of mixed sizes. The seed determines when the leader, a follower or
+//! all three nodes are killed. Afterwards the test compares every key on every node with the response to its
+//! client, and runs `kvd check` on all directories.
 
 use std::time::Duration;
 

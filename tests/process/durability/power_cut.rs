@@ -1,8 +1,9 @@
 //! Goal: no acknowledged write is lost if all three nodes lose power at once.
-//! Method: the data directories are on loop-mounted ext4 images. Under load the test pauses all processes and copies
-//! the images, which contain the synced data but nothing from the page cache. It then kills the processes, mounts the
-//! copies in place of the originals, and starts the cluster from them. This happens three times in a row. Before the
-//! second time the values are so long that the log writes them with direct I/O.
+//! Method: the data directories are on loop-mounted ext4 images. Under load the test pauses all processes and
+//! copies the images, which contain the synced data but nothing from the page cache. It then kills the
+//! processes, mounts the copies in place of the originals, and starts the cluster from them. This happens
+//! three times in a row. Before the second time the values are so long that the log writes them with direct
+//! I/O.
 
 use std::time::Duration;
 

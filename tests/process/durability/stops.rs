@@ -1,6 +1,7 @@
 //! Goal: a graceful stop loses no data, transfers leadership, and exits with code 0.
-//! Method: the test sends SIGTERM to the leader three times under load (a rolling restart), then to all nodes. Then it
-//! compares every key on every node. A node logs a message if it stops without a successful leadership transfer.
+//! Method: the test sends SIGTERM to the leader three times under load (a rolling restart), then to all
+//! nodes. Then it compares every key on every node. A node logs a message if it stops without a successful
+//! leadership transfer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -81,7 +82,8 @@ async fn call_until(conn: Conn, is_done: Arc<AtomicBool>) -> Result<(), Status> 
     Ok(())
 }
 
-/// Regression: followers passed the error STOPPING of the leader on to their clients, and openraft logged errors after its stop.
+/// Regression: followers passed the error STOPPING of the leader on to their clients, and openraft logged
+/// errors after its stop.
 #[test]
 fn a_planned_stop_fails_no_call_to_another_member_and_logs_no_error() {
     const ROWS: usize = 16;

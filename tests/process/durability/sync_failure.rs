@@ -1,5 +1,5 @@
-//! Goal: a failed fdatasync ends the process with a specific exit code. The node acknowledges no write that the sync
-//! covered, and the other nodes continue to serve. After a restart the node has all data.
+//! Goal: a failed fdatasync ends the process with a specific exit code. The node acknowledges no write that
+//! the sync covered, and the other nodes continue to serve. After a restart the node has all data.
 //! Method: strace makes the call fail with EIO under load, first in a follower, then in the leader. (I7)
 
 use nezha_jepsen::cluster::trace::Tracer;

@@ -1,9 +1,9 @@
 //! Goal: each acknowledgement follows a successful fdatasync of the write on two nodes.
-//! Method: strace records all three nodes. For each acknowledged key the trace must show, on at least two nodes and
-//! before the client received the response, a completed write of the record, followed by a completed fdatasync of that
-//! file. The tracer delays fdatasync on the followers but not on the leader. Each member waits for its own sync before
-//! it applies an entry, so an acknowledgement that does not wait for a follower arrives long before the syncs of the
-//! followers.
+//! Method: strace records all three nodes. For each acknowledged key the trace must show, on at least two
+//! nodes and before the client received the response, a completed write of the record, followed by a
+//! completed fdatasync of that file. The tracer delays fdatasync on the followers but not on the leader. Each
+//! member waits for its own sync before it applies an entry, so an acknowledgement that does not wait for a
+//! follower arrives long before the syncs of the followers.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -21,8 +21,8 @@ const DELAY: &str = "fdatasync,fsync:delay_enter=1000000";
 /// Timeout of all puts, including elections. It only matters for a failing test.
 const PUTS_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Runs traced puts with the given binary and lists the acknowledgements that came too early. Each seed has its own
-/// keys.
+/// Runs traced puts with the given binary and lists the acknowledgements that came too early. Each seed has
+/// its own keys.
 pub fn early_acknowledgements(program: PathBuf, env: &[(String, String)], seed: u64) -> Vec<String> {
     let mut cluster = Cluster::new(3).steady();
     for node in &mut cluster.nodes {
@@ -56,8 +56,8 @@ pub fn early_acknowledgements(program: PathBuf, env: &[(String, String)], seed: 
                     let value = random::value_of(seed, key.as_bytes(), 700);
                     match conn.put(&key, value).await {
                         Ok(_) => acknowledged.push((key, now())),
-                        // A slow disk may have caused an election. Continue with another key, because this write may
-                        // still take effect.
+                        // A slow disk may have caused an election. Continue with another key, because this
+                        // write may still take effect.
                         Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
                     }
                 }

@@ -1,7 +1,7 @@
 //! Goal: uncommitted writes are never visible, and all nodes agree after a new leader has overwritten them.
-//! Method: the test kills both followers under load. The leader cannot commit the writes that it receives afterwards,
-//! and its applied state must not contain them. Then the other nodes elect a leader without the old one, which returns
-//! as a follower. The test compares every key on every node.
+//! Method: the test kills both followers under load. The leader cannot commit the writes that it receives
+//! afterwards, and its applied state must not contain them. Then the other nodes elect a leader without the
+//! old one, which returns as a follower. The test compares every key on every node.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

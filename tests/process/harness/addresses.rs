@@ -10,7 +10,8 @@ pub fn next_cluster() -> u32 {
     CLUSTERS.fetch_add(1, Ordering::Relaxed)
 }
 
-/// Returns the loopback address of one node. Every node of every cluster has its own, so that ports never collide.
+/// Returns the loopback address of one node. Every node of every cluster has its own, so that ports never
+/// collide.
 pub fn loopback_host(cluster: u32, node: usize) -> String {
     let pid = std::process::id();
     format!(

@@ -18,7 +18,8 @@ use super::random;
 /// Timeout of one call. It is short, so that a stopped node does not block a client for long.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Average number of writes before a client switches to another node. After a failure it switches immediately.
+/// Average number of writes before a client switches to another node. After a failure it switches
+/// immediately.
 const FAITHFUL: usize = 50;
 
 /// Number of clients, keys per client, and size of the values.
@@ -126,8 +127,8 @@ async fn overwrite(
     stop: Arc<AtomicBool>,
 ) {
     let mut rng = random::rng(seed, 1000 + client);
-    // Number of abandoned names per key. After an unknown outcome the client uses a new name, because the old write may
-    // still take effect after the next one.
+    // Number of abandoned names per key. After an unknown outcome the client uses a new name, because the old
+    // write may still take effect after the next one.
     let mut given_up = vec![0; shape.keys as usize];
     let mut round = 0;
     let mut node = rng.random_range(0..conns.len());
@@ -170,8 +171,8 @@ async fn overwrite(
 }
 
 impl Churned {
-    /// Asserts on the whole state of a node that each key holds the result of its last acknowledged write, or of a
-    /// later write with unknown outcome.
+    /// Asserts on the whole state of a node that each key holds the result of its last acknowledged write, or
+    /// of a later write with unknown outcome.
     pub fn assert_holds(&self, node: &str, rows: &[Row]) {
         let prefix = b"churn/".as_slice();
         let mut found: BTreeMap<&Bytes, &Row> = rows
@@ -224,7 +225,8 @@ pub struct Background {
 }
 
 impl Background {
-    /// Requests gc runs from every node, each `pause` after the end of the last one: tests wait until a node is idle.
+    /// Requests gc runs from every node, each `pause` after the end of the last one: tests wait until a node
+    /// is idle.
     pub fn collecting(conns: Vec<Conn>, pause: Duration) -> Background {
         let mut background = Background::default();
         for conn in conns {

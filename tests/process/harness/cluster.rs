@@ -24,7 +24,8 @@ pub const STOP_PATIENCE: Duration = Duration::from_secs(60);
 /// Election timeout of a steady cluster: it keeps its leader even if a disk stalls for a second or two.
 const STEADY_ELECTION_TIMEOUT: &str = "5s";
 
-/// Time after which an isolated member of a steady cluster has started an election: its timeout, a third of it, and a reserve.
+/// Time after which an isolated member of a steady cluster has started an election: its timeout, a third of
+/// it, and a reserve.
 pub const STEADY_CAMPAIGN: Duration = Duration::from_secs(8);
 
 /// A member with its addresses, its data directory, and its process while it runs.
@@ -146,7 +147,8 @@ pub fn check(dir: &Path) -> (i32, String) {
 /// Lines that a node may log in one test.
 const LOG_LINES_MAX: usize = 5_000;
 
-/// A cluster on this machine. Its processes are killed when it is dropped; after a panic, the end of their logs is printed.
+/// A cluster on this machine. Its processes are killed when it is dropped; after a panic, the end of their
+/// logs is printed.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     number: u32,
@@ -161,7 +163,8 @@ impl Cluster {
         Cluster::on_hosts(number, &hosts)
     }
 
-    /// Creates initial members n1, n2, ... in the namespaces of `network`. The test must be in this network too.
+    /// Creates initial members n1, n2, ... in the namespaces of `network`. The test must be in this network
+    /// too.
     pub fn on_network(network: &Network) -> Cluster {
         let mut cluster = Cluster::on_hosts(next_cluster(), &network.hosts());
         for (i, node) in cluster.nodes.iter_mut().enumerate() {
@@ -235,8 +238,8 @@ impl Cluster {
         self
     }
 
-    /// Creates a node `n<count+1>` that joins through the peer addresses of the first three members. It has the options of the
-    /// first member.
+    /// Creates a node `n<count+1>` that joins through the peer addresses of the first three members. It has
+    /// the options of the first member.
     pub fn describe_joiner(&mut self) -> usize {
         let at = self.nodes.len();
         let host = loopback_host(self.number, at);
@@ -338,7 +341,8 @@ impl Cluster {
         .await
     }
 
-    /// Transfers leadership from `asked` to `to`. Retries, because a voter that lacks an entry rejects leadership.
+    /// Transfers leadership from `asked` to `to`. Retries, because a voter that lacks an entry rejects
+    /// leadership.
     pub async fn transfer_leader(&self, asked: usize, to: usize) {
         let (conn, name) = (self.nodes[asked].conn(), &self.nodes[to].name);
         let leader_id = retry("a leadership transfer", || conn.transfer_leader(name)).await;
@@ -352,7 +356,8 @@ impl Cluster {
         retry("a status", || conn.status()).await
     }
 
-    /// Waits until every started node is ready and has applied all committed entries. The cluster must be idle.
+    /// Waits until every started node is ready and has applied all committed entries. The cluster must be
+    /// idle.
     pub async fn wait_caught_up(&self) {
         let started = self.started();
         let leader = self.leader().await;

@@ -46,8 +46,8 @@ pub async fn run(cluster: &Cluster, i: usize) -> GcStatusResponse {
     .await
 }
 
-/// Requests gc runs until the running process of the node has finished a job. Several runs can be necessary: the leader
-/// permits a follower to purge its log only some moments after the last write.
+/// Requests gc runs until the running process of the node has finished a job. Several runs can be necessary:
+/// the leader permits a follower to purge its log only some moments after the last write.
 pub async fn run_job(cluster: &Cluster, i: usize) {
     eventually("a finished gc job", SERVING_PATIENCE, || async {
         let status = run(cluster, i).await;
@@ -59,8 +59,8 @@ pub async fn run_job(cluster: &Cluster, i: usize) {
     .await;
 }
 
-/// Requests gc runs until little garbage is left. Data that readers or Raft pin is deleted some moments after they
-/// release it.
+/// Requests gc runs until little garbage is left. Data that readers or Raft pin is deleted some moments after
+/// they release it.
 pub async fn collect_all(cluster: &Cluster, i: usize) -> GcStatusResponse {
     eventually("gc to free the space", SERVING_PATIENCE * 2, || async {
         let status = collect(cluster, i).await;

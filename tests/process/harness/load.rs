@@ -1,4 +1,5 @@
-//! Clients that write unique keys until they are stopped. Each sends its next write after the response to the last one.
+//! Clients that write unique keys until they are stopped. Each sends its next write after the response to the
+//! last one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -23,8 +24,8 @@ pub struct Load {
 pub type SizeOf = fn(&mut StdRng) -> usize;
 
 impl Load {
-    /// Starts `clients` writers and distributes them over `conns`. `round` separates the keys of several loads on one
-    /// ledger.
+    /// Starts `clients` writers and distributes them over `conns`. `round` separates the keys of several
+    /// loads on one ledger.
     pub fn start(conns: Vec<Conn>, ledger: &Ledger, round: u64, clients: usize, size_of: SizeOf) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicUsize::new(0));
@@ -51,7 +52,8 @@ impl Load {
                             Outcome::Acknowledged(_) => {
                                 acknowledged.fetch_add(1, Ordering::Relaxed);
                             }
-                            // Wait after a rejection, so that clients do not flood the cluster during an election.
+                            // Wait after a rejection, so that clients do not flood the cluster during an
+                            // election.
                             _ => tokio::time::sleep(Duration::from_millis(20)).await,
                         }
                     }

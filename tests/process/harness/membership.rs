@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use super::cluster::{Cluster, Node, SERVING_PATIENCE};
 use super::eventually;
 
-/// Describes `count` nodes m-0, m-1, ..., of which the first `initial` create the cluster. The size is `initial`.
+/// Describes `count` nodes m-0, m-1, ..., of which the first `initial` create the cluster. The size is
+/// `initial`.
 pub fn describe(initial: usize, count: usize) -> Cluster {
     // A long election timeout keeps the ids predictable: an election during a join consumes an extra id.
     let mut cluster = Cluster::new(count).steady();

@@ -26,7 +26,8 @@ pub fn block_on<T>(body: impl Future<Output = T>) -> T {
         .block_on(body)
 }
 
-/// Repeats `probe` until it succeeds. The timeout `patience` is generous, because it only matters for a failing test.
+/// Repeats `probe` until it succeeds. The timeout `patience` is generous, because it only matters for a
+/// failing test.
 ///
 /// Panics with `what` and the last error after the timeout.
 pub async fn eventually<T, F>(what: &str, patience: Duration, mut probe: impl FnMut() -> F) -> T

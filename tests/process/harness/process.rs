@@ -13,13 +13,14 @@ use nezha_transport::ClusterCertificates;
 
 pub use nezha_jepsen::cluster::process::{Process, log_of, tail};
 
-/// The `kvd` that cargo has built for these tests. It contains planted bugs, which `NEZHA_PLANTED_BUG` enables.
+/// The `kvd` that cargo has built for these tests. It contains planted bugs, which `NEZHA_PLANTED_BUG`
+/// enables.
 pub fn planted_kvd() -> PathBuf {
     PathBuf::from(env!("CARGO_BIN_EXE_kvd"))
 }
 
-/// A program under test from the directory `NEZHA_BIN_DIR`, which `make test` sets to the release build. Default: the directory
-/// of [`planted_kvd`].
+/// A program under test from the directory `NEZHA_BIN_DIR`, which `make test` sets to the release build.
+/// Default: the directory of [`planted_kvd`].
 pub fn program(name: &str) -> PathBuf {
     let path = match std::env::var_os("NEZHA_BIN_DIR") {
         Some(dir) => Path::new(&dir).join(name),

@@ -15,8 +15,9 @@ const PAGE_ROWS: u64 = 2_000;
 
 /// Waits until all started nodes have caught up, then compares every key of the ledger on each of them.
 ///
-/// Acknowledged keys must exist with exactly the written bytes and the acknowledged revision. Unknown keys must be
-/// absent or have exactly the written bytes. Failed keys and keys that no client wrote must be absent.
+/// Acknowledged keys must exist with exactly the written bytes and the acknowledged revision. Unknown keys
+/// must be absent or have exactly the written bytes. Failed keys and keys that no client wrote must be
+/// absent.
 pub async fn assert_holds_on_every_node(cluster: &Cluster, ledger: &Ledger) {
     cluster.wait_caught_up().await;
     let expected = ledger.entries();
@@ -34,8 +35,8 @@ pub async fn assert_holds_on_every_node(cluster: &Cluster, ledger: &Ledger) {
     }
 }
 
-/// Waits until all started nodes have caught up, and asserts that their states are equal: keys, values, revisions and
-/// versions. Returns the state.
+/// Waits until all started nodes have caught up, and asserts that their states are equal: keys, values,
+/// revisions and versions. Returns the state.
 pub async fn assert_same_on_every_node(cluster: &Cluster) -> Vec<Row> {
     cluster.wait_caught_up().await;
     let started = cluster.started();

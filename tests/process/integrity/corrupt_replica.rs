@@ -1,9 +1,9 @@
-//! Goal: a replica with corrupt files serves all data, reports the corrupt files, and continues gc of the other
-//! files. It copies no corrupt data, neither to its own new files nor to another member. A new member can replace it
-//! without data loss.
-//! Method: the test flips bits in a sealed log segment and in a sorted segment of one stopped node. The node runs gc
-//! and then becomes the leader. A new member requests a snapshot from it, which fails. Another member becomes the
-//! leader, and the new member replaces the corrupt one.
+//! Goal: a replica with corrupt files serves all data, reports the corrupt files, and continues gc of the
+//! other files. It copies no corrupt data, neither to its own new files nor to another member. A new member
+//! can replace it without data loss.
+//! Method: the test flips bits in a sealed log segment and in a sorted segment of one stopped node. The node
+//! runs gc and then becomes the leader. A new member requests a snapshot from it, which fails. Another member
+//! becomes the leader, and the new member replaces the corrupt one.
 
 use std::path::{Path, PathBuf};
 
@@ -73,8 +73,8 @@ async fn assert_serves_all(cluster: &Cluster, node: usize, seed: u64) {
     }
 }
 
-/// Starts a cluster. Node `at` has one flipped bit in a sorted segment, under key 3, and one in a sealed log segment,
-/// under key 120.
+/// Starts a cluster. Node `at` has one flipped bit in a sorted segment, under key 3, and one in a sealed log
+/// segment, under key 120.
 async fn corrupt(cluster: &mut Cluster, seed: u64) -> (usize, [Spot; 2]) {
     cluster.wait_serving().await;
     put(cluster, seed, 0..100).await;
@@ -132,8 +132,8 @@ fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
         assert_eq!(code, 8, "{output}");
         assert!(output.contains("corrupt at offset"), "{output}");
 
-        // Overwrites of the other keys produce garbage. The gc run ends without an error, and the status lists both
-        // corrupt files as pinned.
+        // Overwrites of the other keys produce garbage. The gc run ends without an error, and the status
+        // lists both corrupt files as pinned.
         put(&cluster, seed, (0..KEYS).filter(|n| ![3, 120].contains(n))).await;
         let status = collection::run(&cluster, at).await;
         assert_eq!(status.last_error, "", "{status:?}");
@@ -157,8 +157,9 @@ fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
         })
         .await;
 
-        // The node detects new corruption at the latest when a snapshot is requested from it as the leader. It must then
-        // transfer leadership to a member that can send the snapshot, instead of retrying until its term ends.
+        // The node detects new corruption at the latest when a snapshot is requested from it as the leader.
+        // It must then transfer leadership to a member that can send the snapshot, instead of retrying until
+        // its term ends.
         flip();
         let healthy = cluster.leader().await;
         let asked = cluster.nodes[healthy].conn();
@@ -170,8 +171,8 @@ fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
             let node = &cluster.nodes[new];
             (node.name.clone(), node.peer.clone(), node.client.clone())
         };
-        // The current leader adds the member. Just after a transfer, a member may not know the new leader yet and would
-        // reject the call.
+        // The current leader adds the member. Just after a transfer, a member may not know the new leader yet
+        // and would reject the call.
         asked.add_member(&name, &peer, &client).await.unwrap();
         cluster.transfer_leader(healthy, at).await;
         cluster.nodes[new].start();

@@ -1,8 +1,8 @@
-//! Goal: a node detects a flipped bit in one of its files, reports file and offset, and never serves the corrupt value.
-//! The other two nodes continue to serve.
-//! Method: the test locates values in the log files of a stopped node, in a sealed and in the active segment, and flips
-//! one bit of one value. It starts the node, reads the value, runs `kvd check`, and repairs the file by flipping the
-//! bit back.
+//! Goal: a node detects a flipped bit in one of its files, reports file and offset, and never serves the
+//! corrupt value. The other two nodes continue to serve.
+//! Method: the test locates values in the log files of a stopped node, in a sealed and in the active segment,
+//! and flips one bit of one value. It starts the node, reads the value, runs `kvd check`, and repairs the
+//! file by flipping the bit back.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,8 @@
-//! Goal: a member whose last write is corrupt does not start, because the write may be acknowledged. If the member truncated the
-//! write, it could elect a leader together with a member that never had it.
-//! Method: one follower is down while the others acknowledge a write. All are killed, and one bit of this write flips in the log
-//! of the other follower. After a longer pause before the kill, another group in the log shows that the write was durable.
+//! Goal: a member whose last write is corrupt does not start, because the write may be acknowledged. If the
+//! member truncated the write, it could elect a leader together with a member that never had it.
+//! Method: one follower is down while the others acknowledge a write. All are killed, and one bit of this
+//! write flips in the log of the other follower. After a longer pause before the kill, another group in the
+//! log shows that the write was durable.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! Goal: the majority decides which replica is wrong. A member that differs or has a corrupt record stays marked until the cause is
-//! gone, does not lead, and returns no wrong data. Without a majority, all members are reported.
+//! Goal: the majority decides which replica is wrong. A member that differs or has a corrupt record stays
+//! marked until the cause is gone, does not lead, and returns no wrong data. Without a majority, all members
+//! are reported.
 //! Method: a planted bug makes a snapshot lose its keys, and the test flips bits in values.
 
 use nezha_api::etcd::kv_client::KvClient;

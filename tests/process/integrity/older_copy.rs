@@ -1,7 +1,7 @@
-//! Goal: a member never continues with an older copy of its data directory, such as a backup or a restored virtual
-//! machine, because that would lose acknowledged writes.
-//! Method: the test copies data directories, continues to use them, and then replaces them by their copies, in each
-//! state in which an operator could do so.
+//! Goal: a member never continues with an older copy of its data directory, such as a backup or a restored
+//! virtual machine, because that would lose acknowledged writes.
+//! Method: the test copies data directories, continues to use them, and then replaces them by their copies,
+//! in each state in which an operator could do so.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -37,7 +37,8 @@ async fn value(cluster: &Cluster, i: usize, key: &str) -> Option<String> {
     got.found.then(|| String::from_utf8(got.value.to_vec()).unwrap())
 }
 
-/// A member with the only live copy of the last write restarts from an older copy, while another member is down.
+/// A member with the only live copy of the last write restarts from an older copy, while another member is
+/// down.
 #[test]
 fn an_older_copy_is_refused_as_often_as_it_is_started() {
     let mut cluster = Cluster::serving(3);
@@ -63,7 +64,8 @@ fn an_older_copy_is_refused_as_often_as_it_is_started() {
                 assert!(log.contains(part), "{part} is missing in:\n{log}");
             }
         }
-        // With its latest directory the member continues, and the member that rejected the older copy accepts it.
+        // With its latest directory the member continues, and the member that rejected the older copy accepts
+        // it.
         put_back(&dir, &latest);
         cluster.nodes[2].start();
         cluster.nodes[0].start();
@@ -74,8 +76,8 @@ fn an_older_copy_is_refused_as_often_as_it_is_started() {
     });
 }
 
-/// The copy was taken while kvd ran, as in a snapshot of a virtual machine. It therefore contains the last start of the
-/// member.
+/// The copy was taken while kvd ran, as in a snapshot of a virtual machine. It therefore contains the last
+/// start of the member.
 #[test]
 fn a_copy_of_a_running_member_is_refused() {
     let mut cluster = Cluster::serving_steadily(3);
@@ -125,8 +127,8 @@ fn a_cluster_whose_members_were_copied_together_starts_from_the_copies() {
     cluster.kill_and_check();
 }
 
-/// The cluster accepts the copy, because no live member has seen the later start. The member that has the lost write
-/// keeps it.
+/// The cluster accepts the copy, because no live member has seen the later start. The member that has the
+/// lost write keeps it.
 #[test]
 fn a_member_does_not_follow_a_leader_that_lacks_a_committed_entry() {
     let mut cluster = Cluster::serving(3);

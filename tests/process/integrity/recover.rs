@@ -1,7 +1,7 @@
-//! Goal: `kvd recover` creates a new cluster from the directory of one member, or from a copy of it, with all data and
-//! revisions.
-//! Method: one test loses a majority, and another one copies a directory while the cluster continues to run. Members of
-//! the old cluster then try to join.
+//! Goal: `kvd recover` creates a new cluster from the directory of one member, or from a copy of it, with all
+//! data and revisions.
+//! Method: one test loses a majority, and another one copies a directory while the cluster continues to run.
+//! Members of the old cluster then try to join.
 
 use std::time::Duration;
 

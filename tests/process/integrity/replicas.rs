@@ -1,7 +1,7 @@
-//! Goal: `kvctl check replicas` reports equal replicas as equal, also during writes and gc, even if they reached their
-//! state in different ways. It never reports success for a member that it could not check.
-//! Method: the command runs during a load, while one member runs gc, after another one was restarted, and while one is
-//! down.
+//! Goal: `kvctl check replicas` reports equal replicas as equal, also during writes and gc, even if they
+//! reached their state in different ways. It never reports success for a member that it could not check.
+//! Method: the command runs during a load, while one member runs gc, after another one was restarted, and
+//! while one is down.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! Goal: a node rejects input beyond its limits with a precise error. Bytes that are not a valid request cost little
-//! and do not disturb other clients.
-//! Method: calls at each limit and just beyond it, to the leader and to followers. The test also sends garbage to both
-//! ports of every node, while it serves another client and measures the resident memory.
+//! Goal: a node rejects input beyond its limits with a precise error. Bytes that are not a valid request cost
+//! little and do not disturb other clients.
+//! Method: calls at each limit and just beyond it, to the leader and to followers. The test also sends
+//! garbage to both ports of every node, while it serves another client and measures the resident memory.
 
 use bytes::Bytes;
 use nezha_api::v1::precondition::Condition;

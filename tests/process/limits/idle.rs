@@ -1,6 +1,6 @@
 //! Goal: an idle node uses almost no CPU.
-//! Method: the test counts how often the threads of an idle node wait, from the statistics of the kernel. Load on the
-//! machine can only reduce this number.
+//! Method: the test counts how often the threads of an idle node wait, from the statistics of the kernel.
+//! Load on the machine can only reduce this number.
 
 use std::time::Duration;
 

@@ -1,5 +1,7 @@
-//! Goal: each member sends ranges of up to 2 GiB with little memory. They are linearizable, and equal to responses that are not streamed.
-//! Method: calls of the etcd API. Some tests read the bytes of a response one frame at a time, to inject a fault within its message.
+//! Goal: each member sends ranges of up to 2 GiB with little memory. They are linearizable, and equal to
+//! responses that are not streamed.
+//! Method: calls of the etcd API. Some tests read the bytes of a response one frame at a time, to inject a
+//! fault within its message.
 
 use std::time::Duration;
 
@@ -101,7 +103,8 @@ impl OpenResponse {
         Self { body, first }
     }
 
-    /// Passes the message to `receive` in parts. Returns the status, and the number of bytes that are missing.
+    /// Passes the message to `receive` in parts. Returns the status, and the number of bytes that are
+    /// missing.
     async fn finish(mut self, mut receive: impl FnMut(&[u8])) -> (Status, usize) {
         self.first.advance(1);
         let (mut missing, mut data) = (self.first.get_u32() as usize, self.first);
@@ -307,7 +310,8 @@ fn a_large_range_waits_for_memory_until_its_deadline() {
     });
 }
 
-/// Regression: a response ended at the stated deadline, and kept the memory of its request, for which writes and a stop wait.
+/// Regression: a response ended at the stated deadline, and kept the memory of its request, for which writes
+/// and a stop wait.
 #[test]
 fn a_slow_client_receives_its_response_and_delays_no_other_call() {
     let mut cluster = Cluster::new(1).plaintext();

@@ -1,8 +1,8 @@
-//! Goal: a follower that was down receives values of the maximum size without a transport error and with bounded
-//! memory.
-//! Method: one follower is down while the test writes values of 16 MiB. After its start the test compares its copy of
-//! each value, and checks that no node has logged a transport error. A second test does the same with one value of 64
-//! MiB, through the log and through a snapshot.
+//! Goal: a follower that was down receives values of the maximum size without a transport error and with
+//! bounded memory.
+//! Method: one follower is down while the test writes values of 16 MiB. After its start the test compares its
+//! copy of each value, and checks that no node has logged a transport error. A second test does the same with
+//! one value of 64 MiB, through the log and through a snapshot.
 
 use crate::harness::block_on;
 use crate::harness::cluster::Cluster;
@@ -11,8 +11,8 @@ use crate::harness::random::{seed, value_of};
 
 const VALUE_BYTES: usize = 16 << 20;
 const VALUES: usize = 8;
-/// Limit on the resident memory of a node under this load. It includes the copies of a value that is on its way to two
-/// followers.
+/// Limit on the resident memory of a node under this load. It includes the copies of a value that is on its
+/// way to two followers.
 const RESIDENT_BYTES_MAX: u64 = 512 << 20;
 
 #[test]

@@ -1,6 +1,7 @@
-//! Goal: ranges and transactions cannot exhaust the memory of a member, and each of them gets its response or `OVERLOADED`.
-//! Method: many clients list the same keys at once, while the test measures the resident memory. It uses few long keys instead
-//! of many short ones.
+//! Goal: ranges and transactions cannot exhaust the memory of a member, and each of them gets its response or
+//! `OVERLOADED`.
+//! Method: many clients list the same keys at once, while the test measures the resident memory. It uses few
+//! long keys instead of many short ones.
 
 use std::time::Duration;
 
@@ -50,7 +51,8 @@ async fn list(mut client: KvClient, also_writes: bool) -> Result<usize, Error> {
     }
 }
 
-/// Regression: each list held its keys without a limit for all of them together, and a member ran out of memory.
+/// Regression: each list held its keys without a limit for all of them together, and a member ran out of
+/// memory.
 #[test]
 fn reads_and_writes_that_return_large_ranges_share_one_budget() {
     let mut cluster = member();
@@ -100,7 +102,8 @@ fn a_client_that_does_not_read_its_list_keeps_only_the_memory_of_this_list() {
     });
 }
 
-/// Regression: a member decoded all comparisons before it checked their number, and needed 50 times the size of the request.
+/// Regression: a member decoded all comparisons before it checked their number, and needed 50 times the size
+/// of the request.
 #[test]
 fn a_transaction_with_too_many_submessages_is_not_decoded() {
     let cluster = member();
@@ -113,7 +116,8 @@ fn a_transaction_with_too_many_submessages_is_not_decoded() {
     });
 }
 
-/// Regression: a follower kept the decoded lists of all transactions that waited for the leader, and did not count them.
+/// Regression: a follower kept the decoded lists of all transactions that waited for the leader, and did not
+/// count them.
 #[test]
 fn transactions_that_wait_for_a_leader_share_one_budget() {
     let mut cluster = Cluster::new(3).plaintext().start_and_serve();

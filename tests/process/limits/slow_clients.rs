@@ -1,6 +1,7 @@
-//! Goal: a client on a slow connection can write and read large values, but cannot keep the memory of a member from others.
-//! Method: kvctl connects through a relay with a limited rate, and HTTP requests are sent in parts. Their bodies take longer than
-//! the former timeout of a message.
+//! Goal: a client on a slow connection can write and read large values, but cannot keep the memory of a
+//! member from others.
+//! Method: kvctl connects through a relay with a limited rate, and HTTP requests are sent in parts. Their
+//! bodies take longer than the former timeout of a message.
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,7 @@
 //! Goal: a slow connection delays a transfer, but never ends it, and does not stop other requests.
-//! Method: proxies limit the bandwidth between the members. A large value is forwarded, replicated, read by a client and sent in
-//! a snapshot. Replication, read and snapshot take longer than any timeout of a request or a ping.
+//! Method: proxies limit the bandwidth between the members. A large value is forwarded, replicated, read by a
+//! client and sent in a snapshot. Replication, read and snapshot take longer than any timeout of a request or
+//! a ping.
 
 use std::time::{Duration, Instant};
 
@@ -70,7 +71,8 @@ fn a_large_value_arrives_over_slow_connections() {
     tested.unwrap();
 }
 
-/// Writes a large value, and returns the duration. In the meantime, reads must succeed, and a later write may wait.
+/// Writes a large value, and returns the duration. In the meantime, reads must succeed, and a later write may
+/// wait.
 async fn put(conn: &Conn, value: Vec<u8>) -> Duration {
     let (slow, quick) = (conn.patience(TRANSFER_PATIENCE), conn.patience(READ_PATIENCE));
     let started = Instant::now();

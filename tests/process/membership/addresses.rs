@@ -1,5 +1,7 @@
-//! Goal: members and the Rust client resolve a name again if its connection leads to the wrong member or cluster.
-//! Method: a relay takes the place of each name. Like a change in DNS, a new target affects only new connections.
+//! Goal: members and the Rust client resolve a name again if its connection leads to the wrong member or
+//! cluster.
+//! Method: a relay takes the place of each name. Like a change in DNS, a new target affects only new
+//! connections.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
-//! Goal: with `--auto-membership`, a lost disk and a changed size need no command, and no member is removed unless that is safe.
-//! Method: each test deletes data directories or changes the file with the size, and compares names and ids of the members.
-//! `planted_bugs.rs` runs two of the scenarios with bugs.
+//! Goal: with `--auto-membership`, a lost disk and a changed size need no command, and no member is removed
+//! unless that is safe.
+//! Method: each test deletes data directories or changes the file with the size, and compares names and ids
+//! of the members. `planted_bugs.rs` runs two of the scenarios with bugs.
 
 use std::fs::File;
 use std::io;
@@ -28,7 +29,8 @@ const DISK_FULL: i32 = 10;
 /// Time in which the leader checks the members several times.
 const SEVERAL_CHECKS: Duration = Duration::from_secs(2);
 
-/// Removes the member NAME=ID. Retries only while it has this id, because its node may join again immediately.
+/// Removes the member NAME=ID. Retries only while it has this id, because its node may join again
+/// immediately.
 async fn remove(cluster: &Cluster, member: &str) {
     let (name, _) = member.split_once('=').unwrap();
     eventually("a removal", SERVING_PATIENCE, || async {
@@ -56,7 +58,8 @@ fn a_member_that_lost_its_disk_replaces_itself() {
     let mut cluster = describe(3, 3).start_and_serve();
     block_on(async {
         let load = load(&cluster, &ledger);
-        // The first member created the cluster, and must not create it again. Its second replacement has a later id to remove.
+        // The first member created the cluster, and must not create it again. Its second replacement has a
+        // later id to remove.
         for wanted in ["m-0=4 m-1=2 m-2=3", "m-0=5 m-1=2 m-2=3"] {
             load.wait_acknowledged(200, SERVING_PATIENCE).await;
             cluster.transfer_leader(1, 0).await;
@@ -77,7 +80,8 @@ fn a_member_that_lost_its_disk_replaces_itself() {
 /// Members of five after two of them lost their disks, if none was replaced.
 pub const FIVE: &str = "m-0=1 m-1=2 m-2=3 m-3=4 m-4=5";
 
-/// Starts five members, and wipes two at once. Returns the members when both have been refused, or when the members have changed.
+/// Starts five members, and wipes two at once. Returns the members when both have been refused, or when the
+/// members have changed.
 pub async fn lose_two_of_five(cluster: &mut Cluster) -> String {
     cluster.start_all();
     cluster.wait_serving().await;
@@ -254,7 +258,8 @@ fn scaling_adds_and_removes_members_in_order() {
         resize(&cluster, 7);
         wait_members(&cluster, "m-0=1 m-1=2 m-2=3 m-3=4 m-4=5 m-5=6 m-6=7").await;
 
-        // Like Kubernetes, stop all surplus members at once. They are a majority, and one of them is the leader.
+        // Like Kubernetes, stop all surplus members at once. They are a majority, and one of them is the
+        // leader.
         cluster.transfer_leader(0, 3).await;
         // SIGSTOP prevents the leader from removing a member before that member receives SIGTERM.
         (3..7).for_each(|i| cluster.nodes[i].process().signal(Signal::STOP));
@@ -285,7 +290,8 @@ fn scaling_adds_and_removes_members_in_order() {
 /// Members after scaling to four.
 pub const FOUR: &str = "m-0=1 m-1=2 m-2=3 m-3=4";
 
-/// Scales from three to four members, and stops the fourth. Returns the members when they have changed, or after 10 s.
+/// Scales from three to four members, and stops the fourth. Returns the members when they have changed, or
+/// after 10 s.
 pub async fn stop_added_member(cluster: &mut Cluster) -> String {
     resize(cluster, 4);
     cluster.start_all();
@@ -326,7 +332,8 @@ fn only_a_smaller_size_removes_a_member() {
     });
 }
 
-/// Regression: the removed member looked empty. The others created a new cluster, and it deleted the last copy of the data.
+/// Regression: the removed member looked empty. The others created a new cluster, and it deleted the last
+/// copy of the data.
 #[test]
 fn the_data_of_a_removed_member_prevents_a_new_cluster() {
     let mut cluster = describe(3, 3).start_and_serve();

@@ -13,7 +13,8 @@ async fn cluster_id(cluster: &Cluster, i: usize) -> u64 {
     cluster.status(i).await.header.unwrap().cluster_id
 }
 
-/// The member with the data is a learner, which sends no Raft messages, and which no initial member has in its options.
+/// The member with the data is a learner, which sends no Raft messages, and which no initial member has in
+/// its options.
 #[test]
 fn an_added_member_prevents_a_new_cluster() {
     let mut cluster = Cluster::serving(2);

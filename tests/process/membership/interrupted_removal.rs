@@ -1,5 +1,6 @@
 //! Goal: a removal whose leader fails between its two log entries still removes the member.
-//! Method: a slow disk delays the commit of the joint configuration, and the test kills the leader in this time.
+//! Method: a slow disk delays the commit of the joint configuration, and the test kills the leader in this
+//! time.
 
 use std::time::Duration;
 

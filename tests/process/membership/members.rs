@@ -1,7 +1,7 @@
-//! Goal: members can be added, promoted and removed. A removed member stays out, leadership moves on request, and a
-//! member cannot rejoin under its old identity without its data.
-//! Method: each test changes the members of one cluster step by step, and finally compares every acknowledged key on
-//! every member.
+//! Goal: members can be added, promoted and removed. A removed member stays out, leadership moves on request,
+//! and a member cannot rejoin under its old identity without its data.
+//! Method: each test changes the members of one cluster step by step, and finally compares every acknowledged
+//! key on every member.
 
 use std::time::Duration;
 
@@ -110,7 +110,8 @@ fn a_new_node_catches_up_behind_a_purge_and_is_promoted() {
     cluster.kill_and_check();
 }
 
-/// Stops one of three members, and adds and promotes a fourth one. Returns the leader, the stopped member and the new one.
+/// Stops one of three members, and adds and promotes a fourth one. Returns the leader, the stopped member and
+/// the new one.
 async fn add_while_one_is_down(cluster: &mut Cluster) -> (usize, usize, usize) {
     let leader = cluster.leader().await;
     let down = (leader + 1) % 3;
@@ -126,7 +127,8 @@ async fn add_while_one_is_down(cluster: &mut Cluster) -> (usize, usize, usize) {
     (leader, down, at)
 }
 
-/// Regression test: the stopped member did not announce its start to the new leader, which therefore sent it no log.
+/// Regression test: the stopped member did not announce its start to the new leader, which therefore sent it
+/// no log.
 #[test]
 fn a_member_catches_up_from_a_leader_that_was_added_while_it_was_down() {
     let mut cluster = Cluster::serving(3);
@@ -139,7 +141,8 @@ fn a_member_catches_up_from_a_leader_that_was_added_while_it_was_down() {
     });
 }
 
-/// Regression test: the two members did not accept each other's votes, because the first one knew only the dead leader.
+/// Regression test: the two members did not accept each other's votes, because the first one knew only the
+/// dead leader.
 #[test]
 fn a_member_elects_a_leader_with_one_that_was_added_while_it_was_down() {
     let mut cluster = Cluster::serving(3);
@@ -191,8 +194,8 @@ fn a_removed_node_stays_out_and_leadership_moves_on_request() {
         assert_eq!(list.len(), 2, "{list:?}");
         assert!(list.iter().all(|m| m.name != name));
 
-        // A removed member detects its removal, both while it runs and after a restart. It exits and does not disturb
-        // the others.
+        // A removed member detects its removal, both while it runs and after a restart. It exits and does not
+        // disturb the others.
         let term = cluster.status(leader).await.header.unwrap().term;
         for _ in 0..2 {
             let (code, log) = cluster.nodes[out].ends();
@@ -311,8 +314,8 @@ fn a_change_that_may_yet_be_undone_is_told_to_nobody() {
         for other in &others {
             cluster.nodes[*other].process().signal(Signal::CONT);
         }
-        // Whether or not the first removal succeeded, the member can be removed now. Only then may the leader report it
-        // as unknown.
+        // Whether or not the first removal succeeded, the member can be removed now. Only then may the leader
+        // report it as unknown.
         let conn = cluster.nodes[leader].conn();
         eventually("removal of the member", SERVING_PATIENCE, || async {
             match conn.remove_member(&name).await {
@@ -328,8 +331,8 @@ fn a_change_that_may_yet_be_undone_is_told_to_nobody() {
     });
 }
 
-/// Asserts that a change was rejected because it would leave no live majority, and that the error names the dead
-/// member.
+/// Asserts that a change was rejected because it would leave no live majority, and that the error names the
+/// dead member.
 fn no_majority<T: std::fmt::Debug>(answer: Result<T, tonic::Status>, silent: &str) {
     let status = answer.unwrap_err();
     let error = ApiError::from_status(&status);
@@ -380,8 +383,9 @@ fn a_change_that_leaves_no_live_majority_is_refused() {
         .await;
         cluster.nodes[at].kill();
         cluster.nodes[live].process().signal(Signal::STOP);
-        // The leader has lost its majority and must reject the promotion. After a pause beyond the election timeout, the other
-        // member could become the leader, which does not know the progress of the dead learner.
+        // The leader has lost its majority and must reject the promotion. After a pause beyond the election
+        // timeout, the other member could become the leader, which does not know the progress of the dead
+        // learner.
         assert!(
             conn.patience(Duration::from_secs(3))
                 .promote(&name)
@@ -414,7 +418,8 @@ fn a_removed_leader_exits_and_the_others_continue() {
     });
 }
 
-/// Regression test: calls through a follower timed out, and it was impossible to change the address of the leader.
+/// Regression test: calls through a follower timed out, and it was impossible to change the address of the
+/// leader.
 #[test]
 fn members_record_their_new_addresses_when_they_start() {
     let mut cluster = Cluster::serving(3);
@@ -434,7 +439,8 @@ fn members_record_their_new_addresses_when_they_start() {
                 .await;
         }
     });
-    // Restart the members one after another, including the leader, each after the cluster has recorded the last change.
+    // Restart the members one after another, including the leader, each after the cluster has recorded the
+    // last change.
     for i in 0..3 {
         cluster.nodes[i].stop();
         cluster.nodes[i].peer = moved(&cluster.nodes[i].peer, 7480);

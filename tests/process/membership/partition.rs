@@ -1,6 +1,7 @@
-//! Goal: a node behind a network partition does not disturb the cluster, and rejoins automatically when the partition
-//! heals.
-//! Method: each node runs in its own network namespace. The test cuts links under load and then compares all keys.
+//! Goal: a node behind a network partition does not disturb the cluster, and rejoins automatically when the
+//! partition heals.
+//! Method: each node runs in its own network namespace. The test cuts links under load and then compares all
+//! keys.
 
 use nezha_jepsen::cluster::{Network, Side};
 

@@ -1,8 +1,9 @@
-//! Goal: a member that lacks log entries receives a snapshot in spite of interruptions. The transfer resumes after a
-//! broken connection, starts again only after a restart of the receiver, and uses little memory on both sides.
-//! Method: a follower is down while the leader writes and purges its log. A rate limit prolongs the transfer. In the
-//! meantime the kernel interrupts the network or kills the receiver. Afterwards the test compares every value on every
-//! node.
+//! Goal: a member that lacks log entries receives a snapshot in spite of interruptions. The transfer resumes
+//! after a broken connection, starts again only after a restart of the receiver, and uses little memory on
+//! both sides.
+//! Method: a follower is down while the leader writes and purges its log. A rate limit prolongs the transfer.
+//! In the meantime the kernel interrupts the network or kills the receiver. Afterwards the test compares
+//! every value on every node.
 
 use std::time::Duration;
 
@@ -91,8 +92,8 @@ fn show(cluster: &Cluster, leader: usize, away: usize) {
     }
 }
 
-/// Kills a follower, writes, and purges the leader's log, so that the follower needs a snapshot. Returns leader and
-/// follower.
+/// Kills a follower, writes, and purges the leader's log, so that the follower needs a snapshot. Returns
+/// leader and follower.
 async fn one_needs_a_snapshot(cluster: &mut Cluster, seed: u64, values: usize) -> (usize, usize) {
     let leader = cluster.leader().await;
     let away = (leader + 1) % 3;
@@ -119,8 +120,8 @@ fn a_transfer_resumes_after_a_network_partition() {
             cluster.start_all();
             some_is_staged(&cluster, away).await;
             network.cut_all(&network.links_of(away)).unwrap();
-            // The snapshot does not contain these writes. The leader must keep their log entries, because the receiver
-            // needs them next.
+            // The snapshot does not contain these writes. The leader must keep their log entries, because the
+            // receiver needs them next.
             fill(&cluster, leader, seed, VALUES..VALUES + 100).await;
             let conn = cluster.nodes[leader].conn();
             eventually("log pinned by the transfer", SERVING_PATIENCE, || async {
@@ -210,8 +211,8 @@ fn stores(dir: &std::path::Path) -> (usize, u64) {
     (count, bytes)
 }
 
-/// Waits until a node has staged more than one window of chunks, so that the leader has received an acknowledgement for
-/// some.
+/// Waits until a node has staged more than one window of chunks, so that the leader has received an
+/// acknowledgement for some.
 async fn some_is_staged(cluster: &Cluster, i: usize) {
     let dir = cluster.nodes[i].dir.clone();
     eventually("staged values", SERVING_PATIENCE, || async {

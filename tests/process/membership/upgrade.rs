@@ -1,6 +1,7 @@
-//! Goal: a rolling upgrade loses nothing. The cluster uses a new kind of log entry only when all members support it, and an older
-//! build refuses newer data by name.
-//! Method: under load, the test replaces the release build by a build of the next feature level, in which alarms are new.
+//! Goal: a rolling upgrade loses nothing. The cluster uses a new kind of log entry only when all members
+//! support it, and an older build refuses newer data by name.
+//! Method: under load, the test replaces the release build by a build of the next feature level, in which
+//! alarms are new.
 
 use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::maintenance_client::MaintenanceClient;

@@ -6,8 +6,8 @@ use std::process::Stdio;
 use crate::harness::cluster::Cluster;
 use crate::harness::process::{command, program};
 
-/// Regression test: `kvctl ... | head` caused a panic. A full disk is harder to handle, because writes fail but the
-/// output stays open.
+/// Regression test: `kvctl ... | head` caused a panic. A full disk is harder to handle, because writes fail
+/// but the output stays open.
 #[test]
 fn output_that_cannot_be_written_is_no_panic() {
     let mut cluster = Cluster::serving(1);

@@ -1,5 +1,6 @@
 //! Goal: `kvd local` runs a whole cluster, restarts nodes that die, and stops the cluster gracefully.
-//! Method: the test runs the command as the README shows it, kills a child process, and stops the parent with SIGTERM.
+//! Method: the test runs the command as the README shows it, kills a child process, and stops the parent with
+//! SIGTERM.
 
 use std::path::Path;
 use std::time::Duration;
@@ -137,8 +138,8 @@ fn local_cluster_restarts_its_nodes_and_stops_gracefully() {
     });
 }
 
-/// Regression test: the second cluster gave up on all nodes, because those of the first one still locked their
-/// directories.
+/// Regression test: the second cluster gave up on all nodes, because those of the first one still locked
+/// their directories.
 #[test]
 fn a_cluster_starts_again_after_its_supervisor_was_killed() {
     let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();

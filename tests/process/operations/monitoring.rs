@@ -337,7 +337,8 @@ fn malformed_http1_disturbs_no_client() {
             .saturating_sub(before);
         assert!(growth < 32 << 20, "{growth} bytes");
         // A web page can send such a request, so the server must refuse it.
-        let put = "POST /nezha.v1.KvService/Put HTTP/1.1\r\nHost: x\r\nContent-Type: application/grpc\r\nContent-Length: 12\r\n\
+        let put = "POST /nezha.v1.KvService/Put HTTP/1.1\r\nHost: x\r\nContent-Type: \
+                   application/grpc\r\nContent-Length: 12\r\n\
                    Connection: close\r\n\r\n\0\0\0\0\x07\x0a\x02h1\x12\x01x";
         let response = exchange(&addr, put.as_bytes()).await;
         assert!(response.starts_with("HTTP/1.1 405 "), "{response}");
@@ -345,7 +346,8 @@ fn malformed_http1_disturbs_no_client() {
     });
 }
 
-/// Regression: a follower still reported the outages that it had seen as a leader or candidate, and `kvctl status` failed.
+/// Regression: a follower still reported the outages that it had seen as a leader or candidate, and
+/// `kvctl status` failed.
 #[test]
 fn a_follower_reports_no_outages_from_before_the_election() {
     let mut cluster = Cluster::serving_steadily(3);

@@ -1,5 +1,6 @@
 //! Goal: other users of the machine can read no file with keys or values, whatever the umask.
-//! Method: the programs run with umask 0, and the test lists all files that have a permission for other users.
+//! Method: the programs run with umask 0, and the test lists all files that have a permission for other
+//! users.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

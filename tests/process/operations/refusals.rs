@@ -1,7 +1,7 @@
-//! Goal: kvd does not start if that would cause harm. It exits with a specific code, and the error contains the reason
-//! and the next step.
-//! Method: the test creates each situation, compares exit code and message, and checks that the existing data still
-//! works.
+//! Goal: kvd does not start if that would cause harm. It exits with a specific code, and the error contains
+//! the reason and the next step.
+//! Method: the test creates each situation, compares exit code and message, and checks that the existing data
+//! still works.
 
 use std::os::unix::fs::FileExt;
 

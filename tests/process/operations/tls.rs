@@ -1,7 +1,8 @@
-//! Goal: both ports reject clients without a valid certificate. Operators can replace certificates during load. Connections
-//! that never complete a handshake do not block other clients.
-//! Method: clients with each kind of invalid certificate; clients that connect for every request while all certificates
-//! and the CA are replaced; a member of another cluster; more silent connections than a node accepts.
+//! Goal: both ports reject clients without a valid certificate. Operators can replace certificates during
+//! load. Connections that never complete a handshake do not block other clients.
+//! Method: clients with each kind of invalid certificate; clients that connect for every request while all
+//! certificates and the CA are replaced; a member of another cluster; more silent connections than a node
+//! accepts.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -150,7 +151,8 @@ fn a_side_without_tls_gets_an_error_with_the_next_step() {
     assert_eq!(put(&plaintext.nodes[0].client, false).0, 0);
 }
 
-/// Writes and reads a key with a new connection for each round, until `stop` is set. Returns the number of rounds.
+/// Writes and reads a key with a new connection for each round, until `stop` is set. Returns the number of
+/// rounds.
 async fn load(endpoints: &[String], dialer: &Dialer, stop: &AtomicBool) -> u64 {
     let mut rounds = 0;
     while !stop.load(Ordering::Relaxed) {

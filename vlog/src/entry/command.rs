@@ -11,14 +11,14 @@ use crate::error::{DecodeError, Error};
 use crate::format::{BODY_LEN_MAX, COMMAND_HEADER_LEN, FRAME_HEADER_LEN, RECORD_HEADER_LEN};
 use crate::ids::{SegmentId, ValueRef};
 
-/// A change of the state machine: a put or a delete of one key, or a request with the values that it may write. The log does not
-/// interpret the request.
+/// A change of the state machine: a put or a delete of one key, or a request with the values that it may
+/// write. The log does not interpret the request.
 ///
 /// A command passes through its three forms in this order. Methods that need another form panic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Proposed, but without a log index. Creating it copies the values once and computes their checksums, so that
-    /// [`Command::seal`] is cheap on Raft's thread.
+    /// Proposed, but without a log index. Creating it copies the values once and computes their checksums, so
+    /// that [`Command::seal`] is cheap on Raft's thread.
     #[non_exhaustive]
     Unsealed(Vec<u8>),
     /// As in the log and on the wire. Clones share the bytes.
@@ -46,7 +46,8 @@ impl Command {
 
     /// Creates a command whose effect `request` describes, with the keys and values that it may write.
     ///
-    /// Panics if `request` is empty, if there are more than 65,535 values, or if a key or a value is 4 GiB or longer.
+    /// Panics if `request` is empty, if there are more than 65,535 values, or if a key or a value is 4 GiB or
+    /// longer.
     pub fn with_request(request: &[u8], values: &[(Bytes, Bytes)]) -> Command {
         assert!(!request.is_empty(), "the request of a command is empty");
         let records = values.iter().map(|(key, value)| (&key[..], Some(&value[..])));
@@ -83,7 +84,8 @@ impl Command {
 
     /// Decodes a sealed command received from another node.
     ///
-    /// Errors: `Malformed` if the layout or the checksum of a record is wrong, or if the log indexes of the records differ.
+    /// Errors: `Malformed` if the layout or the checksum of a record is wrong, or if the log indexes of the
+    /// records differ.
     pub fn from_bytes(body: Bytes) -> Result<Command, Error> {
         for record in &decode_in_memory(&body, &mut |_| ())?.records {
             record.verify(&body)?;
@@ -204,8 +206,8 @@ pub(crate) struct CommandLayout {
 }
 
 impl CommandLayout {
-    /// Returns the command for apply. Its frame is at `offset` in `segment`. `read_value` reads the values of up to `inline_max`
-    /// bytes.
+    /// Returns the command for apply. Its frame is at `offset` in `segment`. `read_value` reads the values of
+    /// up to `inline_max` bytes.
     pub(crate) fn without_values<E>(
         &self,
         (segment, offset): (SegmentId, u64),
@@ -233,7 +235,8 @@ impl CommandLayout {
     }
 }
 
-/// From this length on, copying a value costs more than the memory that a shared slice keeps alive for a short time.
+/// From this length on, copying a value costs more than the memory that a shared slice keeps alive for a
+/// short time.
 const SHARED_SLICE_MIN: usize = 4 << 10;
 
 /// Copies a short value, which must not keep a whole batch in memory.
@@ -298,8 +301,8 @@ fn decode_in_memory(body: &Bytes, visit: &mut dyn FnMut(&[u8])) -> Result<Comman
     decode_command(&mut InMemory(body), body.len() as u64, visit)
 }
 
-/// Decodes a command of `len` bytes without reading the values. Calls `visit` with all bytes that it read, in order: a frame's
-/// checksum covers them.
+/// Decodes a command of `len` bytes without reading the values. Calls `visit` with all bytes that it read, in
+/// order: a frame's checksum covers them.
 pub(crate) fn decode_command<S: CommandSource>(
     source: &mut S,
     len: u64,

@@ -57,7 +57,8 @@ impl Entry {
         }
     }
 
-    /// Length of the entry's frame in the log, in bytes. A command without values counts with its size in memory.
+    /// Length of the entry's frame in the log, in bytes. A command without values counts with its size in
+    /// memory.
     pub fn encoded_len(&self) -> u64 {
         FRAME_HEADER_LEN
             + match &self.payload {

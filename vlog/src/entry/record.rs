@@ -1,5 +1,5 @@
-//! Value records: the encoding of a value in the log, on the wire, in value segments and in snapshots. Layout: see
-//! `format`.
+//! Value records: the encoding of a value in the log, on the wire, in value segments and in snapshots.
+//! Layout: see `format`.
 
 use bytes::{BufMut, Bytes};
 use crc32fast::Hasher;
@@ -84,8 +84,8 @@ pub fn encode_record(log_index: u64, key: &[u8], value: &[u8]) -> Bytes {
     out.into()
 }
 
-/// Appends a record without log index, whose checksum covers only key and value until `seal` completes it. A `value` of `None`
-/// makes a delete.
+/// Appends a record without log index, whose checksum covers only key and value until `seal` completes it. A
+/// `value` of `None` makes a delete.
 pub(crate) fn put_unsealed(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) {
     let len = |bytes: &[u8]| u32::try_from(bytes.len()).expect("keys and values are below 4 GiB");
     let mut hasher = Hasher::new();
@@ -101,7 +101,8 @@ pub(crate) fn put_unsealed(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) 
     append(out, value.unwrap_or_default());
 }
 
-/// Sets log index and checksum of the first of `records` without reading key and value again. Returns the other records.
+/// Sets log index and checksum of the first of `records` without reading key and value again. Returns the
+/// other records.
 pub(crate) fn seal(records: &mut [u8], log_index: u64) -> &mut [u8] {
     let header = RecordHeader::decode(records).expect("`put_unsealed` has written the record");
     let key_value_len = header.record_len() - RECORD_HEADER_LEN;

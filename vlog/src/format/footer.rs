@@ -111,7 +111,8 @@ impl FooterSummary {
         out
     }
 
-    /// Decodes and verifies the last `SUMMARY_LEN` bytes of a sealed segment of `file_len` bytes. `salt` comes from the segment header.
+    /// Decodes and verifies the last `SUMMARY_LEN` bytes of a sealed segment of `file_len` bytes. `salt`
+    /// comes from the segment header.
     pub fn decode(
         bytes: &[u8],
         segment: SegmentId,

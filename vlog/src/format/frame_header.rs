@@ -70,8 +70,8 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Encodes the header. The checksum covers the header, the location of the frame, and what `hash_body` adds of the
-    /// body.
+    /// Encodes the header. The checksum covers the header, the location of the frame, and what `hash_body`
+    /// adds of the body.
     pub fn encode(&self, segment: SegmentId, offset: u64, hash_body: impl FnOnce(&mut Hasher)) -> [u8; 40] {
         let mut out = [0; FRAME_HEADER_LEN as usize];
         let mut rest = &mut out[..];
@@ -99,7 +99,8 @@ impl FrameHeader {
         hasher
     }
 
-    /// Decodes a header. It is not verified until the caller has added the body to the [`FrameCrc`] and called `verify`.
+    /// Decodes a header. It is not verified until the caller has added the body to the [`FrameCrc`] and
+    /// called `verify`.
     pub fn decode(
         bytes: &[u8],
         segment: SegmentId,

@@ -39,7 +39,8 @@ impl GroupHeader {
         out
     }
 
-    /// Decodes and verifies the header of the group at `offset` in `segment`. `salt` comes from the segment header.
+    /// Decodes and verifies the header of the group at `offset` in `segment`. `salt` comes from the segment
+    /// header.
     pub fn decode(
         bytes: &[u8],
         segment: SegmentId,

@@ -1,5 +1,5 @@
-//! File format of the log. All integers are little-endian and have a fixed width. Reserved bytes are zero; the decoders
-//! reject other values. `vlog/testdata/` has an example of each layout as a golden hex file.
+//! File format of the log. All integers are little-endian and have a fixed width. Reserved bytes are zero;
+//! the decoders reject other values. `vlog/testdata/` has an example of each layout as a golden hex file.
 //!
 //! A segment file `<id as 16 hex digits>.log` is a header, then groups, and at the end a
 //! footer once the segment is sealed.
@@ -12,7 +12,8 @@
 //!  16   8  segment id
 //!  24   8  id of the segment before it, 0 if it is the first
 //!  32 120  hard state of the log after all segments before this one
-//! 152   4  salt: a random number that the checksums of group headers and footers cover, so that a client cannot write a value
+//! 152   4  salt: a random number that the checksums of group headers and footers cover, so that a client
+//!          cannot write a value
 //!          that contains a valid one
 //! 156   4  crc32 of bytes 0..156
 //! ```
@@ -25,8 +26,8 @@
 //! ```
 //! Log indexes are at most 2^64 - 2.
 //!
-//! **Group**: a header of 48 bytes, the frames that one sync covers, and the trailer "NZGE". Each byte of the trailer has
-//! several set bits, so that one flipped bit cannot make the last sector of a group look lost.
+//! **Group**: a header of 48 bytes, the frames that one sync covers, and the trailer "NZGE". Each byte of the
+//! trailer has several set bits, so that one flipped bit cannot make the last sector of a group look lost.
 //! ```text
 //!   0   4  magic "NZGR"
 //!   4   4  number of frames, at least 1
@@ -34,17 +35,20 @@
 //!  16   8  offset of this group in the segment
 //!  24   8  durable before: all bytes below this offset were synced before this group was written
 //!  32   8  length of the group, including header and trailer
-//!  40   4  zero sectors: number of sectors of 512 bytes in which the group has only zeros. Sectors that a power cut has lost
+//!  40   4  zero sectors: number of sectors of 512 bytes in which the group has only zeros. Sectors that a
+//!          power cut has lost
 //!          also contain zeros, so a torn group has more zero sectors than its header states
 //!  44   4  crc32 of the salt and bytes 0..44
 //! ```
-//! **Frame**, a header of 40 bytes and a body. Its checksum does not cover values, because each value record has a checksum
-//! of its own.
+//! **Frame**, a header of 40 bytes and a body. Its checksum does not cover values, because each value record
+//! has a checksum of its own.
 //! ```text
-//!   0   4  crc32 of bytes 4..40, segment id (8 bytes), frame offset (8 bytes) and body; of a command without the values
+//!   0   4  crc32 of bytes 4..40, segment id (8 bytes), frame offset (8 bytes) and body; of a command without
+//!          the values
 //!   4   4  body length
 //!   8   1  kind: 1 blank, 2 membership, 3 command, 4 vote, 5 committed, 6 truncate after, 7 purged
-//!   9   1  flag: 1 for a committed vote, and for committed and truncate after without a log id (which is zero then); else 0
+//!   9   1  flag: 1 for a committed vote, and for committed and truncate after without a log id (which is
+//!          zero then); else 0
 //!  10   2  reserved
 //!  12   4  raft group, 0
 //!  16   8  term
@@ -52,14 +56,15 @@
 //!  32   8  index: 0 for a vote; the last remaining entry for truncate after
 //!  40      body: membership bytes, command, or nothing
 //! ```
-//! **Command**: a put or a delete of one key, or a request to the state machine with the values that it may write.
+//! **Command**: a put or a delete of one key, or a request to the state machine with the values that it may
+//! write.
 //! ```text
 //!   0   2  number of value records: 1 without a request
 //!   2   4  length of the request, 0 if there is none
 //!   6      request, then the value records. A request has no records of deletes
 //! ```
-//! **Value record**, a header of 24 bytes, the key and the value. Identical in the log, on the wire, in sorted value
-//! segments and in snapshots.
+//! **Value record**, a header of 24 bytes, the key and the value. Identical in the log, on the wire, in
+//! sorted value segments and in snapshots.
 //! ```text
 //!   0   4  crc32 of all following bytes
 //!   4   1  flags: bit 0 is set for a delete, whose value is empty; the others are reserved
@@ -79,7 +84,8 @@
 //!     216  summary:
 //!          0   8  segment id              8   8  offset of the footer
 //!         16   8  index of the first entry in the offset table     24   4  n     28   4  k
-//!         32   8  truncated from: entries of earlier segments from this index on are truncated; all ones: none
+//!         32   8  truncated from: entries of earlier segments from this index on are truncated; all ones:
+//!                 none
 //!         40  32  entry with the highest index ever written to the segment, as optional log id
 //!         72 120  hard state after this segment
 //!        192   4  crc32 of the footer before the leader starts    196   4  crc32 of the leader starts
@@ -137,7 +143,8 @@ pub const LEADER_START_LEN: u64 = 24;
 pub const SUMMARY_LEN: u64 = 216;
 /// Limit of a frame's body in bytes: a value of 64 MiB with its key and headers.
 pub const BODY_LEN_MAX: u64 = (64 << 20) + (64 << 10);
-/// Limit of one append in bytes. With it, every offset in a segment fits into the four bytes of the offset table.
+/// Limit of one append in bytes. With it, every offset in a segment fits into the four bytes of the offset
+/// table.
 pub const APPEND_LEN_MAX: u64 = 1 << 30;
 /// Largest log index. The index after it must also fit into 64 bits.
 pub const INDEX_MAX: u64 = u64::MAX - 1;

@@ -1,7 +1,7 @@
 //! Counts the sectors that contain only zeros.
 //!
-//! A disk writes a sector completely or not at all. Segments are new files, so a sector that a power cut has lost reads as
-//! zeros. A disk with sectors of 4 KiB loses eight of the sectors counted here at once.
+//! A disk writes a sector completely or not at all. Segments are new files, so a sector that a power cut has
+//! lost reads as zeros. A disk with sectors of 4 KiB loses eight of the sectors counted here at once.
 
 /// Length of the smallest sector in bytes.
 pub(crate) const SECTOR_LEN: u64 = 512;

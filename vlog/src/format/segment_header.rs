@@ -50,7 +50,8 @@ impl SegmentHeader {
         Ok(version)
     }
 
-    /// Decodes and verifies the header of `segment`. Check the version before, to tell an unknown version from corruption.
+    /// Decodes and verifies the header of `segment`. Check the version before, to tell an unknown version
+    /// from corruption.
     pub fn decode(bytes: &[u8], segment: SegmentId) -> Result<SegmentHeader, DecodeError> {
         let needed = SEGMENT_HEADER_LEN;
         let short = DecodeError::TooShort {

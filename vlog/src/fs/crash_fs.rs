@@ -10,13 +10,14 @@ use super::{DiskSpace, File, Fs};
 
 /// An in-memory file system for tests, which simulates crashes and injects faults.
 ///
-/// Written bytes are in a page cache until `sync_data`. A crash keeps or loses each unsynced sector as a whole; sectors have 512
-/// bytes or 4 KiB. The file keeps a length between the synced and the current one. A crash keeps or loses each created, renamed
-/// or removed name independently, unless `sync_dir` made it durable. A failed sync marks the pages as clean, so that a later
-/// sync succeeds without writing them. Directories are durable immediately; a removed directory exists again after a crash
-/// if a file in it does.
+/// Written bytes are in a page cache until `sync_data`. A crash keeps or loses each unsynced sector as a
+/// whole; sectors have 512 bytes or 4 KiB. The file keeps a length between the synced and the current one. A
+/// crash keeps or loses each created, renamed or removed name independently, unless `sync_dir` made it
+/// durable. A failed sync marks the pages as clean, so that a later sync succeeds without writing them.
+/// Directories are durable immediately; a removed directory exists again after a crash if a file in it does.
 ///
-/// Clones share the files. `crash` returns an independent copy with the content of the disk after a power failure.
+/// Clones share the files. `crash` returns an independent copy with the content of the disk after a power
+/// failure.
 #[derive(Clone, Debug)]
 pub struct CrashFs {
     disk: Arc<Mutex<Disk>>,
@@ -40,8 +41,8 @@ impl CrashFs {
             .expect("no thread panics while it holds the disk")
     }
 
-    /// Returns what the disk contains after a power failure at this moment. `seed` decides what is lost. The original is
-    /// unchanged.
+    /// Returns what the disk contains after a power failure at this moment. `seed` decides what is lost. The
+    /// original is unchanged.
     pub fn crash(&self, seed: u64) -> CrashFs {
         let image = crash_image(&self.disk(), seed);
         CrashFs {
@@ -58,7 +59,8 @@ impl CrashFs {
         }
     }
 
-    /// Injects a fault: after `skip` more operations of `kind`, one fails. A failed write has written a part of its bytes.
+    /// Injects a fault: after `skip` more operations of `kind`, one fails. A failed write has written a part
+    /// of its bytes.
     pub fn inject(&self, kind: FsOperation, skip: u64, error: InjectedError) {
         self.disk().fault = Some(PendingFault {
             kind,
@@ -74,13 +76,14 @@ impl CrashFs {
         self.halt_at(FsOperation::Any, skip);
     }
 
-    /// Simulates a power failure after `skip` more operations of `kind`: the next one and all later operations fail.
+    /// Simulates a power failure after `skip` more operations of `kind`: the next one and all later
+    /// operations fail.
     pub fn halt_at(&self, kind: FsOperation, skip: u64) {
         self.halt(kind, "", skip);
     }
 
-    /// Simulates a power failure after `skip` more files whose path contains `path_part` were created, renamed, removed or
-    /// opened: the next such operation and all later operations fail.
+    /// Simulates a power failure after `skip` more files whose path contains `path_part` were created,
+    /// renamed, removed or opened: the next such operation and all later operations fail.
     pub fn halt_at_path(&self, path_part: &'static str, skip: u64) {
         self.halt(FsOperation::Any, path_part, skip);
     }
@@ -122,7 +125,8 @@ impl CrashFs {
         self.disk().fault.is_some_and(|fault| fault.is_halt())
     }
 
-    /// Calls `observe`, whose operations are not counted and never fail, so that a test can look at the files.
+    /// Calls `observe`, whose operations are not counted and never fail, so that a test can look at the
+    /// files.
     pub fn without_faults<T>(&self, observe: impl FnOnce() -> T) -> T {
         self.disk().faults_disabled = true;
         let observed = observe();

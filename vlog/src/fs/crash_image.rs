@@ -32,7 +32,8 @@ impl Rng {
     }
 }
 
-/// Chooses the percentage of unsynced writes that survive. Often all or none: these cases reveal wrong write orders.
+/// Chooses the percentage of unsynced writes that survive. Often all or none: these cases reveal wrong write
+/// orders.
 fn survival_percent(rng: &mut Rng) -> u64 {
     match rng.up_to(4) {
         0 => 0,

@@ -18,9 +18,9 @@ const CHUNK_BYTES: usize = 2 << 20;
 
 /// Writes one file with direct I/O.
 ///
-/// Complete blocks are copied to an aligned buffer and written directly. The bytes before the first and after the last
-/// complete block go through the page cache. So the length of the file stays exact, and in an append-only file no block is
-/// written in both ways.
+/// Complete blocks are copied to an aligned buffer and written directly. The bytes before the first and after
+/// the last complete block go through the page cache. So the length of the file stays exact, and in an
+/// append-only file no block is written in both ways.
 #[derive(Debug, Default)]
 pub(super) struct DirectIo(Mutex<Option<DirectFile>>);
 
@@ -32,9 +32,9 @@ enum DirectFile {
 }
 
 impl DirectIo {
-    /// Writes the concatenation of `bufs` at `offset` of `cached`. Returns false if there is no complete block, or if the
-    /// file system does not support direct I/O. Any part may be written then, and the caller must write everything again
-    /// without it.
+    /// Writes the concatenation of `bufs` at `offset` of `cached`. Returns false if there is no complete
+    /// block, or if the file system does not support direct I/O. Any part may be written then, and the caller
+    /// must write everything again without it.
     ///
     /// Blocking: until the blocks are at least in the cache of the disk.
     pub(super) fn write_all(&self, cached: &File, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<bool> {
@@ -54,8 +54,8 @@ impl DirectIo {
             let piece = source.fill(buffer.slice(blocks.end - at));
             match direct.write_all_at(piece, at) {
                 Ok(()) => at += piece.len() as u64,
-                // This is also the error if a short write leaves an unaligned rest. The cached write then returns the
-                // actual error.
+                // This is also the error if a short write leaves an unaligned rest. The cached write then
+                // returns the actual error.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                     *state = Some(DirectFile::Unsupported);
                     return Ok(false);
@@ -84,8 +84,8 @@ impl DirectFile {
     }
 }
 
-/// A buffer in one huge page, which is contiguous in physical memory. A disk transfers it in a few pieces instead of one for each
-/// page of 4 KiB: on a virtual disk, this takes a third of the time.
+/// A buffer in one huge page, which is contiguous in physical memory. A disk transfers it in a few pieces
+/// instead of one for each page of 4 KiB: on a virtual disk, this takes a third of the time.
 #[derive(Debug)]
 struct AlignedBuffer {
     memory: MmapMut,
@@ -94,7 +94,8 @@ struct AlignedBuffer {
 
 impl AlignedBuffer {
     fn new() -> io::Result<AlignedBuffer> {
-        // Twice the size of a huge page, so that the mapping always contains an aligned one. Only that page takes memory.
+        // Twice the size of a huge page, so that the mapping always contains an aligned one. Only that page
+        // takes memory.
         let memory = MmapMut::map_anon(2 * CHUNK_BYTES)?;
         // Without huge pages, the writes are only slower.
         let _ = memory.advise(Advice::HugePage);

@@ -1,7 +1,7 @@
 //! File system interface. All file operations of the log and of gc go through [`Fs`] and [`File`].
 //!
-//! [`OsFs`] is the file system of the operating system. [`CrashFs`] is an in-memory file system for tests, which loses
-//! unsynced writes in a crash and injects faults.
+//! [`OsFs`] is the file system of the operating system. [`CrashFs`] is an in-memory file system for tests,
+//! which loses unsynced writes in a crash and injects faults.
 
 mod crash_disk;
 mod crash_fs;
@@ -36,8 +36,9 @@ impl DiskSpace {
     /// Maximum free space that a full file system reports, because it keeps some blocks for itself.
     const UNUSABLE_BYTES_MAX: u64 = 16 << 20;
 
-    /// Whether the file system is too full for `bytes`. If a write fails for lack of space although this returns false, the cause
-    /// is a full device below the file system (such as a thin volume), a quota, or a limit on the number of files.
+    /// Whether the file system is too full for `bytes`. If a write fails for lack of space although this
+    /// returns false, the cause is a full device below the file system (such as a thin volume), a quota, or a
+    /// limit on the number of files.
     pub fn is_full_for(&self, bytes: u64) -> bool {
         self.free < bytes.saturating_add(Self::UNUSABLE_BYTES_MAX)
     }
@@ -45,8 +46,8 @@ impl DiskSpace {
 
 /// A file system.
 ///
-/// Durability: written bytes are durable after [`File::sync_data`]. Creating, renaming or removing a file is durable after
-/// [`Fs::sync_dir`] of its directory. Blocking: every method may wait for the disk.
+/// Durability: written bytes are durable after [`File::sync_data`]. Creating, renaming or removing a file is
+/// durable after [`Fs::sync_dir`] of its directory. Blocking: every method may wait for the disk.
 pub trait Fs: fmt::Debug + Send + Sync {
     /// Creates a file for reading and writing. Errors: `AlreadyExists`.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
@@ -104,8 +105,8 @@ pub fn sync_parent(fs: &dyn Fs, path: &Path) -> io::Result<()> {
 pub trait File: fmt::Debug + Send + Sync {
     /// Writes the concatenation of `bufs` at `offset`. After an error, any part of it may be written.
     fn write_all_vectored_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()>;
-    /// Writes as `write_all_vectored_at`, but bypasses the page cache if the file system supports direct I/O. For long data
-    /// that is not read soon.
+    /// Writes as `write_all_vectored_at`, but bypasses the page cache if the file system supports direct I/O.
+    /// For long data that is not read soon.
     fn write_all_uncached_at(&self, bufs: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         self.write_all_vectored_at(bufs, offset)
     }
@@ -113,18 +114,19 @@ pub trait File: fmt::Debug + Send + Sync {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Reads as `read_at`, but only from memory. Returns `None` instead of waiting for the disk.
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<Option<usize>>;
-    /// Starts to read a range into the page cache, so that several reads wait for the disk at the same time. A hint; does
-    /// not block.
+    /// Starts to read a range into the page cache, so that several reads wait for the disk at the same time.
+    /// A hint; does not block.
     fn prefetch(&self, _offset: u64, _len: u64) {}
     /// Disables readahead, because the reader calls `prefetch` for everything it needs. A hint.
     fn no_readahead(&self) {}
-    /// Allocates disk space for `len` bytes from `offset` on, without changing the length of the file. A later sync then
-    /// writes the data only, not the metadata of new blocks. A hint: if there is no space, the write returns the error.
+    /// Allocates disk space for `len` bytes from `offset` on, without changing the length of the file. A
+    /// later sync then writes the data only, not the metadata of new blocks. A hint: if there is no space,
+    /// the write returns the error.
     fn preallocate(&self, _offset: u64, _len: u64) {}
     /// Frees preallocated space beyond the end of the file.
     fn release_preallocated(&self) {}
-    /// Makes the content and the length of the file durable. After an error, writes since the last successful sync may be
-    /// lost, even if a later sync succeeds.
+    /// Makes the content and the length of the file durable. After an error, writes since the last successful
+    /// sync may be lost, even if a later sync succeeds.
     fn sync_data(&self) -> io::Result<()>;
     /// Returns the length in bytes.
     fn len(&self) -> io::Result<u64>;

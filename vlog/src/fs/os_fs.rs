@@ -108,7 +108,8 @@ impl File for OsFile {
             match rustix::io::pwritev(&self.file, batch, offset) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(n) => {
-                    // After a short write, the next call writes the rest, or returns the error of a full disk.
+                    // After a short write, the next call writes the rest, or returns the error of a full
+                    // disk.
                     offset += n as u64;
                     IoSlice::advance_slices(&mut rest, n);
                 }
@@ -183,7 +184,8 @@ impl File for OsFile {
     }
 
     fn release_preallocated(&self) {
-        // Truncating a file to its own length frees the blocks beyond it. If this fails, deleting the file frees them.
+        // Truncating a file to its own length frees the blocks beyond it. If this fails, deleting the file
+        // frees them.
         if let Ok(len) = self.len() {
             let _ = self.set_len(len);
         }

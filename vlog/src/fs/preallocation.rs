@@ -2,7 +2,8 @@
 
 use super::File;
 
-/// Bytes per preallocation: many times the size of a group, so that it happens rarely, and little compared with a disk.
+/// Bytes per preallocation: many times the size of a group, so that it happens rarely, and little compared
+/// with a disk.
 const STEP_BYTES: u64 = 16 << 20;
 
 /// Tracks how much disk space is preallocated for a growing file.
@@ -12,8 +13,8 @@ pub struct Preallocation {
 }
 
 impl Preallocation {
-    /// Preallocates space at least up to `end`, where the next write ends, and more if that stays below `planned_end`, the
-    /// planned length of the file. Both are offsets in bytes.
+    /// Preallocates space at least up to `end`, where the next write ends, and more if that stays below
+    /// `planned_end`, the planned length of the file. Both are offsets in bytes.
     pub fn extend_to(&mut self, file: &dyn File, end: u64, planned_end: u64) {
         if end <= self.end {
             return;

@@ -63,8 +63,8 @@ impl EntryCache {
         self.entries.get(at as usize)
     }
 
-    /// Marks the entry at `index` as durable. Returns false if submission `seq` did not append it: then it was truncated
-    /// while it was written, and perhaps replaced.
+    /// Marks the entry at `index` as durable. Returns false if submission `seq` did not append it: then it
+    /// was truncated while it was written, and perhaps replaced.
     pub(crate) fn set_durable(&mut self, index: u64, seq: Seq, frame: FrameRef) -> bool {
         let Some(at) = self.first_index().and_then(|first| index.checked_sub(first)) else {
             return false;

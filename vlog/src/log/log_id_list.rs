@@ -7,8 +7,8 @@ use crate::ids::LogId;
 
 /// Log ids of consecutive entries.
 ///
-/// Stores only the leader starts: the log ids of the first entry, and of each entry whose leader differs from the leader of the
-/// entry before it. So it grows with the number of leader changes, not of entries.
+/// Stores only the leader starts: the log ids of the first entry, and of each entry whose leader differs from
+/// the leader of the entry before it. So it grows with the number of leader changes, not of entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogIdList {
     leader_starts: BTreeMap<u64, LogId>,
@@ -45,7 +45,8 @@ impl LogIdList {
         Some(LogId { index, ..*start })
     }
 
-    /// Id of the first entry in `range`, and of each later one there whose leader differs from the one before it.
+    /// Id of the first entry in `range`, and of each later one there whose leader differs from the one before
+    /// it.
     pub(crate) fn leader_starts_in(&self, range: Range<u64>) -> Vec<LogId> {
         if range.is_empty() {
             return Vec::new();

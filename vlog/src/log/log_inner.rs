@@ -26,7 +26,8 @@ const NOT_POISONED: &str = "no thread panics while it holds the log's state";
 /// State shared by [`crate::Log`] and [`crate::Writer`].
 #[derive(Debug)]
 pub(crate) struct LogInner {
-    /// A lock of std, not of parking_lot: if a thread panics while it changes the state, the others must stop as well.
+    /// A lock of std, not of parking_lot: if a thread panics while it changes the state, the others must stop
+    /// as well.
     state: Mutex<LogState>,
     /// Notified when the writer may have to write a group, and when the log is closed.
     writer_wakeup: Condvar,
@@ -77,8 +78,8 @@ impl LogInner {
         self.durable_seq.fetch_max(seq, Ordering::Release);
     }
 
-    /// Blocks until a sync is requested, and then, for `group_wait` at most, until the group is large enough. Without a request,
-    /// blocks until the log is idle and a write is queued.
+    /// Blocks until a sync is requested, and then, for `group_wait` at most, until the group is large enough.
+    /// Without a request, blocks until the log is idle and a write is queued.
     pub(crate) fn wait_for_group(&self) -> Wakeup {
         let mut state = self.state();
         let (mut idle_since, mut requested) = (Instant::now(), None);

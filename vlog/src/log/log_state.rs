@@ -40,7 +40,8 @@ pub(crate) struct LogState {
     pub(crate) hard_state: HardState,
     pub(crate) log_ids: LogIdList,
     pub(crate) cache: EntryCache,
-    /// The durable entries. Truncated entries are removed when the truncation is submitted, not when it is durable.
+    /// The durable entries. Truncated entries are removed when the truncation is submitted, not when it is
+    /// durable.
     pub(crate) durable: SegmentRanges,
     /// The segment being written, up to its last durable frame. Its hard state is the durable one.
     pub(crate) active: SegmentContent,
@@ -83,8 +84,9 @@ impl LogState {
 
     /// Replaces a committed log id that is above the last entry.
     ///
-    /// The correction is the first write in the queue, so that it is durable before new entries at these indexes are.
-    /// Otherwise a crash could leave the old committed id with new entries that are not committed. (I3)
+    /// The correction is the first write in the queue, so that it is durable before new entries at these
+    /// indexes are. Otherwise a crash could leave the old committed id with new entries that are not
+    /// committed. (I3)
     pub(crate) fn correct_committed(&mut self, committed: Option<LogId>) {
         self.hard_state.committed = committed;
         self.queue.push(Submission {
@@ -104,8 +106,8 @@ impl LogState {
 
     /// Removes a sealed segment; returns false if it does not exist.
     ///
-    /// Errors: `NotPurged` unless the durable purge point covers `last`, the last entry that the log held when the segment was
-    /// sealed. Recovery accepts a missing segment only then.
+    /// Errors: `NotPurged` unless the durable purge point covers `last`, the last entry that the log held
+    /// when the segment was sealed. Recovery accepts a missing segment only then.
     pub(crate) fn remove_sealed(&mut self, id: SegmentId, last: Option<u64>) -> Result<bool, Error> {
         if !self.sealed.contains_key(&id) {
             return Ok(false);

@@ -1,4 +1,5 @@
-//! The handle of the log: submits writes, and answers questions about the log's state. Reads are in `read.rs`.
+//! The handle of the log: submits writes, and answers questions about the log's state. Reads are in
+//! `read.rs`.
 
 pub(crate) mod entry_cache;
 pub(crate) mod hard_state;
@@ -30,8 +31,9 @@ use crate::write::writer::Writer;
 
 /// Handle of the segmented Raft log. Clones share one log, which is closed when the last of them is dropped.
 ///
-/// Submitting a write holds a mutex for a short time and never waits for the disk. Writes reach the disk in submission
-/// order (I1). The caller's admission control bounds the memory of writes that are not durable yet.
+/// Submitting a write holds a mutex for a short time and never waits for the disk. Writes reach the disk in
+/// submission order (I1). The caller's admission control bounds the memory of writes that are not durable
+/// yet.
 #[derive(Clone, Debug)]
 pub struct Log {
     pub(crate) shared: Arc<LogInner>,
@@ -51,9 +53,9 @@ impl Drop for CloseOnDrop {
 impl Log {
     /// Opens the log in `dir`, or creates it.
     ///
-    /// Errors: `RecoveryFailed`, `UnknownVersion`, `MissingSegment`, `UnexpectedFile`: see the table in [`crate::recover`];
-    /// `OptionRange`; `Io`.
-    /// Blocking: reads headers and footers of sealed segments, and scans the active segment without its values.
+    /// Errors: `RecoveryFailed`, `UnknownVersion`, `MissingSegment`, `UnexpectedFile`: see the table in
+    /// [`crate::recover`]; `OptionRange`; `Io`. Blocking: reads headers and footers of sealed segments, and
+    /// scans the active segment without its values.
     pub fn open(
         fs: Arc<dyn Fs>,
         dir: &Path,
@@ -74,9 +76,10 @@ impl Log {
     /// Appends entries. They are readable when this returns, and durable when `callback` is called.
     ///
     /// Without entries this is a barrier: `callback` is called once every earlier submission is durable.
-    /// Errors: `NotConsecutive` unless the first entry follows the last one of the log (or lies above the purge point of an
-    /// empty log) and each other entry follows the one before it; `TooLarge`; `Malformed` for an index above 2^64 - 2;
-    /// `Poisoned`; `Closed`. After an error `callback` is dropped without a call. Panics unless all commands are sealed.
+    /// Errors: `NotConsecutive` unless the first entry follows the last one of the log (or lies above the
+    /// purge point of an empty log) and each other entry follows the one before it; `TooLarge`; `Malformed`
+    /// for an index above 2^64 - 2; `Poisoned`; `Closed`. After an error `callback` is dropped without a
+    /// call. Panics unless all commands are sealed.
     pub fn append(&self, entries: Vec<Entry>, callback: SyncCallback) -> Result<Seq, Error> {
         for entry in &entries {
             if let Payload::Command(command) = &entry.payload {
@@ -92,18 +95,21 @@ impl Log {
         self.shared.submit(|state| state.save_vote(vote, callback))
     }
 
-    /// Saves the committed log id. It is written with the next group and requests no sync, so a crash may lose it.
+    /// Saves the committed log id. It is written with the next group and requests no sync, so a crash may
+    /// lose it.
     pub fn save_committed(&self, committed: Option<LogId>) -> Result<Seq, Error> {
         committed.map_or(Ok(()), check_index)?;
         self.shared.submit(|state| state.save_committed(committed))
     }
 
-    /// Truncates the log after the entry at `index`; `None` removes all entries. Purged entries are not affected.
+    /// Truncates the log after the entry at `index`; `None` removes all entries. Purged entries are not
+    /// affected.
     pub fn truncate_after(&self, index: Option<u64>, callback: SyncCallback) -> Result<Seq, Error> {
         self.shared.submit(|state| state.truncate_after(index, callback))
     }
 
-    /// Purges the entries up to `upto` from the Raft log. Their values stay readable until the segment is removed (I4).
+    /// Purges the entries up to `upto` from the Raft log. Their values stay readable until the segment is
+    /// removed (I4).
     ///
     /// `upto` may lie beyond the last entry. The log is empty then, and the next entry follows `upto`.
     pub fn purge(&self, upto: LogId, callback: SyncCallback) -> Result<Seq, Error> {
@@ -113,10 +119,10 @@ impl Log {
 
     /// Deletes sealed segments, oldest first. Skips segments that do not exist.
     ///
-    /// The caller guarantees that no durable index refers to them, and that no reader still holds a [`crate::ValueRef`]
-    /// into them (I5).
-    /// Errors: `NotPurged` for the first segment that Raft may still need, `Io`; this segment and later ones stay.
-    /// Blocking: one unlink per segment and one directory sync.
+    /// The caller guarantees that no durable index refers to them, and that no reader still holds a
+    /// [`crate::ValueRef`] into them (I5).
+    /// Errors: `NotPurged` for the first segment that Raft may still need, `Io`; this segment and later ones
+    /// stay. Blocking: one unlink per segment and one directory sync.
     pub fn remove_segments(&self, ids: &[SegmentId]) -> Result<(), Error> {
         let ids: BTreeSet<&SegmentId> = ids.iter().collect();
         let mut last = None;
@@ -202,8 +208,8 @@ impl Log {
         self.shared.state().durable_log_id()
     }
 
-    /// The highest submission that appended one of the entries in `range`; 0 if the entry cache has none of them, because
-    /// all of them are durable then.
+    /// The highest submission that appended one of the entries in `range`; 0 if the entry cache has none of
+    /// them, because all of them are durable then.
     pub fn seq_of(&self, range: Range<u64>) -> Result<Seq, Error> {
         let state = self.shared.state();
         let cached = state
@@ -223,7 +229,8 @@ impl Log {
         (start..end).filter_map(|index| state.log_id(index)).collect()
     }
 
-    /// Ids of the first entry, of the first entry of each later leader, and of the last entry. Reads no entries.
+    /// Ids of the first entry, of the first entry of each later leader, and of the last entry. Reads no
+    /// entries.
     pub fn leader_starts(&self) -> Vec<LogId> {
         let state = self.shared.state();
         let range = state.first_index()..state.end_index();
@@ -248,8 +255,8 @@ impl Log {
         self.shared.state().cache.bytes()
     }
 
-    /// Approximate number of bytes of durable log after the entry at `index`. Assumes that the entries of a segment have
-    /// the same size.
+    /// Approximate number of bytes of durable log after the entry at `index`. Assumes that the entries of a
+    /// segment have the same size.
     pub fn bytes_since(&self, index: u64) -> u64 {
         let state = self.shared.state();
         let active = state.active.info(state.active_bytes, false);

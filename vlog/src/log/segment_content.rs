@@ -27,7 +27,8 @@ pub struct SegmentInfo {
 
 /// Content of a segment up to some frame, and the hard state of the log there.
 ///
-/// The writer applies each frame that it wrote, recovery each frame that it reads. Both get the same footer from it.
+/// The writer applies each frame that it wrote, recovery each frame that it reads. Both get the same footer
+/// from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentContent {
     pub(crate) segment: SegmentId,

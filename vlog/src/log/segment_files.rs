@@ -24,7 +24,8 @@ pub(crate) fn create_segment(
     let file = fs.create(&path).map_err(|e| ("create", e))?;
     // Crash here: the file is empty or missing; recovery writes the header.
     if let Err(error) = file.write_all_at(&header.encode(), 0) {
-        // The writer tries again if the disk was full. If this fails too, the next recovery rewrites the file.
+        // The writer tries again if the disk was full. If this fails too, the next recovery rewrites the
+        // file.
         let _ = fs.remove(&path);
         return Err(("write header of", error));
     }
@@ -152,7 +153,8 @@ impl SegmentFiles {
     }
 }
 
-/// A least-recently-used cache with a limit on the total weight of its items. It always keeps the newest item.
+/// A least-recently-used cache with a limit on the total weight of its items. It always keeps the newest
+/// item.
 #[derive(Debug)]
 struct WeightedCache<K: Hash + Eq, V> {
     items: lru::LruCache<K, (V, u64)>,

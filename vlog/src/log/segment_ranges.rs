@@ -13,8 +13,8 @@ pub(crate) struct SegmentRange {
     pub(crate) last: u64,
 }
 
-/// The live, durable entries by segment: consecutive, in log order, at most one range per segment. An entry is never in an older
-/// segment than the entry before it.
+/// The live, durable entries by segment: consecutive, in log order, at most one range per segment. An entry
+/// is never in an older segment than the entry before it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SegmentRanges {
     ranges: Vec<SegmentRange>,

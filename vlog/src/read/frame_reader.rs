@@ -45,7 +45,8 @@ impl FrameError {
     }
 }
 
-/// Reads the frames of one segment. Small frames share a large read; values that the caller does not need are skipped.
+/// Reads the frames of one segment. Small frames share a large read; values that the caller does not need are
+/// skipped.
 #[derive(Debug)]
 pub(crate) struct FrameReader {
     file: Arc<dyn File>,
@@ -119,7 +120,8 @@ impl FrameReader {
         Ok(self.buffer.slice(start..start + len as usize))
     }
 
-    /// Fills the buffer with up to `len` bytes from offset `at` on, so that the next reads need no system call.
+    /// Fills the buffer with up to `len` bytes from offset `at` on, so that the next reads need no system
+    /// call.
     pub(crate) fn read_ahead(&mut self, at: u64, len: u64) -> Result<(), FrameError> {
         let len = len.min(BUFFER_MAX).min(self.end.saturating_sub(at));
         self.fill(at, len)?;
@@ -198,8 +200,8 @@ impl FrameReader {
         Ok(GroupHeader::decode(&bytes, self.segment, salt, offset)?)
     }
 
-    /// Reads the frames of a group. `verify_values` also reads the values: a group that may not be durable can be torn inside
-    /// one.
+    /// Reads the frames of a group. `verify_values` also reads the values: a group that may not be durable
+    /// can be torn inside one.
     ///
     /// Errors: with the offset of the group, the frame or the record.
     pub(crate) fn group(
@@ -237,7 +239,8 @@ impl FrameReader {
         Ok(())
     }
 
-    /// Reads the value records of `frame` and verifies their checksums. The error contains the offset of the record.
+    /// Reads the value records of `frame` and verifies their checksums. The error contains the offset of the
+    /// record.
     pub(crate) fn verify_records(&mut self, frame: &Frame) -> Result<(), (u64, FrameError)> {
         let mut records = frame.command.records.iter();
         records.try_for_each(|record| self.value(frame, record).map(drop))

@@ -21,7 +21,8 @@ use crate::read::segment_bytes::SegmentBytes;
 
 /// Entries located while the log's state is locked once. Limits how long the lock is held.
 const CHUNK_ENTRIES: u64 = 2048;
-/// Maximum memory of the result of one [`Log::entries_without_values`] call, in bytes; the last entry may exceed it.
+/// Maximum memory of the result of one [`Log::entries_without_values`] call, in bytes; the last entry may
+/// exceed it.
 const METADATA_BYTES: u64 = 4 << 20;
 
 /// Locations of consecutive entries: first those that must be read from disk, then those in the entry cache.
@@ -44,8 +45,9 @@ struct OnDisk {
 impl Log {
     /// Reads entries.
     ///
-    /// Returns consecutive entries of `range`: at least one if there is any, then about as many as fit into `max_bytes`.
-    /// Entries that are purged, truncated or not appended yet are missing at the start or the end; that is no error.
+    /// Returns consecutive entries of `range`: at least one if there is any, then about as many as fit into
+    /// `max_bytes`. Entries that are purged, truncated or not appended yet are missing at the start or the
+    /// end; that is no error.
     /// Errors: `Corruption`, `Io`. Blocking: not for cached entries; otherwise positioned reads.
     pub fn entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, Error> {
         let mut entries: Vec<Entry> = Vec::new();
@@ -97,8 +99,8 @@ impl Log {
 
     /// Reads entries for apply: log ids, keys, value pointers, and the values of up to `inline_max` bytes.
     ///
-    /// Returns consecutive entries of `range`, as in [`Log::entries`]. The result ends early when it uses 4 MiB
-    /// of memory: call again for the rest.
+    /// Returns consecutive entries of `range`, as in [`Log::entries`]. The result ends early when it uses 4
+    /// MiB of memory: call again for the rest.
     /// Errors: `NotDurable` if one of the entries is not durable yet; `Corruption`, `Io`.
     /// Blocking: not for cached entries; otherwise positioned reads, which skip longer values.
     pub fn entries_without_values(&self, range: Range<u64>, inline_max: u32) -> Result<Vec<Entry>, Error> {
@@ -155,12 +157,12 @@ impl Log {
         first.is_some_and(|first| first <= index)
     }
 
-    /// Locates the first entries of `range`. Returns `None` if there are none, or if entry `previous` is no longer in the
-    /// log.
+    /// Locates the first entries of `range`. Returns `None` if there are none, or if entry `previous` is no
+    /// longer in the log.
     fn locate(&self, range: Range<u64>, previous: Option<LogId>, max_bytes: u64) -> Option<LocatedEntries> {
         let state = self.shared.state();
-        // Two logs that share an entry share all entries before it. So the result never mixes entries from before and after
-        // a truncation.
+        // Two logs that share an entry share all entries before it. So the result never mixes entries from
+        // before and after a truncation.
         if previous.is_some_and(|previous| state.log_id(previous.index) != Some(previous)) {
             return None;
         }
@@ -256,8 +258,8 @@ impl Log {
         Ok(bytes.map_err(|e| self.read_error(at, len, e))?.into())
     }
 
-    /// Reads a value as `read_value`, but only from memory: the entry cache or the page cache. Returns `None` instead of
-    /// waiting for the disk.
+    /// Reads a value as `read_value`, but only from memory: the entry cache or the page cache. Returns `None`
+    /// instead of waiting for the disk.
     pub fn try_read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Option<Bytes>, Error> {
         if let Some(value) = self.cached_value(at, key, log_index) {
             return Ok(Some(value));
@@ -266,7 +268,8 @@ impl Log {
         let mut bytes = vec![0; record_len(key.len(), at.value_len as usize) as usize];
         match file.try_read_at(&mut bytes, at.offset) {
             Ok(Some(n)) if n == bytes.len() => verified_value(bytes.into(), at, key, log_index).map(Some),
-            // After a short read, only a blocking read can tell whether the rest is missing or just not in memory.
+            // After a short read, only a blocking read can tell whether the rest is missing or just not in
+            // memory.
             Ok(_) => Ok(None),
             Err(e) => Err(self.read_error(at, bytes.len(), e)),
         }

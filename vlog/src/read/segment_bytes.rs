@@ -9,8 +9,8 @@ use crate::fs::File;
 
 /// An open log segment or value segment, for reading many records at once.
 ///
-/// Reads do not verify the bytes: call [`crate::verify_record`] for each record. The file stays readable after it is
-/// deleted.
+/// Reads do not verify the bytes: call [`crate::verify_record`] for each record. The file stays readable
+/// after it is deleted.
 #[derive(Clone, Debug)]
 pub struct SegmentBytes {
     file: Arc<dyn File>,
@@ -22,7 +22,8 @@ impl SegmentBytes {
         SegmentBytes { file }
     }
 
-    /// Reads a range of bytes; `None` if the read fails or the file is shorter. Read a single record to get the reason.
+    /// Reads a range of bytes; `None` if the read fails or the file is shorter. Read a single record to get
+    /// the reason.
     ///
     /// Blocking: one positioned read.
     pub fn read(&self, range: Range<u64>) -> Option<Bytes> {

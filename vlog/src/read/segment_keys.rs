@@ -10,7 +10,8 @@ use crate::ids::SegmentId;
 use crate::log::Log;
 use crate::read::frame_reader::{FrameError, FrameReader};
 
-/// Reads the keys of all value records in a sealed segment, one group at a time. The segment stays readable after it is deleted.
+/// Reads the keys of all value records in a sealed segment, one group at a time. The segment stays readable
+/// after it is deleted.
 #[derive(Debug)]
 pub struct SegmentKeyReader {
     dir: PathBuf,

@@ -68,7 +68,8 @@ impl LogBuilder {
         Ok(bytes)
     }
 
-    /// Decodes the header of a segment. Errors: `UnknownVersion`. The inner error says that the header is corrupt.
+    /// Decodes the header of a segment. Errors: `UnknownVersion`. The inner error says that the header is
+    /// corrupt.
     pub(super) fn decode_header(
         &self,
         bytes: &[u8],

@@ -1,10 +1,11 @@
-//! Recovery: opens the log from the files of its directory, or fails with the segment and offset of a corruption.
+//! Recovery: opens the log from the files of its directory, or fails with the segment and offset of a
+//! corruption.
 //!
-//! Recovery relies on this order of writes. A group is written after the previous group was synced, and a footer after the
-//! last group was synced. A segment is created after the previous footer was synced; its header and directory entry are
-//! synced before its first group is written. So a crash leaves at most one unfinished write, and that is in the newest
-//! segment. Recovery truncates nothing but this write, and only if it is unfinished (I9): the file ends within it, or one of its
-//! sectors is lost, and contains only zeros.
+//! Recovery relies on this order of writes. A group is written after the previous group was synced, and a
+//! footer after the last group was synced. A segment is created after the previous footer was synced; its
+//! header and directory entry are synced before its first group is written. So a crash leaves at most one
+//! unfinished write, and that is in the newest segment. Recovery truncates nothing but this write, and only
+//! if it is unfinished (I9): the file ends within it, or one of its sectors is lost, and contains only zeros.
 //!
 //! | Case | Found | Result |
 //! |---|---|---|
@@ -30,15 +31,16 @@
 //! | `UnknownVersion` | a segment has another format version | error |
 //! | `UnexpectedFile` | a file is not a segment | error |
 //!
-//! A crash is not the only possible cause of a shorter file or of a sector with zeros: a disk can also confirm a sync too early.
-//! So the caller has to report [`RecoveryReport::truncated`] to the operator.
+//! A crash is not the only possible cause of a shorter file or of a sector with zeros: a disk can also
+//! confirm a sync too early. So the caller has to report [`RecoveryReport::truncated`] to the operator.
 //!
-//! If another group follows a group, recovery knows that the first one was durable. So the writer adds a group when the log
-//! becomes idle. Recovery verifies all checksums of the last group, and of the last group with entries.
+//! If another group follows a group, recovery knows that the first one was durable. So the writer adds a
+//! group when the log becomes idle. Recovery verifies all checksums of the last group, and of the last group
+//! with entries.
 //!
-//! What a process reads after a restart is not necessarily durable. After a kill or a failed sync, the end of the log may
-//! exist in the page cache only, in pages that are marked clean. Therefore recovery rewrites the last group (or the header)
-//! in place and syncs file and directory before it returns.
+//! What a process reads after a restart is not necessarily durable. After a kill or a failed sync, the end of
+//! the log may exist in the page cache only, in pages that are marked clean. Therefore recovery rewrites the
+//! last group (or the header) in place and syncs file and directory before it returns.
 
 mod log_builder;
 mod newest_segment;

@@ -37,7 +37,8 @@ pub(super) struct NewestSegment {
     pub(super) truncated: Option<TruncatedTail>,
 }
 
-/// Scans the newest segment without changing it. The methods in `unfinished_write.rs` classify an invalid end.
+/// Scans the newest segment without changing it. The methods in `unfinished_write.rs` classify an invalid
+/// end.
 pub(super) struct NewestSegmentScan<'a> {
     pub(super) log: &'a LogBuilder,
     pub(super) file: Arc<dyn File>,
@@ -271,9 +272,9 @@ impl NewestSegmentScan<'_> {
         })
     }
 
-    /// Verifies the values that `groups` has skipped. After a clean end, these are the values of the last group with entries,
-    /// which may contain the last acknowledged write of a client. After an unfinished write, these are all values of the segment,
-    /// because the disk may have failed before the crash.
+    /// Verifies the values that `groups` has skipped. After a clean end, these are the values of the last
+    /// group with entries, which may contain the last acknowledged write of a client. After an unfinished
+    /// write, these are all values of the segment, because the disk may have failed before the crash.
     fn verify_values(&self, end: &ValidEnd) -> Result<(), Error> {
         let (from, upto) = match end.case {
             // `groups` has verified the last group.
@@ -314,8 +315,8 @@ impl NewestSegmentScan<'_> {
         if len < self.len {
             self.file.set_len(len).map_err(Error::io("truncate", &path))?;
         }
-        // After an earlier failed sync, these pages may be marked clean although the disk does not have them. Rewriting
-        // them makes the sync below write them.
+        // After an earlier failed sync, these pages may be marked clean although the disk does not have them.
+        // Rewriting them makes the sync below write them.
         let mut at = end.last_write;
         while at < len {
             let bytes = self.read(at, CHUNK_LEN.min(len - at))?;

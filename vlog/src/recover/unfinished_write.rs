@@ -1,8 +1,9 @@
 //! Distinguishes an unfinished write at the end of the log from corruption.
 //!
-//! A kill or a power cut leaves the last write in one of these states: the file ends within it, or sectors of it are lost.
-//! Lost sectors contain zeros, because each segment is a new file. Everything else is corruption, and the bytes may belong to
-//! an acknowledged write. One kind of corruption is not detected: if the only set bit of a sector flips, the sector looks lost.
+//! A kill or a power cut leaves the last write in one of these states: the file ends within it, or sectors of
+//! it are lost. Lost sectors contain zeros, because each segment is a new file. Everything else is
+//! corruption, and the bytes may belong to an acknowledged write. One kind of corruption is not detected: if
+//! the only set bit of a sector flips, the sector looks lost.
 
 use super::log_builder::recovery_failed;
 use super::newest_segment::{CHUNK_LEN, NewestSegmentScan};

@@ -13,7 +13,8 @@ use crate::ids::SegmentId;
 /// Bodies up to this length are copied into the buffer: cheaper than another slice in the system call.
 const COPY_MAX: usize = 4 << 10;
 
-/// Encodes a group of frames. Headers and small bodies go into one buffer; large bodies are written from where they are.
+/// Encodes a group of frames. Headers and small bodies go into one buffer; large bodies are written from
+/// where they are.
 #[derive(Debug)]
 pub(crate) struct GroupBuilder {
     segment: SegmentId,

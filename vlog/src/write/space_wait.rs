@@ -7,17 +7,17 @@ use crate::log::log_inner::LogInner;
 use crate::log::log_state::Poison;
 use crate::write::write_queue::{LogWrite, Submission};
 
-const REFUSED: &str = ", although the file system has free space: the device below it (such as a thin volume), a disk quota or \
-                       the number of inodes has reached its limit";
+const REFUSED: &str = ", although the file system has free space: the device below it (such as a thin \
+                       volume), a disk quota or the number of inodes has reached its limit";
 
 /// Receives the error when the writer starts to wait for a full disk, and `None` when it has written again.
 pub(crate) type DiskFullCallback = Box<dyn FnMut(Option<&str>) + Send>;
 
 /// The wait of a writer for disk space.
 ///
-/// The writer waits while the file system is full. If the file system has free space, the cause is outside of it, such as a
-/// quota, and the node cannot detect when the cause is gone. A leader that waits would block all clients. So the log fails as
-/// after any other failed write, and another member can lead.
+/// The writer waits while the file system is full. If the file system has free space, the cause is outside of
+/// it, such as a quota, and the node cannot detect when the cause is gone. A leader that waits would block
+/// all clients. So the log fails as after any other failed write, and another member can lead.
 #[derive(Default)]
 pub(crate) struct SpaceWait {
     /// Whether the last write failed although the file system had free space.
@@ -28,8 +28,8 @@ pub(crate) struct SpaceWait {
 }
 
 impl SpaceWait {
-    /// Returns whether the writer must wait after `error`, and then write `group` again. Otherwise adds the likely causes to
-    /// `error`.
+    /// Returns whether the writer must wait after `error`, and then write `group` again. Otherwise adds the
+    /// likely causes to `error`.
     pub(crate) fn must_wait(&mut self, log: &LogInner, group: &[Submission], error: &mut Poison) -> bool {
         let entries = group.iter().flat_map(|submission| match &submission.write {
             LogWrite::Entries(entries) => entries.as_slice(),
@@ -42,7 +42,8 @@ impl SpaceWait {
             self.set_full(log, Some(&error.reason));
             return true;
         }
-        // Space may have been freed between the failed write and this check, so the log fails only after a second attempt.
+        // Space may have been freed between the failed write and this check, so the log fails only after a
+        // second attempt.
         if !std::mem::replace(&mut self.refused, true) {
             return true;
         }

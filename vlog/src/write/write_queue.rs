@@ -10,14 +10,16 @@ use crate::ids::{LogId, Seq, Vote};
 
 planted!(mod "../../../jepsen/planted/vote.rs");
 
-/// The entries in flight are divided into about this many groups: one is written while the previous one is replicated.
+/// The entries in flight are divided into about this many groups: one is written while the previous one is
+/// replicated.
 const GROUPS_IN_FLIGHT: u64 = 2;
 
-/// With fewer entries in flight a group never waits: the latency of each entry matters more than the cost of a group.
+/// With fewer entries in flight a group never waits: the latency of each entry matters more than the cost of
+/// a group.
 const MANY_IN_FLIGHT: u64 = 16;
 
-/// Callback of a submitted write: called exactly once, after the sync that covers the write, or with an error if the log is
-/// poisoned or closed before.
+/// Callback of a submitted write: called exactly once, after the sync that covers the write, or with an error
+/// if the log is poisoned or closed before.
 ///
 /// Blocking: runs on the writer's thread and must not block.
 pub type SyncCallback = Box<dyn FnOnce(Result<(), Error>) + Send>;
@@ -135,7 +137,8 @@ impl LogWrite {
     }
 }
 
-/// Submitted writes that are not written yet, in submission order. The caller's admission control bounds its memory.
+/// Submitted writes that are not written yet, in submission order. The caller's admission control bounds its
+/// memory.
 #[derive(Debug, Default)]
 pub(crate) struct WriteQueue {
     submissions: VecDeque<Submission>,
@@ -144,8 +147,8 @@ pub(crate) struct WriteQueue {
 
 impl WriteQueue {
     pub(crate) fn push(&mut self, submission: Submission) {
-        // A committed id replaces the one right before it: an idle log syncs nothing, and the queue would grow without
-        // bound.
+        // A committed id replaces the one right before it: an idle log syncs nothing, and the queue would
+        // grow without bound.
         if let (
             LogWrite::Committed(_),
             Some(Submission {
@@ -199,9 +202,9 @@ impl WriteQueue {
 
     /// Whether the writer should write the next group now, instead of waiting for more entries.
     ///
-    /// `in_flight` is the number of entries that are submitted and not known to be committed. A group waits until it has
-    /// its share of them, because a small group costs as many syncs as a large one, here and on the followers.
-    /// Votes, truncations, purges and barriers never wait.
+    /// `in_flight` is the number of entries that are submitted and not known to be committed. A group waits
+    /// until it has its share of them, because a small group costs as many syncs as a large one, here and on
+    /// the followers. Votes, truncations, purges and barriers never wait.
     pub(crate) fn is_group_ready(&self, in_flight: u64, bytes_max: u64) -> bool {
         let Totals {
             urgent,

@@ -74,25 +74,25 @@ impl Writer {
         }
     }
 
-    /// Sets the callback for full disks: it receives the error when the writer starts to wait for space, and `None` when the wait
-    /// has ended.
+    /// Sets the callback for full disks: it receives the error when the writer starts to wait for space, and
+    /// `None` when the wait has ended.
     pub fn on_disk_full(&mut self, callback: impl FnMut(Option<&str>) + Send + 'static) {
         self.space_wait.on_disk_full = Some(Box::new(callback));
     }
 
-    /// Writes one group: takes the queued submissions (up to `group_bytes`), writes and syncs them once, then runs the
-    /// callbacks.
+    /// Writes one group: takes the queued submissions (up to `group_bytes`), writes and syncs them once, then
+    /// runs the callbacks.
     ///
-    /// Returns the highest submission that is durable now; `None` if no submission needs a sync, or if there is no space. The
-    /// next call then tries the same group again.
-    /// Errors: `Poisoned` after a failed write or sync, now or earlier. All queued callbacks have been called then.
-    /// Blocking: waits for the disk, but never for a submission.
+    /// Returns the highest submission that is durable now; `None` if no submission needs a sync, or if there
+    /// is no space. The next call then tries the same group again.
+    /// Errors: `Poisoned` after a failed write or sync, now or earlier. All queued callbacks have been called
+    /// then. Blocking: waits for the disk, but never for a submission.
     pub fn step(&mut self) -> Result<Option<Seq>, Error> {
         self.write_next_group(false)
     }
 
-    /// As `step`, but also writes a group that needs no sync. [`Writer::run`] does this when the log is idle: see
-    /// [`Options::idle_wait`].
+    /// As `step`, but also writes a group that needs no sync. [`Writer::run`] does this when the log is idle:
+    /// see [`Options::idle_wait`].
     pub fn flush(&mut self) -> Result<Option<Seq>, Error> {
         self.write_next_group(true)
     }
@@ -130,11 +130,11 @@ impl Writer {
         Ok(Some(seq))
     }
 
-    /// Writes groups until the log is closed and the queue is empty. Unlike `step`, it waits for a group to fill: see
-    /// [`crate::Options::group_wait`].
+    /// Writes groups until the log is closed and the queue is empty. Unlike `step`, it waits for a group to
+    /// fill: see [`crate::Options::group_wait`].
     ///
-    /// Calls `on_durable` after the callbacks of each group, with the time from the start of the write to the last
-    /// callback.
+    /// Calls `on_durable` after the callbacks of each group, with the time from the start of the write to the
+    /// last callback.
     /// Errors: as `step`. Blocking: until the log is closed.
     pub fn run(mut self, mut on_durable: impl FnMut(Seq, Duration)) -> Result<(), Error> {
         loop {
@@ -177,7 +177,8 @@ impl Writer {
             self.file.write_all_vectored_at(&slices, self.end)
         };
         result.map_err(|e| self.write_error("write", &e))?;
-        // Crash here: the group is torn or missing; recovery truncates it. No client has received a response. (I2)
+        // Crash here: the group is torn or missing; recovery truncates it. No client has received a
+        // response. (I2)
         planted!("ack-before-fsync" => run_callbacks(group, || Ok(())));
         self.file.sync_data().map_err(|e| self.write_error("sync", &e))?;
         // Crash here: the group is durable but not acknowledged; recovery keeps it.

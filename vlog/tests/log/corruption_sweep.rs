@@ -1,6 +1,6 @@
 //! Goal: no truncated file and no flipped bit makes the log return wrong data or panic.
-//! Method: a small log with every frame kind in a sealed and in an active segment. For every length and every flipped bit
-//! of both files, the result must be the recovery case that the table lists for this location.
+//! Method: a small log with every frame kind in a sealed and in an active segment. For every length and every
+//! flipped bit of both files, the result must be the recovery case that the table lists for this location.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -159,7 +159,10 @@ fn subject() -> Subject {
             FrameKind::TruncateAfter,
             FrameKind::Purged,
         ] {
-            let has = |item: &Item| matches!(item, Item::Frame { segment: s, header, .. } if *s == segment && header.kind == kind);
+            let has = |item: &Item| {
+                matches!(item, Item::Frame { segment: s, header, .. }
+                    if *s == segment && header.kind == kind)
+            };
             assert!(items.iter().any(has), "{kind:?} in {segment}");
         }
     }
@@ -229,8 +232,8 @@ impl Subject {
             .1
     }
 
-    /// Reads everything. Each read must return the right data, or an error with the corrupt segment. Returns false after an
-    /// error.
+    /// Reads everything. Each read must return the right data, or an error with the corrupt segment. Returns
+    /// false after an error.
     fn read_everything(&self, log: &Log, corrupt: SegmentId) -> bool {
         let end = log.last_log_id().map_or(0, |last| last.index + 1);
         let mut all_valid = true;
@@ -412,7 +415,8 @@ fn a_sealed_segment_without_successor_is_recovered_or_rejected() {
             Part::Header => assert_eq!(case, SegmentHeaderCorrupt),
             Part::Group { value: true } => assert_eq!(case, SealedWithoutSuccessor),
             Part::Group { value: false } | Part::LastGroup { .. } => assert_eq!(case, DurableDataCorrupt),
-            // All data of the footer is in the groups too, so recovery truncates it and the writer writes it again.
+            // All data of the footer is in the groups too, so recovery truncates it and the writer writes it
+            // again.
             Part::OffsetTable | Part::FooterEnd => {
                 assert!(matches!(case, FooterTorn | GroupHeaderTorn), "{offset}: {case}")
             }

@@ -1,7 +1,8 @@
-//! Goal: whatever the disk does, the log keeps every acknowledged write and contains nothing that was not submitted. Every
-//! recovery case occurs. Method: see `harness`.
+//! Goal: whatever the disk does, the log keeps every acknowledged write and contains nothing that was not
+//! submitted. Every recovery case occurs. Method: see `harness`.
 //!
-//! `NEZHA_SEED=<seed>` runs one history with this seed, and `NEZHA_HISTORIES=<n>` runs more, with the following seeds.
+//! `NEZHA_SEED=<seed>` runs one history with this seed, and `NEZHA_HISTORIES=<n>` runs more, with the
+//! following seeds.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -56,8 +57,8 @@ fn histories_survive_crashes() {
     }
 }
 
-/// Goal: the harness detects real bugs. Method: a child process runs the same histories with a planted bug. Each of three
-/// batches must fail with the bug and pass without it.
+/// Goal: the harness detects real bugs. Method: a child process runs the same histories with a planted bug.
+/// Each of three batches must fail with the bug and pass without it.
 #[cfg(debug_assertions)]
 mod planted {
     use std::process::Command;

@@ -1,5 +1,6 @@
 //! Goal: a full disk only delays writes: no callback fails, nothing is lost, and nothing is written twice.
-//! Method: the disk becomes full at many offsets in a segment and its successor, and has free space again later.
+//! Method: the disk becomes full at many offsets in a segment and its successor, and has free space again
+//! later.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -70,7 +71,8 @@ fn a_full_disk_delays_and_loses_nothing() {
     assert!(delayed > 100, "{delayed}");
 }
 
-/// Only a full file system has space again without help. Any other refusal must stop the log, so that another member leads.
+/// Only a full file system has space again without help. Any other refusal must stop the log, so that another
+/// member leads.
 #[test]
 fn a_refused_write_fails_if_the_file_system_has_space() {
     let fs = CrashFs::new();

@@ -1,6 +1,7 @@
 //! Goal: a change of the file format is always noticed.
-//! Method: writes a log with known content and compares each layout of `format` with its golden file in `testdata/`, which
-//! lists the fields with their bytes. `NEZHA_REWRITE=1` rewrites the golden files; that is a format change.
+//! Method: writes a log with known content and compares each layout of `format` with its golden file in
+//! `testdata/`, which lists the fields with their bytes. `NEZHA_REWRITE=1` rewrites the golden files; that is
+//! a format change.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};

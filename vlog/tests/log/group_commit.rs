@@ -1,7 +1,7 @@
-//! Goal: a group waits for more entries only while it has less than half of those in flight, and never longer than
-//! `group_wait`. An idle log writes what is queued.
-//! Method: a thread runs the writer on real files. `group_wait` is one day, so that a missed wake-up fails the test. The
-//! groups that were written show whether the writer waited.
+//! Goal: a group waits for more entries only while it has less than half of those in flight, and never longer
+//! than `group_wait`. An idle log writes what is queued.
+//! Method: a thread runs the writer on real files. `group_wait` is one day, so that a missed wake-up fails
+//! the test. The groups that were written show whether the writer waited.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -115,7 +115,8 @@ fn a_group_waits_for_half_of_the_entries_in_flight() {
 fn a_group_waits_no_longer_when_others_are_committed() {
     let mut running = Running::with_one_queued(wait_one_day());
     running.append(9);
-    // The group has 10 of 30 entries, then 10 of 20. The second committed id replaces the first one in the queue.
+    // The group has 10 of 30 entries, then 10 of 20. The second committed id replaces the first one in the
+    // queue.
     running.commit(10);
     running.commit(20);
     running.expect_group(5);

@@ -1,6 +1,7 @@
-//! Goal: recovery truncates an unfinished last group, whichever of its sectors a power cut has lost, and rejects every flipped
-//! bit in a complete one.
-//! Method: a last group at many positions relative to the sectors of the disk, with values that contain zeros or few set bits.
+//! Goal: recovery truncates an unfinished last group, whichever of its sectors a power cut has lost, and
+//! rejects every flipped bit in a complete one.
+//! Method: a last group at many positions relative to the sectors of the disk, with values that contain zeros
+//! or few set bits.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,8 +26,8 @@ fn append(log: &Log, writer: &mut Writer, index: u64, value: &[u8]) {
     writer.step().unwrap();
 }
 
-/// Writes a log whose last group starts `padding` bytes later and has this value. Returns the bytes of the file and the start of
-/// the group.
+/// Writes a log whose last group starts `padding` bytes later and has this value. Returns the bytes of the
+/// file and the start of the group.
 fn log_with(padding: usize, value: &[u8]) -> (Vec<u8>, usize) {
     let fs = CrashFs::new();
     let (log, mut writer, _) = open(&fs).unwrap();
@@ -101,7 +102,8 @@ fn a_last_group_with_a_flipped_bit_is_corrupt() {
         for value in values() {
             let (whole, start) = log_with(padding, &value);
             for offset in start..whole.len() {
-                // These bytes are the only ones of their sector that are not zero. Without the bit, the sector looks lost.
+                // These bytes are the only ones of their sector that are not zero. Without the bit, the
+                // sector looks lost.
                 if whole[offset].count_ones() == 1 && value.len() == 6000 && offset + 300 < whole.len() {
                     continue;
                 }

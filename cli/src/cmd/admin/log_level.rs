@@ -11,14 +11,16 @@ Examples:
   kvctl log-level info,nezha::raft=debug
   kvctl log-level default            the level of kvd --log-level
 
-Shows or changes the log level of each endpoint, until its process ends. `kvd --log-level` sets it permanently.
+Shows or changes the log level of each endpoint, until its process ends. `kvd --log-level` sets it \
+permanently.
 JSON keys: endpoint, level, error.";
 
 /// Arguments of `kvctl log-level`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct LogLevelArgs {
-    /// New level: error, warn, info, debug, trace, target=level,..., or `default` [if absent, only show the level]
+    /// New level: error, warn, info, debug, trace, target=level,..., or `default` [if absent, only show the
+    /// level]
     level: Option<String>,
 }
 

@@ -40,7 +40,8 @@ Examples:
   kvctl member list
   kvctl member list -w jsonl
 
-JSON keys of a member: id, name, role (leader, voter, learner), peer_endpoint, client_endpoint, matched_index.";
+JSON keys of a member: id, name, role (leader, voter, learner), peer_endpoint, client_endpoint, \
+matched_index.";
 
 const ADD_EXAMPLES: &str = "\
 Examples:
@@ -206,7 +207,8 @@ async fn add(context: &Context, args: AddArgs) -> Result<(), CliError> {
     }
     if !args.no_wait {
         context.progress.set(format!(
-            "{name} is added with id {}, but has not caught up; start it, and then promote it with: kvctl member promote {name}",
+            "{name} is added with id {}, but has not caught up; start it, and then promote it with: kvctl \
+             member promote {name}",
             member.id,
             name = member.name
         ));
@@ -242,8 +244,8 @@ async fn update(context: &Context, args: UpdateArgs) -> Result<(), CliError> {
     }
 }
 
-/// Waits until the learner has caught up, and shows its progress. The default is no timeout, because the operator has to start
-/// the member.
+/// Waits until the learner has caught up, and shows its progress. The default is no timeout, because the
+/// operator has to start the member.
 async fn wait_until_caught_up(context: &Context, member: &Member) -> Result<(), CliError> {
     let bar = progress_bar(context, &member.name);
     let mut printed = None;

@@ -30,8 +30,10 @@ JSON keys: healthy, available, summary, slow_commit (null, or the oldest log ent
 and the members that lack it), cluster_id, leader_id, term, members; of a member: id, name,
 endpoint, reachable, role, voter, ready, term, last_log_index, committed_index, applied_index, flushed_index,
 purged_index, snapshot_index, lag, keys, live_bytes, disk_bytes, disk_free_bytes, index_cache_bytes,
-index_cache_used_bytes, index_hit_rate, uptime_ms, version, feature_level (of the cluster), feature_level_max (of
-this member), clock_difference_ms (null unless the clock differs), errors, warnings. index_hit_rate is the share of reads
+index_cache_used_bytes, index_hit_rate, uptime_ms, version, feature_level (of the cluster), \
+feature_level_max (of
+this member), clock_difference_ms (null unless the clock differs), errors, warnings. index_hit_rate is the \
+share of reads
 that found their key in the index cache.
 jsonl prints one member per line.";
 

@@ -130,7 +130,8 @@ fn print_value(
     Ok(())
 }
 
-/// Writes a temporary file and renames it, so that an interrupted command leaves no partial file. Only the user can read it.
+/// Writes a temporary file and renames it, so that an interrupted command leaves no partial file. Only the
+/// user can read it.
 fn write_file(path: &Path, value: &[u8]) -> Result<(), CliError> {
     let what = || format!("write {}", path.display());
     let mut partial = path.as_os_str().to_owned();

@@ -85,7 +85,8 @@ pub async fn run(context: &Context, args: PutArgs) -> Result<(), CliError> {
         .progress
         .set("the write has completed, but not its output");
     if args.ttl.is_some() && !result.succeeded {
-        // Callers that wait for a lock would otherwise leave many unused leases. If this fails, the lease expires.
+        // Callers that wait for a lock would otherwise leave many unused leases. If this fails, the lease
+        // expires.
         let _ = client.lease_revoke(lease).await;
     }
     let lease = (result.succeeded && lease != 0).then(|| lease_id(lease));

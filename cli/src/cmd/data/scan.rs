@@ -112,8 +112,8 @@ pub async fn run(context: &Context, args: ScanArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns the options that continue the scan after `last`. Forward, the next possible key is `last` with a zero byte
-/// appended.
+/// Returns the options that continue the scan after `last`. Forward, the next possible key is `last` with a
+/// zero byte appended.
 fn continuation(context: &Context, args: &ScanArgs, revision: u64, last: &[u8]) -> String {
     let mut key = last.to_vec();
     let option = if args.reverse { "--to" } else { "--from" };

@@ -74,7 +74,8 @@ struct ChangeJson {
     prev: Option<ValueJson>,
 }
 
-/// Prints changes, or runs a command for each. Returns only after an error, or with the exit code of a failed command.
+/// Prints changes, or runs a command for each. Returns only after an error, or with the exit code of a failed
+/// command.
 pub async fn run(context: &Context, args: WatchArgs) -> Result<ExitCode, CliError> {
     let prefix = context.key(&args.prefix)?;
     let (key, range_end) = if args.exact {
@@ -88,7 +89,8 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<ExitCode, CliErro
         prev_kv: args.prev_value,
         ..WatchCreateRequest::default()
     };
-    // Only this first watch is subject to --timeout. It fails if the endpoints are wrong, and returns the current revision.
+    // Only this first watch is subject to --timeout. It fails if the endpoints are wrong, and returns the
+    // current revision.
     let current = context.client.watch(request.clone()).next().await?.revision;
     request.start_revision = args.from_revision.unwrap_or(current.cast_signed() + 1);
     nezha_api::errln!("watching from revision {}", request.start_revision);

@@ -34,8 +34,8 @@ impl Metrics {
     pub(in crate::plan) fn summary(&self) -> String {
         let mean = |sum: u64| sum as f64 / self.samples.max(1) as f64;
         format!(
-            "writes {:.2}; space mean {:.2} max {:.2}; files {}; overlap mean {:.1} max {}; L0 {:.2} of live; \
-             delayed {} rejected {}; jobs {:?}",
+            "writes {:.2}; space mean {:.2} max {:.2}; files {}; overlap mean {:.1} max {}; L0 {:.2} of \
+             live; delayed {} rejected {}; jobs {:?}",
             self.write_amplification(),
             mean(self.amplification_sum) / 1000.0,
             self.amplification_max_per_mille as f64 / 1000.0,

@@ -42,7 +42,8 @@ mod tests {
     use crate::history::{Call, Operation};
 
     fn found(fault: Option<(&str, &str, u64)>) -> usize {
-        let why = "DataLoss: n2: /d/log/7.log is corrupt at offset 12: CRC differs; read the value from another member";
+        let why = "DataLoss: n2: /d/log/7.log is corrupt at offset 12: CRC differs; read the value from \
+                   another member";
         let history = History {
             operations: vec![Operation {
                 process: 0,

@@ -1,4 +1,5 @@
-//! Durability check: the final reads must return all acknowledged writes that no later write may have overwritten.
+//! Durability check: the final reads must return all acknowledged writes that no later write may have
+//! overwritten.
 
 use std::collections::BTreeMap;
 

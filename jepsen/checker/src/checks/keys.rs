@@ -1,8 +1,8 @@
 //! Linearizability check of each key.
 //!
-//! A history of single-key operations is linearizable if the history of each key is (Herlihy and Wing 1990). `scans` and
-//! `witness` check scans, if the history contains revisions. If it does not, each row counts as a read of its key. This is weaker
-//! than the guarantee of a scan, and the report mentions it.
+//! A history of single-key operations is linearizable if the history of each key is (Herlihy and Wing 1990).
+//! `scans` and `witness` check scans, if the history contains revisions. If it does not, each row counts as a
+//! read of its key. This is weaker than the guarantee of a scan, and the report mentions it.
 
 use std::hash::Hash;
 use std::time::Instant;

@@ -1,5 +1,5 @@
-//! Lease check: a key with a lease exists at least until the TTL has passed since the client has sent its last acknowledged
-//! renewal. The final reads of a run check that such keys are deleted at all.
+//! Lease check: a key with a lease exists at least until the TTL has passed since the client has sent its
+//! last acknowledged renewal. The final reads of a run check that such keys are deleted at all.
 
 use rustc_hash::FxHashMap;
 

@@ -1,5 +1,5 @@
-//! Revision check: no response reflects an older state than an earlier response, and the metadata of each key is consistent. Each
-//! write increments the version of a key until the key is deleted.
+//! Revision check: no response reflects an older state than an earlier response, and the metadata of each key
+//! is consistent. Each write increments the version of a key until the key is deleted.
 
 use rustc_hash::FxHashMap;
 
@@ -46,7 +46,8 @@ pub(crate) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
     findings
 }
 
-/// Checks that reads never reflect an older revision than an earlier response. `witness` checks the revisions of scans.
+/// Checks that reads never reflect an older revision than an earlier response. `witness` checks the revisions
+/// of scans.
 fn claims(facts: &Facts<'_>, findings: &mut Findings) {
     let responses = facts.operations.iter().enumerate();
     let floor = Floor::new(

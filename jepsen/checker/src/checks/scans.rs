@@ -1,5 +1,6 @@
-//! Scan check without the reported revision: there must be one revision at which all rows existed and all other keys of the
-//! range were absent. It must not be older than an earlier response, or newer than a write that started after the scan.
+//! Scan check without the reported revision: there must be one revision at which all rows existed and all
+//! other keys of the range were absent. It must not be older than an earlier response, or newer than a write
+//! that started after the scan.
 
 use super::witness::explain;
 use crate::cover::{self, Scan};
@@ -72,7 +73,8 @@ impl Ceiling {
     }
 }
 
-/// Searches a revision within `within` that fits all keys. Returns the keys that contradict each other, if there is none.
+/// Searches a revision within `within` that fits all keys. Returns the keys that contradict each other, if
+/// there is none.
 fn one_revision(
     facts: &Facts<'_>,
     scan: &Scan<'_>,

@@ -1,4 +1,5 @@
-//! Set check: once a key that is written only once was acknowledged or seen, each later scan of its range must contain it.
+//! Set check: once a key that is written only once was acknowledged or seen, each later scan of its range
+//! must contain it.
 
 use crate::cover::Scan;
 use crate::facts::{Facts, response};

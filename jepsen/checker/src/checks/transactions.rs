@@ -1,9 +1,9 @@
-//! Transaction check: the revisions define the order of all transactions, so that one pass over them verifies every comparison,
-//! and every key that a transaction has read.
+//! Transaction check: the revisions define the order of all transactions, so that one pass over them verifies
+//! every comparison, and every key that a transaction has read.
 //!
-//! `witness` checks that each revision belongs to one write only, and that the revisions follow the order in time. Only
-//! transactions change these keys, and clients expect only revisions that a transaction has returned. The state at each revision
-//! is therefore known, except for writes that no transaction has read.
+//! `witness` checks that each revision belongs to one write only, and that the revisions follow the order in
+//! time. Only transactions change these keys, and clients expect only revisions that a transaction has
+//! returned. The state at each revision is therefore known, except for writes that no transaction has read.
 
 use rustc_hash::FxHashMap;
 
@@ -69,7 +69,8 @@ pub(crate) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
                     current(key)
                 ),
                 None => format!(
-                    "the transaction at revision {revision} was refused, but all its keys had the expected revisions"
+                    "the transaction at revision {revision} was refused, but all its keys had the expected \
+                     revisions"
                 ),
             };
             let writers = keys.iter().filter_map(|key| state.get(key.key.as_str()));
@@ -103,8 +104,8 @@ pub(crate) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
     findings
 }
 
-/// Returns revision and position of all transactions whose revision is known, in their order. At the same revision, the one that
-/// has created it is the first; the others have changed nothing.
+/// Returns revision and position of all transactions whose revision is known, in their order. At the same
+/// revision, the one that has created it is the first; the others have changed nothing.
 fn by_revision(facts: &Facts<'_>) -> Vec<(u64, bool, usize)> {
     let place = |(position, operation): (usize, &Operation)| {
         if !matches!(operation.call, Call::Txn { .. }) {

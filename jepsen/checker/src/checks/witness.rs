@@ -1,8 +1,10 @@
-//! Checks the history against the order of the revisions: each write that changes keys creates the next revision.
+//! Checks the history against the order of the revisions: each write that changes keys creates the next
+//! revision.
 //!
-//! One pass over the history in the order of time. A write takes effect at its revision. A read is assigned to the first revision
-//! that matches its response and is not older than any earlier response. The first match is never too late. So if no revision
-//! matches, or a write has a revision that was already reached, the history is not linearizable.
+//! One pass over the history in the order of time. A write takes effect at its revision. A read is assigned
+//! to the first revision that matches its response and is not older than any earlier response. The first
+//! match is never too late. So if no revision matches, or a write has a revision that was already reached,
+//! the history is not linearizable.
 
 use rustc_hash::FxHashMap;
 

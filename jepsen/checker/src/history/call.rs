@@ -39,13 +39,14 @@ impl Call {
 }
 
 impl Operation {
-    /// Whether the operation ended before `other` was invoked. Equal times count as concurrent, because a coarse clock must not
-    /// cause a false violation.
+    /// Whether the operation ended before `other` was invoked. Equal times count as concurrent, because a
+    /// coarse clock must not cause a false violation.
     pub fn precedes(&self, other: &Operation) -> bool {
         self.ended.is_some_and(|ended| ended < other.invoked)
     }
 
-    /// Whether the outcome is unknown, so that the operation may take effect at any time after its invocation.
+    /// Whether the outcome is unknown, so that the operation may take effect at any time after its
+    /// invocation.
     pub fn is_open(&self) -> bool {
         self.call.mutates()
             && (self.ended.is_none() || matches!(self.outcome, Outcome::Unknown { .. }))

@@ -1,14 +1,15 @@
 //! EDN histories of Jepsen: a map for each event, one per line or all in a vector.
 //!
-//! The reader uses `:process` (a number or `:nemesis`), `:type`, `:f`, `:value`, and the optional `:key`, `:time` and `:error`.
-//! Without `:key`, a value `[k v]` contains the key, as in `jepsen.independent`. Nil means absent. An operation with the
-//! completion `:info`, or without one, has an unknown outcome; one with `:fail` has no effect.
+//! The reader uses `:process` (a number or `:nemesis`), `:type`, `:f`, `:value`, and the optional `:key`,
+//! `:time` and `:error`. Without `:key`, a value `[k v]` contains the key, as in `jepsen.independent`. Nil
+//! means absent. An operation with the completion `:info`, or without one, has an unknown outcome; one with
+//! `:fail` has no effect.
 //!
 //! The writer uses `:read`, `:write` and `:cas` on values `[k v]`, so that `(jepsen.independent/checker
-//! (jepsen.checker/linearizable {:model (knossos.model/cas-register)}))` accepts them, and `:append` for appends. Deletes write
-//! nil. Conditions on a revision become conditions on the value of this revision. If the value is unknown, the condition is
-//! omitted, which can only hide violations. A refused condition is `:fail`. Scans, transactions, leases and revisions are omitted;
-//! the JSON format has them.
+//! (jepsen.checker/linearizable {:model (knossos.model/cas-register)}))` accepts them, and `:append` for
+//! appends. Deletes write nil. Conditions on a revision become conditions on the value of this revision. If
+//! the value is unknown, the condition is omitted, which can only hide violations. A refused condition is
+//! `:fail`. Scans, transactions, leases and revisions are omitted; the JSON format has them.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -117,7 +118,8 @@ enum Mark {
     Fault(usize),
 }
 
-/// Orders events at equal times: overlapping operations must stay so, but a process ends an operation before the next one.
+/// Orders events at equal times: overlapping operations must stay so, but a process ends an operation before
+/// the next one.
 fn concurrent(history: &History, marks: &mut [(u64, Mark)]) {
     let late = |mark: &Mark, time: u64| match mark {
         Mark::Fault(_) => 0,

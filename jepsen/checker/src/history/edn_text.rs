@@ -272,7 +272,8 @@ mod tests {
 
     #[test]
     fn forms_are_read_and_written() {
-        let text = "{:a 1, :b [nil true -2.5]} ; a comment\n(x \"q\\\"\\\\\\n\\u00e9\") #{1} #inst \"2026\" #_ 3 4 #op{:f :r}";
+        let text = "{:a 1, :b [nil true -2.5]} ; a comment\n(x \"q\\\"\\\\\\n\\u00e9\") #{1} #inst \"2026\" \
+                    #_ 3 4 #op{:f :r}";
         let expected = [
             "{:a 1, :b [nil true -2.5]}",
             "[x \"q\\\"\\\\\\n\u{e9}\"]",

@@ -1,5 +1,5 @@
-//! History format of this harness: one JSON document per line. The first line contains format, version, seed and facts about the
-//! run. The other lines are operations, watches and faults in any order.
+//! History format of this harness: one JSON document per line. The first line contains format, version, seed
+//! and facts about the run. The other lines are operations, watches and faults in any order.
 //!
 //! ```text
 //! {"format":"nezha-jepsen-history","version":1,"seed":7,"run":{"nodes":3}}
@@ -120,7 +120,8 @@ pub fn detect(text: &str) -> bool {
 
 /// Reads a history from the text of its file.
 ///
-/// Errors contain the line. An incomplete last line is an error, because the writer was killed and more lines may be missing.
+/// Errors contain the line. An incomplete last line is an error, because the writer was killed and more lines
+/// may be missing.
 pub fn parse(text: &str) -> Result<(Header, History), ReadError> {
     let Some((first, _)) = text.split_once('\n') else {
         return Err(ReadError::Incomplete { line: 1 });

@@ -5,8 +5,8 @@
 //! INFO  jepsen.util - 3  :info  :cas  :timed-out
 //! ```
 //!
-//! A failed cas was refused, which is a response. Failed reads have no information. `:info` is an unknown outcome: the operation
-//! may take effect at any time after its invocation, or never.
+//! A failed cas was refused, which is a response. Failed reads have no information. `:info` is an unknown
+//! outcome: the operation may take effect at any time after its invocation, or never.
 
 use super::History;
 use super::edn_text::{Edn, Forms};

@@ -1,7 +1,7 @@
 //! History of a run: client operations with their results, watches, and injected faults.
 //!
-//! Workloads record it, readers convert other formats into it, checkers and reports use it. Times are nanoseconds since the start
-//! of the run, on one monotonic clock.
+//! Workloads record it, readers convert other formats into it, checkers and reports use it. Times are
+//! nanoseconds since the start of the run, on one monotonic clock.
 
 mod call;
 pub mod edn;
@@ -32,7 +32,8 @@ pub struct History {
 /// An operation of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// Number of the client, which runs one operation at a time. After an unknown outcome, it continues with a new number.
+    /// Number of the client, which runs one operation at a time. After an unknown outcome, it continues with
+    /// a new number.
     pub process: u64,
     /// Time before the request was sent.
     pub invoked: u64,
@@ -47,8 +48,8 @@ pub struct Operation {
     pub outcome: Outcome,
 }
 
-/// A call. Keys are UTF-8. Values are names of values: in histories of this harness, each write has a unique name, which
-/// determines the bytes of the value.
+/// A call. Keys are UTF-8. Values are names of values: in histories of this harness, each write has a unique
+/// name, which determines the bytes of the value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "f", rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the names describe the fields")]
@@ -85,7 +86,8 @@ pub enum Call {
 pub struct TxnKey {
     /// The key.
     pub key: String,
-    /// Expected `mod_revision`; 0 if the key must not exist. The transaction writes only if all its keys are as expected.
+    /// Expected `mod_revision`; 0 if the key must not exist. The transaction writes only if all its keys are
+    /// as expected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected: Option<u64>,
     /// Name of the new value, if the transaction writes the key.
@@ -143,10 +145,11 @@ pub enum Response {
     Read { found: Option<Found>, at: Option<u64> },
     /// A write or append took effect at this revision.
     Written { revision: Option<u64> },
-    /// A delete took effect at this revision. If the key did not exist, nothing changed, and it is the revision of an earlier
-    /// write.
+    /// A delete took effect at this revision. If the key did not exist, nothing changed, and it is the
+    /// revision of an earlier write.
     Deleted { existed: bool, revision: Option<u64> },
-    /// The condition was not met at `revision`, and nothing changed. `current` is the revision of the key, 0 if it is absent.
+    /// The condition was not met at `revision`, and nothing changed. `current` is the revision of the key, 0
+    /// if it is absent.
     Refused {
         current: Option<u64>,
         revision: Option<u64>,
@@ -157,13 +160,15 @@ pub enum Response {
         at: Option<u64>,
         more: bool,
     },
-    /// Response to a transaction: its keys at its end, and the revision of the store. If it has not succeeded, it wrote nothing.
+    /// Response to a transaction: its keys at its end, and the revision of the store. If it has not
+    /// succeeded, it wrote nothing.
     Txn {
         succeeded: bool,
         found: Vec<Option<Found>>,
         revision: u64,
     },
-    /// Shortest time for which the key exists after the invocation, in milliseconds; `None` if the key or its lease has ended.
+    /// Shortest time for which the key exists after the invocation, in milliseconds; `None` if the key or its
+    /// lease has ended.
     Lease { exists_ms: Option<u64> },
 }
 

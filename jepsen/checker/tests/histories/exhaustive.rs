@@ -1,5 +1,6 @@
-//! Goal: the checker has the same verdicts as an exhaustive search. Method: very short random histories of one key, many of them
-//! not linearizable. The exhaustive search uses a simple model, and tries all orders and all outcomes of unacknowledged writes.
+//! Goal: the checker has the same verdicts as an exhaustive search. Method: very short random histories of
+//! one key, many of them not linearizable. The exhaustive search uses a simple model, and tries all orders
+//! and all outcomes of unacknowledged writes.
 
 use nezha_checker::history::{Call, Expected, Found, History, Operation, Outcome, Response, Stamp};
 use nezha_checker::{Options, Verdict, check};
@@ -15,8 +16,8 @@ struct Key {
     revision: u64,
 }
 
-/// Returns the state after `operation`, or `None` if the operation is impossible in this state. A write whose response has no
-/// revision gets the revision `free`.
+/// Returns the state after `operation`, or `None` if the operation is impossible in this state. A write whose
+/// response has no revision gets the revision `free`.
 fn next(key: &Key, operation: &Operation, free: u64) -> Option<Key> {
     let response = match &operation.outcome {
         Outcome::Ok { response } => Some(response),
@@ -200,9 +201,10 @@ fn operation(rng: &mut StdRng, process: u64, call: Call, response: Response) -> 
     }
 }
 
-/// Compares the verdicts of the checker with those of the exhaustive search, and returns the number of linearizable histories.
-/// The checker must never report a false violation. It may miss up to `missed_max` violations, in which no revision is left for a
-/// write with an unknown outcome: finding them would make its search too expensive.
+/// Compares the verdicts of the checker with those of the exhaustive search, and returns the number of
+/// linearizable histories. The checker must never report a false violation. It may miss up to `missed_max`
+/// violations, in which no revision is left for a write with an unknown outcome: finding them would make its
+/// search too expensive.
 fn compare(
     rounds: usize,
     seed: u64,
@@ -242,7 +244,8 @@ fn compare(
     right
 }
 
-/// Simulates a history of one key with revisions, and changes one response, usually to that of another operation.
+/// Simulates a history of one key with revisions, and changes one response, usually to that of another
+/// operation.
 fn with_a_changed_response(rng: &mut StdRng) -> Vec<Operation> {
     let shape = Shape {
         operations: 7,

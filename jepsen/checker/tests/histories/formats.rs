@@ -1,5 +1,5 @@
-//! Goal: histories do not change when they are written and read, and errors contain the line. Method: simulated histories in the
-//! format of this harness and in EDN, and invalid files.
+//! Goal: histories do not change when they are written and read, and errors contain the line. Method:
+//! simulated histories in the format of this harness and in EDN, and invalid files.
 
 use nezha_checker::history::jsonl::{self, Header, Writer};
 use nezha_checker::history::{Canceled, Event, Fault, Update, Watch, edn, read};

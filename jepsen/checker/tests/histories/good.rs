@@ -1,4 +1,5 @@
-//! Goal: the checkers find no violation in linearizable histories, even if many outcomes are unknown. Method: simulated histories.
+//! Goal: the checkers find no violation in linearizable histories, even if many outcomes are unknown. Method:
+//! simulated histories.
 
 use nezha_checker::{Options, Verdict, check};
 

@@ -1,5 +1,5 @@
-//! Tests of the checkers with recorded histories whose verdicts are known, with simulated linearizable histories, and with
-//! simulated histories that contain one error.
+//! Tests of the checkers with recorded histories whose verdicts are known, with simulated linearizable
+//! histories, and with simulated histories that contain one error.
 #![allow(clippy::print_stdout, reason = "the test runner captures the output")]
 
 mod exhaustive;

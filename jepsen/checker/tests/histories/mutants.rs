@@ -1,4 +1,5 @@
-//! Goal: the checkers detect each kind of violation. Method: one change makes a simulated history non-linearizable.
+//! Goal: the checkers detect each kind of violation. Method: one change makes a simulated history
+//! non-linearizable.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +21,8 @@ fn options() -> Options {
     }
 }
 
-/// Checks histories with each of `changes`, and prints which checkers detected them. `strip` removes scans and revisions, which
-/// histories of other stores do not have.
+/// Checks histories with each of `changes`, and prints which checkers detected them. `strip` removes scans
+/// and revisions, which histories of other stores do not have.
 fn hunt(changes: &[(&'static str, Change)], strip: bool) {
     let first: u64 = rand::random_range(0..1 << 40);
     println!("seeds {first}..{}", first + SEEDS);

@@ -93,8 +93,8 @@ fn set_found(history: &mut History, position: usize, new: Option<Found>) {
     *found = new;
 }
 
-/// Swaps the values of two reads. The second value was written after the write of the first one had ended, so no later read can
-/// return the first value.
+/// Swaps the values of two reads. The second value was written after the write of the first one had ended, so
+/// no later read can return the first value.
 fn swapped(made: &Made, rng: &mut StdRng) -> Option<History> {
     let operations = &made.history.operations;
     let positions = shuffled(made, rng);
@@ -125,8 +125,8 @@ fn swapped(made: &Made, rng: &mut StdRng) -> Option<History> {
     None
 }
 
-/// Makes a read return the previous value. The write of the new value began after that of the previous one had ended, and ended
-/// before the read began.
+/// Makes a read return the previous value. The write of the new value began after that of the previous one
+/// had ended, and ended before the read began.
 fn stale_among(made: &Made, positions: &[usize]) -> Option<History> {
     let operations = &made.history.operations;
     for position in positions {
@@ -229,8 +229,8 @@ fn failed(made: &Made, rng: &mut StdRng) -> Option<History> {
     Some(history)
 }
 
-/// Simulates a store that loses an acknowledged write. A read that was invoked after the acknowledgement returns the previous
-/// state, and no other write can explain it.
+/// Simulates a store that loses an acknowledged write. A read that was invoked after the acknowledgement
+/// returns the previous state, and no other write can explain it.
 pub fn lost(made: &Made, rng: &mut StdRng) -> Option<Made> {
     (0..40).find_map(|_| lost_once(made, rng))
 }
@@ -337,7 +337,8 @@ fn existed(made: &Made, rng: &mut StdRng) -> Option<History> {
     Some(history)
 }
 
-/// Returns the revisions of acknowledged puts of `key` that another acknowledged write replaced before the revision `by`.
+/// Returns the revisions of acknowledged puts of `key` that another acknowledged write replaced before the
+/// revision `by`.
 fn overwritten(made: &Made, key: &str, by: u64) -> Vec<u64> {
     let acknowledged = |effect: &&Effect| response(&made.history.operations[effect.operation]).is_some();
     let effects: Vec<&Effect> = made

@@ -37,7 +37,8 @@ pub fn scan_claim(made: &Made, rng: &mut StdRng) -> Option<History> {
     Some(history)
 }
 
-/// Returns a random row that `is_fit` accepts: the position of its scan, its position in the scan, and its acknowledged write.
+/// Returns a random row that `is_fit` accepts: the position of its scan, its position in the scan, and its
+/// acknowledged write.
 fn any_row<'a>(
     made: &'a Made,
     rng: &mut StdRng,
@@ -63,7 +64,8 @@ fn any_row<'a>(
     None
 }
 
-/// Replaces a row by its previous state, although the scan contains a newer write than that of the replaced row.
+/// Replaces a row by its previous state, although the scan contains a newer write than that of the replaced
+/// row.
 pub fn stitched(made: &Made, rng: &mut StdRng) -> Option<History> {
     let is_fit = |scan: &Operation, effect: &Effect| {
         let newest = rows(scan).unwrap_or_default().iter().filter_map(|row| row.stamp);
@@ -128,7 +130,8 @@ pub fn row_corrupted(made: &Made, rng: &mut StdRng) -> Option<History> {
     Some(history)
 }
 
-/// Makes a scan return the response of an earlier equal scan, although one of its rows had been overwritten in between.
+/// Makes a scan return the response of an earlier equal scan, although one of its rows had been overwritten
+/// in between.
 pub fn scan_past(made: &Made, rng: &mut StdRng) -> Option<History> {
     let operations = &made.history.operations;
     let positions = shuffled(made, rng);

@@ -1,5 +1,5 @@
-//! Goal: the verdicts equal those of another checker. Method: recorded histories of other stores, in their original format and
-//! after an export to EDN.
+//! Goal: the verdicts equal those of another checker. Method: recorded histories of other stores, in their
+//! original format and after an export to EDN.
 
 use std::path::{Path, PathBuf};
 
@@ -39,8 +39,8 @@ fn verdicts_equal_the_recorded_ones() {
     }
 }
 
-/// The export turns a rejected condition into a failure, which Knossos does not check. This can only hide violations, so only
-/// linearizable histories must keep their verdict.
+/// The export turns a rejected condition into a failure, which Knossos does not check. This can only hide
+/// violations, so only linearizable histories must keep their verdict.
 #[test]
 fn exports_keep_verdicts() {
     for (path, verdict) in recorded() {

@@ -1,7 +1,8 @@
 //! Simulates a linearizable store, and clients with slow and unreliable connections.
 //!
-//! Events have a simulated time and run one after the other. Each operation takes effect at one event between its invocation and
-//! its response. After a timeout, a client continues as another process, and its operation may take effect later, or never.
+//! Events have a simulated time and run one after the other. Each operation takes effect at one event between
+//! its invocation and its response. After a timeout, a client continues as another process, and its operation
+//! may take effect later, or never.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -389,7 +390,8 @@ impl Simulation {
         }
     }
 
-    /// Writes or deletes a key at a new revision. Writes that the history does not contain have revisions, too.
+    /// Writes or deletes a key at a new revision. Writes that the history does not contain have revisions,
+    /// too.
     fn write(&mut self, operation: usize, key: &str, before: Option<Found>, value: Option<String>) {
         self.revision += self.rng.random_range(1..3);
         let revision = self.revision;
@@ -421,7 +423,8 @@ impl Simulation {
         });
     }
 
-    /// Returns the history. The operations are already in the order of invocation, so their positions do not change.
+    /// Returns the history. The operations are already in the order of invocation, so their positions do not
+    /// change.
     fn history(&self) -> History {
         assert!(self.operations.is_sorted_by_key(|operation| operation.invoked));
         History {

@@ -1,8 +1,8 @@
 //! Invariants of the nodes, checked while the cluster runs.
 //!
-//! Each check compares the new log entries and the newly applied entries with those of all members (R8), one random row with
-//! a model of the state, and the counters of log and index with each other. It also reads rows of pinned read states, long
-//! after gc has run or the keys were overwritten.
+//! Each check compares the new log entries and the newly applied entries with those of all members (R8), one
+//! random row with a model of the state, and the counters of log and index with each other. It also reads
+//! rows of pinned read states, long after gc has run or the keys were overwritten.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use crate::checks::model::{Model, Row};
 use crate::checks::past;
 use crate::env::host::{CACHE_BYTES, Running};
 
-/// Bytes that the entry cache may hold above its limit because they are not durable yet: writes of the clients, or a few
-/// messages to a member that catches up.
+/// Bytes that the entry cache may hold above its limit because they are not durable yet: writes of the
+/// clients, or a few messages to a member that catches up.
 const UNSYNCED_BYTES: u64 = 8 << 20;
 /// One of so many checks pins a read state, for so many checks.
 const PIN_ONE_IN: u32 = 40;
@@ -140,8 +140,8 @@ impl Invariants {
         (counters, violations.texts)
     }
 
-    /// R4, R8: a term never decreases, a log has no entry of a leader above its vote, and a new leader has all committed
-    /// entries.
+    /// R4, R8: a term never decreases, a log has no entry of a leader above its vote, and a new leader has
+    /// all committed entries.
     fn elections(&mut self, subject: &Subject<'_>, metrics: &RaftStatus, violations: &mut Violations<'_>) {
         let seen = self.seen.entry(subject.name.to_owned()).or_default();
         violations.unless(metrics.term >= seen.term, || {
@@ -441,7 +441,8 @@ fn files(subject: &Subject<'_>, violations: &mut Violations<'_>) {
 
 /// I3, I4, I8, I12: the order of the counters of log and index, and the limit of the entry cache.
 fn order(subject: &Subject<'_>, metrics: &RaftStatus, violations: &mut Violations<'_>) -> Counters {
-    // The counters grow while they are read. They are read in ascending order, so that growth never looks like a violation.
+    // The counters grow while they are read. They are read in ascending order, so that growth never looks
+    // like a violation.
     let store = &subject.running.store;
     let log = store.log();
     let index_of = |id: Option<LogId>| id.map_or(0, |id| id.index);
@@ -462,7 +463,8 @@ fn order(subject: &Subject<'_>, metrics: &RaftStatus, violations: &mut Violation
         applied <= durable.max(purged) || state.installed_at == state.applied,
         || {
             format!(
-                "I3: applied to {applied}, installed at {:?}, durable to {durable} of {last}, purged to {purged}",
+                "I3: applied to {applied}, installed at {:?}, durable to {durable} of {last}, purged to \
+                 {purged}",
                 state.installed_at
             )
         },

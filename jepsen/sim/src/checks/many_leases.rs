@@ -1,4 +1,5 @@
-//! R23: a client renews many leases on one keep-alive stream, as etcd's Go client does, and must not lose any of them.
+//! R23: a client renews many leases on one keep-alive stream, as etcd's Go client does, and must not lose any
+//! of them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -48,7 +49,8 @@ pub async fn hold(members: Vec<String>, signals: Arc<Signals>) -> Result<(), Str
             Round::Expired(id) => {
                 let (name, time) = (&members[member], turmoil::sim_elapsed().unwrap_or_default());
                 return Err(format!(
-                    "R23: lease {id} of {LEASES} has expired although its client renews it, on {name} at {time:.3?}"
+                    "R23: lease {id} of {LEASES} has expired although its client renews it, on {name} at \
+                     {time:.3?}"
                 ));
             }
             Round::Interrupted => {

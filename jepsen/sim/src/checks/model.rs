@@ -1,4 +1,5 @@
-//! Model of the expected state: applies the committed entries to an ordered map. It shares no code with the product.
+//! Model of the expected state: applies the committed entries to an ordered map. It shares no code with the
+//! product.
 
 use std::collections::BTreeMap;
 

@@ -15,7 +15,8 @@ use crate::checks::model::{Model, Row};
 /// Keys whose values one check reads.
 const READ_KEYS: usize = 8;
 
-/// Scans a random revision that `view` has, and gets some keys. The model has applied at least as much. Returns the first difference.
+/// Scans a random revision that `view` has, and gets some keys. The model has applied at least as much.
+/// Returns the first difference.
 pub fn compare(
     super_version: &SuperVersion,
     view: &dyn IndexView,

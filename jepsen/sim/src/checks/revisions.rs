@@ -87,7 +87,8 @@ impl MemberClient {
         Some(header?.revision)
     }
 
-    /// Requests a progress notification. Creates the watch instead if there is none: that response has a revision too.
+    /// Requests a progress notification. Creates the watch instead if there is none: that response has a
+    /// revision too.
     async fn progress(&mut self) -> Option<u64> {
         let (request, (requests, mut responses)) = match self.watch.take() {
             Some(watch) => (RequestUnion::ProgressRequest(WatchProgressRequest {}), watch),

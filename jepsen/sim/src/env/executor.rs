@@ -1,7 +1,7 @@
 //! Executor of a simulated node: runs its blocking work on the single thread of the simulation.
 //!
-//! Work that waits for other work gets a real thread, but only one thread runs at any time: threads and simulation pass
-//! control to each other.
+//! Work that waits for other work gets a real thread, but only one thread runs at any time: threads and
+//! simulation pass control to each other.
 
 use std::cell::RefCell;
 use std::ops::ControlFlow;

@@ -29,11 +29,13 @@ const PEER_PORT: u16 = 7380;
 /// Small, so that segments fill, gc runs and lagging members need snapshots within seconds.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Log2 of the bytes in a message of a scan, drawn at each start: one row for half of the starts, else up to the production size.
+/// Log2 of the bytes in a message of a scan, drawn at each start: one row for half of the starts, else up to
+/// the production size.
 const SCAN_CHUNK_BITS: std::ops::RangeInclusive<u32> = 12..=20;
 const SCAN_ROW_BITS: u32 = 10;
 
-/// Log2 of the bytes in the cache of watch events, drawn at each start: from less than a value to the events of many seconds.
+/// Log2 of the bytes in the cache of watch events, drawn at each start: from less than a value to the events
+/// of many seconds.
 const WATCH_CACHE_BITS: std::ops::RangeInclusive<u32> = 12..=22;
 /// Interval of progress notifications, drawn at each start.
 const WATCH_PROGRESS_MILLIS: std::ops::Range<u64> = 50..2_000;
@@ -41,7 +43,8 @@ const WATCH_PROGRESS_MILLIS: std::ops::Range<u64> = 50..2_000;
 /// Limit of the log's entry cache.
 pub const CACHE_BYTES: u64 = 1 << 20;
 
-/// One of so many starts has a fast clock, by up to so many per mille. No clock is slow: relative to a fast one, the others are.
+/// One of so many starts has a fast clock, by up to so many per mille. No clock is slow: relative to a fast
+/// one, the others are.
 const FAST_ONE_IN: u32 = 2;
 const FAST_PER_MILLE: std::ops::RangeInclusive<u32> = 10..=1_000;
 /// Interval at which a fast clock is advanced.
@@ -314,13 +317,14 @@ impl Host {
         self.state().interruptions
     }
 
-    /// Returns the time since the start of the node on its own clock, which may be faster than that of the simulation.
+    /// Returns the time since the start of the node on its own clock, which may be faster than that of the
+    /// simulation.
     pub fn uptime(&self) -> Duration {
         self.state().uptime
     }
 
-    /// Flips one bit of a cold file: any file except the active log segment. Returns a description, or `None` if there is no
-    /// cold file.
+    /// Flips one bit of a cold file: any file except the active log segment. Returns a description, or `None`
+    /// if there is no cold file.
     pub fn rot(&self) -> Option<String> {
         let state = &mut *self.state();
         let mut files = state.fs.files();
@@ -339,8 +343,8 @@ impl Host {
         ))
     }
 
-    /// Flips one bit of the last group in the log, and returns a description. Returns `None` if the log has no group, or ends
-    /// with an unfinished write. Call it while no process runs.
+    /// Flips one bit of the last group in the log, and returns a description. Returns `None` if the log has
+    /// no group, or ends with an unfinished write. Call it while no process runs.
     pub fn corrupt_last_write(&self) -> Option<String> {
         let state = &mut *self.state();
         let dir = Path::new("/data/log");

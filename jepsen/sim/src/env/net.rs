@@ -23,9 +23,11 @@ const BACKLOG: usize = 64;
 /// The machine that a name leads to, if it is the wrong one. A process runs only one simulation.
 static WRONG_NAMES: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
 
-/// Lets each name lead new connections to the machine of the next name, and all other names to their own machines.
+/// Lets each name lead new connections to the machine of the next name, and all other names to their own
+/// machines.
 ///
-/// Machines cannot change their addresses in turmoil. This has the same effect as a swap of addresses that the names have not followed yet.
+/// Machines cannot change their addresses in turmoil. This has the same effect as a swap of addresses that
+/// the names have not followed yet.
 pub fn misdirect(names: &[String]) {
     let next = names.iter().cycle().skip(1);
     *WRONG_NAMES.lock() = names.iter().cloned().zip(next.cloned()).collect();

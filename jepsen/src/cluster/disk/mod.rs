@@ -68,8 +68,8 @@ impl LoopDisk {
     /// Unmounts the disk in all mount namespaces, and waits until the kernel no longer uses its image.
     fn unmount(&self) -> Result<()> {
         run("umount", &[text(&self.mount)?])?;
-        // Each `ip netns exec` on this machine copies all mounts, and the copy keeps the file system active. Removing the mount
-        // point detaches these copies.
+        // Each `ip netns exec` on this machine copies all mounts, and the copy keeps the file system active.
+        // Removing the mount point detaches these copies.
         std::fs::remove_dir(&self.mount)
             .and_then(|()| std::fs::create_dir(&self.mount))
             .with_context(|| format!("cannot replace {}", self.mount.display()))?;
@@ -114,7 +114,8 @@ impl LoopDisk {
         let started = Instant::now();
         loop {
             run("cp", &["--sparse=always", from, to])?;
-            // If the kernel has written during the copy, the copy can contain a later write but lack an earlier one.
+            // If the kernel has written during the copy, the copy can contain a later write but lack an
+            // earlier one.
             match run("cmp", &["--silent", from, to]) {
                 Ok(_) => return Ok(copy),
                 Err(error) if started.elapsed() > PATIENCE => {
@@ -125,12 +126,13 @@ impl LoopDisk {
         }
     }
 
-    /// Replaces the mounted file system and its page cache by `copy`, after a replay of its journal and a check of the file
-    /// system. The new disk is not full.
+    /// Replaces the mounted file system and its page cache by `copy`, after a replay of its journal and a
+    /// check of the file system. The new disk is not full.
     pub fn replace_by(&mut self, copy: &Path) -> Result<()> {
         self.unmount()?;
         std::fs::rename(copy, &self.image).with_context(|| format!("cannot rename {}", copy.display()))?;
-        // Mounting replays the journal, as after a real power cut. The check is read-only and needs a replayed journal.
+        // Mounting replays the journal, as after a real power cut. The check is read-only and needs a
+        // replayed journal.
         self.mount()?;
         self.unmount()?;
         run("e2fsck", &["-fn", text(&self.image)?])?;
@@ -236,8 +238,8 @@ impl Drop for TinyDisk {
 
 /// Limits each write to a disk to one page. Removes the limit when dropped; unmount the disk first.
 ///
-/// A loop device of Linux 6.18 reports a write as successful if the file below took only some of its pages. A sync then succeeds
-/// although the disk lacks a part of the data.
+/// A loop device of Linux 6.18 reports a write as successful if the file below took only some of its pages. A
+/// sync then succeeds although the disk lacks a part of the data.
 #[derive(Debug)]
 struct OnePageWrites {
     setting: PathBuf,
@@ -261,8 +263,8 @@ impl Drop for OnePageWrites {
     }
 }
 
-/// A disk that can store only a little more than its current data: then writes of the file system fail, and so does fsync,
-/// with EIO or ENOSPC. Its image is on a tmpfs that is smaller than the disk.
+/// A disk that can store only a little more than its current data: then writes of the file system fail, and
+/// so does fsync, with EIO or ENOSPC. Its image is on a tmpfs that is smaller than the disk.
 #[derive(Debug)]
 pub struct FailingDisk {
     // Fields are dropped in this order: the image before its limit and its tmpfs.
@@ -273,8 +275,8 @@ pub struct FailingDisk {
 }
 
 impl FailingDisk {
-    /// Creates a failing disk of `mib` MiB with a copy of the data of `sound`. It fails after about `headroom_kib` of new
-    /// blocks. Processes that write to `sound` must have ended.
+    /// Creates a failing disk of `mib` MiB with a copy of the data of `sound`. It fails after about
+    /// `headroom_kib` of new blocks. Processes that write to `sound` must have ended.
     pub fn copy_of(
         sound: &LoopDisk,
         root: &Path,
@@ -306,8 +308,8 @@ impl FailingDisk {
         })
     }
 
-    /// Writes all blocks of the journal, so that only blocks of files can fail. Otherwise the journal often fails first, and the
-    /// file system becomes read-only.
+    /// Writes all blocks of the journal, so that only blocks of files can fail. Otherwise the journal often
+    /// fails first, and the file system becomes read-only.
     pub fn fill_journal(&self) -> Result<()> {
         // Each sync writes three blocks or more. The journal of a disk below 1 GiB has at most 4096.
         let file = OpenOptions::new()
@@ -326,8 +328,9 @@ impl FailingDisk {
         &self.disk
     }
 
-    /// Creates a working disk with the durable data of this one: drops the pages that it failed to write, as a restart of the
-    /// machine does, and replays the journal. Processes that write to this disk must have ended.
+    /// Creates a working disk with the durable data of this one: drops the pages that it failed to write, as
+    /// a restart of the machine does, and replays the journal. Processes that write to this disk must have
+    /// ended.
     ///
     /// Errors: such as a file system that cannot be repaired; then the member must be replaced.
     pub fn rescue(self, root: &Path, name: &str) -> Result<LoopDisk> {

@@ -1,6 +1,7 @@
 //! Limits the disk throughput of a process with the block controller of cgroups, version 1 or 2.
 //!
-//! The limit applies to synced writes, which are charged to the process, but not to later write-back by the kernel.
+//! The limit applies to synced writes, which are charged to the process, but not to later write-back by the
+//! kernel.
 
 use std::path::{Path, PathBuf};
 

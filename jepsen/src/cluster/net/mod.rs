@@ -1,5 +1,5 @@
-//! A private network: one network namespace per member, and a hub namespace for clients and proxies, connected by a bridge.
-//! It has no route to other networks.
+//! A private network: one network namespace per member, and a hub namespace for clients and proxies,
+//! connected by a bridge. It has no route to other networks.
 
 pub(crate) mod namespace;
 pub(crate) mod proxy;
@@ -52,8 +52,8 @@ impl Drop for Namespaces {
 const BRIDGE: &str = "02:00:00:00:00:01";
 
 impl Network {
-    /// Creates a namespace with one address for each member. Connections between members to one of `ports` use proxies. Without
-    /// ports, members connect directly, and links support only cuts and packet loss.
+    /// Creates a namespace with one address for each member. Connections between members to one of `ports`
+    /// use proxies. Without ports, members connect directly, and links support only cuts and packet loss.
     pub fn new(members: usize, ports: &[u16]) -> Result<Network> {
         leftovers::remove_once();
         let number = NETWORKS.fetch_add(1, Ordering::Relaxed);
@@ -62,8 +62,8 @@ impl Network {
         made.add(&name)?;
         let hub = ["-n", name.as_str()];
         let ip = |args: &[&str]| run("ip", &[hub.as_slice(), args].concat());
-        // A fixed address: otherwise the bridge takes that of a port and changes it when a member is added, which the others
-        // notice only after half a minute.
+        // A fixed address: otherwise the bridge takes that of a port and changes it when a member is added,
+        // which the others notice only after half a minute.
         ip(&["link", "add", "br0", "address", BRIDGE, "type", "bridge"])?;
         ip(&["addr", "add", &format!("{}/16", rules::CLIENTS), "dev", "br0"])?;
         ip(&["link", "set", "br0", "up"])?;
@@ -228,7 +228,8 @@ impl Network {
 
     /// Drops all packets from `from` to `to`, without a reset of connections.
     ///
-    /// Because of the proxies, `to` may still accept a new connection from `from`, but receives no data on it.
+    /// Because of the proxies, `to` may still accept a new connection from `from`, but receives no data on
+    /// it.
     pub fn cut(&self, from: impl Into<Side>, to: impl Into<Side>) -> Result<()> {
         self.cut_all(&[(from.into(), to.into())])
     }
@@ -254,7 +255,8 @@ impl Network {
         proxies.set_faults(from, to, change)
     }
 
-    /// Delays data from member `from` to member `to` by `delay` plus a random time of up to `jitter`, in order. Zeros end it.
+    /// Delays data from member `from` to member `to` by `delay` plus a random time of up to `jitter`, in
+    /// order. Zeros end it.
     pub fn delay(&self, from: usize, to: usize, delay: Duration, jitter: Duration) -> Result<()> {
         self.set_link_faults(from, to, |faults| {
             faults.delay = delay;
@@ -262,8 +264,8 @@ impl Network {
         })
     }
 
-    /// Limits the data from member `from` to member `to`, on all connections together, in bytes per second. `None` removes the
-    /// limit.
+    /// Limits the data from member `from` to member `to`, on all connections together, in bytes per second.
+    /// `None` removes the limit.
     pub fn limit_bandwidth(&self, from: usize, to: usize, bytes_per_second: Option<u64>) -> Result<()> {
         self.set_link_faults(from, to, |faults| faults.bandwidth = bytes_per_second)
     }

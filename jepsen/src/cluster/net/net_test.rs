@@ -140,7 +140,8 @@ fn a_member_is_cut_off_or_deaf_as_a_whole_with_proxies_and_without() {
     }
 }
 
-/// Once, the hub took another hardware address when a member was added, and the others did not reach it for a while.
+/// Once, the hub took another hardware address when a member was added, and the others did not reach it for a
+/// while.
 #[test]
 fn whoever_is_connected_stays_so_while_members_are_added() {
     let mut network = Network::new(2, &[PORT]).unwrap();

@@ -240,7 +240,8 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link) -
             None => (CHUNK_BYTES, IN_FLIGHT_BYTES_MAX),
         };
         tokio::select! {
-            // Changes of the faults apply before new data, and data that is due is sent before new data is read.
+            // Changes of the faults apply before new data, and data that is due is sent before new data is
+            // read.
             biased;
             changed = link.faults.changed() => {
                 if changed.is_err() {
@@ -259,7 +260,11 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link) -
                     ended = true;
                 } else if now.half_open {
                     lost = true;
-                } else if queue.is_empty() && now.delay.is_zero() && now.jitter.is_zero() && now.bandwidth.is_none() {
+                } else if queue.is_empty()
+                    && now.delay.is_zero()
+                    && now.jitter.is_zero()
+                    && now.bandwidth.is_none()
+                {
                     to.write_all(&bytes).await?;
                 } else {
                     let last = queue.back().map(|(due, _)| *due);

@@ -1,8 +1,9 @@
 //! Rules for the packet filter in the namespace of a member, as text.
 //!
-//! Packets between members go through a proxy. The link from member `f` to member `t` has its own address in the hub, [`link`]:
-//! the proxy accepts connections of `f` there, and connects to `t` from there. Both ends can thus identify the other one, on
-//! connections in both directions. In a network without proxies, members use the real addresses.
+//! Packets between members go through a proxy. The link from member `f` to member `t` has its own address in
+//! the hub, [`link`]: the proxy accepts connections of `f` there, and connects to `t` from there. Both ends
+//! can thus identify the other one, on connections in both directions. In a network without proxies, members
+//! use the real addresses.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,11 @@
 //! Classifies errors: whether a failed write may have taken effect.
 //!
-//! A call of the Rust client is one operation, including its retries. This is sound because the client retries a write only if
-//! it was certainly not proposed (no connection was made, or the server reports `proposed=false`). Otherwise it returns
-//! `OutcomeUnknown` immediately: `judge` in `proto/src/client/call.rs`. A definite failure therefore never hides an earlier
-//! attempt with an unknown outcome. The client falls back from a pipeline to a unary call only if nothing was sent on the
-//! stream, or the server refused the stream before it read from it.
+//! A call of the Rust client is one operation, including its retries. This is sound because the client
+//! retries a write only if it was certainly not proposed (no connection was made, or the server reports
+//! `proposed=false`). Otherwise it returns `OutcomeUnknown` immediately: `judge` in
+//! `proto/src/client/call.rs`. A definite failure therefore never hides an earlier attempt with an unknown
+//! outcome. The client falls back from a pipeline to a unary call only if nothing was sent on the stream, or
+//! the server refused the stream before it read from it.
 
 use nezha_api::ClientError;
 use nezha_api::errors::{ApiError, Reason, is_safe_to_retry};

@@ -140,7 +140,8 @@ impl Client {
         Ok(())
     }
 
-    /// Transfers leadership to `target`, or to the most up-to-date voter, and returns the id of the new leader.
+    /// Transfers leadership to `target`, or to the most up-to-date voter, and returns the id of the new
+    /// leader.
     ///
     /// Errors: as [`Client::put`].
     pub async fn leader_transfer(&self, target: Option<&MemberRef>) -> Result<u64, ClientError> {

@@ -5,7 +5,8 @@ use crate::etcd::kv_client::KvClient;
 use crate::etcd::lease_client::LeaseClient;
 use crate::etcd::{LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse};
 
-/// Reads through the etcd API, so that the server can be etcd or Nezha. The errors of these calls have no [`Reason`](crate::errors::Reason).
+/// Reads through the etcd API, so that the server can be etcd or Nezha. The errors of these calls have no
+/// [`Reason`](crate::errors::Reason).
 impl Client {
     /// As [`Client::range`]. Errors: OUT_OF_RANGE also if the response exceeds [`MESSAGE_BYTES_MAX`].
     pub async fn etcd_range(&self, request: RangeRequest) -> Result<RangeResponse, ClientError> {

@@ -52,7 +52,8 @@ impl Client {
         .await
     }
 
-    /// Raises the revision to at least `revision`, and marks all earlier revisions as compacted. Returns the new revision.
+    /// Raises the revision to at least `revision`, and marks all earlier revisions as compacted. Returns the
+    /// new revision.
     ///
     /// Errors: as [`Client::put`]; `INVALID_STATE` if the store has keys; `LIMIT_EXCEEDED` above 2^52.
     pub async fn bump_revision(&self, revision: u64) -> Result<u64, ClientError> {

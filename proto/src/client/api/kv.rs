@@ -114,7 +114,8 @@ impl Client {
         })
     }
 
-    /// Deletes one key. Returns when the delete is durable on a majority. Deleting an absent key is not an error.
+    /// Deletes one key. Returns when the delete is durable on a majority. Deleting an absent key is not an
+    /// error.
     ///
     /// Errors: as [`Client::put`].
     pub async fn delete(
@@ -140,7 +141,8 @@ impl Client {
         })
     }
 
-    /// Reads one key. Linearizable reads go to the leader, stale ones to the configured endpoints, round-robin.
+    /// Reads one key. Linearizable reads go to the leader, stale ones to the configured endpoints,
+    /// round-robin.
     pub async fn get(
         &self,
         key: impl Into<Bytes>,

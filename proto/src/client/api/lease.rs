@@ -7,7 +7,8 @@ use crate::etcd::{
 
 /// Leases. The server deletes the keys of a lease when it ends; see [`Client::put_with_lease`].
 impl Client {
-    /// Grants a lease that ends after `ttl_seconds` without a keep-alive. If `id` is 0, the server chooses one.
+    /// Grants a lease that ends after `ttl_seconds` without a keep-alive. If `id` is 0, the server chooses
+    /// one.
     ///
     /// Errors: as [`Client::put`]; `LEASE_EXISTS` if the id is taken.
     pub async fn lease_grant(&self, ttl_seconds: i64, id: i64) -> Result<LeaseGrantResponse, ClientError> {
@@ -39,7 +40,8 @@ impl Client {
         .await
     }
 
-    /// Returns the remaining time of a lease, and its keys if `keys` is set. The TTL is -1 if the lease does not exist.
+    /// Returns the remaining time of a lease, and its keys if `keys` is set. The TTL is -1 if the lease does
+    /// not exist.
     pub async fn lease_time_to_live(
         &self,
         id: i64,

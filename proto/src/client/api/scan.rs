@@ -17,8 +17,9 @@ use crate::v1::{Consistency, ResponseHeader, Row, ScanRequest, ScanResponse};
 ///
 /// Flow control blocks the server while the caller does not read rows.
 ///
-/// If the connection fails, the scan continues on another one, provided that no row was returned yet or the revision is
-/// still the same. Otherwise it fails with [`ClientError::ScanInterrupted`] and the key to continue from.
+/// If the connection fails, the scan continues on another one, provided that no row was returned yet or the
+/// revision is still the same. Otherwise it fails with [`ClientError::ScanInterrupted`] and the key to
+/// continue from.
 pub struct Scan {
     client: Client,
     request: ScanRequest,

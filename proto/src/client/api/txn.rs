@@ -78,7 +78,8 @@ impl Client {
     }
 }
 
-/// Returns the `key` and the `range_end` that select all keys with this prefix. An empty prefix selects all keys.
+/// Returns the `key` and the `range_end` that select all keys with this prefix. An empty prefix selects all
+/// keys.
 pub fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
     // The first possible key; as an end, it means no upper bound.
     let zero = Bytes::from_static(b"\0");

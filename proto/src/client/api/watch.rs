@@ -20,8 +20,9 @@ const ALL_WATCHES: i64 = -1;
 
 /// A running watch: each change of its keys once, in the order of the revisions.
 ///
-/// If the connection fails, or the member stops or loses its leader, the watch resumes at the next revision on any member. The pings
-/// of the connection detect a member that hangs; see [`Dialer::with_ping_interval`](crate::client::Dialer::with_ping_interval).
+/// If the connection fails, or the member stops or loses its leader, the watch resumes at the next revision
+/// on any member. The pings of the connection detect a member that hangs; see
+/// [`Dialer::with_ping_interval`](crate::client::Dialer::with_ping_interval).
 ///
 /// Flow control blocks the server while the caller does not read updates. Dropping the watch cancels it.
 pub struct Watch {
@@ -58,8 +59,8 @@ struct WatchStream {
 }
 
 impl Client {
-    /// Creates a watch; see [`prefix_range`](crate::client::prefix_range). [`Watch::next`] sends the request. The client sets `fragment` and
-    /// `progress_notify`.
+    /// Creates a watch; see [`prefix_range`](crate::client::prefix_range). [`Watch::next`] sends the request.
+    /// The client sets `fragment` and `progress_notify`.
     pub fn watch(&self, request: WatchCreateRequest) -> Watch {
         Watch {
             client: self.clone(),
@@ -77,12 +78,12 @@ impl Client {
 }
 
 impl Watch {
-    /// Waits for the next update. If `start_revision` is 0, the first update has no events, and has the revision after which the watch
-    /// starts. Cancel-safe.
+    /// Waits for the next update. If `start_revision` is 0, the first update has no events, and has the
+    /// revision after which the watch starts. Cancel-safe.
     ///
-    /// Errors: [`ClientError::Unavailable`] if no member serves the watch within [`ClientOptions::timeout`](crate::client::ClientOptions);
-    /// `REVISION_COMPACTED` if the history lacks the next revision; `INVALID_REQUEST`. After an error, the next call tries again at the same
-    /// revision.
+    /// Errors: [`ClientError::Unavailable`] if no member serves the watch within
+    /// [`ClientOptions::timeout`](crate::client::ClientOptions); `REVISION_COMPACTED` if the history lacks
+    /// the next revision; `INVALID_REQUEST`. After an error, the next call tries again at the same revision.
     pub async fn next(&mut self) -> Result<WatchUpdate, ClientError> {
         loop {
             match self.receive().await {
@@ -97,8 +98,8 @@ impl Watch {
         }
     }
 
-    /// Requests an update with the current revision of the member. Never blocks. The member does not respond before it has all
-    /// revisions that precede the start of the watch.
+    /// Requests an update with the current revision of the member. Never blocks. The member does not respond
+    /// before it has all revisions that precede the start of the watch.
     pub fn request_progress(&mut self) {
         self.awaits_progress = true;
         if let Some(stream) = &mut self.stream {
@@ -172,8 +173,8 @@ impl Watch {
         }
     }
 
-    /// Records the failure of a stream. Returns an error if all streams have failed for the timeout of the client. Another member
-    /// may succeed after any error, even after `DATA_CORRUPT`.
+    /// Records the failure of a stream. Returns an error if all streams have failed for the timeout of the
+    /// client. Another member may succeed after any error, even after `DATA_CORRUPT`.
     fn record_failure(
         &mut self,
         endpoint: &Endpoint,

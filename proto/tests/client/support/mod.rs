@@ -222,8 +222,8 @@ impl WatchService for Watches {
     }
 }
 
-/// A running server with its own runtime. Dropping it closes its port and all connections, as the end of a process
-/// does.
+/// A running server with its own runtime. Dropping it closes its port and all connections, as the end of a
+/// process does.
 pub struct Server {
     pub endpoint: String,
     pub counts: Arc<Counts>,

@@ -117,7 +117,8 @@ impl KvHandler {
         .into())
     }
 
-    /// Runs `read` on a blocking thread, with a view that has `revision` (0: the current one). Also returns the files of the view.
+    /// Runs `read` on a blocking thread, with a view that has `revision` (0: the current one). Also returns
+    /// the files of the view.
     async fn read_at<T: Send + 'static>(
         &self,
         revision: u64,
@@ -154,7 +155,8 @@ fn version_message(version: &KeyVersion) -> v1::KeyVersion {
 fn time_too_early(start_ms: Option<u64>) -> Status {
     let text = match start_ms.map(Duration::from_millis) {
         Some(start) => format!(
-            "time too early: the history starts at {}; to keep more, see --auto-compaction-retention and --history-bytes-max of kvd",
+            "time too early: the history starts at {}; to keep more, see --auto-compaction-retention and \
+             --history-bytes-max of kvd",
             humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + start)
         ),
         None => "the history is off; see --history of kvd".to_owned(),

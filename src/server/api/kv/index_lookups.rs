@@ -1,8 +1,8 @@
 //! Looks up keys whose part of the index is not in memory.
 //!
-//! Concurrent lookups of all connections share a blocking thread and one `multi_get`, because starting a thread for each key costs
-//! more than reading a block from the page cache. With a slow disk, each thread gets fewer keys, so that more of them are read
-//! in parallel.
+//! Concurrent lookups of all connections share a blocking thread and one `multi_get`, because starting a
+//! thread for each key costs more than reading a block from the page cache. With a slow disk, each thread
+//! gets fewer keys, so that more of them are read in parallel.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +19,8 @@ const BATCH_NANOS: u64 = 1_000_000;
 /// Maximum number of keys in one batch.
 const BATCH_KEYS_MAX: u64 = 256;
 
-/// Maximum number of threads that look up keys. Value reads have threads of their own: lookups would wait too long in their queue.
+/// Maximum number of threads that look up keys. Value reads have threads of their own: lookups would wait too
+/// long in their queue.
 const THREADS_MAX: usize = 64;
 
 /// The entry of a key, and the SuperVersion from which it comes.

@@ -1,4 +1,5 @@
-//! Gets, scans, puts and deletes of `nezha.v1`, for unary calls and pipelines. Also proposes the commands of the other handlers.
+//! Gets, scans, puts and deletes of `nezha.v1`, for unary calls and pipelines. Also proposes the commands of
+//! the other handlers.
 
 mod history;
 mod index_lookups;
@@ -121,8 +122,8 @@ impl KvHandler {
         call.deadline.min(Instant::now() + self.limits.admission_timeout)
     }
 
-    /// Returns why a put would fail now: a write stall or an alarm. A lack of space comes first, because health checks report
-    /// corruption separately.
+    /// Returns why a put would fail now: a write stall or an alarm. A lack of space comes first, because
+    /// health checks report corruption separately.
     pub fn write_error(&self) -> Option<Status> {
         if let Some(cause) = self.write_controller.write_stall_cause() {
             return Some(self.no_space(cause));
@@ -141,8 +142,8 @@ impl KvHandler {
 
     /// Waits until a write is not delayed or stopped for space.
     ///
-    /// Errors: WRITE_STALLED or NO_SPACE (proposed=false) if this takes longer than the maximum wait for admission; the error of
-    /// an active alarm.
+    /// Errors: WRITE_STALLED or NO_SPACE (proposed=false) if this takes longer than the maximum wait for
+    /// admission; the error of an active alarm.
     async fn space_for(&self, command: &Command, call: &CallContext) -> Result<PendingWrite, Status> {
         if command.has_puts() {
             // Apply would refuse the write, but its values would still fill the log.
@@ -173,7 +174,8 @@ impl KvHandler {
                 let advice = if accepts_deletes {
                     "free space there (reads and deletes still work)"
                 } else {
-                    "deletes do not fit either: remove other files from this disk, or enlarge it (reads still work)"
+                    "deletes do not fit either: remove other files from this disk, or enlarge it (reads \
+                     still work)"
                 };
                 errors::no_space(own, free, needed, advice)
             }

@@ -28,7 +28,8 @@ pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
 pub enum TryRead {
     /// The read is complete.
     Done(KeyRead),
-    /// The read must wait for the disk or for the budget of responses. Contains the index entry, if it was in memory.
+    /// The read must wait for the disk or for the budget of responses. Contains the index entry, if it was in
+    /// memory.
     Blocked(Option<IndexEntry>),
 }
 
@@ -70,8 +71,8 @@ impl KeyRead {
 impl KvHandler {
     /// Reads one key.
     ///
-    /// Errors: DATA_CORRUPT with file and offset if the value is corrupt; OVERLOADED if too many bytes of responses are
-    /// in flight.
+    /// Errors: DATA_CORRUPT with file and offset if the value is corrupt; OVERLOADED if too many bytes of
+    /// responses are in flight.
     pub async fn get(&self, request: GetRequest, call: CallContext) -> Reply<GetResponse> {
         let is_stale = validate::get(&request)?;
         let revision = self.node.read_point(is_stale, &call).await?;
@@ -127,8 +128,8 @@ impl KvHandler {
         })
     }
 
-    /// Completes a read for which [`KvHandler::try_read`] returned [`TryRead::Blocked`]. `found` is the index entry, if it was in
-    /// memory, and the SuperVersion from which it comes.
+    /// Completes a read for which [`KvHandler::try_read`] returned [`TryRead::Blocked`]. `found` is the index
+    /// entry, if it was in memory, and the SuperVersion from which it comes.
     pub async fn read_blocked(
         &self,
         found: Option<(Arc<SuperVersion>, IndexEntry)>,
@@ -178,8 +179,8 @@ impl KvHandler {
         }
     }
 
-    /// Like [`KvHandler::on_reader`], but ends at the deadline. `read` receives a function that returns true when the caller no longer
-    /// waits.
+    /// Like [`KvHandler::on_reader`], but ends at the deadline. `read` receives a function that returns true
+    /// when the caller no longer waits.
     pub async fn on_cancelable_reader<T: Send + 'static>(
         &self,
         call: &CallContext,

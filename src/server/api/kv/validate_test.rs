@@ -1,5 +1,5 @@
-//! Goal: invalid requests are rejected with the right reason, and the bounds of scans are converted correctly. Method:
-//! tables.
+//! Goal: invalid requests are rejected with the right reason, and the bounds of scans are converted
+//! correctly. Method: tables.
 
 use std::ops::Bound;
 

@@ -41,7 +41,8 @@ pub fn delete_response(header: Option<ResponseHeader>, result: &CommandResult) -
 }
 
 impl KvHandler {
-    /// Validates a put and returns its command. Drops the request: two copies of a large value would exceed the budget.
+    /// Validates a put and returns its command. Drops the request: two copies of a large value would exceed
+    /// the budget.
     pub fn put_command(&self, put: PutRequest) -> Result<Command, Status> {
         validate::key(&put.key)?;
         validate::value(&put.value, self.limits.value_bytes_max)?;
@@ -70,10 +71,11 @@ impl KvHandler {
         Ok(delete_response(Some(self.node.header(result.revision)), &result).into())
     }
 
-    /// Proposes `command` when there is disk space for it, and calls `done` with the result, or with an error if there
-    /// was no space in time. `done` runs on a task of Raft and must not block.
+    /// Proposes `command` when there is disk space for it, and calls `done` with the result, or with an error
+    /// if there was no space in time. `done` runs on a task of Raft and must not block.
     ///
-    /// The bytes of the call remain counted until the outcome is known, even if the caller has stopped waiting. (I12)
+    /// The bytes of the call remain counted until the outcome is known, even if the caller has stopped
+    /// waiting. (I12)
     pub async fn propose(
         self: Arc<Self>,
         command: Command,
@@ -105,7 +107,8 @@ impl KvHandler {
         self.write_then(command, call, |_| {}).await
     }
 
-    /// Like [`KvHandler::write`]. If the command takes effect, calls `applied`, even if the caller has stopped waiting.
+    /// Like [`KvHandler::write`]. If the command takes effect, calls `applied`, even if the caller has
+    /// stopped waiting.
     pub async fn write_then(
         self: &Arc<Self>,
         command: Command,

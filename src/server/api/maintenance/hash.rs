@@ -1,5 +1,5 @@
-//! Hashes key ranges to compare replicas. Each hash reads one SuperVersion on a blocking thread. Memory: the largest
-//! value.
+//! Hashes key ranges to compare replicas. Each hash reads one SuperVersion on a blocking thread. Memory: the
+//! largest value.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,8 +46,8 @@ impl Hasher {
     /// Hashes a key range of this node.
     ///
     /// Stops at the deadline or when the client disconnects, because the SuperVersion keeps obsolete files.
-    /// Errors: OVERLOADED if too many hashes are running; INVALID_STATE if the requested log index has passed;
-    /// TIMED_OUT if it is not reached, or the range not read, in time; DATA_CORRUPT.
+    /// Errors: OVERLOADED if too many hashes are running; INVALID_STATE if the requested log index has
+    /// passed; TIMED_OUT if it is not reached, or the range not read, in time; DATA_CORRUPT.
     pub async fn hash(&self, request: HashRequest, call: &CallContext) -> Result<HashResponse, Status> {
         let node = &self.node;
         let asked = request.applied_index;

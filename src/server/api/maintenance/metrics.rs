@@ -21,7 +21,8 @@ impl NodeMetrics {
         self.gauges(name, help, "", &[("", value.into().0)]);
     }
 
-    /// Adds a gauge with the label `label`, or without one if it is empty. Without values, the metric is absent.
+    /// Adds a gauge with the label `label`, or without one if it is empty. Without values, the metric is
+    /// absent.
     fn gauges(&mut self, name: &str, help: &str, label: &str, values: &[(&str, f64)]) {
         if values.is_empty() {
             return;

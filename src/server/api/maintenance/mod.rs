@@ -1,4 +1,5 @@
-//! `MaintenanceService`: status and health of this node, metrics, gc, hashes, purge and log level. Calls are not forwarded.
+//! `MaintenanceService`: status and health of this node, metrics, gc, hashes, purge and log level. Calls are
+//! not forwarded.
 
 mod hash;
 mod metrics;
@@ -136,8 +137,8 @@ impl MaintenanceHandler {
         self.raft.metrics().role == ServerState::Learner
     }
 
-    /// Checks whether a linearizable read and a write through this member would succeed now. Takes at most two seconds. Sets only
-    /// `read_error`, `write_error` and `slow_commit`.
+    /// Checks whether a linearizable read and a write through this member would succeed now. Takes at most
+    /// two seconds. Sets only `read_error`, `write_error` and `slow_commit`.
     async fn check_service(&self, deadline: Instant) -> StatusResponse {
         let deadline = deadline.min(Instant::now() + SERVICE_WAIT);
         let call = CallContext::internal(Duration::ZERO);

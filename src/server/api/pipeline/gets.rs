@@ -24,7 +24,8 @@ pub struct Get {
     pub slot: OperationSlot,
 }
 
-/// Queues the gets of one pipeline. Stale gets have their own queue, so that they never wait for a read index.
+/// Queues the gets of one pipeline. Stale gets have their own queue, so that they never wait for a read
+/// index.
 pub struct Gets {
     linearizable: mpsc::UnboundedSender<Get>,
     stale: mpsc::UnboundedSender<Get>,

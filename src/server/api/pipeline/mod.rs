@@ -1,12 +1,14 @@
-//! `PipelineService`: many concurrent point operations on one stream, with responses in the order of completion.
+//! `PipelineService`: many concurrent point operations on one stream, with responses in the order of
+//! completion.
 //!
-//! Each message is admitted by its size, like a unary call (see `admission`). Writes are proposed in their order, and a
-//! callback queues the response: they need no task, timer or channel. Gets wait in `gets` for the next read index. Only
-//! operations that wait for another member, disk space or the disk have their own task.
+//! Each message is admitted by its size, like a unary call (see `admission`). Writes are proposed in their
+//! order, and a callback queues the response: they need no task, timer or channel. Gets wait in `gets` for
+//! the next read index. Only operations that wait for another member, disk space or the disk have their own
+//! task.
 //!
-//! Memory of one stream: [`OPERATIONS_MAX`] operations, whose requests and values the budgets count, and one response
-//! that is being sent. If a client reads no responses for [`UNREAD_WAIT`], they are dropped and their bytes released.
-//! (I12)
+//! Memory of one stream: [`OPERATIONS_MAX`] operations, whose requests and values the budgets count, and one
+//! response that is being sent. If a client reads no responses for [`UNREAD_WAIT`], they are dropped and
+//! their bytes released. (I12)
 
 mod gets;
 mod responses;
@@ -112,7 +114,8 @@ struct Reader {
 }
 
 impl Reader {
-    /// Runs until the client ends the stream, violates the protocol, sends too slowly, or does not read its responses.
+    /// Runs until the client ends the stream, violates the protocol, sends too slowly, or does not read its
+    /// responses.
     async fn run(self, requests: Streaming<PipelineRequest>) {
         let Err(status) = self.receive(requests).await else {
             return;
@@ -150,7 +153,8 @@ impl Reader {
                     Err(status) => return Err(status),
                 },
                 _ = watch.tick() => if !self.responses.is_client_reading() {
-                    tracing::debug!("client does not read the responses of its pipeline, aborting the stream");
+                    tracing::debug!("client does not read the responses of its pipeline, aborting \
+                                     the stream");
                     let what = "the client to read its responses";
                     self.responses.abort(errors::timed_out(&self.services.node.name, what));
                     return Ok(());
@@ -230,7 +234,8 @@ impl Reader {
     }
 }
 
-/// Serves an operation like a unary call, on this member or on the leader. Replaces the header of the response by its revision.
+/// Serves an operation like a unary call, on this member or on the leader. Replaces the header of the
+/// response by its revision.
 async fn serve_unary(
     services: &Services,
     operation: Option<Operation>,

@@ -82,7 +82,8 @@ pub struct ResponseSender {
     shared: Arc<ResponseQueue>,
 }
 
-/// The queue. It is shared, so that [`ResponseSender::abort`] can drop the responses of a client that does not read them.
+/// The queue. It is shared, so that [`ResponseSender::abort`] can drop the responses of a client that does
+/// not read them.
 struct ResponseQueue {
     queue: Mutex<mpsc::UnboundedReceiver<Queued>>,
     /// Number of responses that were queued, and that the stream has taken.
@@ -113,7 +114,8 @@ impl ResponseSender {
         self.shared.sent_chunks.clone()
     }
 
-    /// Whether the client reads its responses: it has taken a part of one since the last call, or the queue was empty then.
+    /// Whether the client reads its responses: it has taken a part of one since the last call, or the queue
+    /// was empty then.
     pub fn is_client_reading(&self) -> bool {
         let taken = self.shared.taken.load(Ordering::Relaxed);
         let wait = self.shared.sent.load(Ordering::Relaxed) > taken;
@@ -122,8 +124,8 @@ impl ResponseSender {
         self.shared.seen.swap(seen, Ordering::Relaxed) != progress
     }
 
-    /// Drops all queued and future responses, and ends the stream with an error. The transport does not poll the stream
-    /// while its client does not read, so it would keep them.
+    /// Drops all queued and future responses, and ends the stream with an error. The transport does not poll
+    /// the stream while its client does not read, so it would keep them.
     pub fn abort(&self, status: Status) {
         *self.shared.aborted.lock() = Some(status);
         self.shared.close();

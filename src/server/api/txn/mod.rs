@@ -1,4 +1,5 @@
-//! Serves transactions, and etcd's Range, Put and DeleteRange, which are transactions with one operation. Both APIs use it.
+//! Serves transactions, and etcd's Range, Put and DeleteRange, which are transactions with one operation.
+//! Both APIs use it.
 //!
 //! This module validates requests, limits their memory and creates responses. `store/txn/` evaluates them.
 
@@ -116,13 +117,15 @@ impl TxnHandler {
         }
     }
 
-    /// Returns the budget for responses that arrive from the leader. Only a list of many keys can exceed the budget of values.
+    /// Returns the budget for responses that arrive from the leader. Only a list of many keys can exceed the
+    /// budget of values.
     pub fn forwarded_responses(&self) -> Budget {
         let lists = self.range_budget.large.clone();
         self.kv.responses.clone().with_overflow(lists)
     }
 
-    /// Counts the lists of a transaction before it is routed: they may be 70 times as large as in the admitted message.
+    /// Counts the lists of a transaction before it is routed: they may be 70 times as large as in the
+    /// admitted message.
     ///
     /// Errors: OVERLOADED, without a wait, because the lists are already in memory.
     pub fn admit_lists(&self, txn: &TxnRequest) -> Result<Permit, Status> {
@@ -173,7 +176,8 @@ impl TxnHandler {
         Ok(Admitted(DeleteRangeResponse { header, ..only }, permit))
     }
 
-    /// Converts the error of a put. As in etcd, an unknown lease precedes an unknown key, except in a transaction.
+    /// Converts the error of a put. As in etcd, an unknown lease precedes an unknown key, except in a
+    /// transaction.
     fn put_error(&self, status: Status, lease: i64) -> Status {
         let is_key_missing = ApiError::from_status(&status).reason == Some(Reason::KeyNotFound);
         if is_key_missing && lease != 0 && matches!(self.store.index().lease(lease), Ok(None)) {
@@ -191,8 +195,9 @@ impl TxnHandler {
         response.map_err(|status| errors::response_failed(&self.node.name, &status))
     }
 
-    /// Reserves memory for the ranges that a transaction returns after it has written. A write cannot be repeated with a larger
-    /// reservation, so this reads the ranges in advance, unless their limits bound their size.
+    /// Reserves memory for the ranges that a transaction returns after it has written. A write cannot be
+    /// repeated with a larger reservation, so this reads the ranges in advance, unless their limits bound
+    /// their size.
     async fn admit_ranges(&self, request: &TxnRequest, call: &CallContext) -> Result<Option<Permit>, Status> {
         let mut ranges = returned_ranges(request);
         if ranges.is_empty() {
@@ -255,7 +260,8 @@ impl TxnHandler {
         Err(refusal_status(Refusal::Conflict))
     }
 
-    /// Reserves memory for the values that `ignore_value` copies into the log entry. The returned context has the permit.
+    /// Reserves memory for the values that `ignore_value` copies into the log entry. The returned context has
+    /// the permit.
     async fn admit_copies(&self, request: &TxnRequest, call: &CallContext) -> Result<CallContext, Status> {
         let (mut call, keys) = (call.clone(), txn::copied_keys(request));
         if keys.is_empty() {

@@ -1,8 +1,9 @@
 //! Limits the memory for the keys that all range reads and transactions of a node return. (I12)
 //!
-//! The size of a range is unknown until it is read. Each call therefore first reads with a small reservation. If the keys do not
-//! fit, the call reads again with the next larger one. At the end, it releases the bytes that it has not used. Each size has its own
-//! share of the budget, so that a small range does not wait behind large ones.
+//! The size of a range is unknown until it is read. Each call therefore first reads with a small reservation.
+//! If the keys do not fit, the call reads again with the next larger one. At the end, it releases the bytes
+//! that it has not used. Each size has its own share of the budget, so that a small range does not wait
+//! behind large ones.
 
 use std::time::Duration;
 

@@ -52,8 +52,8 @@ impl ResponseSize {
 }
 
 impl TxnHandler {
-    /// Creates the response to a transaction. Reads its values on a blocking thread, when the budget of responses has enough free
-    /// bytes. `key_permit` is the reservation for its keys, if it has ranges.
+    /// Creates the response to a transaction. Reads its values on a blocking thread, when the budget of
+    /// responses has enough free bytes. `key_permit` is the reservation for its keys, if it has ranges.
     pub(super) async fn txn_response(
         self: &Arc<Self>,
         result: CommandResult,
@@ -68,7 +68,8 @@ impl TxnHandler {
             let (mut bytes, limit) = (size.values, self.read_bytes_max);
             if bytes > limit {
                 let text = format!(
-                    "response too large: {bytes} bytes of values, limit {limit} (--read-bytes-max); use `limit`, or a separate Range call"
+                    "response too large: {bytes} bytes of values, limit {limit} (--read-bytes-max); use \
+                     `limit`, or a separate Range call"
                 );
                 return Err(errors::refused(Reason::LimitExceeded, &text));
             }

@@ -1,4 +1,5 @@
-//! Sends the response to a large read while it reads the values. The length of the message follows from the index entries. (I12)
+//! Sends the response to a large read while it reads the values. The length of the message follows from the
+//! index entries. (I12)
 //!
 //! A response is large if its keys and values exceed 2 MiB, the smallest reservation of `range_budget`. Once
 //! it has started, it fails only if this member fails, and clients repeat a read after a broken connection.
@@ -32,10 +33,12 @@ use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
 pub(super) const STREAMED_BYTES_MAX: u64 = 256 << 20;
 /// Size of the encoded keys and values that a thread reads at a time, in bytes. The last value may exceed it.
 const PIECE_BYTES: usize = 256 << 10;
-/// Memory of a response besides its keys and two copies of its largest value: a piece, and the batches of its [`ValueReader`].
+/// Memory of a response besides its keys and two copies of its largest value: a piece, and the batches of its
+/// [`ValueReader`].
 const RESPONSE_OVERHEAD_BYTES: u64 = 1 << 20;
 
-// Numbers of fields: `kvs` of `RangeResponse`, `responses` of `TxnResponse`, and `response_range` of `ResponseOp`.
+// Numbers of fields: `kvs` of `RangeResponse`, `responses` of `TxnResponse`, and `response_range` of
+// `ResponseOp`.
 const KVS_FIELD: u32 = 2;
 const RESPONSES_FIELD: u32 = 3;
 const RESPONSE_RANGE_FIELD: u32 = 1;
@@ -81,7 +84,8 @@ impl TxnHandler {
         }
         let bytes = RESPONSE_OVERHEAD_BYTES + 2 * layout.largest_value_bytes as u64;
         let permit = self.streamed.acquire_until(bytes, call.deadline).await?;
-        // The Rust client waits beyond its stated deadline while bytes arrive. Other clients cancel the call at their deadline.
+        // The Rust client waits beyond its stated deadline while bytes arrive. Other clients cancel the call
+        // at their deadline.
         call.deadline = expiry;
         let (writer, body) = ResponseWriter::new();
         tokio::spawn(self.clone().send(layout, writer, permit.with(key_permit), call));

@@ -14,12 +14,12 @@ use tonic::Status;
 
 use crate::server::api::kv;
 
-/// Maximum number of comparisons and operations in total: three lists with the highest limit that kvd accepts. Bounds the time for
-/// which a transaction blocks all others.
+/// Maximum number of comparisons and operations in total: three lists with the highest limit that kvd
+/// accepts. Bounds the time for which a transaction blocks all others.
 const TOTAL_MAX: usize = 30_000;
 
-/// Validates a transaction whose lists have at most `max_txn_ops` comparisons or operations. A nested transaction may use only what its
-/// parents left of this limit.
+/// Validates a transaction whose lists have at most `max_txn_ops` comparisons or operations. A nested
+/// transaction may use only what its parents left of this limit.
 pub fn txn(txn: &TxnRequest, max_txn_ops: usize) -> Result<(), Status> {
     check_lists(txn, max_txn_ops, LEVELS_MAX, &mut 0)?;
     check_writes(&txn.success)?;
@@ -86,8 +86,9 @@ fn check_lists(
     let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let Some(left) = list_max.checked_sub(longest).filter(|_| *total <= TOTAL_MAX) else {
         let text = format!(
-            "too many comparisons or operations: limit {list_max} per list (--max-txn-ops; a nested transaction may use only \
-             what its parents left), {TOTAL_MAX} in total; split the transaction or raise --max-txn-ops"
+            "too many comparisons or operations: limit {list_max} per list (--max-txn-ops; a nested \
+             transaction may use only what its parents left), {TOTAL_MAX} in total; split the transaction \
+             or raise --max-txn-ops"
         );
         return Err(invalid_request("operations", &text));
     };
@@ -118,7 +119,8 @@ struct Writes {
     deletes: Intervals,
 }
 
-/// Checks that no key is put twice, or put and deleted. The two lists of one nested transaction exclude each other.
+/// Checks that no key is put twice, or put and deleted. The two lists of one nested transaction exclude each
+/// other.
 fn check_writes(operations: &[RequestOp]) -> Result<Writes, Status> {
     let mut writes = Writes::default();
     for operation in operations {
@@ -164,8 +166,8 @@ impl Writes {
 struct Intervals(BTreeMap<Bytes, Bytes>);
 
 impl Intervals {
-    /// Adds the keys that a delete selects. As in etcd, a delete without an upper bound (a `range_end` of one zero byte)
-    /// adds no keys, so that the same transaction may also put them.
+    /// Adds the keys that a delete selects. As in etcd, a delete without an upper bound (a `range_end` of one
+    /// zero byte) adds no keys, so that the same transaction may also put them.
     fn insert_range(&mut self, key: &Bytes, range_end: &Bytes) {
         let mut end = range_end.clone();
         if end.is_empty() {

@@ -119,7 +119,8 @@ impl WatchHandler {
         Ok((Watcher::new(self.raft.watch_hub().clone(), group).await, slot))
     }
 
-    /// Waits until a call must end, and returns its error: as [`NodeState::interrupted`], or this member is in the minority.
+    /// Waits until a call must end, and returns its error: as [`NodeState::interrupted`], or this member is
+    /// in the minority.
     pub async fn interrupted(&self, call: &CallContext) -> Status {
         tokio::select! {
             biased;

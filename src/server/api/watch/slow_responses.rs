@@ -32,8 +32,9 @@ struct Memory {
 pub(super) struct SlowResponses(Mutex<Vec<Weak<Memory>>>);
 
 impl SlowResponses {
-    /// Counts a response that keeps `bytes` in memory, until the future is dropped. Returns if the response must be aborted: there is
-    /// no memory for it, or it has stalled and another one needs its memory. A counted response that makes progress is never aborted.
+    /// Counts a response that keeps `bytes` in memory, until the future is dropped. Returns if the response
+    /// must be aborted: there is no memory for it, or it has stalled and another one needs its memory. A
+    /// counted response that makes progress is never aborted.
     pub(super) async fn evicted(&self, bytes: usize, cached_revision: Option<u64>, sent: &SentChunks) {
         if bytes <= UNCOUNTED_BYTES_MAX {
             return std::future::pending().await;
@@ -86,7 +87,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts a response with half of the memory, whose client reads or does not, and waits until it may have stalled.
+    /// Starts a response with half of the memory, whose client reads or does not, and waits until it may have
+    /// stalled.
     async fn respond(slow: &Arc<SlowResponses>, revision: Option<u64>, reads: bool) -> JoinHandle<()> {
         let (slow, sent) = (slow.clone(), SentChunks::default());
         let response = tokio::spawn(async move {

@@ -82,7 +82,8 @@ struct WatchOptions {
 struct DueProgress {
     /// It must not be below this revision, which this member may have returned to the same client.
     revision_min: u64,
-    /// It is dropped at this time if this member has not reached this revision, or the start of each watch. etcd drops it at once.
+    /// It is dropped at this time if this member has not reached this revision, or the start of each watch.
+    /// etcd drops it at once.
     until: Instant,
 }
 
@@ -130,7 +131,9 @@ impl<'a> WatchStream<'a> {
             tokio::select! {
                 Some(request) = requests.next() => wants_notifications |= self.handle(request?).await?,
                 () = self.watcher.changed() => {}
-                _ = notifications.tick(), if wants_notifications => self.periodic = self.periodic.or(Some(self.due_progress())),
+                _ = notifications.tick(), if wants_notifications => {
+                    self.periodic = self.periodic.or(Some(self.due_progress()));
+                }
                 () = async { sleep(PROGRESS_RETRY_INTERVAL).await }, if is_progress_due => {}
                 status = self.writer.closed() => return Err(status),
             }
@@ -168,7 +171,8 @@ impl<'a> WatchStream<'a> {
         Ok(false)
     }
 
-    /// Adds a watch, which by default starts after `revision`. Errors: the reason for the client, with etcd's text if it has one.
+    /// Adds a watch, which by default starts after `revision`. Errors: the reason for the client, with etcd's
+    /// text if it has one.
     fn add(&mut self, request: &WatchCreateRequest, revision: u64) -> Result<WatchId, &'static str> {
         let start_revision = match u64::try_from(request.start_revision) {
             Ok(0) => revision + 1,
@@ -261,7 +265,8 @@ impl<'a> WatchStream<'a> {
                         biased;
                         result = self.send(id, events) => result?,
                         () = context.slow_responses.evicted(bytes, cached_revision, &sent) => {
-                            tracing::warn!(bytes, "closed a watch stream: its client is too slow for a large response");
+                            tracing::warn!(bytes, "closed a watch stream: its client is too slow for a \
+                                large response");
                             return Err(too_slow(&context.node));
                         }
                     }
@@ -349,7 +354,8 @@ impl<'a> WatchStream<'a> {
         Ok(())
     }
 
-    /// Responds to a progress request if all watches have caught up. As in etcd, a stream without watches gets no response.
+    /// Responds to a progress request if all watches have caught up. As in etcd, a stream without watches
+    /// gets no response.
     async fn respond_progress(&mut self) -> Result<(), Status> {
         let reached = self
             .requested

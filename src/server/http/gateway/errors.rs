@@ -8,7 +8,8 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Response, StatusCode, header};
 use tonic::{Code, Status};
 
-/// Body of the response to a failed call. Clients may compare it, so the order of the fields is the same as in etcd, here and below.
+/// Body of the response to a failed call. Clients may compare it, so the order of the fields is the same as
+/// in etcd, here and below.
 #[derive(Serialize)]
 struct ErrorBody<'a> {
     error: &'a str,

@@ -1,4 +1,5 @@
-//! Goal: the gateway counts a request, passes on its metadata, and sends a response while the service produces it.
+//! Goal: the gateway counts a request, passes on its metadata, and sends a response while the service
+//! produces it.
 //! Method: the gateway calls a service that the test controls.
 
 use bytes::Bytes;

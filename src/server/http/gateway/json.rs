@@ -1,8 +1,9 @@
-//! Converts protobuf messages to JSON, chunk by chunk, so that a large response is never held in memory as a whole. The JSON library
-//! would first decode the whole message, and needs several hundred bytes for each key.
+//! Converts protobuf messages to JSON, chunk by chunk, so that a large response is never held in memory as a
+//! whole. The JSON library would first decode the whole message, and needs several hundred bytes for each
+//! key.
 //!
-//! The JSON is the same as in etcd's gateway: fields have their names in the .proto files, 64-bit integers are strings, and fields with
-//! default values are missing. Supports the field types of the etcd API.
+//! The JSON is the same as in etcd's gateway: fields have their names in the .proto files, 64-bit integers
+//! are strings, and fields with default values are missing. Supports the field types of the etcd API.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -115,8 +116,8 @@ impl JsonEncoder {
         }
     }
 
-    /// Converts the next field of the innermost message. The loop of [`JsonEncoder::write`] converts submessages and bytes. Returns
-    /// false if the field is a string that is not received completely.
+    /// Converts the next field of the innermost message. The loop of [`JsonEncoder::write`] converts
+    /// submessages and bytes. Returns false if the field is a string that is not received completely.
     fn write_field(&mut self, json: &mut Vec<u8>) -> Result<bool, Status> {
         let message = self.messages.last_mut().expect("a message is open");
         let mut rest = &self.input[..];

@@ -1,7 +1,7 @@
 //! The JSON gateway: serves calls of the etcd API as JSON over HTTP/1.1, as etcd's gateway does.
 //!
-//! It converts each request to a gRPC request for the router of the port (`request`), and the response back to JSON while it is
-//! sent (`response`).
+//! It converts each request to a gRPC request for the router of the port (`request`), and the response back
+//! to JSON while it is sent (`response`).
 
 mod errors;
 mod json;
@@ -67,8 +67,8 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Send + 'static,
     S::Future: Send,
 {
-    /// Creates a gateway. `requests` counts the bytes of the requests, and `stream_messages` those of large messages in responses
-    /// that are streams.
+    /// Creates a gateway. `requests` counts the bytes of the requests, and `stream_messages` those of large
+    /// messages in responses that are streams.
     pub fn new(grpc: S, requests: Budget, stream_messages: Budget) -> Self {
         Self {
             grpc,
@@ -80,7 +80,8 @@ where
     /// Responds to a request.
     pub fn call(self, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
         Box::pin(async move {
-            // A browser sets this header for each POST of a web page, which could otherwise write to a local member.
+            // A browser sets this header for each POST of a web page, which could otherwise write to a local
+            // member.
             if request.headers().contains_key(header::ORIGIN) {
                 let text = "requests of web pages are refused";
                 return Ok(error_response(&Status::permission_denied(text)));

@@ -26,7 +26,8 @@ const LARGE_BODY_BYTES: u64 = MESSAGE_BYTES_MAX as u64 / 3 * 4;
 /// Prefix of headers that contain the metadata of the call.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// Converts a request in JSON to a gRPC request for `method`, with the permit for its bytes in the extensions.
+/// Converts a request in JSON to a gRPC request for `method`, with the permit for its bytes in the
+/// extensions.
 pub async fn to_grpc(
     method: &MethodDescriptor,
     size: Size,
@@ -44,7 +45,8 @@ pub async fn to_grpc(
         return Err(error(Code::InvalidArgument, "request is too large"));
     }
     let until = upload_deadline(request.headers(), Instant::now());
-    // At most two forms of the request are in memory at a time: the text and the parsed message, then two copies of the message.
+    // At most two forms of the request are in memory at a time: the text and the parsed message, then two
+    // copies of the message.
     let reserved = 2 * limit;
     let permit = requests.acquire(reserved, until).await.map_err(convert)?;
     let mut upload = Upload::new(requests.uploads.clone(), until);
@@ -76,7 +78,8 @@ pub fn grpc_path(method: &MethodDescriptor) -> String {
     format!("/{}/{}", method.parent_service().full_name(), method.name())
 }
 
-/// Returns the headers of the call: as in etcd, its timeout, `Authorization`, and those with the prefix `Grpc-Metadata-`.
+/// Returns the headers of the call: as in etcd, its timeout, `Authorization`, and those with the prefix
+/// `Grpc-Metadata-`.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {

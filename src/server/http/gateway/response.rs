@@ -18,19 +18,20 @@ use crate::server::api::etcd::errors::convert;
 use crate::server::memory::admission::{Budget, PREFIX_BYTES, Permit};
 use crate::server::memory::chunked_body::ChunkedBody;
 
-/// Size up to which a message of a stream is one HTTP chunk, because some clients parse each chunk separately. It fits etcd's largest
-/// value twice, in base64.
+/// Size up to which a message of a stream is one HTTP chunk, because some clients parse each chunk
+/// separately. It fits etcd's largest value twice, in base64.
 const STREAM_CHUNK_BYTES_MAX: usize = 5 << 20;
 /// A smaller message of a stream is not counted, because the limit of connections is sufficient.
 const UNCOUNTED_BYTES_MAX: usize = 128 << 10;
 /// Maximum wait for the memory of a message; the budget may have a lower one.
 const MEMORY_WAIT: Duration = Duration::from_secs(60);
 
-/// Returns the body with the messages of `response`. Each message of a stream is a line with a field `result`.
+/// Returns the body with the messages of `response`. Each message of a stream is a line with a field
+/// `result`.
 ///
-/// Waits for the first message. Errors: the call has failed before it. A later error is the last line of the body, or aborts
-/// the body if a part of its message was sent.
-/// `stream_messages` counts each large message of a stream until it was sent. A unary response already has a permit.
+/// Waits for the first message. Errors: the call has failed before it. A later error is the last line of the
+/// body, or aborts the body if a part of its message was sent. `stream_messages` counts each large message of
+/// a stream until it was sent. A unary response already has a permit.
 pub async fn json_body(
     method: &MethodDescriptor,
     response: Response<Body>,
@@ -131,7 +132,8 @@ struct MessageReader {
 }
 
 impl MessageReader {
-    /// Waits for the start of the next message, and returns its length; `None` after the last one. Errors: the status of the call, once.
+    /// Waits for the start of the next message, and returns its length; `None` after the last one. Errors:
+    /// the status of the call, once.
     async fn start(&mut self) -> Result<Option<usize>, Status> {
         self.permit = None;
         while self.received.len() < PREFIX_BYTES {
@@ -150,7 +152,8 @@ impl MessageReader {
         Ok(Some(len))
     }
 
-    /// Waits for the next bytes of the current message, of which `missing` bytes are left. Errors: the call has failed.
+    /// Waits for the next bytes of the current message, of which `missing` bytes are left. Errors: the call
+    /// has failed.
     async fn read(&mut self, missing: usize) -> Result<Bytes, Status> {
         if self.received.is_empty() && !self.receive().await? {
             return Err(Status::internal("invalid response: a message is truncated"));

@@ -1,5 +1,5 @@
-//! Rejects requests for another member or cluster, and states the identity of this member in the responses. The caller can then
-//! resolve the name again: see [`nezha_api::client::MemberChannel`].
+//! Rejects requests for another member or cluster, and states the identity of this member in the responses.
+//! The caller can then resolve the name again: see [`nezha_api::client::MemberChannel`].
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -15,7 +15,8 @@ use tonic::codegen::http::{HeaderMap, Request, Response};
 use super::{ResponseFuture, reject};
 use nezha_store::data_dir::Identity;
 
-/// Wraps the router of a port. Requests that state no cluster, such as those of etcd's clients, pass unchanged.
+/// Wraps the router of a port. Requests that state no cluster, such as those of etcd's clients, pass
+/// unchanged.
 #[derive(Clone)]
 pub struct AddresseeCheck<S> {
     router: S,
@@ -67,7 +68,8 @@ where
             return self.router.call(request);
         }
         let Some(identity) = self.identity.get() else {
-            // The router may keep the request until this node has started, possibly as another member than the caller expects.
+            // The router may keep the request until this node has started, possibly as another member than
+            // the caller expects.
             return reject(errors::not_ready(&self.name, "discovering the other members"));
         };
         let response = match check(identity, request.headers()) {

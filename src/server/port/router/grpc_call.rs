@@ -32,14 +32,16 @@ use crate::server::memory::admission::{
 use crate::server::memory::chunked_body::{ChunkedBody, SentChunks};
 use nezha_store::KEY_BYTES_MAX;
 
-/// Maximum difference between the sizes of a message and its value: key, precondition, field headers. It also admits
-/// values slightly above the limit, so that the validation can return an error with exact sizes.
+/// Maximum difference between the sizes of a message and its value: key, precondition, field headers. It also
+/// admits values slightly above the limit, so that the validation can return an error with exact sizes.
 const ENVELOPE_BYTES: u64 = 512 << 10;
-/// Maximum message size of a call without a value. Fits three keys of maximum size (start, end, resume key), with a margin.
+/// Maximum message size of a call without a value. Fits three keys of maximum size (start, end, resume key),
+/// with a margin.
 const SMALL_MESSAGE_BYTES_MAX: u64 = 8 * KEY_BYTES_MAX;
 /// Maximum size of the messages of a keep-alive stream, and of calls of the standard services.
 const STREAM_MESSAGE_BYTES_MAX: u64 = 1 << 10;
-/// Maximum size of a response that is compressed. Compressing a larger one would block a thread that Raft also needs.
+/// Maximum size of a response that is compressed. Compressing a larger one would block a thread that Raft
+/// also needs.
 const COMPRESSED_BYTES_MAX: usize = 256 << 10;
 
 pub(super) type ResponseFuture = BoxFuture<Response<Body>, Infallible>;
@@ -190,7 +192,8 @@ impl GrpcCall {
         self
     }
 
-    /// Returns the decoder of the request and the encoder of the response. Only the etcd API supports compression.
+    /// Returns the decoder of the request and the encoder of the response. Only the etcd API supports
+    /// compression.
     fn codec<Q, A>(&self) -> Grpc<SizedCodec<A, Q>>
     where
         Q: Message + Default + 'static,
@@ -259,7 +262,8 @@ impl<A> UnaryResponse for Admitted<A> {
     }
 }
 
-/// Wraps the body of a request in an [`AdmittedBody`], and returns the slot from which its handler takes the permit.
+/// Wraps the body of a request in an [`AdmittedBody`], and returns the slot from which its handler takes the
+/// permit.
 fn admitted(request: Request<Body>, origin: Origin, mut limit: MessageLimit) -> (Request<Body>, PermitSlot) {
     let (permit, arrived) = (PermitSlot::default(), Instant::now());
     let (mut parts, body) = request.into_parts();
@@ -283,7 +287,8 @@ fn admitted(request: Request<Body>, origin: Origin, mut limit: MessageLimit) -> 
     (Request::from_parts(parts, Body::new(body)), permit)
 }
 
-/// Waits for the response, and releases the slot of the call. `is_gateway`: the JSON gateway splits the response into chunks itself.
+/// Waits for the response, and releases the slot of the call. `is_gateway`: the JSON gateway splits the
+/// response into chunks itself.
 async fn respond(
     response: ResponseFuture,
     call: CallMetrics,
@@ -317,11 +322,11 @@ async fn respond(
     Ok(response.map(|body| Body::new(ChunkedBody::new(body, permit, stream).counted(sent))))
 }
 
-/// Returns the error for a request that tonic could not decode, instead of tonic's INTERNAL without details; `None` for
-/// all other errors.
+/// Returns the error for a request that tonic could not decode, instead of tonic's INTERNAL without details;
+/// `None` for all other errors.
 ///
-/// INTERNAL errors of this server have details. The handler must not have received the request, because the new error
-/// states that nothing was proposed.
+/// INTERNAL errors of this server have details. The handler must not have received the request, because the
+/// new error states that nothing was proposed.
 fn decode_error(status: &Status, permit: &PermitSlot) -> Option<Status> {
     let bare = status.code() == Code::Internal && status.details().is_empty();
     (bare && !permit.was_taken()).then(|| errors::invalid_request("message", status.message()))

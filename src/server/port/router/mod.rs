@@ -32,14 +32,15 @@ use handlers::{Handler, handlers};
 pub use addressee::AddresseeCheck;
 pub use peer::PeerRouter;
 
-/// Maximum number of concurrent calls on all connections. The number of calls that wait for admission has a lower
-/// limit: see [`crate::server::memory::admission::UNREAD_MAX`].
+/// Maximum number of concurrent calls on all connections. The number of calls that wait for admission has a
+/// lower limit: see [`crate::server::memory::admission::UNREAD_MAX`].
 const CALLS_MAX: usize = 4096;
 /// Retry delay for clients above this limit.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// Interval at which calls check if this member has started.
 const START_INTERVAL: Duration = Duration::from_millis(20);
-/// Time after the start of the services in which calls of the etcd API wait for the first leader, even those that need none.
+/// Time after the start of the services in which calls of the etcd API wait for the first leader, even those
+/// that need none.
 const FIRST_LEADER_WAIT: Duration = Duration::from_secs(3);
 
 /// Header with the encodings that the client accepts.
@@ -137,7 +138,8 @@ impl Router {
         })
     }
 
-    /// Whether this member has started. As in etcd, this includes its first leader, unless it finds none soon.
+    /// Whether this member has started. As in etcd, this includes its first leader, unless it finds none
+    /// soon.
     fn is_started(&self) -> bool {
         self.open.get().is_some_and(|open| {
             let node = &open.services.node;

@@ -40,7 +40,8 @@ async fn put(body: &'static str) -> Status {
 /// Goal: a request that tonic cannot decode is rejected with a reason, and other errors are not changed.
 #[tokio::test]
 async fn malformed_requests_are_rejected_with_a_reason() {
-    // Field 1 as a number instead of bytes; an empty body; half a message; a compressed one without its encoding.
+    // Field 1 as a number instead of bytes; an empty body; half a message; a compressed one without its
+    // encoding.
     for body in [
         "\0\0\0\0\x02\x08\x05",
         "",

@@ -1,4 +1,5 @@
-//! Goal: each entry that changes keys has one complete list of changes, even if its batch writes a key several times.
+//! Goal: each entry that changes keys has one complete list of changes, even if its batch writes a key
+//! several times.
 
 use super::*;
 

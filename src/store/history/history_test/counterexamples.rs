@@ -1,4 +1,5 @@
-//! Sequences of events that break a simpler design of the history. The numbers are those of the design review.
+//! Sequences of events that break a simpler design of the history. The numbers are those of the design
+//! review.
 
 use nezha_gc::plan::LEVEL_HISTORY;
 

@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn parses_file_and_offset_of_a_corrupt_block() {
-        let detail = "Corruption: block checksum mismatch: stored = 1, computed = 2, type = 4  in /d/000012.sst offset 4096 size 77";
+        let detail = "Corruption: block checksum mismatch: stored = 1, computed = 2, type = 4  in \
+                      /d/000012.sst offset 4096 size 77";
         assert_eq!(
             parse_corruption_location(detail),
             Some((PathBuf::from("/d/000012.sst"), 4096))

@@ -1,7 +1,8 @@
 //! The index engine of the node: RocksDB without a write-ahead log.
 //!
-//! All records are in one column family. A write batch is therefore in one memtable, and memtables are flushed in order: after a
-//! crash, RocksDB contains an exact prefix of the batches, including their applied log ids.
+//! All records are in one column family. A write batch is therefore in one memtable, and memtables are
+//! flushed in order: after a crash, RocksDB contains an exact prefix of the batches, including their applied
+//! log ids.
 
 mod errors;
 pub(super) mod options;
@@ -37,8 +38,8 @@ const FLUSH_MARGIN_BYTES: u64 = 1 << 20;
 
 /// An index in a RocksDB directory.
 ///
-/// Dropping it flushes, because RocksDB does so without a write-ahead log. A process that stops because the Raft log is poisoned
-/// must exit without dropping it (I7).
+/// Dropping it flushes, because RocksDB does so without a write-ahead log. A process that stops because the
+/// Raft log is poisoned must exit without dropping it (I7).
 pub struct RocksIndex {
     db: DB,
     dir: PathBuf,
@@ -67,7 +68,8 @@ struct Inner {
     flushed: Flushed,
 }
 
-/// State as of a flush. RocksDB also flushes automatically, and the crate rocksdb has no listener for that: more may be durable.
+/// State as of a flush. RocksDB also flushes automatically, and the crate rocksdb has no listener for that:
+/// more may be durable.
 #[derive(Clone)]
 struct Flushed {
     /// Number of commits that it contains; orders concurrent flushes.
@@ -164,8 +166,9 @@ impl RocksIndex {
 
     /// Checks that the disk has space for a flush.
     ///
-    /// RocksDB must not run out of space itself: a flush that fails with ENOSPC stops its background work, and a second flush
-    /// that was requested in the meantime prevents it from resuming when there is space again.
+    /// RocksDB must not run out of space itself: a flush that fails with ENOSPC stops its background work,
+    /// and a second flush that was requested in the meantime prevents it from resuming when there is space
+    /// again.
     fn check_flush_space(&self) -> Result<(), IndexError> {
         let stat = rustix::fs::statvfs(&self.dir).map_err(|error| IndexError::Engine {
             op: "flush",
@@ -200,7 +203,8 @@ enum Content {
     Index,
 }
 
-/// Checks the format version. This comes first, because the other records of an unknown version would look corrupt.
+/// Checks the format version. This comes first, because the other records of an unknown version would look
+/// corrupt.
 fn check_format(db: &DB, dir: &Path) -> Result<Content, IndexError> {
     match db
         .get(format::KEY_FORMAT)
@@ -314,7 +318,8 @@ impl Index for RocksIndex {
     }
 
     fn check_space(&self) -> Result<(), IndexError> {
-        // The memtables grow by the committed bytes and a small overhead per entry, so check them only once in a while.
+        // The memtables grow by the committed bytes and a small overhead per entry, so check them only once
+        // in a while.
         if self.unchecked_bytes.load(Ordering::Relaxed) < self.flush_bytes / 8 {
             return Ok(());
         }
@@ -344,14 +349,15 @@ impl Index for RocksIndex {
         }
         let dropped = &set.history.dropped;
         if !dropped.is_empty() {
-            // A range tombstone is atomic with the rest of the batch, and does not affect older RocksDB snapshots.
+            // A range tombstone is atomic with the rest of the batch, and does not affect older RocksDB
+            // snapshots.
             batch.delete_range(
                 format::history_key(dropped.start, b""),
                 format::history_key(dropped.end, b""),
             );
         }
-        // Commits do not run concurrently, so these values stay valid until the write ends. The write holds no lock, because
-        // readers need the state.
+        // Commits do not run concurrently, so these values stay valid until the write ends. The write holds
+        // no lock, because readers need the state.
         let inner = self.lock();
         let live = inner.live.after(&set.live_delta);
         let history_value_bytes = inner.history_value_bytes.after(&set.history.value_delta);

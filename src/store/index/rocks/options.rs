@@ -7,25 +7,27 @@ use rocksdb::{
 
 /// Settings of the RocksDB index.
 ///
-/// Memory: at most `write_buffer_bytes * write_buffers + block_cache_bytes`, or more if the index and filter blocks of all files do
-/// not fit into the cache.
+/// Memory: at most `write_buffer_bytes * write_buffers + block_cache_bytes`, or more if the index and filter
+/// blocks of all files do not fit into the cache.
 #[derive(Debug, Clone)]
 pub struct RocksOptions {
-    /// Size of one memtable. Small memtables stay in the processor cache, which makes inserts faster. Bytes; default 8 MiB; 64 KiB to 1 GiB.
+    /// Size of one memtable. Small memtables stay in the processor cache, which makes inserts faster. Bytes;
+    /// default 8 MiB; 64 KiB to 1 GiB.
     pub write_buffer_bytes: usize,
-    /// Number of full memtables that RocksDB merges into one table file, so that small memtables do not cause more files.
-    /// Default 8; 1 to 16, and below `write_buffers`.
+    /// Number of full memtables that RocksDB merges into one table file, so that small memtables do not cause
+    /// more files. Default 8; 1 to 16, and below `write_buffers`.
     pub write_buffers_merged: i32,
-    /// Maximum number of memtables, including the active one. When all are full, writes wait for a flush. Default 24; 2 to 64.
+    /// Maximum number of memtables, including the active one. When all are full, writes wait for a flush.
+    /// Default 24; 2 to 64.
     pub write_buffers: i32,
-    /// Cache of data, index and filter blocks. Bytes; default 64 MiB; 1 MiB and up, or 0 for none. Index and filter blocks
-    /// stay in memory even if they exceed it: about 2 bytes for each key.
+    /// Cache of data, index and filter blocks. Bytes; default 64 MiB; 1 MiB and up, or 0 for none. Index and
+    /// filter blocks stay in memory even if they exceed it: about 2 bytes for each key.
     pub block_cache_bytes: usize,
     /// Size of a data block: about 100 entries, so that a lookup reads little. Bytes; default 8 KiB;
     /// 1 KiB to 1 MiB.
     pub block_bytes: usize,
-    /// Bits per key of the Bloom filters in table files and memtables, so that a write of a new key reads no data block.
-    /// Default 10; 1 to 20, or 0 for no filters.
+    /// Bits per key of the Bloom filters in table files and memtables, so that a write of a new key reads no
+    /// data block. Default 10; 1 to 20, or 0 for no filters.
     pub bloom_bits_per_key: f64,
     /// Number of threads for flushes and compactions. Default 2; 1 to 16.
     pub background_jobs: i32,
@@ -61,8 +63,9 @@ impl RocksOptions {
             table.disable_cache();
         } else {
             table.set_block_cache(&block_cache(self.block_cache_bytes));
-            // Count index and filter blocks as part of the cache, but never evict them: a lookup would have to read megabytes.
-            // Partitioned blocks would be evicted in small parts, but they make each lookup 1.3 to 1.5 times as expensive.
+            // Count index and filter blocks as part of the cache, but never evict them: a lookup would have
+            // to read megabytes. Partitioned blocks would be evicted in small parts, but they make each
+            // lookup 1.3 to 1.5 times as expensive.
             table.set_cache_index_and_filter_blocks(true);
             table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
         }
@@ -71,7 +74,8 @@ impl RocksOptions {
         }
         table.set_format_version(6);
 
-        // Each dropped bucket of the history is a range tombstone, after which RocksDB sorts all tombstones of the memtable again.
+        // Each dropped bucket of the history is a range tombstone, after which RocksDB sorts all tombstones
+        // of the memtable again.
         let options = Options::default().get_options_from_string("memtable_max_range_deletions=64");
         let mut options = options.expect("RocksDB has this option");
         options.set_block_based_table_factory(&table);
@@ -91,8 +95,9 @@ impl RocksOptions {
         options.set_target_file_size_base(self.table_bytes);
         options.set_max_bytes_for_level_base(4 * self.table_bytes);
         options.set_level_compaction_dynamic_level_bytes(true);
-        // Explicit flushes create many small files in level 0. Compaction keeps up, because entries are small compared with the
-        // values, whose fsync limits the write rate. The triggers only have to tolerate bursts.
+        // Explicit flushes create many small files in level 0. Compaction keeps up, because entries are small
+        // compared with the values, whose fsync limits the write rate. The triggers only have to tolerate
+        // bursts.
         options.set_level_zero_file_num_compaction_trigger(4);
         options.set_level_zero_slowdown_writes_trigger(40);
         options.set_level_zero_stop_writes_trigger(80);
@@ -121,8 +126,8 @@ const SHARD_BYTES_MIN: usize = 16 << 20;
 
 /// Creates a RocksDB block cache of `bytes` with few shards.
 ///
-/// A block that is larger than its shard is evicted immediately. By default, RocksDB divides 64 MiB into 64 shards: the filter of a
-/// table with a million keys did not fit, and each lookup read it again.
+/// A block that is larger than its shard is evicted immediately. By default, RocksDB divides 64 MiB into 64
+/// shards: the filter of a table with a million keys did not fit, and each lookup read it again.
 pub fn block_cache(bytes: usize) -> Cache {
     let mut options = LruCacheOptions::default();
     options.set_capacity(bytes);

@@ -11,8 +11,8 @@ use super::errors::{decode_error, engine_error};
 use crate::index::format;
 use crate::index::{AppliedState, IndexEntry, IndexError, IndexView, RowVisitor, ScanRange};
 
-/// After this many rows, about 1 MiB of the index, a scan stops filling the block cache, which reads of single keys need, and
-/// starts to read ahead.
+/// After this many rows, about 1 MiB of the index, a scan stops filling the block cache, which reads of
+/// single keys need, and starts to read ahead.
 pub(super) const LONG_SCAN_ROWS: u64 = 10_000;
 const LONG_SCAN_READAHEAD_BYTES: usize = 256 << 10;
 

@@ -193,7 +193,8 @@ impl Model {
         self.results[index as usize - 1]
     }
 
-    /// Returns uncommitted entries after `index`, of a leader that lost its term; empty if no term was skipped there.
+    /// Returns uncommitted entries after `index`, of a leader that lost its term; empty if no term was
+    /// skipped there.
     pub fn uncommitted(&self, index: u64, rng: &mut StdRng) -> Vec<Entry> {
         let before = if index == 0 { 1 } else { self.log_id(index).term };
         if index == self.len() || self.log_id(index + 1).term == before {

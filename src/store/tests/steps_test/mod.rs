@@ -1,9 +1,10 @@
-//! Goal: a crash at any step of a gc job, a snapshot transfer, an install or the following open loses no write, leaves no
-//! obsolete file, and never mixes two stores (I4, I5, I6).
-//! Method: file system and index report each step that changes durable state. Before and after each step, the test simulates a
-//! killed process and power cuts on copies: any part of the unsynced bytes survives, and any prefix of the unflushed commits. It
-//! opens each copy, compares it with a model and with the needed files, runs gc, and writes to it. The tables below list
-//! the expected kinds of steps. A test fails if it does not reach one of them, or if it reaches another one.
+//! Goal: a crash at any step of a gc job, a snapshot transfer, an install or the following open loses no
+//! write, leaves no obsolete file, and never mixes two stores (I4, I5, I6).
+//! Method: file system and index report each step that changes durable state. Before and after each step, the
+//! test simulates a killed process and power cuts on copies: any part of the unsynced bytes survives, and any
+//! prefix of the unflushed commits. It opens each copy, compares it with a model and with the needed files,
+//! runs gc, and writes to it. The tables below list the expected kinds of steps. A test fails if it does not
+//! reach one of them, or if it reaches another one.
 
 mod model;
 mod ports;
@@ -190,8 +191,8 @@ fn run_gc_while_writing(subject: &mut Subject, job: &GcJob, rng: &mut StdRng) ->
     done.overtaken
 }
 
-/// Runs a job over log segments, and one over log and value segments. Returns the steps, and the number of copied records that
-/// clients overwrote.
+/// Runs a job over log segments, and one over log and value segments. Returns the steps, and the number of
+/// copied records that clients overwrote.
 fn run_jobs(seed: u64) -> (Counts, u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut subject = Subject::new(seed);

@@ -192,8 +192,8 @@ fn reopen(crash: &Crash, model: &Model) -> Counts {
     recorder.counts()
 }
 
-/// Asserts that the store after a crash has exactly the acknowledged rows and the needed files, before and after gc, and that it
-/// accepts writes.
+/// Asserts that the store after a crash has exactly the acknowledged rows and the needed files, before and
+/// after gc, and that it accepts writes.
 fn check_crash(crash: &Crash, model: &Model) {
     let engine = Arc::clone(&crash.engine) as Arc<dyn Engine>;
     let (mut node, purged) = open(&crash.fs, engine);

@@ -13,7 +13,8 @@ use rand::{RngExt, SeedableRng};
 use crate::index::MapEngine;
 use crate::tests::store_test::root;
 
-/// Number of simulated crashes at each point: one killed process, whose unsynced writes survive, and two power cuts.
+/// Number of simulated crashes at each point: one killed process, whose unsynced writes survive, and two
+/// power cuts.
 const CRASHES: u64 = 3;
 
 /// Phase of a test.

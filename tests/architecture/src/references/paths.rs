@@ -83,7 +83,8 @@ impl<'a> Paths<'a> {
             .is_some_and(|text| anchors(text).any(|known| known == anchor))
     }
 
-    /// Checks that each row is in the folder under which it is indented. The tree may omit the `src/` of a crate.
+    /// Checks that each row is in the folder under which it is indented. The tree may omit the `src/` of a
+    /// crate.
     fn stale_tree_rows(&self, prose: &str) -> Stale {
         let block = text::blocks(prose).find(|block| block.as_str().contains("\nsrc/ "));
         let block = block.expect("ARCHITECTURE.md has a code block with a row for src/");

@@ -8,7 +8,8 @@ use crate::tree::Tree;
 const NUMBER: &str = r"(\d+(?:\.\d+)*(?:-[a-z]+\.\d+)?)";
 const CONSTANT: &str = r#"const VERSION: &?\w+ = "?"#;
 
-/// For each version: the text before it in prose, a part of the path of its file, and the text before it in that file.
+/// For each version: the text before it in prose, a part of the path of its file, and the text before it in
+/// that file.
 const VERSIONS: [(&str, &str, &str); 6] = [
     ("Rust", "Cargo.toml", r#"rust-version = ""#),
     ("openraft", "Cargo.toml", r#"openraft = \{ version = "=?"#),

@@ -1,7 +1,8 @@
 // Checks watches, mutexes and elections of clientv3 on a cluster of three members.
 // Usage: go_watches LEADER FOLLOWER FOLLOWER
 //
-// The program prints "kill ENDPOINT" or "start ENDPOINT", and waits for a line on standard input that confirms the action.
+// The program prints "kill ENDPOINT" or "start ENDPOINT", and waits for a line on standard input that
+// confirms the action.
 package main
 
 import (

@@ -1,4 +1,5 @@
-//! Corruption that a crash cannot cause: opening reports the right recovery case, and reads never return wrong data.
+//! Corruption that a crash cannot cause: opening reports the right recovery case, and reads never return
+//! wrong data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -190,8 +191,8 @@ fn missing(history: &mut History, sealed: &[SegmentInfo], purged: Option<LogId>)
     }
 }
 
-/// A flipped bit in a value: the log opens, because recovery reads only the values of the last group with entries. Later reads of
-/// the value fail.
+/// A flipped bit in a value: the log opens, because recovery reads only the values of the last group with
+/// entries. Later reads of the value fail.
 fn value_corrupt(history: &mut History, items: &[Item]) {
     let records: BTreeMap<u64, _> = items
         .iter()
@@ -237,7 +238,10 @@ fn value_corrupt(history: &mut History, items: &[Item]) {
         }
         Err(e) => panic!("a corrupt value must not prevent opening: {e}"),
     };
-    let named = |e: &Error| matches!(e, Error::Corruption { segment, offset, .. } if *segment == value_ref.segment && *offset == value_ref.offset);
+    let named = |e: &Error| {
+        matches!(e, Error::Corruption { segment, offset, .. }
+            if *segment == value_ref.segment && *offset == value_ref.offset)
+    };
     let read = log.read_value(value_ref, &record.key, record.log_index);
     assert!(
         read.as_ref().is_err_and(named),

@@ -1,9 +1,9 @@
-//! Goal: after any crash, the log contains all acknowledged writes and a prefix of the unacknowledged ones. Corruption that
-//! a crash cannot cause is reported with the right recovery case.
+//! Goal: after any crash, the log contains all acknowledged writes and a prefix of the unacknowledged ones.
+//! Corruption that a crash cannot cause is reported with the right recovery case.
 //!
-//! Method: a seeded history of operations on CrashFs, with power failures during writes and during recovery, injected
-//! faults and killed processes. After each restart, the log must equal a model after some prefix of the submissions. At the
-//! end, copies of the files are corrupted.
+//! Method: a seeded history of operations on CrashFs, with power failures during writes and during recovery,
+//! injected faults and killed processes. After each restart, the log must equal a model after some prefix of
+//! the submissions. At the end, copies of the files are corrupted.
 
 mod check;
 mod corruption;

@@ -10,12 +10,12 @@ pub struct DifferingKey {
     pub missing_on: Vec<String>,
 }
 
-/// Finds the first inconsistent key by bisection. Each step compares at its own log index, so that it works during
-/// writes.
+/// Finds the first inconsistent key by bisection. Each step compares at its own log index, so that it works
+/// during writes.
 ///
 /// `replicas` are the members at the endpoints of `comparer`.
-/// `keys`: upper limit on the position of the key. Returns `None` if the members became equal, or if a step was
-/// inconclusive.
+/// `keys`: upper limit on the position of the key. Returns `None` if the members became equal, or if a step
+/// was inconclusive.
 pub async fn first_inconsistency(
     comparer: &Comparer,
     replicas: &[&Member],

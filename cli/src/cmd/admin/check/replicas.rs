@@ -222,11 +222,13 @@ impl ReplicasReport {
                 Some(majority) => {
                     let others = self.names(|result| result.as_ref().is_ok_and(|hash| hash.hash != majority));
                     format!(
-                        "The replicas are inconsistent: {data} of {others} differ from the majority. Stop {others}, and see docs/recovery.md."
+                        "The replicas are inconsistent: {data} of {others} differ from the majority. Stop \
+                         {others}, and see docs/recovery.md."
                     )
                 }
                 None => format!(
-                    "The replicas are inconsistent: their {data} differ, and no majority shows which are correct. Keep all data directories."
+                    "The replicas are inconsistent: their {data} differ, and no majority shows which are \
+                     correct. Keep all data directories."
                 ),
             },
         }

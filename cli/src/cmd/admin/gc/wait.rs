@@ -10,7 +10,8 @@ use super::format;
 /// Interval at which the gc status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// How long a member may be unreachable during the wait. Gc can take hours, so a short outage must not end the wait.
+/// How long a member may be unreachable during the wait. Gc can take hours, so a short outage must not end
+/// the wait.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
 
 /// Tolerance when the uptime of a member is compared with the time since the request.

@@ -35,8 +35,8 @@ Exits with 12 if the source was changed during the import, except by the expiry 
 if the target was changed. After a failure or Ctrl-C, run `kvctl del --prefix ''` and import again.
 JSON keys: keys, bytes, leases, expired_keys, source_revision, revision.";
 
-/// Distance between the revisions of source and target, as etcd recommends for a restore. It also covers the revisions that clients
-/// may still receive from the source after the import.
+/// Distance between the revisions of source and target, as etcd recommends for a restore. It also covers the
+/// revisions that clients may still receive from the source after the import.
 const REVISION_BUMP: i64 = 1_000_000_000;
 
 const INCOMPLETE: &str =
@@ -99,8 +99,8 @@ pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         return Err(CliError::Member {
             exit: Exit::Refused,
             text: format!(
-                "the target is not empty: it has {target_keys} keys; import into a new cluster, or delete all keys with `kvctl del \
-                 --prefix ''`"
+                "the target is not empty: it has {target_keys} keys; import into a new cluster, or delete \
+                 all keys with `kvctl del --prefix ''`"
             ),
         });
     }

@@ -10,8 +10,8 @@ use crate::encoding::Encoding;
 use crate::error::{CliError, Exit, exit_of};
 use crate::output::lease_id;
 
-/// Maximum number of keys in a page. etcd counts the rest of the range for each page, so pages should be large. But it also loads all
-/// values of a page, even for `keys_only`, and each may have 1.5 MiB.
+/// Maximum number of keys in a page. etcd counts the rest of the range for each page, so pages should be
+/// large. But it also loads all values of a page, even for `keys_only`, and each may have 1.5 MiB.
 const PAGE_KEYS_MAX: usize = 1000;
 /// Number of keys in the first page, when their size is still unknown.
 const FIRST_PAGE_KEYS: usize = 128;
@@ -96,7 +96,8 @@ impl Reader {
         Ok(lease.ttl.min(lease.granted_ttl))
     }
 
-    /// Checks that each key `is_expected`, and that only keys of expired leases are missing. `revision`: that of an unchanged store.
+    /// Checks that each key `is_expected`, and that only keys of expired leases are missing. `revision`: that
+    /// of an unchanged store.
     pub async fn verify(
         &self,
         revision: i64,
@@ -167,7 +168,8 @@ fn is_compacted(error: &ClientError) -> bool {
     error.is_some_and(|error| error.message.ends_with("required revision has been compacted"))
 }
 
-/// Whether a response may have exceeded the limit of this client (OUT_OF_RANGE) or of a Nezha server (INVALID_ARGUMENT).
+/// Whether a response may have exceeded the limit of this client (OUT_OF_RANGE) or of a Nezha server
+/// (INVALID_ARGUMENT).
 fn is_too_large(error: &ClientError) -> bool {
     let code = error.api_error().map(|error| error.code);
     matches!(code, Some(Code::OutOfRange | Code::InvalidArgument)) && !is_compacted(error)

@@ -83,7 +83,8 @@ impl<'a> Writer<'a> {
         granted.map(|_| (id, false)).map_err(write_error)
     }
 
-    /// Writes keys in one transaction. Splits it if it is too large or is refused, until the key that causes the error is alone.
+    /// Writes keys in one transaction. Splits it if it is too large or is refused, until the key that causes
+    /// the error is alone.
     async fn write_batch(&mut self, batch: &[KeyValue]) -> Result<(), CliError> {
         let mut pending = vec![batch.iter().collect::<Vec<_>>()];
         while let Some(mut pairs) = pending.pop() {

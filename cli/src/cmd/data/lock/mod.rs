@@ -28,7 +28,8 @@ COMMAND receives the variables KVCTL_LOCK_KEY, a key that exists while it owns t
 KVCTL_LOCK_REVISION, a fencing token that is higher for each later owner.
 
 The lock is lost if its key is deleted, or if kvctl cannot renew its lease. kvctl then sends SIGTERM to
-COMMAND, and SIGKILL a fifth of the TTL later (at most 10s), before the lease can expire. kvctl then exits with 11.
+COMMAND, and SIGKILL a fifth of the TTL later (at most 10s), before the lease can expire. kvctl then exits \
+with 11.
 kvctl forwards SIGINT and SIGTERM. If it has no controlling terminal, it also sends them to the children of
 COMMAND. If kvctl itself is killed or paused, COMMAND continues and the lock expires: use the fencing token.";
 
@@ -71,7 +72,8 @@ async fn run_locked(
             let timeout = humantime::format_duration(context.timeout);
             return Err(CliError::Member {
                 exit: Exit::Timeout,
-                text: format!("timed out after {timeout}: the lock was not acquired, and the command did not run"),
+                text: format!("timed out after {timeout}: the lock was not acquired, and the command did \
+                               not run"),
             });
         }
         signal = signals.next() => return Ok(exit_code_of_signal(signal.as_raw())),

@@ -1,4 +1,5 @@
-//! The lock protocol of etcd's clients: each client writes the key `NAME/<lease id>`, and the oldest key owns the lock.
+//! The lock protocol of etcd's clients: each client writes the key `NAME/<lease id>`, and the oldest key owns
+//! the lock.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -167,7 +168,8 @@ impl Mutex {
         CliError::Member {
             exit: Exit::Unreachable,
             text: format!(
-                "the lease was not renewed for {limit:?}, and its TTL is {:?}; check `kvctl status`, or raise --ttl",
+                "the lease was not renewed for {limit:?}, and its TTL is {:?}; check `kvctl status`, or \
+                 raise --ttl",
                 self.ttl
             ),
         }

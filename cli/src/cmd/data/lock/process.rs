@@ -46,7 +46,8 @@ impl Process {
     pub fn spawn(command: &[OsString], variables: [(&str, String); 2]) -> Result<Process, CliError> {
         let mut builder = Command::new(&command[0]);
         builder.args(&command[1..]).envs(variables);
-        // Signals to a group also reach the children of a script. But only the group of kvctl can read from its terminal.
+        // Signals to a group also reach the children of a script. But only the group of kvctl can read from
+        // its terminal.
         let has_group = OpenOptions::new().read(true).open("/dev/tty").is_err();
         if has_group {
             builder.process_group(0);
@@ -71,7 +72,8 @@ impl Process {
         }
     }
 
-    /// Sends SIGTERM. Sends SIGKILL after `grace_period`, or to the rest of the group when the process has exited.
+    /// Sends SIGTERM. Sends SIGKILL after `grace_period`, or to the rest of the group when the process has
+    /// exited.
     pub async fn terminate(&mut self, grace_period: Duration) -> Result<ExitStatus, CliError> {
         self.signal(Signal::TERM);
         let _ = tokio::time::timeout(grace_period, self.wait()).await;

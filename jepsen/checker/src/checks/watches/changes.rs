@@ -1,4 +1,5 @@
-//! All known changes of keys: the writes of the clients, and the events that a write without a known revision explains.
+//! All known changes of keys: the writes of the clients, and the events that a write without a known revision
+//! explains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +25,8 @@ pub(super) struct Changes<'a> {
     operations: &'a [Operation],
     by_revision: BTreeMap<(u64, &'a str), Change<'a>>,
     by_key: BTreeSet<(&'a str, u64)>,
-    /// Number of puts (true) and deletes (false) of each key that may exist at an unknown revision: deletes without a
-    /// response, and the put and the expiry of a key with a lease.
+    /// Number of puts (true) and deletes (false) of each key that may exist at an unknown revision: deletes
+    /// without a response, and the put and the expiry of a key with a lease.
     unplaced: FxHashMap<(&'a str, bool), usize>,
 }
 
@@ -44,7 +45,8 @@ fn writes(call: &Call) -> Vec<(&str, Option<&str>)> {
     }
 }
 
-/// Returns position and revision of each put or transaction without a response for which a watch has received an event.
+/// Returns position and revision of each put or transaction without a response for which a watch has received
+/// an event.
 pub(crate) fn resolve(operations: &[Operation], watches: &[Watch]) -> Vec<(usize, u64)> {
     let mut writers = FxHashMap::default();
     for (position, operation) in operations.iter().enumerate() {
@@ -175,7 +177,8 @@ impl<'a> Changes<'a> {
         )
     }
 
-    /// Adds a change that no write with a known revision has made. Returns the reason if it cannot exist, and a write that shows it.
+    /// Adds a change that no write with a known revision has made. Returns the reason if it cannot exist, and
+    /// a write that shows it.
     fn place(&mut self, key: &'a str, revision: u64, change: Change<'a>) -> Option<(String, Option<usize>)> {
         let owner = self
             .between(revision, revision)

@@ -1,11 +1,14 @@
-//! Watch check: each watch receives exactly the changes of its keys, from its start revision to the revision of its last update.
+//! Watch check: each watch receives exactly the changes of its keys, from its start revision to the revision
+//! of its last update.
 //!
-//! The changes are those of the clients' writes. An event may reveal the revision of a write without a response: all other
-//! watches must then agree, and [`Facts`] passes the revision to the other checkers, which compare it with all reads.
+//! The changes are those of the clients' writes. An event may reveal the revision of a write without a
+//! response: all other watches must then agree, and [`Facts`] passes the revision to the other checkers,
+//! which compare it with all reads.
 //!
 //! Each finding starts with the violated guarantee:
 //!
-//! - `committed`: each event and each previous value is a write that took effect at this revision, with the same metadata everywhere.
+//! - `committed`: each event and each previous value is a write that took effect at this revision, with the
+//!   same metadata everywhere.
 //! - `filter`: a watch receives only the keys and the kinds of events that it has requested.
 //! - `ordered`, `unique`: revisions ascend, and no event arrives twice.
 //! - `atomic`: one update has all events of a revision.
@@ -41,7 +44,8 @@ fn violation(guarantee: &str, text: String, operation: Option<usize>) -> Result<
 pub(crate) fn check<'a>(facts: &Facts<'a>, watches: &'a [Watch], options: &Options) -> Findings {
     let mut findings = Findings::new("watches", options);
     let mut changes = Changes::of(facts);
-    // All watches contribute their changes first: one watch may have missed a change that only a later one has received.
+    // All watches contribute their changes first: one watch may have missed a change that only a later one
+    // has received.
     let observed: Vec<_> = watches.iter().map(|watch| observe(watch, &mut changes)).collect();
     for (watch, observed) in watches.iter().zip(observed) {
         if let Err(Violation { text, operation }) = observed.and_then(|()| check_updates(watch, &changes)) {
@@ -115,7 +119,8 @@ fn check_updates<'a>(watch: &'a Watch, changes: &Changes<'a>) -> Result<(), Viol
     Ok(())
 }
 
-/// Checks that an update has only requested events from the revision `next` on, once and in order. Returns their revisions and keys.
+/// Checks that an update has only requested events from the revision `next` on, once and in order. Returns
+/// their revisions and keys.
 fn check_order<'a>(
     watch: &Watch,
     update: &'a Update,

@@ -1,4 +1,5 @@
-//! Goal: correct watches pass, and each violated guarantee is found. Method: one small history, and changes of it.
+//! Goal: correct watches pass, and each violated guarantee is found. Method: one small history, and changes
+//! of it.
 
 use crate::Options;
 use crate::history::{
@@ -17,7 +18,8 @@ fn found(value: &str, created: u64, revision: u64, version: u64) -> Option<Found
     })
 }
 
-/// Operations that create the revisions 2 to 9 and 11; the lease expires at 10. The last write never takes effect.
+/// Operations that create the revisions 2 to 9 and 11; the lease expires at 10. The last write never takes
+/// effect.
 fn operations() -> Vec<Operation> {
     let ok = |response| Outcome::Ok { response };
     let written = |revision| {
@@ -138,7 +140,8 @@ fn complete() -> Watch {
     }
 }
 
-/// Returns `watch` with the events of the complete watch that it selects, and progress notifications for the other revisions.
+/// Returns `watch` with the events of the complete watch that it selects, and progress notifications for the
+/// other revisions.
 fn served(mut watch: Watch) -> Watch {
     let mut updates = complete().updates;
     updates.retain(|update| update.revision >= watch.start_revision);

@@ -1,11 +1,12 @@
 //! Scans. Each has a blocking thread that reads one SuperVersion, with flow control by the client.
 //!
-//! A [`ValueReader`] reads values ahead, but none beyond the limits of the request. Scans of keys read no values.
+//! A [`ValueReader`] reads values ahead, but none beyond the limits of the request. Scans of keys read no
+//! values.
 //!
-//! Memory of one scan: the reader (index entries of about 4 MiB of rows, and records of 256 KiB), the current chunk,
-//! [`QUEUE_CHUNKS`] queued chunks, and one that is being sent. A chunk has about the size in [`super::KvLimits`], and up
-//! to half as much again that was read with it. A larger value has its own chunk, is counted in the budget of
-//! responses, and is never read ahead.
+//! Memory of one scan: the reader (index entries of about 4 MiB of rows, and records of 256 KiB), the current
+//! chunk, [`QUEUE_CHUNKS`] queued chunks, and one that is being sent. A chunk has about the size in
+//! [`super::KvLimits`], and up to half as much again that was read with it. A larger value has its own chunk,
+//! is counted in the budget of responses, and is never read ahead.
 
 use std::ops::ControlFlow;
 use std::pin::Pin;
@@ -39,8 +40,8 @@ const ROW_OVERHEAD_BYTES: u64 = 64;
 /// Capacity of the queue of chunks.
 const QUEUE_CHUNKS: usize = 1;
 
-/// Maximum wait for the budget of responses. Then the scan checks whether its client is still connected, and queues
-/// again behind others, which may need less.
+/// Maximum wait for the budget of responses. Then the scan checks whether its client is still connected, and
+/// queues again behind others, which may need less.
 const QUEUE_WAIT: Duration = Duration::from_secs(1);
 /// Retry delay for clients if no slot is free.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -119,8 +120,8 @@ fn limit(stated: u64) -> u64 {
 
 /// Returns the stream of chunks for the client, followed by the error, if any.
 ///
-/// The permits of a chunk are held until the connection polls for the next one, which it does after sending the last
-/// byte.
+/// The permits of a chunk are held until the connection polls for the next one, which it does after sending
+/// the last byte.
 fn rows(
     mut chunks: ReceiverStream<ScanChunk>,
     end: Arc<Mutex<Option<Status>>>,
@@ -307,8 +308,8 @@ impl RunningScan {
         Stop::Failed(Box::new(self.kv.store_error(error)))
     }
 
-    /// Waits for the budget of responses, until the scan expires. A scan that has sent rows cannot be rejected as
-    /// overloaded.
+    /// Waits for the budget of responses, until the scan expires. A scan that has sent rows cannot be
+    /// rejected as overloaded.
     fn acquire(&self, bytes: u64) -> Result<Permit, Stop> {
         loop {
             let until = self.deadline.min(Instant::now() + QUEUE_WAIT);

@@ -153,8 +153,8 @@ impl History {
         while candidate.reopened() != recovered {
             let Some((_, submission)) = pending.next() else {
                 panic!(
-                    "no prefix of the submissions equals the recovered log: vote {:?} purged {:?} committed {:?} last {:?}, \
-                     acknowledged: vote {:?} purged {:?} committed {:?} last {:?}",
+                    "no prefix of the submissions equals the recovered log: vote {:?} purged {:?} committed \
+                     {:?} last {:?}, acknowledged: vote {:?} purged {:?} committed {:?} last {:?}",
                     recovered.vote,
                     recovered.purged,
                     recovered.committed,
