@@ -8,7 +8,7 @@ use nezha_vlog as vlog;
 use nezha_vlog::{Command, Payload, RecordRef, SegmentId, ValueRef};
 use openraft::storage::ApplyResponder;
 
-use super::codec::{entry_from_vlog, invalid_data, max_node_id};
+use super::types::codec::{entry_from_vlog, invalid_data, max_node_id};
 use super::types::{Entry, TypeConfig};
 
 /// Converts an entry that may not be durable yet for apply, with all values inline.

@@ -29,8 +29,6 @@ use nezha_api::etcd::KeyValue;
 use nezha_vlog::{LogId, SegmentId, ValueRef, record_len};
 use prost::Message;
 
-use super::index::feature_level;
-
 use super::index::feature_level::UnsupportedLevel;
 
 pub use engine::{Engine, MapEngine, RocksEngine};

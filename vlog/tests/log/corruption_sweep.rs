@@ -254,9 +254,10 @@ impl Subject {
             match log.entries_without_values(id.index..id.index + 1, 0) {
                 Ok(metas) => {
                     assert_eq!(metas[0].log_id, id);
-                    let (Payload::Command(Command::WithoutValues { records, .. }), Payload::Command(command)) =
-                        (&metas[0].payload, &expected.payload)
-                    else {
+                    let Payload::Command(Command::WithoutValues { records, .. }) = &metas[0].payload else {
+                        continue;
+                    };
+                    let Payload::Command(command) = &expected.payload else {
                         continue;
                     };
                     let expected = command.records().next().unwrap();

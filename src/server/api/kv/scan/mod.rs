@@ -305,7 +305,7 @@ impl RunningScan {
     }
 
     fn failed(&self, error: &StoreError) -> Stop {
-        Stop::Failed(Box::new(self.kv.store_error(error)))
+        Stop::Failed(Box::new(self.kv.node.store_error(error)))
     }
 
     /// Waits for the budget of responses, until the scan expires. A scan that has sent rows cannot be
