@@ -3,6 +3,6 @@
 
 pub mod catch_up_controller;
 pub mod rate_limiter;
-pub mod write_stall;
+pub mod write_admission;
 
-pub use write_stall::{Space, WriteController, WriteStallCause, WriteStalls};
+pub use write_admission::{Space, WriteController, WriteStallCause, WriteStalls};

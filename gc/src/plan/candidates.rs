@@ -8,8 +8,8 @@ use super::debt::Debt;
 use super::job_builder::{BestJob, JobBuilder};
 use super::levels::{L1Segment, Levels};
 use super::limits::Limits;
-use super::pressure::Pressure;
 use super::segment_stat::{LEVEL_BOTTOM, LEVEL_RUNS, SegmentStat, from_per_mille, to_per_mille};
+use super::stall_thresholds::Pressure;
 
 /// Builds the possible jobs within the limits.
 pub(super) struct Candidates<'k, 'a> {

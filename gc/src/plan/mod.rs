@@ -30,8 +30,8 @@ mod job;
 mod job_builder;
 mod levels;
 mod limits;
-mod pressure;
 mod segment_stat;
+mod stall_thresholds;
 
 #[cfg(test)]
 mod contract_test;
@@ -47,8 +47,8 @@ use nezha_vlog::SegmentId;
 pub use debt::{Debt, debt};
 pub use job::{GcJob, GcReason};
 pub use limits::Limits;
-pub use pressure::{Pressure, SpaceState, pressure};
 pub use segment_stat::{KeyRange, LEVEL_BOTTOM, LEVEL_HISTORY, LEVEL_LOG, LEVEL_RUNS, SegmentStat, Usage};
+pub use stall_thresholds::{Pressure, SpaceState, pressure};
 
 use candidates::Candidates;
 use levels::Levels;

@@ -15,20 +15,8 @@ use crate::raft::state_machine::was_removed;
 use crate::raft::types::errors::{AdminError, admin_error};
 use crate::raft::types::{MemberAddrs, NodeId};
 
-/// Maximum lag of a learner that is promoted, in log entries.
-const PROMOTE_LAG_MAX: u64 = 1000;
 /// Time for a running change to append its second log entry.
 const JOINT_CONFIG_GRACE: Duration = Duration::from_secs(1);
-
-impl RaftStatus {
-    /// Returns whether the leader has reached `member`, and it lags by at most 1,000 entries. A voter that
-    /// does not respond would weaken the quorum.
-    pub fn has_caught_up(&self, member: &MemberInfo) -> bool {
-        let is_close =
-            |matched| matched > 0 && self.last_log_index.saturating_sub(matched) <= PROMOTE_LAG_MAX;
-        member.matched.is_some_and(is_close)
-    }
-}
 
 impl RaftHandle {
     /// Adds a learner, which starts to catch up immediately.
@@ -41,31 +29,6 @@ impl RaftHandle {
             true,
         )
         .await
-    }
-
-    /// Makes a learner a voter. Errors: `Refused` with the lag if the learner was never reached or lags by
-    /// more than 1,000 entries.
-    pub async fn promote(&self, id: NodeId) -> Result<(), AdminError> {
-        let metrics = self.complete_change().await?;
-        // For a member that is already a voter, this only waits until the change is committed.
-        let learner = metrics.members.iter().find(|m| m.id == id && !m.voter);
-        if let Some(matched) = learner
-            .filter(|m| !metrics.has_caught_up(m))
-            .and_then(|m| m.matched)
-        {
-            let lag = metrics.last_log_index.saturating_sub(matched);
-            let reason = format!(
-                "member {id} lags by {lag} log entries; start it if it is down, and wait until it has \
-                 caught up"
-            );
-            return Err(AdminError::Refused {
-                reason,
-                lag: Some(lag),
-            });
-        }
-        self.check_majority(&metrics, &[id], &[]).await?;
-        self.change(&metrics, ChangeMembers::AddVoterIds(BTreeSet::from([id])), true)
-            .await
     }
 
     /// Removes a voter or learner. Its id is never reused.
@@ -188,7 +151,7 @@ impl RaftHandle {
     }
 
     /// Changes the membership, unless it has changed since `metrics`, for which the change was checked.
-    async fn change(
+    pub(super) async fn change(
         &self,
         metrics: &RaftStatus,
         change: ChangeMembers<NodeId, MemberAddrs>,
@@ -203,7 +166,7 @@ impl RaftHandle {
 
     /// Rejects a change unless a majority of the resulting voters responds. Without a majority, no further
     /// write or membership change could be committed. Waits at most one second.
-    async fn check_majority(
+    pub(super) async fn check_majority(
         &self,
         metrics: &RaftStatus,
         added: &[NodeId],

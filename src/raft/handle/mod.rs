@@ -1,5 +1,6 @@
 //! [`RaftHandle`]: the interface of this module for the server.
 
+mod learner_promotion;
 pub mod membership;
 pub mod pending_commit;
 pub mod remote_records;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use openraft::storage::RaftSnapshotBuilder;
 
-use super::stream::{Snapshot, SnapshotData, snapshot_meta};
+use super::chunker::{Snapshot, SnapshotData, snapshot_meta};
 use crate::raft::log::wait_for_space::retry_until_space;
 use crate::raft::types::TypeConfig;
 use nezha_store::Store;

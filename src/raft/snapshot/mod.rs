@@ -10,10 +10,10 @@
 //! Raft installs the staged store when it is complete.
 
 mod builder;
+mod chunker;
 mod receiver;
 mod send_window;
 mod sender;
-mod stream;
 
 #[cfg(test)]
 mod transfer_test;
@@ -28,9 +28,9 @@ use crate::raft::log::catch_up_limiter::CatchUpLimiter;
 use crate::space::rate_limiter::{RateLimiter, UNBOUNDED};
 
 pub(super) use builder::SnapshotBuilder;
+pub(super) use chunker::{Snapshot, SnapshotData, SnapshotStream};
 pub(super) use receiver::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses};
 pub(super) use sender::{SnapshotSender, SnapshotTransport};
-pub(super) use stream::{Snapshot, SnapshotData, SnapshotStream};
 
 /// Timeouts of a snapshot transfer.
 #[derive(Debug, Clone, Copy)]

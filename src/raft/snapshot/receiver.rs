@@ -22,7 +22,7 @@ use tonic::Status;
 
 use super::{TransferTimeouts, chunk_checksum, response};
 use crate::raft::drop_on_blocking::DropOnBlocking;
-use crate::raft::snapshot::stream::{Snapshot, SnapshotData, snapshot_meta};
+use crate::raft::snapshot::chunker::{Snapshot, SnapshotData, snapshot_meta};
 use crate::raft::types::codec::{check_sequence, vote_from_peer, vote_to_peer};
 use crate::raft::types::errors::stop_unsupported;
 use crate::raft::types::{NodeId, SnapshotMeta, Vote};

@@ -14,7 +14,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::send_window::SendWindow;
 use super::{TransferLimits, chunk_checksum, part};
-use crate::raft::snapshot::stream::SnapshotStream;
+use crate::raft::snapshot::chunker::SnapshotStream;
 use crate::raft::types::codec::{invalid_data, vote_from_peer, vote_to_peer};
 use crate::raft::types::{NodeId, TypeConfig, Vote};
 

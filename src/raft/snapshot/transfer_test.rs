@@ -21,8 +21,8 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::chunker::CHUNK_BYTES;
 use super::send_window::WINDOW_CHUNKS;
-use super::stream::CHUNK_BYTES;
 use super::{SnapshotResponses, TransferLimits, TransferTimeouts, response};
 use crate::raft::log::catch_up_limiter::CatchUpLimiter;
 use crate::raft::log::purge_limit::PurgeLimit;

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::rate_controller::{RateController, RateInputs, Sample, TICK};
 use super::worker::{GcWorker, JobError};
 use crate::space::catch_up_controller::{CatchUpController, CatchUpInputs};
-use crate::space::write_stall::Space;
+use crate::space::write_admission::Space;
 use nezha_store::Disk;
 
 /// Ticks between two measurements of the space.

@@ -7,7 +7,7 @@ use nezha_gc::plan::{Debt, SegmentStat, debt};
 
 use super::worker::{GcWorker, Progress};
 use crate::space::rate_limiter::UNBOUNDED;
-use crate::space::write_stall::{Space, WriteStalls};
+use crate::space::write_admission::{Space, WriteStalls};
 use nezha_store::history::HistoryReader;
 use nezha_store::{PinnedBy, StoreError, StoreStats};
 

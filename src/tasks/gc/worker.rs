@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::blocking_rate_limiter::BlockingRateLimiter;
 use crate::raft::{AdminError, Purgeable, RaftHandle};
 use crate::space::rate_limiter::UNBOUNDED;
-use crate::space::write_stall::WriteController;
+use crate::space::write_admission::WriteController;
 use nezha_store::gc::Recheck;
 use nezha_store::gc::{GcStep, RewriteStats, rewrite};
 use nezha_store::{Store, StoreError};

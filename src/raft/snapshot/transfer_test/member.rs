@@ -20,8 +20,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::raft::network::PeerIdentity;
 use crate::raft::raft_test::MemberAddrs;
+use crate::raft::snapshot::chunker::Snapshot;
 use crate::raft::snapshot::receiver::SnapshotParts;
-use crate::raft::snapshot::stream::Snapshot;
 use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::Vote;

@@ -1,0 +1,64 @@
+//! Reloads certificate, key, CAs and revocations of a port when their files have changed.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustls::ServerConfig;
+
+use super::{AcceptorOptions, Contents, TlsAcceptor};
+use crate::TlsError;
+
+/// Minimum interval between two readings of the files.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+impl TlsAcceptor {
+    /// Returns the configuration for a new connection. Reads the files again if the last time was a second
+    /// ago. Other connections wait until then, because the old configuration may be too old for them.
+    pub(super) async fn config(&self) -> Arc<ServerConfig> {
+        if self.options.is_some() {
+            let mut read_at = self.read_at.lock().await;
+            if read_at.elapsed() >= RELOAD_INTERVAL {
+                // Before the reading, which may be slow: the interval limits the age of the contents.
+                let (this, started) = (self.clone(), Instant::now());
+                // It fails only if the process is ending.
+                let _ = tokio::task::spawn_blocking(move || this.reload()).await;
+                *read_at = started;
+            }
+        }
+        self.loaded.lock().config.clone()
+    }
+
+    /// Loads changed files. If they are invalid, the previous ones remain in use. Blocking.
+    fn reload(&self) {
+        let Some(options) = &self.options else { return };
+        let reloaded = options.read().and_then(|contents| {
+            self.load_changed(options, contents.clone()).inspect_err(|_| {
+                // Perhaps only one of certificate and key has been replaced yet. New CAs and revocations
+                // must not wait for the other one.
+                let previous = self.loaded.lock().contents.clone();
+                if let Some(Contents { cert, key, .. }) = previous {
+                    let _ = self.load_changed(
+                        options,
+                        Contents {
+                            cert,
+                            key,
+                            ..contents
+                        },
+                    );
+                }
+            })
+        });
+        if let Err(error) = reloaded {
+            tracing::warn!(%error, "invalid certificate files, using the previous ones");
+        }
+    }
+
+    fn load_changed(&self, options: &AcceptorOptions, contents: Contents) -> Result<(), TlsError> {
+        if self.loaded.lock().contents.as_ref() != Some(&contents) {
+            let loaded = options.load(contents)?;
+            tracing::info!(cert = %options.cert_file.display(), "loaded changed certificate files");
+            *self.loaded.lock() = loaded;
+        }
+        Ok(())
+    }
+}
