@@ -169,6 +169,10 @@ impl Index for ClassicIndex {
     }
 
     fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
+        // The rows of keys have no lease. Apply refuses a put whose lease (table 2) it does not find.
+        if key.starts_with(&[2]) {
+            return Ok(None);
+        }
         let found = self.db.get(format::system_key(key));
         Ok(found.map_err(|e| failure("get", &self.dir, &e))?.map(Bytes::from))
     }

@@ -27,6 +27,8 @@ const VERSION: u32 = 1;
 const CHECKSUM_BYTES: usize = 4;
 /// Length of the start of a snapshot, and of the start of a frame.
 const START_BYTES: usize = 12;
+/// Maximum length of an item with its record: twice the largest value.
+const FRAME_BYTES_MAX: usize = 128 << 20;
 
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(super) enum Item {
@@ -248,6 +250,10 @@ impl FrameReader {
                     // The lengths have their own checksum, because they decide how much is buffered.
                     self.verify(&part[..8], &[], &part[8..])?;
                     let (item_len, record_len) = (part.get_u32_le() as usize, part.get_u32_le() as usize);
+                    let len = item_len + record_len;
+                    if len > FRAME_BYTES_MAX {
+                        return Err(format!("frame too large: {len} bytes, limit {FRAME_BYTES_MAX}"));
+                    }
                     self.next = Part::FrameRest { item_len, record_len };
                 }
                 Part::FrameRest { item_len, record_len } => {

@@ -188,3 +188,27 @@ fn items_that_this_build_cannot_use_are_refused() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+/// Regression: twelve bytes made the receiver allocate 8 GiB.
+#[test]
+fn a_huge_frame_is_refused_before_it_is_buffered() {
+    let lengths = [0xff; 8];
+    let checksum = crc32fast::hash(&lengths).to_le_bytes();
+    let error = refusal(&[&exported()[..12], &lengths, &checksum].concat());
+    assert!(error.contains("frame too large"), "{error}");
+}
+
+#[test]
+fn a_key_without_its_lease_is_refused() {
+    let (complete, mut bytes) = (exported(), Vec::new());
+    let (mut input, mut reader) = (&complete[..], super::format::FrameReader::default());
+    let mut frames = FrameWriter::start(&mut bytes).unwrap();
+    while let Some((item, record)) = reader.read(&mut input).unwrap() {
+        if !matches!(item, Item::Row(_) | Item::End(())) {
+            frames.write(&item, &record).unwrap();
+        }
+    }
+    frames.finish().unwrap();
+    let error = refusal(&bytes);
+    assert!(error.contains("missing in its lease"), "{error}");
+}

@@ -98,12 +98,23 @@ impl SnapshotStager {
 
     /// Adds the next key with its value record.
     ///
-    /// Errors: `InvalidSnapshot` if the record is corrupt or a delete, or if the keys do not ascend.
+    /// Errors: `InvalidSnapshot` if the record is corrupt or a delete, if the keys do not ascend, or if
+    /// the key is missing in the rows of its lease.
     pub(crate) fn push(&mut self, meta: KeyMeta, record: Bytes) -> Result<(), StoreError> {
         if !self.state.history.buckets.is_empty() {
             return Err(invalid("a key follows the history".to_owned()));
         }
+        // All rows precede the keys, which are checked against them.
+        if !self.system.is_empty() {
+            self.commit()?;
+        }
         let (key, entry) = self.write_value(meta, record)?;
+        if entry.lease != 0 && !system::lease::is_attached(&*self.index, entry.lease, &key)? {
+            return Err(invalid(format!(
+                "a key is missing in its lease {:x}",
+                entry.lease
+            )));
+        }
         account(
             &mut self.state,
             &mut self.live_delta,

@@ -81,6 +81,12 @@ impl dyn IndexView + '_ {
     }
 }
 
+/// Whether the lease `id` exists, and its revocation would delete `key`. Blocking.
+pub(crate) fn is_attached(index: &dyn Index, id: i64, key: &[u8]) -> Result<bool, IndexError> {
+    let row = row::get::<LeaseKey>(&[&id.to_be_bytes(), key].concat(), |key| index.system_row(key))?;
+    Ok(row.is_some() && index.lease(id)?.is_some())
+}
+
 /// Returns the lease with this id, during apply.
 pub(crate) fn get(rows: &mut SystemBatch<'_>, id: i64) -> Result<Option<Lease>, IndexError> {
     rows.get(&id.to_be_bytes())
@@ -155,8 +161,9 @@ pub(crate) fn attach(
         lease.keys += 1;
         lease.key_bytes += bytes;
     } else {
-        lease.keys -= 1;
-        lease.key_bytes -= bytes;
+        // Wrong counts must not stop each replay of the log. The hashes of the replicas reveal them.
+        lease.keys = lease.keys.saturating_sub(1);
+        lease.key_bytes = lease.key_bytes.saturating_sub(bytes);
     }
     set(rows, id, Some(lease));
     Ok(())

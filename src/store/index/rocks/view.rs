@@ -92,6 +92,8 @@ impl IndexView for RocksView<'_> {
     fn scan_system(&self, start: &[u8], end: &[u8], visit: &mut RowVisitor<'_>) -> Result<(), IndexError> {
         let mut options = ReadOptions::default();
         options.set_iterate_range(format::system_key(start)..format::system_key(end));
+        // A snapshot or a hash reads all leases, and must not evict the blocks of the keys.
+        options.fill_cache(false);
         let mut rows = self.snapshot.raw_iterator_opt(options);
         rows.seek_to_first();
         while rows
