@@ -2,10 +2,10 @@
 # Builds the image. Usage: image.sh [TAG]. Default: nezha:dev.
 #
 # BASE       Base image of the build stage. A Rust image compiles kvd and kvctl. `debian` copies binaries that
-#            were built on
-#            this machine into an image of the same Debian release. Default: the one in Dockerfile if it
-#            exists locally or in a reachable registry, else debian.
-# BINARIES   With `debian`: the directory of kvd and kvctl. Default: target/release.
+#            were built on this machine into an image of the same Debian release. Default: the one in
+#            Dockerfile if it exists locally or in a reachable registry, else debian.
+# BINARIES   With `debian`: the directory of kvd and kvctl. Default: target/release, which `make build`
+#            fills. For a release, use target/dist.
 # VERSION    With a Rust image: the version to compile in, see Dockerfile. Copied binaries already contain
 #            their version.
 set -euo pipefail

@@ -285,7 +285,7 @@ def docs(section, options):
 
 BUILDS = [
     Section("programs", "release build of kvd and kvctl", programs),
-    # At low priority, because the release build takes longer and its last crate uses only one core.
+    # At low priority, because the release build takes longer.
     Section("tests", "build of all test programs, the fault harness, and a kvd with planted bugs", tests, idle=True),
 ]
 # Lanes run in parallel. The sections of a lane run one after another.

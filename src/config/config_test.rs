@@ -93,6 +93,11 @@ fn malformed_values_name_their_origin_and_option() {
 }
 
 #[test]
+fn a_flag_overrides_an_invalid_variable() {
+    assert!(resolve_with(&REQUIRED, &[("KVD_NAME", "")]).is_ok());
+}
+
+#[test]
 fn a_list_in_the_file_is_a_list_on_the_command_line() {
     let config = resolve_file("join = [\"a:1\", \"b:2\"]").unwrap();
     assert_eq!(

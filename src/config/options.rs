@@ -13,13 +13,13 @@ use super::membership::{Bootstrap, InitialClusterState, SizeSource, parse_cluste
 use super::tls::{PortTls, TlsOptions};
 use super::{MIB, VALUE_BYTES_CEILING};
 
-/// Default log level. openraft logs a warning at each attempt to reach an unreachable member; `raft` logs one
-/// in a while.
+/// Default log level. openraft logs a warning at each attempt to reach an unreachable member; `raft` limits
+/// the rate of its own warning.
 const LOG_LEVEL: &str = "info,openraft=warn,openraft::replication=error,openraft::core::heartbeat=error,\
                          openraft::engine::handler::replication_handler=error";
 
 // If a default depends on other options, the field is 0 or empty until `check.rs` has computed it. That file
-// also sets the skipped fields without a value. The doc comments of all other fields are the help texts.
+// also computes the fields that are no options. The doc comments of all other fields are the help texts.
 /// The configuration of one node.
 #[derive(Debug, Clone, PartialEq, Args)]
 pub struct Config {
@@ -114,8 +114,8 @@ pub struct Config {
     /// Memory for recent log entries, used by replication and reads
     #[arg(long, hide = true, default_value = "32MiB", value_parser = bytes_in(MIB..=64 * 1024 * MIB))]
     pub log_cache_bytes: u64,
-    /// Memory for the key index [default: a quarter of the memory of this machine or cgroup; the nodes of kvd
-    /// local share it]
+    /// Memory for the key index [default, or 0: a quarter of the memory of this machine or cgroup; the nodes
+    /// of kvd local share it]
     #[arg(long, value_name = "BYTES", default_value = "0", hide_default_value = true)]
     #[arg(value_parser = parse_bytes)]
     pub index_cache_bytes: u64,
@@ -150,7 +150,7 @@ pub struct Config {
     #[arg(long, value_name = "DURATION", default_value = "200ms", value_parser = parse_duration)]
     pub heartbeat_interval: Duration,
     /// Time without a heartbeat after which a follower starts an election; a random part of up to a third is
-    /// added [default: 1s, or five heartbeats if that is more]
+    /// added [default, or 0s: 1s, or five heartbeats if that is more]
     #[arg(
         long,
         value_name = "DURATION",

@@ -53,10 +53,11 @@ impl Options {
         config.map_err(|error| malformed("flags", &error))?.check()
     }
 
-    /// Validates the source `lower`, and takes each option from it that is not set here.
+    /// Validates and takes each option of the source `lower` that is not set here.
     fn fill_from(&mut self, origin: &str, mut lower: Options) -> Result<(), ConfigError> {
         // These are alternatives: either of them overrides both in a lower source.
         const BOOTSTRAP: [&str; 2] = ["initial-cluster", "join"];
+        lower.0.retain(|name, _| !self.0.contains_key(name));
         lower.parse(origin)?;
         if BOOTSTRAP.iter().any(|name| self.0.contains_key(*name)) {
             lower.0.retain(|name, _| !BOOTSTRAP.contains(&name.as_str()));

@@ -2,9 +2,8 @@
 //!
 //! Goal: the guarantees of the README hold through kills, network partitions, power cuts, disk failures and
 //! invalid input.
-//! Method: each file tests one property. Each test starts its own clusters on its own addresses. The tests
-//! need root. Run them one at a time (`--test-threads=1`), because several measure memory or count system
-//! calls. Each test prints its seed; `NEZHA_SEED` replays it.
+//! Method: each file tests one property. Each test starts its own clusters on its own addresses. Some tests
+//! need root. Each test prints its seed; `NEZHA_SEED` replays it.
 #![forbid(unsafe_code)]
 #![allow(
     clippy::unwrap_used,

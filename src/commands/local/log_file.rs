@@ -61,7 +61,9 @@ pub(super) fn last_line(dir: &Path) -> String {
         Ok(String::from_utf8_lossy(&tail).into_owned())
     };
     let tail = tail().unwrap_or_default();
-    tail.trim_end().lines().last().unwrap_or_default().to_owned()
+    // An error of an option ends with a hint of the parser.
+    let is_reason = |line: &&str| !line.trim().is_empty() && !line.starts_with("For more information");
+    tail.lines().rfind(is_reason).unwrap_or_default().to_owned()
 }
 
 #[cfg(test)]

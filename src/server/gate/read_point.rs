@@ -33,7 +33,10 @@ impl NodeState {
             let error = match timeout_at(call.deadline, self.raft.read_barrier()).await {
                 Ok(Ok(())) => return Ok(self.store.index().revision()),
                 Ok(Err(error)) => error,
-                Err(_) => return Err(self.with_leader(errors::timed_out(&self.name, "a read index"))),
+                Err(_) => {
+                    let what = "a read index, or this member to apply it";
+                    return Err(self.with_leader(errors::timed_out(&self.name, what)));
+                }
             };
             let lacks_leader = matches!(error, ReadError::NotLeader | ReadError::Unavailable { .. });
             if !lacks_leader || !self.wait_for_leader(call, started).await {

@@ -137,10 +137,9 @@ impl MaintenanceHandler {
         self.raft.metrics().role == ServerState::Learner
     }
 
-    /// Checks whether a linearizable read and a write through this member would succeed now. Takes at most
-    /// two seconds. Sets only `read_error`, `write_error` and `slow_commit`.
+    /// Checks whether a linearizable read and a write through this member would succeed now. Returns at the
+    /// latest at `deadline`. Sets only `read_error`, `write_error` and `slow_commit`.
     async fn check_service(&self, deadline: Instant) -> StatusResponse {
-        let deadline = deadline.min(Instant::now() + SERVICE_WAIT);
         let call = CallContext::internal(Duration::ZERO);
         let handler = |request, call| self.check_leader(request, call);
         let checked = self
@@ -307,9 +306,11 @@ fn gc_response(node: &NodeState, status: gc::Status) -> GcStatusResponse {
 impl MaintenanceHandler {
     pub async fn status(&self, request: StatusRequest, call: CallContext) -> Reply<StatusResponse> {
         let node = &self.node;
+        // One limit for both waits, so that a lagging member still responds before its caller gives up.
+        let deadline = call.deadline.min(Instant::now() + SERVICE_WAIT);
         node.wait_known_revision(call.deadline).await;
         let service = if request.check_service {
-            self.check_service(call.deadline).await
+            self.check_service(deadline).await
         } else {
             StatusResponse {
                 slow_commit: self.slow_commit(),
