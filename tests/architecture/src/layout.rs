@@ -7,7 +7,7 @@ use crate::tree::{self, Tree};
 const TOP_FOLDERS: &str = "proto src vlog gc cli jepsen benches deploy docs tests .cargo .ci";
 const TOP_FILES: &str = "Cargo.toml Cargo.lock Makefile LICENSE README.md ARCHITECTURE.md CONTRIBUTING.md \
                          CHANGELOG.md clippy.toml deny.toml rustfmt.toml .dockerignore .gitignore";
-/// Maximum number of entries of a folder, besides those of [`ROOT_FILES`].
+/// Maximum number of entries of a folder, besides [`ROOT_FILES`] and [`DATA_FOLDERS`].
 const ENTRIES_MAX: usize = 15;
 const ROOT_FILES: [&str; 4] = ["Cargo.toml", "lib.rs", "main.rs", "mod.rs"];
 /// Folders with data, which nobody browses.
@@ -27,7 +27,7 @@ fn violations(tree: &Tree) -> Vec<String> {
         }
         let parts: Vec<_> = file.split_inclusive('/').collect();
         for depth in (1..parts.len()).take_while(|depth| !DATA_FOLDERS.contains(&parts[depth - 1])) {
-            if !ROOT_FILES.contains(&parts[depth]) {
+            if !ROOT_FILES.contains(&parts[depth]) && !DATA_FOLDERS.contains(&parts[depth]) {
                 folders
                     .entry(parts[..depth].concat())
                     .or_default()

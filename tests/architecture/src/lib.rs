@@ -14,6 +14,8 @@ mod graph;
 #[cfg(test)]
 mod imports;
 #[cfg(test)]
+mod layout;
+#[cfg(test)]
 mod modules;
 #[cfg(test)]
 mod references;
