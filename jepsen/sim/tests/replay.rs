@@ -1,6 +1,6 @@
-//! Goal: a seed says it all: the same one does exactly the same, another one something else; what is told of
-//! a run is true.
-//! Method: the program itself, in processes of its own.
+//! Goal: the simulation is deterministic. The same seed repeats a run exactly, and another seed gives another
+//! run. The report of a run is correct.
+//! Method: each test starts `nezha-sim` in a separate process.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::path::{Path, PathBuf};

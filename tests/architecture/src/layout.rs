@@ -10,7 +10,7 @@ const TOP_FILES: &str = "Cargo.toml Cargo.lock Makefile LICENSE README.md ARCHIT
 /// Maximum number of entries of a folder, besides [`ROOT_FILES`] and [`DATA_FOLDERS`].
 const ENTRIES_MAX: usize = 15;
 const ROOT_FILES: [&str; 4] = ["Cargo.toml", "lib.rs", "main.rs", "mod.rs"];
-/// Folders with data, which nobody browses.
+/// Folders with test data or benchmark results. The check does not limit their entries.
 const DATA_FOLDERS: [&str; 3] = ["testdata/", "results/", "plots/"];
 
 fn violations(tree: &Tree) -> Vec<String> {
