@@ -4,16 +4,28 @@
 //! The nodes of a new cluster find each other before any of them has an identity. Such a node responds to
 //! `Identify` with node id 0 and its future incarnation.
 
+use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
-use nezha_api::peer;
-use nezha_api::peer::peer_service_server::PeerService;
+use http_body_util::Limited;
+use nezha_api::peer::peer_service_server::{PeerService, PeerServiceServer};
+use nezha_api::{MESSAGE_BYTES_MAX, peer};
 use tokio::sync::watch;
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, Service, http};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::addr_problem;
 use crate::raft::PeerServer;
+
+/// The methods that a node calls before this member has recorded its start.
+const UNCHECKED_PATHS: [&str; 2] = [
+    "/nezha.peer.v1.PeerService/Identify",
+    "/nezha.peer.v1.PeerService/AnnounceStart",
+];
+/// Maximum size of their requests, which contain up to four addresses of about 260 bytes.
+const UNCHECKED_BYTES_MAX: usize = 4 << 10;
 
 /// Implements `PeerService`, and forwards calls to [`PeerServer`] when it is available.
 #[derive(Clone)]
@@ -93,6 +105,27 @@ impl PeerPort {
     /// Forwards all calls to `server` from now on. Later calls change nothing.
     pub fn open(&self, server: PeerServer) {
         drop(self.server.set(server));
+    }
+
+    /// Serves a call of `PeerService`. Checks the sender before it reads the request, because a decoded
+    /// message can need many times its size in memory.
+    pub fn serve(&self, request: http::Request<Body>) -> BoxFuture<http::Response<Body>, Infallible> {
+        let server = PeerServiceServer::new(self.clone()).max_encoding_message_size(MESSAGE_BYTES_MAX);
+        if UNCHECKED_PATHS.contains(&request.uri().path()) {
+            // The limit of a message alone is not enough: tonic also decodes all messages after the first.
+            let request = request.map(|body| Body::new(Limited::new(body, UNCHECKED_BYTES_MAX)));
+            return server
+                .max_decoding_message_size(UNCHECKED_BYTES_MAX)
+                .call(request);
+        }
+        let (mut parts, body) = request.into_parts();
+        let metadata = MetadataMap::from_headers(parts.headers);
+        if let Err(status) = self.check_sender(&metadata) {
+            return Box::pin(async move { Ok(status.into_http()) });
+        }
+        parts.headers = metadata.into_headers();
+        let request = http::Request::from_parts(parts, body);
+        server.max_decoding_message_size(MESSAGE_BYTES_MAX).call(request)
     }
 
     /// Checks that a request is from a member of this cluster. Errors: see [`PeerIdentity::check`].
@@ -201,7 +234,88 @@ impl PeerService for PeerPort {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use bytes::Bytes;
+    use futures::{StreamExt, stream};
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+    use nezha_store::Executor;
+    use nezha_store::data_dir::{DataDir, Identity};
+    use nezha_vlog::fs::{CrashFs, Fs};
+    use tonic::Code;
+
     use super::*;
+    use crate::raft::PeerIdentity;
+
+    /// Sends 100 KB of empty messages as `sender`: member id and incarnation. Returns the error, and the number
+    /// of bytes that the port has read.
+    async fn flood(port: &PeerPort, method: &str, sender: Option<(u64, u64)>) -> (Status, usize) {
+        let read = Arc::new(AtomicUsize::new(0));
+        let counter = read.clone();
+        let frames = stream::repeat(Bytes::from_static(&[0; 100]))
+            .take(1000)
+            .map(move |bytes| {
+                counter.fetch_add(bytes.len(), Ordering::Relaxed);
+                Ok::<_, Status>(Frame::data(bytes))
+            });
+        let mut request = http::Request::post(format!("/nezha.peer.v1.PeerService/{method}"));
+        if let Some((id, incarnation)) = sender {
+            request = request
+                .header("nezha-from", id)
+                .header("nezha-from-incarnation", incarnation)
+                .header("nezha-from-start", 1);
+        }
+        let request = request.body(Body::new(StreamBody::new(frames))).unwrap();
+        let response = port.serve(request).await.unwrap();
+        let status = Status::from_header_map(response.headers()).expect(method);
+        (status, read.load(Ordering::Relaxed))
+    }
+
+    /// Returns the service of member 1, which has recorded start 1 of member 2 with incarnation 20.
+    fn server() -> PeerServer {
+        let (fs, dir) = (Arc::new(CrashFs::new()), Path::new("/data"));
+        fs.create_dir_all(dir).unwrap();
+        let peers = DataDir::unlocked(fs, dir).unwrap().peers().unwrap();
+        peers.record_start(2, 20, 0, 1, "n2:2").unwrap();
+        let identity = Identity {
+            cluster_id: 7,
+            node_id: 1,
+            incarnation: 10,
+            name: "n1".to_owned(),
+        };
+        let identity = PeerIdentity::new(&identity, Arc::new(peers), Executor::default());
+        PeerServer::new(Arc::new(identity), true)
+    }
+
+    /// Regression: the port decoded up to 68 MiB of any sender.
+    #[tokio::test]
+    async fn only_a_checked_member_can_send_a_large_request() {
+        let [starting, open] = [(); 2].map(|()| PeerPort::new("n1", "n1:2", "n1:1", 10, DirContents::Member));
+        open.open(server());
+        for (port, sender, code, is_refused) in [
+            (&starting, Some((2, 20)), Code::Unavailable, false),
+            (&open, None, Code::InvalidArgument, false),
+            (&open, Some((3, 30)), Code::Unavailable, false),
+            (&open, Some((2, 21)), Code::FailedPrecondition, true),
+        ] {
+            for method in ["Append", "AppendStream", "Vote", "InstallSnapshot", "ReadRecord"] {
+                let (status, read) = flood(port, method, sender).await;
+                assert_eq!(
+                    (status.code(), read),
+                    (code, 0),
+                    "{method} of {sender:?}: {status}"
+                );
+                assert_eq!(status.metadata().contains_key("nezha-refused"), is_refused);
+            }
+            for method in ["Identify", "AnnounceStart"] {
+                let (_, read) = flood(port, method, sender).await;
+                assert_eq!(read, UNCHECKED_BYTES_MAX.next_multiple_of(100), "{method}");
+            }
+        }
+        assert_eq!(flood(&open, "Append", Some((2, 20))).await.1, 100_000);
+    }
 
     async fn identify(contents: DirContents) -> Result<Response<peer::IdentifyResponse>, Status> {
         let port = PeerPort::new("n1", "n1:2", "n1:1", 7, contents);

@@ -5,8 +5,7 @@ use std::task::{Context as TaskContext, Poll};
 
 use http_body_util::BodyExt;
 use nezha_api::client::FROM_HEADER;
-use nezha_api::peer::peer_service_server::PeerServiceServer;
-use nezha_api::{MESSAGE_BYTES_MAX, errors};
+use nezha_api::errors;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
@@ -21,7 +20,6 @@ use crate::server::port::peer_port::PeerPort;
 /// Routes the calls of the peer port: Raft messages, and calls of clients that other members forward.
 #[derive(Clone)]
 pub struct PeerRouter {
-    raft: PeerServiceServer<PeerPort>,
     port: PeerPort,
     clients: Router,
 }
@@ -29,10 +27,7 @@ pub struct PeerRouter {
 impl PeerRouter {
     /// Routes forwarded calls to `clients`, and all others to `port`.
     pub fn new(port: PeerPort, clients: Router) -> Self {
-        let raft = PeerServiceServer::new(port.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Self { raft, port, clients }
+        Self { port, clients }
     }
 }
 
@@ -51,7 +46,7 @@ impl Service<Request<Body>> for PeerRouter {
             return reject(Status::unimplemented("this port serves only other members"));
         }
         if path.starts_with(RAFT_SERVICE) {
-            return self.raft.call(request);
+            return self.port.serve(request);
         }
         if !request.headers().contains_key(FROM_HEADER)
             && Row::find(path).is_some_and(|row| row.permission.is_granted(Origin::NonMember))
