@@ -394,6 +394,14 @@ impl Inspector<'_> {
                 }
             };
             match decode_record(bytes) {
+                Ok(record) if record.log_index != frame.header.log_id.index => {
+                    let reason = DecodeError::Mismatch {
+                        field: "log index",
+                        expected: frame.header.log_id.index,
+                        got: record.log_index,
+                    };
+                    self.report_corruption(id, offset, reason);
+                }
                 Ok(record) => {
                     self.report.records += 1;
                     (self.visit)(Item::Record {

@@ -139,7 +139,7 @@ pub(super) fn forbid(field: &'static str, value: impl Into<u64>, forbidden: bool
 }
 
 /// Rejects a field that differs from the expected value.
-pub(super) fn expect_equal(field: &'static str, expected: u64, got: u64) -> Result<(), DecodeError> {
+pub(crate) fn expect_equal(field: &'static str, expected: u64, got: u64) -> Result<(), DecodeError> {
     if expected == got {
         Ok(())
     } else {

@@ -183,7 +183,15 @@ impl FooterSummary {
         fields.magic(FOOTER_MAGIC, "footer")?;
         expect_equal("segment id of the footer", self.segment.get(), fields.u64()?)?;
         expect_equal("offset of the footer", self.offset, fields.u64()?)?;
-        (0..self.count).map(|_| fields.u32()).collect()
+        let mut previous = 0;
+        (0..self.count)
+            .map(|_| {
+                let offset = fields.u32()?;
+                forbid("frame offset", offset, offset <= previous)?;
+                previous = offset;
+                Ok(offset)
+            })
+            .collect()
     }
 
     /// Decodes and verifies the leader starts: the `leader_starts_len` bytes after the offset table.

@@ -104,6 +104,7 @@ mod segment_header;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+pub(crate) use fields::expect_equal;
 pub use footer::{Footer, FooterSummary};
 pub use frame_header::{FrameCrc, FrameHeader, FrameKind};
 pub use group_header::GroupHeader;

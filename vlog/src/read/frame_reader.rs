@@ -10,7 +10,7 @@ use crate::entry::{Entry, Payload};
 use crate::error::{DecodeError, Error};
 use crate::format::{
     FRAME_HEADER_LEN, FrameCrc, FrameHeader, FrameKind, GROUP_HEADER_LEN, GROUP_TRAILER, GROUP_TRAILER_LEN,
-    GroupHeader, segment_path,
+    GroupHeader, expect_equal, segment_path,
 };
 use crate::fs::File;
 use crate::ids::SegmentId;
@@ -257,10 +257,17 @@ impl FrameReader {
         Ok(bytes.slice(bytes.len() - record.header.value_len as usize..))
     }
 
-    /// Reads the entry in the frame at `offset`, and verifies all checksums.
-    pub(crate) fn entry(&mut self, offset: u64) -> Result<Entry, (u64, FrameError)> {
+    /// Reads the frame at `offset`, and verifies that it has the log index `index`.
+    fn frame_of(&mut self, index: u64, offset: u64) -> Result<Frame, FrameError> {
+        let frame = self.frame(offset)?;
+        expect_equal("log index", index, frame.header.log_id.index)?;
+        Ok(frame)
+    }
+
+    /// Reads entry `index` from the frame at `offset`, and verifies all checksums.
+    pub(crate) fn entry(&mut self, index: u64, offset: u64) -> Result<Entry, (u64, FrameError)> {
         let here = |e| (offset, e);
-        let frame = self.frame(offset).map_err(here)?;
+        let frame = self.frame_of(index, offset).map_err(here)?;
         let payload = match frame.header.kind {
             FrameKind::Blank => Payload::Blank,
             FrameKind::Membership => Payload::Membership(frame.membership),
@@ -282,14 +289,15 @@ impl FrameReader {
         })
     }
 
-    /// Reads the entry in the frame at `offset`, with only the values of up to `inline_max` bytes.
+    /// Reads entry `index` from the frame at `offset`, with only the values of up to `inline_max` bytes.
     pub(crate) fn entry_without_values(
         &mut self,
+        index: u64,
         offset: u64,
         inline_max: u32,
     ) -> Result<Entry, (u64, FrameError)> {
         let here = |e| (offset, e);
-        let frame = self.frame(offset).map_err(here)?;
+        let frame = self.frame_of(index, offset).map_err(here)?;
         let payload = match frame.header.kind {
             FrameKind::Blank => Payload::Blank,
             FrameKind::Membership => Payload::Membership(Bytes::copy_from_slice(&frame.membership)),

@@ -76,7 +76,8 @@ impl Log {
                     if is_too_long && !entries.is_empty() {
                         return Ok(entries);
                     }
-                    let entry = reader.entry(offset).map_err(located)?;
+                    let index = part.entries.first + i as u64;
+                    let entry = reader.entry(index, offset).map_err(located)?;
                     if entry.encoded_len() > left && !entries.is_empty() {
                         return Ok(entries);
                     }
@@ -124,8 +125,9 @@ impl Log {
             };
             for part in &chunk.on_disk {
                 let mut reader = self.frame_reader(part)?;
-                for offset in self.frame_offsets(part)? {
-                    let read = reader.entry_without_values(offset, inline_max);
+                for (index, offset) in (part.entries.first..=part.entries.last).zip(self.frame_offsets(part)?)
+                {
+                    let read = reader.entry_without_values(index, offset, inline_max);
                     let entry =
                         read.map_err(|(at, e)| e.at(&self.shared.files.dir, part.entries.segment, at))?;
                     let full = is_full(&entry);

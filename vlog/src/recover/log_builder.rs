@@ -229,16 +229,8 @@ impl LogBuilder {
         }
         self.entries.purge(first);
         self.log_ids.purge(first);
-        if let Some((expected, got)) = self.entries.gap() {
-            let reason = DecodeError::Mismatch {
-                field: "log index",
-                expected,
-                got,
-            };
-            return Err(recovery_failed(RecoveryCase::Inconsistent, active.segment, 0)(
-                reason,
-            ));
-        }
+        self.check_entries()
+            .map_err(recovery_failed(RecoveryCase::Inconsistent, active.segment, 0))?;
         let HardState { last, committed, .. } = self.hard_state;
         let mut state = LogState::new(active, end, self.log_ids, self.entries, self.sealed);
         if committed.is_some_and(|committed| last.is_none_or(|last| committed.index > last.index)) {
@@ -247,5 +239,24 @@ impl LogBuilder {
             state.correct_committed(last);
         }
         Ok((state, self.notes))
+    }
+
+    /// Checks that the entries have no gap, and end with the last log id of the hard state.
+    fn check_entries(&self) -> Result<(), DecodeError> {
+        if let Some((expected, got)) = self.entries.gap() {
+            return Err(DecodeError::Mismatch {
+                field: "log index",
+                expected,
+                got,
+            });
+        }
+        let last_entry = self.entries.last_index().and_then(|last| self.log_ids.get(last));
+        if last_entry.or(self.hard_state.purged) != self.hard_state.last {
+            return Err(DecodeError::InvalidField {
+                field: "log id of the last entry",
+                value: self.hard_state.last.map_or(0, |last| last.index),
+            });
+        }
+        Ok(())
     }
 }

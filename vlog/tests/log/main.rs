@@ -7,6 +7,7 @@
 
 mod basics;
 mod concurrency;
+mod contradictions;
 mod corruption_sweep;
 mod crash_model;
 mod full_disk;
