@@ -30,7 +30,7 @@ TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(STRICT),--strict)
 # The programs that deploy/setup/deps.sh has installed for a user without root.
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
-.PHONY: help run up down check test test-all verify fix build tools jepsen jepsen-bugs sim sim-bugs bench paper scale report \
+.PHONY: help run up down check test test-all verify fix build tools jepsen jepsen-bugs sim sim-bugs fuzz bench paper scale report \
     deps-build deps-lint deps-test deps-bench
 
 help:
@@ -46,6 +46,7 @@ help:
 	@echo "make jepsen-bugs  check that the fault tests find each planted bug (needs root)"
 	@echo "make sim          simulate clusters with SEEDS=n (10000) random seeds; each run is reproducible"
 	@echo "make sim-bugs     count the seeds that the simulation needs to find each planted bug"
+	@echo "make fuzz         fuzz each parser of untrusted bytes for MINUTES=n (10); TARGET=log selects one"
 	@echo "make bench        compare with etcd and with RocksDB behind the same Raft, and create a report (15 minutes)"
 	@echo "make paper        run the paper's comparison with all baselines, and create a report (three hours, resumable)"
 	@echo "make scale        measure gets and puts with up to 50 million keys on one node, and plot them (about an hour, resumable)"
@@ -101,6 +102,12 @@ sim: deps-build
 sim-bugs: deps-build
 	cargo build --profile planted $(CARGO_SELECT) --bin nezha-sim
 	jepsen/sim/bugs.sh
+
+MINUTES ?= 10
+# Fuzz targets, separated by spaces; empty: all.
+TARGET ?=
+fuzz: deps-build
+	tests/fuzz/run.sh "$$((60 * $(MINUTES)))" $(TARGET)
 
 # Continues an interrupted run. To start again, remove BENCH_OUTPUT.
 bench paper scale: deps-bench

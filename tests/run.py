@@ -204,6 +204,8 @@ def verify(section, options):
 def unit(section, options):
     for program in sorted(set(TESTS.found) - set(ELSEWHERE)):
         TESTS.run(section, *program)
+    if options.all:
+        section.run("tests/fuzz/run.sh", 10)
 
 
 def simulation(section, options):

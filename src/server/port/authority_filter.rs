@@ -2,6 +2,8 @@
 //! no host name. No service uses it, and etcd accepts any text. Old Go clients send, for example,
 //! `#initially=[http://10.0.0.1:2379]`, and clients with the C library of gRPC send the list of their
 //! endpoints.
+//!
+//! `tests/fuzz/` includes this file, so it imports nothing from this crate.
 
 /// Length of the header of a frame.
 const FRAME_HEADER_BYTES: usize = 9;

@@ -43,6 +43,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("nezha-architecture", &[]),
+    ("nezha-fuzz", &["nezha-gc", "nezha-vlog", "nezha-api"]),
 ];
 
 /// Dependencies that are allowed only as development dependencies.

@@ -4,6 +4,8 @@
 //!
 //! The JSON is the same as in etcd's gateway: fields have their names in the .proto files, 64-bit integers
 //! are strings, and fields with default values are missing. Supports the field types of the etcd API.
+//!
+//! `tests/fuzz/` includes this file, so it imports nothing from this crate.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

@@ -5,6 +5,7 @@
 
 mod errors;
 mod json;
+mod parse;
 mod request;
 mod response;
 

@@ -5,12 +5,13 @@ use http_body_util::Full;
 use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::codec::check_submessages;
 use prost::Message;
-use prost_reflect::{DeserializeOptions, DynamicMessage, MethodDescriptor};
+use prost_reflect::{DynamicMessage, MethodDescriptor};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version, header};
 use tonic::{Code, Status};
 
+use super::parse::parse;
 use crate::server::api::etcd::errors::{convert, error};
 use crate::server::gate::call_context::{TIMEOUT, upload_deadline};
 use crate::server::gate::methods::Size;
@@ -111,34 +112,6 @@ pub async fn collect(mut body: Body, bytes_max: u64, upload: &mut Upload) -> Res
         received.extend_from_slice(&data);
     }
     Ok(received.freeze())
-}
-
-/// Parses the messages in a request: one, or any number for a stream.
-fn parse(
-    method: &MethodDescriptor,
-    text: &[u8],
-    deny_unknown: bool,
-) -> Result<Vec<DynamicMessage>, serde_json::Error> {
-    let options = DeserializeOptions::new().deny_unknown_fields(deny_unknown);
-    let is_stream = method.is_client_streaming();
-    let text = if text.is_empty() && !is_stream {
-        b"{}"
-    } else {
-        text
-    };
-    let mut json = serde_json::Deserializer::from_slice(text);
-    let mut messages = Vec::new();
-    while !is_stream || json.end().is_err() {
-        messages.push(DynamicMessage::deserialize_with_options(
-            method.input(),
-            &mut json,
-            &options,
-        )?);
-        if !is_stream {
-            break;
-        }
-    }
-    Ok(messages)
 }
 
 /// Encodes gRPC messages with their prefixes: compression flag and length.

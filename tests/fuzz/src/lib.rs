@@ -1,0 +1,29 @@
+//! Fuzz targets for the parsers of untrusted bytes. `make fuzz` runs them with libFuzzer.
+//!
+//! The crate includes the source files of the node's parsers, so that it does not link RocksDB.
+
+mod authority;
+mod checksums;
+mod gateway;
+mod log;
+mod transaction;
+mod value_segment;
+
+/// A parser, and the checks of its results.
+pub struct Target {
+    /// The name for `make fuzz TARGET=name`.
+    pub name: &'static str,
+    /// Returns valid inputs, from which the fuzzer starts.
+    pub seeds: fn() -> Vec<Vec<u8>>,
+    /// Parses an input, and returns whether it is valid. Panics if it finds a bug.
+    pub run: fn(&[u8]) -> bool,
+}
+
+/// All targets. `run.sh` has the same names.
+pub const TARGETS: [Target; 5] = [
+    authority::TARGET,
+    gateway::TARGET,
+    log::TARGET,
+    transaction::TARGET,
+    value_segment::TARGET,
+];
