@@ -1,25 +1,26 @@
 //! The bugs of watches, a part of `src/watch/watcher.rs`.
 
-use std::ops::RangeInclusive;
-
 use nezha_store::Change;
 use nezha_store::index::{IndexEntry, ValueLocation};
 use nezha_vlog::Command;
 
 use crate::watch::event::Origin;
-use crate::watch::{Hub, Watch, Watcher};
-
-/// `slow-watch-loses-event`: skips the first unread revision, unless the watch is still at its start.
-pub(super) fn skip_revision(watch: &Watch, unread: &mut RangeInclusive<u64>) {
-    if *unread.start() > watch.start_revision {
-        *unread = unread.start() + 1..=*unread.end();
-    }
-}
+use crate::watch::{Hub, Watcher};
 
 impl Watcher {
+    /// `slow-watch-loses-event`: each watch skips its first revision in a page, unless it is still at its
+    /// start.
+    pub(super) fn skip_revision(&mut self) {
+        for (id, (events, _)) in &mut self.round.page.selections {
+            let (state, first) = (&self.watches[id], events.first().map(|event| event.revision()));
+            events
+                .retain(|event| state.next == state.watch.start_revision || Some(event.revision()) != first);
+        }
+    }
+
     /// `progress-overtakes-event`: returns the revision of the store, which may be ahead of the events.
     pub(super) fn store_revision(&self) -> u64 {
-        self.hub.readers.store.index().revision()
+        self.hub.store.index().revision()
     }
 }
 
@@ -27,7 +28,7 @@ impl Hub {
     /// `event-before-commit`: publishes a plain put that follows the last applied entry. The event is correct
     /// if the put is committed.
     pub(crate) fn publish_early(&self, command: &Command) {
-        let store = &self.readers.store;
+        let store = &self.store;
         if !command.request().is_empty() || store.log().last_log_id() != store.index().state().applied {
             return;
         }

@@ -5,6 +5,9 @@ use std::sync::Arc;
 
 use super::event::Event;
 
+/// Identifies a change: its revision, and its position among the changes of this revision.
+pub(super) type ChangeId = (u64, u32);
+
 /// All events from one revision up to the published one.
 pub(super) struct EventCache {
     bytes_max: usize,
@@ -25,9 +28,9 @@ impl EventCache {
         }
     }
 
-    /// Removes all events. The next one follows `revision`.
-    pub(super) fn reset(&mut self, revision: u64) {
-        *self = Self::new(revision, self.bytes_max);
+    /// Removes all events, and returns them. The next one follows `revision`.
+    pub(super) fn reset(&mut self, revision: u64) -> Self {
+        std::mem::replace(self, Self::new(revision, self.bytes_max))
     }
 
     /// Adds the next event, and evicts the oldest revisions if the cache is full.
@@ -38,23 +41,34 @@ impl EventCache {
         }
         self.bytes += event.bytes();
         self.events.push_back(Arc::new(event));
-        while let Some(oldest) = self
-            .events
-            .pop_front_if(|oldest| self.bytes > self.bytes_max || oldest.revision() < self.first_revision)
-        {
+        // The rest of an evicted revision stays until its memory is needed, so that each call is short.
+        while let Some(oldest) = self.events.pop_front_if(|_| self.bytes > self.bytes_max) {
             self.bytes -= oldest.bytes();
             self.first_revision = oldest.revision() + 1;
         }
     }
 
-    /// Whether the cache has all events from `revision` on.
-    pub(super) fn has(&self, revision: u64) -> bool {
-        revision >= self.first_revision
+    /// Returns the revision from which on the cache has all events.
+    pub(super) fn first_revision(&self) -> u64 {
+        self.first_revision
     }
 
     /// Returns the events from `revision` on; `None` if some are missing.
     pub(super) fn events_from(&self, revision: u64) -> Option<impl Iterator<Item = &Arc<Event>>> {
-        let start = self.events.partition_point(|event| event.revision() < revision);
-        self.has(revision).then(|| self.events.range(start..))
+        (revision >= self.first_revision).then(|| self.events.range(self.offset(revision)..))
+    }
+
+    /// Returns the events of `changes`, which are in order; `None` if some are missing.
+    pub(super) fn get(&self, changes: &[ChangeId]) -> Option<impl Iterator<Item = &Arc<Event>>> {
+        let events = changes.chunk_by(|a, b| a.0 == b.0).flat_map(move |changes| {
+            let offset = self.offset(changes[0].0);
+            changes.iter().map(move |id| &self.events[offset + id.1 as usize])
+        });
+        let is_cached = changes.first().is_none_or(|first| first.0 >= self.first_revision);
+        is_cached.then_some(events)
+    }
+
+    fn offset(&self, revision: u64) -> usize {
+        self.events.partition_point(|event| event.revision() < revision)
     }
 }

@@ -13,13 +13,13 @@ use prost::encoding::{self, WireType};
 use tokio::sync::Semaphore;
 
 use nezha_store::JoinError;
-use nezha_store::index::IndexEntry;
+use nezha_store::index::{IndexEntry, IndexError};
 use nezha_store::{Change, Store, StoreError, SuperVersion};
 
 /// Size of the events that a watch reads at a time, in bytes. A single event may be larger.
 pub(super) const PIECE_BYTES: usize = 64 << 10;
-/// Maximum number of threads that read values and the history for watches.
-const READERS_MAX: usize = 8;
+/// Number of separate shares of the reading threads. Further groups of watchers use the same shares.
+const GROUPS: usize = 256;
 
 // Numbers of fields: `events` of `WatchResponse`, and `kv` and `prev_kv` of `Event`. Their tags have one
 // byte.
@@ -38,6 +38,12 @@ pub enum ReadError {
     /// The process is ending.
     #[error(transparent)]
     Thread(#[from] JoinError),
+}
+
+impl From<IndexError> for ReadError {
+    fn from(error: IndexError) -> Self {
+        Self::Store(error.into())
+    }
 }
 
 /// The SuperVersion in which the value locations of an event are valid. It is not pinned: a slow client would
@@ -196,17 +202,32 @@ impl EncodedEvent {
     }
 }
 
-/// Runs the blocking reads of all watches.
+/// Runs one kind of blocking reads for all watches. A group of watchers gets at most half of the threads, so
+/// that its reads do not block those of other groups.
 #[derive(Clone)]
 pub(super) struct Readers {
-    pub(super) store: Arc<Store>,
+    store: Arc<Store>,
     slots: Arc<Semaphore>,
+    group_slots: Arc<[Semaphore; GROUPS]>,
+    group: usize,
 }
 
 impl Readers {
-    pub(super) fn new(store: Arc<Store>) -> Self {
-        let slots = Arc::new(Semaphore::new(READERS_MAX));
-        Self { store, slots }
+    pub(super) fn new(store: Arc<Store>, threads: usize) -> Self {
+        Self {
+            store,
+            slots: Arc::new(Semaphore::new(threads)),
+            group_slots: Arc::new(std::array::from_fn(|_| Semaphore::new(threads / 2))),
+            group: 0,
+        }
+    }
+
+    pub(super) fn for_group(&self, group: u64) -> Arc<Self> {
+        let group = group as usize % GROUPS;
+        Arc::new(Self {
+            group,
+            ..self.clone()
+        })
     }
 
     /// Runs `read` on a blocking thread, when a slot is free.
@@ -214,6 +235,7 @@ impl Readers {
         &self,
         read: impl FnOnce(&Arc<SuperVersion>) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
+        let _group_slot = self.group_slots[self.group].acquire().await;
         let (slot, store) = (self.slots.clone().acquire_owned().await, self.store.clone());
         let read = self.store.executor().spawn_blocking(move || {
             let _slot = slot;
@@ -276,7 +298,7 @@ pub struct EventReader {
     pub memory_bytes: usize,
     /// Whether the events come from the cache. All watches of their revision then share this memory.
     pub is_cached: bool,
-    readers: Readers,
+    readers: Arc<Readers>,
     prev_kv: bool,
     first: Vec<EncodedEvent>,
     rest: VecDeque<Arc<Event>>,
@@ -285,7 +307,7 @@ pub struct EventReader {
 impl EventReader {
     /// Reads the first piece of `events`, which are not empty.
     pub(super) async fn open(
-        readers: &Readers,
+        readers: &Arc<Readers>,
         events: Vec<Arc<Event>>,
         prev_kv: bool,
     ) -> Result<Self, ReadError> {

@@ -1,118 +1,95 @@
 //! Reads events from the history, for watches that the cache cannot serve.
 
-use std::collections::HashMap;
-use std::ops::RangeInclusive;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use bytes::Bytes;
+
+use super::WatchId;
 use super::event::{Event, Origin};
-use super::range_index::{KeyRange, RangeIndex};
+use super::selection::{Selection, Watch};
 use crate::metrics::WATCH_HISTORY_READS;
-use nezha_store::history::{HistoryReader, PastChange};
-use nezha_store::index::{IndexEntry, IndexError, IndexView};
+use nezha_store::history::HistoryReader;
+use nezha_store::index::{IndexEntry, IndexError};
 use nezha_store::{Change, SuperVersion};
 
-/// A page ends with the revision in which it reaches this number of events,
-const EVENTS_MAX: usize = 256;
-/// or has examined this number of changes.
-const CHANGES_MAX: usize = 16 << 10;
-/// Maximum size of a page whose watches share the encoded events, in bytes. The values of a larger page are
-/// read for each watch.
-const SHARED_BYTES_MAX: usize = 4 << 20;
+/// A read ends with the revision in which it exceeds this number of events.
+pub(super) const EVENTS_MAX: usize = 256;
 
-/// The events of consecutive revisions.
+/// The next revisions in which a watch has events.
+pub(super) struct PageRequest {
+    pub(super) id: WatchId,
+    pub(super) watch: Watch,
+    /// Not empty.
+    pub(super) revisions: Vec<u64>,
+    /// The watch has no other events up to this revision.
+    pub(super) last: u64,
+}
+
+/// The next events of some watches.
+#[derive(Default)]
 pub(super) struct Page {
-    /// Oldest revision whose events the history has.
-    pub(super) oldest_revision: u64,
-    /// The page has the events of each requested watch up to this revision, unless the watch is older than
-    /// the history.
-    pub(super) last_revision: u64,
+    pub(super) selections: VecDeque<(WatchId, Selection)>,
     /// Upper bound of its memory.
     pub(super) bytes: usize,
-    events: Vec<Arc<Event>>,
 }
 
 impl Page {
-    /// Reads the next events of `watches`, each with its keys and its unread revisions. Starts at the oldest
-    /// one that the history has.
+    /// Serves the first few of `requests`, and removes them. Omits the watches whose events are compacted.
     ///
     /// Errors: of the index. Blocking.
     pub(super) fn read(
         super_version: &Arc<SuperVersion>,
-        watches: &[(KeyRange, RangeInclusive<u64>)],
+        requests: &mut VecDeque<PageRequest>,
     ) -> Result<Page, IndexError> {
         WATCH_HISTORY_READS.inc();
-        let (oldest_revision, (changes, last_revision)) = super_version.index().with_view(|view| {
-            let oldest = view.state().oldest_changes();
-            let (mut ranges, mut first, mut last) = (RangeIndex::default(), u64::MAX, 0);
-            for (range, unread) in watches.iter().filter(|(_, unread)| *unread.start() >= oldest) {
-                ranges.insert(range, ());
-                (first, last) = (first.min(*unread.start()), last.max(*unread.end()));
+        let (view, origin) = (super_version.index().view()?, Origin::of(super_version));
+        let (mut page, mut reader, mut count) = (Page::default(), HistoryReader::new(&*view), 0);
+        while let Some(request) = requests.pop_front_if(|_| count < EVENTS_MAX) {
+            if request.revisions[0] < view.state().oldest_changes() {
+                continue;
             }
-            read_changes(view, &ranges, first..=last).map(|read| (oldest, read))
-        })??;
-        let value_len = |entry: &Option<IndexEntry>| entry.as_ref().map_or(0, IndexEntry::value_len);
-        let values = changes
-            .iter()
-            .map(|change| value_len(&change.old) + value_len(&change.new));
-        let is_shared = watches.len() > 1 && values.sum::<usize>() <= SHARED_BYTES_MAX;
-        let origin = Origin::of(super_version);
-        let event = |change| Arc::new(Event::new(change, &origin, is_shared));
-        let events: Vec<_> = changes.into_iter().map(event).collect();
-        Ok(Page {
-            oldest_revision,
-            last_revision,
-            bytes: events.iter().map(|event| event.bytes()).sum(),
-            events,
-        })
-    }
-
-    /// Returns the events from `revision` on.
-    pub(super) fn events_from(&self, revision: u64) -> impl Iterator<Item = &Arc<Event>> {
-        self.events[self.events.partition_point(|event| event.revision() < revision)..].iter()
+            let event = |change| Arc::new(Event::new(change, &origin, false));
+            let changes = read_changes(&mut reader, &request)?;
+            let events: Vec<_> = changes.into_iter().map(event).collect();
+            count += events.len();
+            page.bytes += events.iter().map(|event| event.bytes()).sum::<usize>();
+            page.selections.push_back((request.id, (events, request.last)));
+        }
+        Ok(page)
     }
 }
 
-/// Returns the changes of `ranges` in the first few of `revisions`, in the order of their operations, and the
-/// last revision that was read.
-fn read_changes(
-    view: &dyn IndexView,
-    ranges: &RangeIndex<()>,
-    revisions: RangeInclusive<u64>,
-) -> Result<(Vec<Change>, u64), IndexError> {
-    let (mut reader, (first, mut last)) = (HistoryReader::new(view), revisions.into_inner());
-    let (mut found, mut previous) = (Vec::<PastChange>::new(), first);
-    for (examined, change) in reader.changes(first..last + 1).enumerate() {
-        let change = change?;
-        if change.revision > previous && (found.len() >= EVENTS_MAX || examined >= CHANGES_MAX) {
-            last = previous;
-            break;
-        }
-        previous = change.revision;
-        if ranges.find(&change.key).next().is_some() {
-            found.push(change);
-        }
+/// Returns the requested changes, in the order of their operations.
+fn read_changes(reader: &mut HistoryReader, request: &PageRequest) -> Result<Vec<Change>, IndexError> {
+    let (watch, mut found) = (&request.watch, Vec::new());
+    for &revision in &request.revisions {
+        found.extend(reader.changes_in_range(revision, &watch.range.start, |key| watch.range.contains(key))?);
     }
     found.sort_by_key(|change| (change.revision, change.position));
     // The history has only the entries that changes have replaced. So the new entry of a put is the old one
-    // of the next change.
+    // of the next change. A filter may have skipped that change.
     let mut replaced_next: HashMap<_, Option<IndexEntry>> = HashMap::new();
     let mut changes = Vec::with_capacity(found.len());
     for past in found.into_iter().rev() {
+        let is_new = |entry: &IndexEntry| entry.mod_revision == past.revision;
         let new = match replaced_next.insert(past.key.clone(), past.old.clone()) {
+            _ if watch.omits(past.is_delete) => continue,
             _ if past.is_delete => None,
-            Some(next) => next,
-            None => reader.get(&past.key, past.revision)?,
+            Some(Some(next)) if is_new(&next) => Some(next),
+            _ => {
+                let new = reader.get(&past.key, past.revision)?.filter(is_new);
+                Some(new.ok_or_else(|| reader.missing(past.revision))?)
+            }
         };
-        if !past.is_delete && new.as_ref().map(|new| new.mod_revision) != Some(past.revision) {
-            return Err(reader.missing(past.revision));
-        }
         changes.push(Change {
             revision: past.revision,
-            key: past.key,
+            // Otherwise the event would keep its whole block in memory.
+            key: Bytes::copy_from_slice(&past.key),
             old: past.old,
             new,
         });
     }
     changes.reverse();
-    Ok((changes, last))
+    Ok(changes)
 }

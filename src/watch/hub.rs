@@ -1,38 +1,45 @@
 //! Receives the changes from apply, and notifies the watches that have events.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap};
-use std::ops::RangeInclusive;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use nezha_vlog::Entry;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use tokio::sync::{Notify, watch};
 
 use super::WatchId;
 use super::cache::EventCache;
+use super::change_index::ChangeIndex;
 use super::event::{Event, Origin, Readers};
 use super::range_index::{KeyRange, RangeIndex};
+use super::selection::Watch;
 use crate::metrics::{WATCH_EVENTS, WATCH_HISTORY_READS, WATCH_STREAMS, WATCHES};
 use nezha_store::index::IndexError;
 use nezha_store::{ApplyContext, ApplyResult, Change, Store};
 
+/// Maximum memory of the [`ChangeIndex`], in bytes: about a million changes of short keys.
+const CHANGE_INDEX_BYTES_MAX: usize = 32 << 20;
+/// Maximum numbers of threads that read values, and that read the history.
+const VALUE_READERS_MAX: usize = 8;
+const HISTORY_READERS_MAX: usize = 4;
+/// Number of changes, ranges or watchers after which apply passes a lock to the tasks that wait for it.
+const LOCKED_STEPS_MAX: usize = 256;
+
 /// Identifies a watcher: its group, and a unique number.
 pub(super) type WatcherId = (u64, u64);
-/// For each watch, the revisions in which it may have unread events.
-pub(super) type Unread = BTreeMap<WatchId, RangeInclusive<u64>>;
-
-/// Adds later revisions to those that a watch has not read.
-pub(super) fn add_unread(unread: &mut Unread, id: WatchId, revisions: &RangeInclusive<u64>) {
-    let known = unread.entry(id).or_insert_with(|| revisions.clone());
-    *known = *known.start()..=*revisions.end();
-}
+/// A revision, and the watches that have no earlier event since they have subscribed.
+pub(super) type Notification = (u64, BTreeSet<WatchId>);
+type Subscriptions = RangeIndex<BTreeMap<WatcherId, BTreeSet<WatchId>>>;
 
 /// Connects apply with the watchers of one member.
 pub struct Hub {
-    pub(super) readers: Readers,
+    pub(super) store: Arc<Store>,
     /// Receives the events of a revision before it is published.
-    pub(super) cache: RwLock<EventCache>,
+    pub(super) cache: Arc<RwLock<EventCache>>,
+    pub(super) change_index: Arc<ChangeIndex>,
+    pub(super) value_readers: Readers,
+    pub(super) history_readers: Readers,
     registry: Mutex<Registry>,
     /// Whether apply is running without listing its changes, because there was no watcher when it started.
     pub(super) is_skipping_changes: watch::Sender<bool>,
@@ -40,36 +47,87 @@ pub struct Hub {
 
 #[derive(Default)]
 struct Registry {
-    /// All watches have been notified of their events up to this revision. The store may already have later
-    /// ones.
+    /// All subscriptions have been notified of their events up to this revision. The store may already have
+    /// later ones.
     published: u64,
-    watches: RangeIndex<(WatcherId, WatchId)>,
+    /// The revision up to which apply is publishing; otherwise `published`.
+    publishing: u64,
+    /// By `no_puts` and `no_deletes`. The first event ends a subscription, so a watch that is behind costs
+    /// apply nothing.
+    subscriptions: [[Subscriptions; 2]; 2],
     inboxes: HashMap<WatcherId, Inbox>,
+    /// [`Inbox::wake_at`] of all watchers.
+    wakeups: BTreeSet<(u64, WatcherId)>,
     last_watcher: u64,
+    /// Counts up to [`LOCKED_STEPS_MAX`].
+    steps: usize,
 }
 
-/// Notifications that a watcher has not taken yet.
+#[derive(Default)]
 struct Inbox {
-    unread: Unread,
     changed: Arc<Notify>,
+    /// Those that the watcher has not taken yet.
+    notifications: VecDeque<Notification>,
+    /// The hub wakes the watcher when it has published this revision.
+    wake_at: Option<u64>,
 }
 
-fn notify(
-    inboxes: &mut HashMap<WatcherId, Inbox>,
-    watch: (WatcherId, WatchId),
-    revisions: &RangeInclusive<u64>,
-) {
-    if let Some(inbox) = inboxes.get_mut(&watch.0) {
-        if inbox.unread.is_empty() {
+impl Registry {
+    fn subscriptions_of(&mut self, watch: &Watch) -> &mut Subscriptions {
+        &mut self.subscriptions[usize::from(watch.no_puts)][usize::from(watch.no_deletes)]
+    }
+
+    fn wake_at(&mut self, watcher: WatcherId, revision: u64) -> Option<&mut Inbox> {
+        let inbox = self.inboxes.get_mut(&watcher)?;
+        if revision <= self.published {
             inbox.changed.notify_one();
+        } else if inbox.wake_at.is_none_or(|known| revision < known) {
+            if let Some(later) = inbox.wake_at.replace(revision) {
+                self.wakeups.remove(&(later, watcher));
+            }
+            self.wakeups.insert((revision, watcher));
         }
-        add_unread(&mut inbox.unread, watch.1, revisions);
+        Some(inbox)
+    }
+}
+
+/// Counts a step of apply, and releases the lock in between if there were too many.
+fn step(registry: &mut MutexGuard<Registry>) {
+    registry.steps = (registry.steps + 1) % LOCKED_STEPS_MAX;
+    if registry.steps == 0 {
+        MutexGuard::bump(registry);
+    }
+}
+
+/// Notifies and ends the subscriptions with one filter, as long as `find` returns a range.
+fn notify(
+    registry: &mut MutexGuard<Registry>,
+    (no_puts, no_deletes): (usize, usize),
+    revision: u64,
+    find: impl Fn(&Subscriptions) -> Option<&KeyRange>,
+) {
+    while let Some(range) = find(&registry.subscriptions[no_puts][no_deletes]).cloned() {
+        let (mut watchers, publishing) = (BTreeMap::new(), registry.publishing);
+        registry.subscriptions[no_puts][no_deletes].update(&range, |subscribed| {
+            std::mem::swap(subscribed, &mut watchers);
+            false
+        });
+        for (watcher, watches) in watchers {
+            if let Some(inbox) = registry.wake_at(watcher, publishing) {
+                inbox.notifications.push_back((revision, watches));
+            }
+            step(registry);
+        }
     }
 }
 
 impl Hub {
     /// Creates the hub of `store`. `cache_bytes` limits the memory of recent events.
     pub fn new(store: Arc<Store>, cache_bytes: u64) -> Self {
+        Self::with_limits(store, cache_bytes, CHANGE_INDEX_BYTES_MAX)
+    }
+
+    pub(super) fn with_limits(store: Arc<Store>, cache_bytes: u64, change_index_bytes: usize) -> Self {
         // The metrics exist before the first watch.
         [&WATCH_STREAMS, &WATCHES].iter().for_each(|gauge| gauge.add(0));
         [&WATCH_EVENTS, &WATCH_HISTORY_READS]
@@ -77,11 +135,16 @@ impl Hub {
             .for_each(|counter| counter.inc_by(0));
         let published = store.index().revision();
         let cache_bytes = usize::try_from(cache_bytes).unwrap_or(usize::MAX);
+        let cache = Arc::new(RwLock::new(EventCache::new(published, cache_bytes)));
         Self {
-            readers: Readers::new(store),
-            cache: RwLock::new(EventCache::new(published, cache_bytes)),
+            change_index: Arc::new(ChangeIndex::new(store.clone(), cache.clone(), change_index_bytes)),
+            value_readers: Readers::new(store.clone(), VALUE_READERS_MAX),
+            history_readers: Readers::new(store.clone(), HISTORY_READERS_MAX),
+            store,
+            cache,
             registry: Mutex::new(Registry {
                 published,
+                publishing: published,
                 ..Registry::default()
             }),
             is_skipping_changes: watch::Sender::new(false),
@@ -95,7 +158,7 @@ impl Hub {
         entries: Vec<Entry>,
         context: ApplyContext<'_>,
     ) -> Result<Vec<ApplyResult>, IndexError> {
-        let store = &self.readers.store;
+        let store = &self.store;
         let origin = Origin::of(&store.super_version());
         let has_watchers = {
             let registry = self.registry.lock();
@@ -116,7 +179,7 @@ impl Hub {
 
     /// Publishes the revisions of an installed snapshot. All watches read them from the history.
     pub fn publish_snapshot(&self) {
-        let super_version = self.readers.store.super_version();
+        let super_version = self.store.super_version();
         let revision = super_version.index().revision();
         self.publish(Vec::new(), &Origin::of(&super_version), revision);
     }
@@ -125,78 +188,101 @@ impl Hub {
     /// history.
     pub(super) fn publish(&self, changes: Vec<Change>, origin: &Origin, revision: u64) {
         let mut registry = self.registry.lock();
-        let Registry {
-            published,
-            watches,
-            inboxes,
-            ..
-        } = &mut *registry;
-        if revision <= *published {
+        let first = registry.publishing + 1;
+        if revision < first {
             return;
         }
-        let first = std::mem::replace(published, revision) + 1;
+        registry.publishing = revision;
         // Counts the revisions, because a bump can leave a gap anywhere in the batch.
-        if changes.chunk_by(|a, b| a.revision == b.revision).count() as u64 != revision + 1 - first {
-            self.cache.write().reset(revision);
-            return watches
-                .values()
-                .for_each(|watch| notify(inboxes, *watch, &(first..=revision)));
-        }
-        // Each watch is notified once for all changes.
-        let mut changed = HashMap::new();
-        let mut cache = self.cache.write();
-        for change in changes {
-            for (range, watches) in watches.find(&change.key) {
-                let found = changed.entry(range).or_insert((watches, change.revision, 0));
-                found.2 = change.revision;
+        if changes.chunk_by(|a, b| a.revision == b.revision).count() as u64 == revision + 1 - first {
+            for change in &changes {
+                let own_filter = if change.new.is_some() { (0, 1) } else { (1, 0) };
+                for filter in [(0, 0), own_filter] {
+                    notify(&mut registry, filter, change.revision, |all| {
+                        all.find(&change.key)
+                    });
+                }
+                step(&mut registry);
             }
-            cache.push(Event::new(change, origin, true));
+            drop(registry);
+            let mut cache = self.cache.write();
+            for (count, change) in (1..).zip(changes) {
+                cache.push(Event::new(change, origin, true));
+                if count % LOCKED_STEPS_MAX == 0 {
+                    RwLockWriteGuard::bump(&mut cache);
+                }
+            }
+        } else {
+            for filter in [(0, 0), (0, 1), (1, 0)] {
+                notify(&mut registry, filter, first, Subscriptions::first);
+            }
+            drop(registry);
+            // Frees the events after the lock.
+            let _evicted = self.cache.write().reset(revision);
         }
-        drop(cache);
-        for (watches, first, last) in changed.into_values() {
-            watches
-                .iter()
-                .for_each(|watch| notify(inboxes, *watch, &(first..=last)));
+        let mut registry = self.registry.lock();
+        registry.published = registry.published.max(revision);
+        while let Some(&(at, watcher)) = registry.wakeups.first().filter(|(at, _)| *at <= revision) {
+            registry.wakeups.pop_first();
+            if let Some(inbox) = registry.wake_at(watcher, at) {
+                inbox.wake_at = None;
+            }
+            step(&mut registry);
         }
     }
 
-    /// Registers a watcher. `changed` is notified when one of its watches has unread revisions.
+    /// Registers a watcher. The hub wakes it with `changed`.
     pub(super) fn open(&self, group: u64, changed: Arc<Notify>) -> WatcherId {
         let mut registry = self.registry.lock();
         registry.last_watcher += 1;
-        let (id, unread) = ((group, registry.last_watcher), Unread::new());
-        registry.inboxes.insert(id, Inbox { unread, changed });
+        let id = (group, registry.last_watcher);
+        registry.inboxes.entry(id).or_default().changed = changed;
         id
     }
 
-    /// Removes a watcher that has no watches.
+    /// Removes a watcher, but not its subscriptions.
     pub(super) fn close(&self, watcher: WatcherId) {
-        self.registry.lock().inboxes.remove(&watcher);
+        let mut registry = self.registry.lock();
+        let inbox = registry.inboxes.remove(&watcher);
+        if let Some(at) = inbox.as_ref().and_then(|inbox| inbox.wake_at) {
+            registry.wakeups.remove(&(at, watcher));
+        }
+        // Frees the notifications after the lock.
+        drop(registry);
     }
 
-    /// Adds a watch, and notifies it of the revisions from `start` on that are already published.
-    pub(super) fn add(&self, watcher: WatcherId, id: WatchId, range: &KeyRange, start: u64) {
+    /// Requests one notification, for the first event of `watch` after the returned revision.
+    pub(super) fn subscribe(&self, watcher: WatcherId, id: WatchId, watch: &Watch) -> u64 {
         let mut registry = self.registry.lock();
-        registry.watches.insert(range, (watcher, id));
-        let past = start..=registry.published;
-        if !past.is_empty() {
-            notify(&mut registry.inboxes, (watcher, id), &past);
-        }
+        registry.subscriptions_of(watch).update(&watch.range, |watchers| {
+            watchers.entry(watcher).or_default().insert(id);
+            true
+        });
+        registry.publishing
     }
 
-    pub(super) fn remove(&self, watcher: WatcherId, id: WatchId, range: &KeyRange) {
+    /// Ends a subscription, if it exists. The watcher may still receive its notification.
+    pub(super) fn unsubscribe(&self, watcher: WatcherId, id: WatchId, watch: &Watch) {
         let mut registry = self.registry.lock();
-        registry.watches.remove(range, &(watcher, id));
-        if let Some(inbox) = registry.inboxes.get_mut(&watcher) {
-            inbox.unread.remove(&id);
-        }
+        registry.subscriptions_of(watch).update(&watch.range, |watchers| {
+            let watches = watchers.get_mut(&watcher);
+            if watches.is_some_and(|watches| watches.remove(&id) && watches.is_empty()) {
+                watchers.remove(&watcher);
+            }
+            !watchers.is_empty()
+        });
+    }
+
+    /// Wakes a watcher when `revision` is published, or earlier.
+    pub(super) fn wake_at(&self, watcher: WatcherId, revision: u64) {
+        self.registry.lock().wake_at(watcher, revision);
     }
 
     /// Takes the notifications of a watcher. Also returns the revision up to which they are complete.
-    pub(super) fn take_unread(&self, watcher: WatcherId) -> (Unread, u64) {
+    pub(super) fn take_notifications(&self, watcher: WatcherId) -> (VecDeque<Notification>, u64) {
         let mut registry = self.registry.lock();
         let inbox = registry.inboxes.get_mut(&watcher);
-        let unread = inbox.map(|inbox| std::mem::take(&mut inbox.unread));
-        (unread.unwrap_or_default(), registry.published)
+        let notifications = inbox.map(|inbox| std::mem::take(&mut inbox.notifications));
+        (notifications.unwrap_or_default(), registry.published)
     }
 }

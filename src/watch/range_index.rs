@@ -1,15 +1,31 @@
 //! Finds the watched ranges that contain a key.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::cmp::Ordering;
+use std::sync::Arc;
 
-use bytes::Bytes;
+/// Excluded upper bound of a range.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    Key(Arc<[u8]>),
+    Unbounded,
+}
+
+impl End {
+    fn is_above(&self, key: &[u8]) -> bool {
+        #[cfg(test)]
+        tests::COMPARISONS.set(tests::COMPARISONS.get() + 1);
+        match self {
+            End::Key(end) => **end > *key,
+            End::Unbounded => true,
+        }
+    }
+}
 
 /// Keys of a watch, selected as in etcd's API.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeyRange {
-    start: Bytes,
-    /// Excluded; `None`: no upper bound.
-    end: Option<Bytes>,
+    pub(super) start: Arc<[u8]>,
+    end: End,
 }
 
 impl KeyRange {
@@ -17,11 +33,11 @@ impl KeyRange {
     /// keep a request in memory.
     pub fn new(key: &[u8], range_end: &[u8]) -> Self {
         let end = match range_end {
-            [] => Some([key, &[0]].concat().into()),
-            [0] => None,
-            _ => Some(Bytes::copy_from_slice(range_end)),
+            [] => End::Key([key, &[0]].concat().into()),
+            [0] => End::Unbounded,
+            _ => End::Key(range_end.into()),
         };
-        let start = Bytes::copy_from_slice(key);
+        let start = key.into();
         Self { start, end }
     }
 
@@ -31,104 +47,168 @@ impl KeyRange {
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
-        *key >= *self.start && self.end.as_ref().is_none_or(|end| *key < **end)
-    }
-
-    /// Returns the common prefix of both bounds. Each key in the range starts with it.
-    fn prefix(&self) -> Bytes {
-        let pairs = self.start.iter().zip(self.end.as_deref().unwrap_or_default());
-        self.start.slice(..pairs.take_while(|(a, b)| a == b).count())
+        self.end.is_above(key) && *key >= *self.start
     }
 }
 
-/// Ranges, each with a set of values.
-///
-/// The ranges are grouped by their prefix, so a search needs one lookup for each length of a prefix. Only
-/// ranges with the same prefix are searched linearly; clients watch single keys and prefixes, of which at
-/// most 256 have the same one.
-pub(super) struct RangeIndex<T> {
-    by_prefix: HashMap<Bytes, HashMap<KeyRange, BTreeSet<T>>>,
-    /// Number of prefixes of each length.
-    lengths: BTreeMap<usize, usize>,
+/// A map from ranges to values: an interval tree, balanced as an AVL tree. Each operation takes logarithmic
+/// time, however the ranges overlap.
+#[derive(Default)]
+pub(super) struct RangeIndex<T>(Option<Box<Node<T>>>);
+
+struct Node<T> {
+    range: KeyRange,
+    value: T,
+    /// The lower and the higher ranges.
+    children: [RangeIndex<T>; 2],
+    height: u8,
+    /// Highest end in this subtree.
+    end_max: End,
 }
 
-impl<T> Default for RangeIndex<T> {
-    fn default() -> Self {
-        Self {
-            by_prefix: HashMap::new(),
-            lengths: BTreeMap::new(),
+impl<T: Default> RangeIndex<T> {
+    /// Returns the lowest range.
+    pub(super) fn first(&self) -> Option<&KeyRange> {
+        let node = self.0.as_ref()?;
+        node.children[0].first().or(Some(&node.range))
+    }
+
+    /// Returns the lowest range that contains `key`.
+    pub(super) fn find(&self, key: &[u8]) -> Option<&KeyRange> {
+        let node = self.0.as_ref()?;
+        let [lower, higher] = &node.children;
+        if *key < *node.range.start || lower.0.as_ref().is_some_and(|lower| lower.end_max.is_above(key)) {
+            lower.find(key)
+        } else if node.range.end.is_above(key) {
+            Some(&node.range)
+        } else {
+            higher.find(key)
         }
     }
-}
 
-impl<T: Ord> RangeIndex<T> {
-    pub(super) fn insert(&mut self, range: &KeyRange, value: T) {
-        let ranges = self.by_prefix.entry(range.prefix()).or_insert_with_key(|prefix| {
-            *self.lengths.entry(prefix.len()).or_default() += 1;
-            HashMap::new()
+    /// Changes the value of `range`, which is the default if the range is new. Removes the range unless
+    /// `change` returns true.
+    pub(super) fn update(&mut self, range: &KeyRange, change: impl FnOnce(&mut T) -> bool) {
+        let node = self.0.get_or_insert_with(|| {
+            Box::new(Node {
+                range: range.clone(),
+                value: T::default(),
+                children: Default::default(),
+                height: 1,
+                end_max: range.end.clone(),
+            })
         });
-        ranges.entry(range.clone()).or_default().insert(value);
+        match range.cmp(&node.range) {
+            Ordering::Less => node.children[0].update(range, change),
+            Ordering::Greater => node.children[1].update(range, change),
+            Ordering::Equal if change(&mut node.value) => return,
+            Ordering::Equal => {
+                let Some(next) = node.children[1].pop_first() else {
+                    *self = std::mem::take(&mut node.children[0]);
+                    return;
+                };
+                (node.range, node.value) = (next.range, next.value);
+            }
+        }
+        node.rebalance();
     }
 
-    pub(super) fn remove(&mut self, range: &KeyRange, value: &T) {
-        let prefix = range.prefix();
-        let Some(ranges) = self.by_prefix.get_mut(&prefix) else {
-            return;
+    fn pop_first(&mut self) -> Option<Box<Node<T>>> {
+        let node = self.0.as_mut()?;
+        let Some(first) = node.children[0].pop_first() else {
+            let higher = node.children[1].0.take();
+            return std::mem::replace(&mut self.0, higher);
         };
-        if ranges
-            .get_mut(range)
-            .is_some_and(|values| values.remove(value) && values.is_empty())
+        node.rebalance();
+        Some(first)
+    }
+}
+
+impl<T> Node<T> {
+    fn child_height(&self, side: usize) -> u8 {
+        self.children[side].0.as_ref().map_or(0, |child| child.height)
+    }
+
+    /// Restores the balance, the height and the highest end after a change of a child.
+    fn rebalance(self: &mut Box<Self>) {
+        let Some(side) = (0..2).find(|side| self.child_height(*side) > self.child_height(1 - side) + 1)
+        else {
+            return self.summarize();
+        };
+        if let Some(child) = &mut self.children[side].0
+            && child.child_height(1 - side) > child.child_height(side)
         {
-            ranges.remove(range);
+            child.rotate(1 - side);
         }
-        if ranges.is_empty() {
-            self.by_prefix.remove(&prefix);
-            *self.lengths.entry(prefix.len()).or_default() -= 1;
-            self.lengths.retain(|_, count| *count > 0);
-        }
+        self.rotate(side);
     }
 
-    /// Returns the ranges that contain `key`, with their values.
-    pub(super) fn find(&self, key: &[u8]) -> impl Iterator<Item = (&KeyRange, &BTreeSet<T>)> {
-        let lengths = self.lengths.range(..=key.len());
-        let groups = lengths.filter_map(|(len, _)| self.by_prefix.get(&key[..*len]));
-        groups.flatten().filter(|(range, _)| range.contains(key))
+    /// Makes a child the root of this subtree.
+    fn rotate(self: &mut Box<Self>, side: usize) {
+        let mut other = self.children[side].0.take().expect("the higher side has a child");
+        self.children[side].0 = other.children[1 - side].0.take();
+        self.summarize();
+        std::mem::swap(self, &mut other);
+        self.children[1 - side].0 = Some(other);
+        self.summarize();
     }
 
-    /// Returns the values of all ranges.
-    pub(super) fn values(&self) -> impl Iterator<Item = &T> {
-        self.by_prefix.values().flat_map(HashMap::values).flatten()
+    fn summarize(&mut self) {
+        self.height = 1 + self.child_height(0).max(self.child_height(1));
+        let children = self.children.iter().flat_map(|child| &child.0);
+        let ends = children.map(|child| &child.end_max);
+        self.end_max = ends.fold(&self.range.end, Ord::max).clone();
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
+pub(super) mod tests {
+    use std::cell::Cell;
+    use std::collections::BTreeMap;
+
+    use bytes::Bytes;
     use nezha_store::txn::key_range;
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+    use crate::test_seeds::{PrintSeedOnPanic, seeds};
+
+    thread_local! {
+        /// Number of keys that this thread has compared with the end of a range.
+        pub static COMPARISONS: Cell<usize> = const { Cell::new(0) };
+    }
+
+    /// Returns the height, and checks the balance.
+    fn height(index: &RangeIndex<()>) -> u8 {
+        index.0.as_ref().map_or(0, |node| {
+            let [lower, higher] = node.children.each_ref().map(height);
+            assert!(lower.abs_diff(higher) <= 1);
+            1 + lower.max(higher)
+        })
+    }
 
     #[test]
-    fn a_search_selects_the_same_keys_as_a_range_request() {
+    fn the_tree_stays_balanced_and_selects_the_same_keys_as_a_range_request() {
         let keys: [&[u8]; 9] = [b"\0", b"a", b"a\0", b"a/", b"a/x", b"a0", b"a\xff", b"b", b"\xff"];
-        let ends = || keys.into_iter().chain([&b""[..]]);
-        let bounds: Vec<_> = keys
-            .iter()
-            .flat_map(|key| ends().map(|end| (*key, end)))
-            .collect();
-        let mut index = RangeIndex::default();
-        for (number, (key, end)) in bounds.iter().enumerate() {
-            index.insert(&KeyRange::new(key, end), number);
-        }
-        for (removed, (key, end)) in bounds.iter().enumerate() {
-            for key in keys {
-                let contains = |number: &usize| {
-                    let (start, end) = bounds[*number];
-                    key_range(&start.into(), &end.into()).contains(&key.into())
-                };
-                let found: BTreeSet<_> = index.find(key).flat_map(|(_, values)| values).copied().collect();
-                assert_eq!(found, (removed..bounds.len()).filter(contains).collect());
+        for seed in seeds(4) {
+            let _seed = PrintSeedOnPanic(seed);
+            let rng = &mut StdRng::seed_from_u64(seed);
+            let (mut index, mut model) = (RangeIndex::default(), BTreeMap::new());
+            for step in 0..1000 {
+                let start = keys[rng.random_range(0..9)];
+                let end = keys.get(rng.random_range(0..10)).copied().unwrap_or_default();
+                let (range, is_kept) = (KeyRange::new(start, end), rng.random_range(0..1000) > step);
+                index.update(&range, |()| is_kept);
+                model.remove(&range);
+                model.extend(is_kept.then(|| (range, key_range(&start.into(), &end.into()))));
+                height(&index);
+                assert_eq!(index.first(), model.keys().next());
+                for key in keys {
+                    let lowest = model.iter().find(|(_, keys)| keys.contains(&Bytes::from(key)));
+                    assert_eq!(index.find(key), lowest.map(|(range, _)| range));
+                }
             }
-            index.remove(&KeyRange::new(key, end), &removed);
         }
-        assert!(index.by_prefix.is_empty() && index.lengths.is_empty());
     }
 }

@@ -3,6 +3,7 @@
 //! Method: watchers on a store without Raft are compared with a model.
 
 mod bump;
+mod cost;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -94,6 +95,14 @@ impl Fixture {
         };
         fixture.limit_history(history_bytes);
         fixture
+    }
+
+    fn limit_hub(&mut self, cache_bytes: u64, change_index_bytes: usize) {
+        self.hub = Arc::new(Hub::with_limits(
+            self.store.clone(),
+            cache_bytes,
+            change_index_bytes,
+        ));
     }
 
     fn limit_history(&mut self, bytes_max: u64) {
@@ -270,6 +279,11 @@ impl Client {
                     );
                 }
             }
+            let live = (0..)
+                .zip(&self.watches)
+                .filter(|(_, watch)| watch.compacted.is_none());
+            let slowest = live.map(|(id, _)| self.watcher.progress(id)).min();
+            assert_eq!(self.watcher.common_progress(), slowest.flatten());
             self.watcher.start_round();
             return false;
         };
@@ -327,7 +341,9 @@ async fn watches_receive_the_events_of_the_model() {
     for seed in seeds(12) {
         let _seed = PrintSeedOnPanic(seed);
         let rng = &mut StdRng::seed_from_u64(seed);
-        let mut fixture = Fixture::new([20 << 10, 1 << 20, UNLIMITED][rng.random_range(0..3)], UNLIMITED);
+        let mut fixture = Fixture::new(0, UNLIMITED);
+        let cache_bytes = [0, 20 << 10, 1 << 20, UNLIMITED][rng.random_range(0..4)];
+        fixture.limit_hub(cache_bytes, [0, 64 << 10, 32 << 20][rng.random_range(0..3)]);
         let mut clients = [fixture.watch([all_keys(1)]).await, fixture.watch([]).await];
         let key = |rng: &mut StdRng| format!("k{}", rng.random_range(0..12));
         for step in 0..500 {
@@ -335,7 +351,8 @@ async fn watches_receive_the_events_of_the_model() {
             let value = vec![step as u8; len];
             let current = fixture.store.index().revision();
             match rng.random_range(0..100) {
-                0..45 => fixture.write([put(&key(rng), value)]),
+                0..2 => fixture.write((0..150).map(|number| put(&format!("j{number}"), ""))),
+                2..45 => fixture.write([put(&key(rng), value)]),
                 45..52 => fixture.write([
                     put("z", value.clone()),
                     put(&key(rng), value),

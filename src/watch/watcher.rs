@@ -1,81 +1,27 @@
 //! Reads the events of the watches of one client.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::RangeInclusive;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use futures::FutureExt;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
+use tokio::task::consume_budget;
 
 use super::WatchId;
-use super::event::{Event, EventReader, PIECE_BYTES, ReadError};
-use super::history::Page;
-use super::hub::{Hub, Unread, WatcherId, add_unread};
-use super::range_index::KeyRange;
+use super::event::{EventReader, ReadError, Readers};
+use super::history::{EVENTS_MAX, Page, PageRequest};
+use super::hub::{Hub, Notification, WatcherId};
+use super::selection::{Selection, Watch};
 use crate::metrics::{WATCH_EVENTS, WATCH_STREAMS, WATCHES};
 
 planted!(mod "../../jepsen/planted/watch.rs");
 
-/// Number of events after which a watch releases the cache at the next revision, so that it does not delay
-/// apply.
-const EXAMINED_MAX: usize = 4096;
 /// Revision 1 is the empty store, and has no events.
 const FIRST_EVENT_REVISION: u64 = 2;
-
-/// Selects events.
-#[derive(Debug, Clone)]
-pub struct Watch {
-    /// Their keys.
-    pub range: KeyRange,
-    /// Their first revision. It may be in the past or in the future.
-    pub start_revision: u64,
-    /// Whether puts are omitted.
-    pub no_puts: bool,
-    /// Whether deletes are omitted.
-    pub no_deletes: bool,
-    /// Whether events have the previous value.
-    pub prev_kv: bool,
-}
-
-impl Watch {
-    /// Selects all events of `range` from `start_revision` on, without previous values.
-    pub fn new(range: KeyRange, start_revision: u64) -> Self {
-        Self {
-            range,
-            start_revision,
-            no_puts: false,
-            no_deletes: false,
-            prev_kv: false,
-        }
-    }
-
-    /// Selects from `events` up to revision `last`. Stops early, but only between two revisions. Also returns
-    /// the last revision that it has examined.
-    fn select<'a>(&self, events: impl Iterator<Item = &'a Arc<Event>>, last: u64) -> (Vec<Arc<Event>>, u64) {
-        let (mut selected, mut bytes) = (Vec::new(), 0);
-        // The revision that is being examined, and the number of selected events before it.
-        let (mut revision, mut complete) = (0, 0);
-        for (examined, event) in events.take_while(|event| event.revision() <= last).enumerate() {
-            if event.revision() > revision {
-                if examined >= EXAMINED_MAX || bytes >= PIECE_BYTES {
-                    return (selected, revision);
-                }
-                (revision, complete) = (event.revision(), selected.len());
-            }
-            let is_omitted = [self.no_deletes, self.no_puts][usize::from(event.change.new.is_some())];
-            if is_omitted || !self.range.contains(&event.change.key) {
-                continue;
-            }
-            bytes += event.encoded_len_max(self.prev_kv);
-            // A large revision gets its own response, which the client may then still accept.
-            if bytes > PIECE_BYTES && complete > 0 {
-                selected.truncate(complete);
-                return (selected, revision - 1);
-            }
-            selected.push(event.clone());
-        }
-        (selected, last)
-    }
-}
+/// Number of times that a round waits for the change index, so that a long replay does not block the watches
+/// that keep up.
+const INDEX_WAITS_MAX: usize = 2;
 
 /// The next events of a watch, or its cancellation.
 pub enum Update {
@@ -87,54 +33,63 @@ pub enum Update {
 
 struct WatchState {
     watch: Watch,
+    /// All its events before this revision were returned.
+    next: u64,
+    /// The hub reports its first event after this revision. `None` if the hub has done so.
+    subscribed_at: Option<u64>,
     /// Gc has moved a value of its next events, so the cache is of no use for them.
     needs_history: bool,
-    /// Value of [`Watcher::rounds`] when the watch was added.
-    added_in_round: u64,
 }
 
-/// Source of the events of a watch in a round. Reads of the cache run first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Source {
-    Cache,
-    History,
+/// The remaining work of a round. Each watch is in at most one of the lists after `notifications`.
+#[derive(Default)]
+struct Round {
+    notifications: VecDeque<Notification>,
+    /// Watches that look for their next events.
+    ready: VecDeque<WatchId>,
+    /// Watches whose next revision is not in the change index, with this revision.
+    unindexed: Vec<(u64, WatchId)>,
+    index_waits: usize,
+    /// Watches that have found their next events in the history.
+    requests: VecDeque<PageRequest>,
+    page: Page,
 }
 
 /// Any number of watches, which one task reads in rounds. In each round, a watch reads the cache up to the
-/// published revision, or one page of the history.
+/// published revision, or one page of the history. Idle watches cost a round nothing.
 pub struct Watcher {
     hub: Arc<Hub>,
     id: WatcherId,
     changed: Arc<Notify>,
+    value_readers: Arc<Readers>,
     watches: BTreeMap<WatchId, WatchState>,
-    unread: Unread,
-    /// Published revision at the start of the round. Apart from `unread`, all events up to it were returned.
+    /// Start revisions of all watches.
+    starts: BTreeSet<(u64, WatchId)>,
+    /// Next revisions of the watches that are not idle. An idle watch has read up to its subscription.
+    unread: BTreeSet<(u64, WatchId)>,
+    /// Published revision at the start of the round. No later event was returned.
     published: u64,
-    /// Number of started rounds.
-    rounds: u64,
-    /// Watches that still read in this round.
-    round: VecDeque<(WatchId, Source)>,
-    /// Events of the watches that read the history in this round.
-    page: Option<Page>,
+    round: Round,
 }
 
 impl Watcher {
-    /// Creates a watcher without watches. The hub wakes the watchers of a `group` one after another.
+    /// Creates a watcher without watches. The hub wakes the watchers of a `group` one after another, and
+    /// limits their share of the threads.
     pub async fn new(hub: Arc<Hub>, group: u64) -> Self {
         WATCH_STREAMS.inc();
         let changed = Arc::<Notify>::default();
         let watcher = Self {
             id: hub.open(group, changed.clone()),
+            value_readers: hub.value_readers.for_group(group),
             hub,
             changed,
             watches: BTreeMap::new(),
-            unread: Unread::new(),
+            starts: BTreeSet::new(),
+            unread: BTreeSet::new(),
             published: 0,
-            rounds: 0,
-            round: VecDeque::new(),
-            page: None,
+            round: Round::default(),
         };
-        if !watcher.hub.readers.store.index().state().history.is_on() {
+        if !watcher.hub.store.index().state().history.is_on() {
             // Otherwise the first watch would start before changes that neither the cache nor the history
             // has.
             let mut is_skipping = watcher.hub.is_skipping_changes.subscribe();
@@ -143,30 +98,37 @@ impl Watcher {
         watcher
     }
 
-    /// Adds a watch, which reads from the next round on. `id` must be unused.
+    /// Adds a watch, which reads from the next round on at the latest. `id` must be unused.
     pub fn add(&mut self, id: WatchId, mut watch: Watch) {
-        let state = self.hub.readers.store.index().state();
+        let state = self.hub.store.index().state();
         let is_compacted = state.history.is_on() && watch.start_revision < state.compacted();
         if !is_compacted {
             watch.start_revision = watch.start_revision.max(FIRST_EVENT_REVISION);
         }
         planted!("watch-misses-start" => watch.start_revision = watch.start_revision.max(state.revision + 1));
-        self.hub.add(self.id, id, &watch.range, watch.start_revision);
+        let next = watch.start_revision;
         let state = WatchState {
+            next,
+            subscribed_at: Some(self.hub.subscribe(self.id, id, &watch)),
             // All members refuse a compacted revision, even one that is still in their cache.
             needs_history: is_compacted,
-            added_in_round: self.rounds,
             watch,
         };
         assert!(self.watches.insert(id, state).is_none(), "watch {id} exists");
+        self.starts.insert((next, id));
+        self.advance(id, next);
         WATCHES.inc();
     }
 
     /// Removes a watch, if it exists.
     pub fn remove(&mut self, id: WatchId) {
         if let Some(state) = self.watches.remove(&id) {
-            self.hub.remove(self.id, id, &state.watch.range);
-            self.unread.remove(&id);
+            self.hub.unsubscribe(self.id, id, &state.watch);
+            self.starts.remove(&(state.watch.start_revision, id));
+            self.unread.remove(&(state.next, id));
+            // A new watch may get the same id.
+            self.round.requests.retain(|request| request.id != id);
+            self.round.page.selections.retain(|(other, _)| *other != id);
             WATCHES.dec();
         }
     }
@@ -176,12 +138,17 @@ impl Watcher {
         if self.is_behind() {
             return tokio::task::yield_now().await;
         }
+        if let Some((next, _)) = self.unread.first() {
+            self.hub.wake_at(self.id, *next);
+        }
         self.changed.notified().await;
     }
 
     /// Whether a watch has not read all revisions of the last round.
     pub fn is_behind(&self) -> bool {
-        !self.unread.is_empty()
+        self.unread
+            .first()
+            .is_some_and(|(next, _)| *next <= self.published)
     }
 
     /// Returns the revision that the hub had published at the start of the round.
@@ -191,145 +158,225 @@ impl Watcher {
 
     /// Returns the revision up to which a watch has returned all its events, and no later ones. `None` if it
     /// is behind, or if this member has not reached its start: a client that resumed at the next revision
-    /// would receive events twice.
+    /// would receive events twice. Valid between two rounds.
     pub fn progress(&self, id: WatchId) -> Option<u64> {
         let state = self.watches.get(&id)?;
-        let is_started =
-            state.added_in_round < self.rounds && state.watch.start_revision <= self.published + 1;
+        let is_started = state.watch.start_revision <= self.published + 1;
         planted!("progress-overtakes-event" => return is_started.then(|| self.store_revision()));
-        (is_started && !self.unread.contains_key(&id)).then_some(self.published)
+        let is_behind = state.next <= self.published && self.unread.contains(&(state.next, id));
+        (is_started && !is_behind).then_some(self.published)
+    }
+
+    /// Returns [`Watcher::progress`] if there are watches, and all have it.
+    pub fn common_progress(&self) -> Option<u64> {
+        let last_to_start = self.starts.last()?;
+        let slowest = self.unread.first().unwrap_or(last_to_start);
+        self.progress(slowest.1).and(self.progress(last_to_start.1))
     }
 
     /// Starts a round, after the previous one has ended.
     pub fn start_round(&mut self) {
-        self.rounds += 1;
-        let unread;
-        (unread, self.published) = self.hub.take_unread(self.id);
-        for (id, revisions) in unread {
-            let revisions = self.watches[&id].watch.start_revision.max(*revisions.start())..=*revisions.end();
-            if !revisions.is_empty() {
-                add_unread(&mut self.unread, id, &revisions);
-            }
-        }
-        let cache = self.hub.cache.read();
-        for (id, revisions) in &self.unread {
-            let is_cached = cache.has(*revisions.start()) && !self.watches[id].needs_history;
-            self.round
-                .push_back((*id, if is_cached { Source::Cache } else { Source::History }));
-        }
-        if self.rounds.is_multiple_of(2) {
-            // In every second round, only the watches with the newest start read the history, so that a long
-            // replay does not block them.
-            let start = |id: &WatchId| *self.unread[id].start();
-            let behind = self.round.iter().filter(|(_, source)| *source == Source::History);
-            let newest = behind.map(|(id, _)| start(id)).max();
-            self.round
-                .retain(|(id, source)| *source == Source::Cache || Some(start(id)) == newest);
-        }
-        self.round.make_contiguous().sort_by_key(|(_, source)| *source);
+        (self.round.notifications, self.published) = self.hub.take_notifications(self.id);
+        let behind = self.unread.range(..=(self.published, WatchId::MAX));
+        // The newest first, because their events are in the cache.
+        self.round.ready = behind.rev().map(|(_, id)| *id).collect();
     }
 
     /// Returns the next update of this round; `None` at its end. Not cancel-safe.
     ///
     /// Errors: a value or the history cannot be read. The watcher must not be used again.
     pub async fn next(&mut self) -> Result<Option<(WatchId, Update)>, ReadError> {
-        while let Some(&(id, source)) = self.round.front() {
-            if source == Source::History && self.page.is_none() {
-                self.page = Some(self.read_page().await?);
-            }
-            if let Some(update) = self.read(id).await? {
-                return Ok(Some((id, update)));
+        loop {
+            // Otherwise many watches would block a thread that Raft also needs.
+            consume_budget().await;
+            let update = if let Some((id, selection)) = self.round.page.selections.pop_front() {
+                self.read_page(id, selection).await?
+            } else if let Some(id) = self.next_ready().await {
+                self.read(id).await?
+            } else if !self.round.requests.is_empty() {
+                self.load_page().await?;
+                None
+            } else if !self.round.unindexed.is_empty() && self.round.index_waits < INDEX_WAITS_MAX {
+                self.load_index().await?;
+                None
+            } else {
+                self.round = Round::default();
+                return Ok(None);
+            };
+            if update.is_some() {
+                return Ok(update);
             }
         }
-        self.page = None;
+    }
+
+    /// Returns the next watch that looks for its events, unless the requests already fill a page.
+    async fn next_ready(&mut self) -> Option<WatchId> {
+        let requested = self.round.requests.iter().map(|request| request.revisions.len());
+        if requested.sum::<usize>() >= EVENTS_MAX {
+            return None;
+        }
+        while let Some((revision, ids)) = self.round.notifications.front_mut() {
+            let Some(id) = ids.pop_first() else {
+                self.round.notifications.pop_front();
+                continue;
+            };
+            if let Some(state) = self.watches.get_mut(&id) {
+                state.subscribed_at = None;
+                if !self.unread.contains(&(state.next, id)) {
+                    state.next = state.next.max(*revision);
+                    self.unread.insert((state.next, id));
+                    return Some(id);
+                }
+            }
+            consume_budget().await;
+        }
+        self.round.ready.pop_front()
+    }
+
+    /// Reads the next events of a watch from the cache, or adds the watch to another list of the round.
+    async fn read(&mut self, id: WatchId) -> Result<Option<(WatchId, Update)>, ReadError> {
+        let Some(state) = self.watches.get_mut(&id) else {
+            return Ok(None);
+        };
+        let (first, last) = (
+            state.next,
+            self.published.min(state.subscribed_at.unwrap_or(u64::MAX)),
+        );
+        if first > last {
+            return Ok(None);
+        }
+        let (watch, cache) = (&state.watch, &self.hub.cache);
+        let scanned = (cache.read().events_from(first))
+            .filter(|_| !state.needs_history)
+            .map(|events| watch.scan(events, last));
+        if let Some(Some(selection)) = scanned {
+            return self.deliver(id, selection, true).await;
+        }
+        if scanned.is_none()
+            && let oldest = self.hub.store.index().state().oldest_changes()
+            && first < oldest
+        {
+            self.remove(id);
+            return Ok(Some((id, Update::Compacted(oldest))));
+        }
+        let Some((changes, last)) = self.hub.change_index.find(watch, first..=last) else {
+            self.round.unindexed.push((first, id));
+            return Ok(None);
+        };
+        let cached = (cache.read().get(&changes))
+            .filter(|_| !state.needs_history || changes.is_empty())
+            .and_then(|events| watch.scan(events, last));
+        if let Some(selection) = cached {
+            return self.deliver(id, selection, true).await;
+        }
+        state.needs_history = false;
+        let revisions = changes.chunk_by(|a, b| a.0 == b.0).map(|changes| changes[0].0);
+        self.round.requests.push_back(PageRequest {
+            id,
+            watch: watch.clone(),
+            revisions: revisions.collect(),
+            last,
+        });
         Ok(None)
     }
 
-    /// Reads the history for the rest of the round.
-    async fn read_page(&mut self) -> Result<Page, ReadError> {
-        let mut watches = Vec::new();
-        for (id, _) in &self.round {
-            let (Some(state), Some(unread)) = (self.watches.get_mut(id), self.unread.get_mut(id)) else {
-                continue;
+    /// Extends the change index for the newest and for the oldest watch that needs it, and lets all try
+    /// again.
+    async fn load_index(&mut self) -> Result<(), ReadError> {
+        let unindexed = std::mem::take(&mut self.round.unindexed);
+        for (revision, _) in unindexed.iter().max().into_iter().chain(unindexed.iter().min()) {
+            self.hub.change_index.load(*revision, self.published).await?;
+        }
+        self.round.ready.extend(unindexed.iter().map(|(_, id)| id));
+        self.round.index_waits += 1;
+        Ok(())
+    }
+
+    async fn load_page(&mut self) -> Result<(), ReadError> {
+        let mut requests = std::mem::take(&mut self.round.requests);
+        let read = move |super_version: &_| Ok((Page::read(super_version, &mut requests)?, requests));
+        let readers = self.hub.history_readers.for_group(self.id.0);
+        (self.round.page, self.round.requests) = readers.run(read).await?;
+        planted!("slow-watch-loses-event" => self.skip_revision());
+        Ok(())
+    }
+
+    /// Returns the first response with the events that a watch has in the page.
+    async fn read_page(
+        &mut self,
+        id: WatchId,
+        (mut events, last): Selection,
+    ) -> Result<Option<(WatchId, Update)>, ReadError> {
+        let selection = self.watches[&id].watch.scan(events.iter(), last);
+        let (selected, read_to) = selection.expect("the watch selects all of them");
+        events.drain(..selected.len());
+        let update = self.deliver(id, (selected, read_to), false).await?;
+        if update.is_some() && read_to < last {
+            self.round.page.selections.push_front((id, (events, last)));
+        }
+        Ok(update)
+    }
+
+    /// Returns the update with the selected events, unless there are none, or gc has moved a value.
+    async fn deliver(
+        &mut self,
+        id: WatchId,
+        (events, read_to): Selection,
+        is_cached: bool,
+    ) -> Result<Option<(WatchId, Update)>, ReadError> {
+        let state = self.watches.get_mut(&id).expect("the watch has selected them");
+        let (count, mut update) = (events.len() as u64, None);
+        if count > 0 {
+            let mut reader = match EventReader::open(&self.value_readers, events, state.watch.prev_kv).await {
+                Err(ReadError::Moved) => {
+                    state.needs_history = true;
+                    return Ok(None);
+                }
+                opened => opened?,
             };
-            planted!("slow-watch-loses-event" => bugs::skip_revision(&state.watch, unread));
-            state.needs_history = false;
-            watches.push((state.watch.range.clone(), unread.clone()));
+            WATCH_EVENTS.inc_by(count);
+            reader.is_cached = is_cached;
+            reader.memory_bytes += if is_cached { 0 } else { self.round.page.bytes };
+            update = Some((id, Update::Events(reader)));
         }
-        let read = move |super_version: &_| {
-            Page::read(super_version, &watches).map_err(|e| ReadError::Store(e.into()))
-        };
-        self.hub.readers.run(read).await
+        self.advance(id, read_to + 1);
+        if is_cached && read_to < self.published {
+            self.round.ready.push_front(id);
+        }
+        Ok(update)
     }
 
-    /// Reads the next events of the first watch of the round, or removes the watch from the round.
-    async fn read(&mut self, id: WatchId) -> Result<Option<Update>, ReadError> {
-        let (Some(state), Some(unread)) = (self.watches.get_mut(&id), self.unread.get(&id)) else {
-            self.round.pop_front();
-            return Ok(None);
-        };
-        let (first, last) = unread.clone().into_inner();
-        let selected = match &self.page {
-            Some(page) if first < page.oldest_revision => {
-                let oldest = page.oldest_revision;
-                self.remove(id);
-                return Ok(Some(Update::Compacted(oldest)));
-            }
-            Some(page) => (first <= page.last_revision).then(|| {
-                state
-                    .watch
-                    .select(page.events_from(first), last.min(page.last_revision))
-            }),
-            None => {
-                let cache = self.hub.cache.read();
-                cache
-                    .events_from(first)
-                    .map(|events| state.watch.select(events, last))
-            }
-        };
-        let Some((events, read_to)) = selected else {
-            self.round.pop_front();
-            return Ok(None);
-        };
-        if events.is_empty() {
-            // Otherwise a long search would block a thread that Raft also needs.
-            tokio::task::consume_budget().await;
-            self.set_unread(id, read_to + 1..=last);
-            return Ok(None);
+    /// Sets the next revision of a watch, and subscribes it if it has caught up.
+    fn advance(&mut self, id: WatchId, next: u64) {
+        let state = self.watches.get_mut(&id).expect("the watch exists");
+        self.unread
+            .remove(&(std::mem::replace(&mut state.next, next), id));
+        if state.subscribed_at.is_none() && next > self.published {
+            state.subscribed_at = Some(self.hub.subscribe(self.id, id, &state.watch));
         }
-        let count = events.len() as u64;
-        match EventReader::open(&self.hub.readers, events, state.watch.prev_kv).await {
-            Ok(mut reader) => {
-                WATCH_EVENTS.inc_by(count);
-                reader.is_cached = self.page.is_none();
-                reader.memory_bytes += self.page.as_ref().map_or(0, |page| page.bytes);
-                self.set_unread(id, read_to + 1..=last);
-                Ok(Some(Update::Events(reader)))
-            }
-            Err(ReadError::Moved) => {
-                state.needs_history = true;
-                self.round.pop_front();
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    fn set_unread(&mut self, id: WatchId, revisions: RangeInclusive<u64>) {
-        if revisions.is_empty() {
-            self.unread.remove(&id);
-        } else {
-            self.unread.insert(id, revisions);
+        if state.subscribed_at.is_none_or(|revision| next <= revision) {
+            self.unread.insert((next, id));
         }
     }
 }
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        while let Some(id) = self.watches.keys().next() {
-            self.remove(*id);
-        }
-        self.hub.close(self.id);
+        let (hub, watcher, watches) = (self.hub.clone(), self.id, std::mem::take(&mut self.watches));
+        hub.close(watcher);
         WATCH_STREAMS.dec();
+        let mut removal = Box::pin(async move {
+            for (id, state) in watches {
+                hub.unsubscribe(watcher, id, &state.watch);
+                WATCHES.dec();
+                consume_budget().await;
+            }
+        });
+        // Continues in another task if there are too many watches to remove them without yielding.
+        if (&mut removal).now_or_never().is_none()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            runtime.spawn(removal);
+        }
     }
 }

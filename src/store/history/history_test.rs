@@ -448,6 +448,28 @@ fn a_count_of_the_past_does_not_read_overwrites() {
     assert!((1..100).contains(&seeks), "{seeks}");
 }
 
+/// Regression: a watch of one key read all changes of a large revision.
+#[test]
+fn the_changes_of_a_small_range_are_read_without_the_rest_of_their_revision() {
+    let mut store = Fixture::new(UNLIMITED);
+    (0..2000).for_each(|n| store.put(&format!("{n:04}"), n));
+    store.txn(vec![Op::RequestDeleteRange(DeleteRangeRequest {
+        key: "0".into(),
+        range_end: "\0".into(),
+        prev_kv: false,
+    })]);
+    store.apply();
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut counters = PerfContext::default();
+    counters.reset();
+    let changes = store
+        .view(|_, view| HistoryReader::new(view).changes_in_range(2002, b"1000", |key| key < &b"1100"[..]));
+    let keys = changes.unwrap().into_iter().map(|change| change.key);
+    assert!(keys.eq((1000..1100).map(|n| n.to_string())));
+    let seeks = counters.metric(PerfMetric::SeekOnMemtableCount);
+    assert!((1..6).contains(&seeks), "{seeks}");
+}
+
 /// Operators of etcd free space in this way. With the smaller limit, the delete has its own bucket.
 #[test]
 fn a_compaction_after_a_large_delete_frees_its_values_and_keeps_its_events() {

@@ -30,6 +30,11 @@ pub struct KeyVersion {
     pub entry: Option<IndexEntry>,
 }
 
+/// Returns the lowest row after the block that ends with `last`.
+fn row_after(last: &PastChange) -> Vec<u8> {
+    [format::block_key(last.revision, &last.key), vec![0]].concat()
+}
+
 impl<'a> HistoryReader<'a> {
     /// Creates a reader of `view`.
     pub fn new(view: &'a dyn IndexView) -> Self {
@@ -110,12 +115,39 @@ impl<'a> HistoryReader<'a> {
                     Err(error) => return Some(Err(error)),
                 };
                 match read.last() {
-                    Some(last) => next_row = [format::block_key(last.revision, &last.key), vec![0]].concat(),
+                    Some(last) => next_row = row_after(last),
                     None => buckets = &buckets[1..],
                 }
                 block = read.into_iter();
             }
         })
+    }
+
+    /// Returns the changes at `revision` from the key `start` on, as long as `is_in_range` accepts their
+    /// keys. Reads only the blocks of these keys.
+    pub fn changes_in_range(
+        &mut self,
+        revision: u64,
+        start: &[u8],
+        is_in_range: impl Fn(&[u8]) -> bool,
+    ) -> Result<Vec<PastChange>, IndexError> {
+        let bucket = self.state.bucket_of(revision);
+        let (bucket, from) = (bucket.ok_or_else(|| self.missing(revision))?, (revision, start));
+        let bounds = self.block.first().zip(self.block.last());
+        if !bounds.is_some_and(|(first, last)| (first.sort_key()..=last.sort_key()).contains(&from)) {
+            self.block = self.seek_block(bucket, &format::block_key(revision, start))?;
+        }
+        let mut changes = Vec::new();
+        while let Some(last) = self.block.last() {
+            for change in self.block.iter().skip_while(|change| change.sort_key() < from) {
+                if change.revision > revision || !is_in_range(&change.key) {
+                    return Ok(changes);
+                }
+                changes.push(change.clone());
+            }
+            self.block = self.seek_block(bucket, &row_after(last))?;
+        }
+        Ok(changes)
     }
 
     /// Returns the time of `revision`, as in [`PastChange`] but corrected for wrong clocks; `None` if the

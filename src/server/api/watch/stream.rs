@@ -71,9 +71,6 @@ fn too_slow(node: &NodeState) -> Status {
 /// Options of a watch that concern only its responses.
 struct WatchOptions {
     fragment: bool,
-    progress_notify: bool,
-    /// Whether the watch has had events since the last progress notification was due.
-    has_events: bool,
     _memory: Permit,
 }
 
@@ -92,6 +89,9 @@ pub(super) struct WatchStream<'a> {
     watcher: Watcher,
     writer: &'a mut ResponseWriter,
     watches: BTreeMap<WatchId, WatchOptions>,
+    /// The watches with `progress_notify`, and whether each has had events since the last notification was
+    /// due.
+    has_events: BTreeMap<WatchId, bool>,
     next_id: WatchId,
     /// The responses to the oldest and to the newest progress request that wait. One response may serve both.
     requested: Vec<DueProgress>,
@@ -108,6 +108,7 @@ impl<'a> WatchStream<'a> {
             watcher,
             writer,
             watches: BTreeMap::new(),
+            has_events: BTreeMap::new(),
             next_id: 0,
             requested: Vec::new(),
             periodic: None,
@@ -215,10 +216,10 @@ impl<'a> WatchStream<'a> {
             prev_kv: request.prev_kv,
         };
         self.watcher.add(id, watch);
+        self.has_events
+            .extend(request.progress_notify.then_some((id, false)));
         let options = WatchOptions {
             fragment: request.fragment,
-            progress_notify: request.progress_notify,
-            has_events: false,
             _memory: memory,
         };
         self.watches.insert(id, options);
@@ -236,6 +237,7 @@ impl<'a> WatchStream<'a> {
             return Ok(());
         }
         self.watcher.remove(id);
+        self.has_events.remove(&id);
         let revision = self.announce_revision();
         let response = WatchResponse {
             canceled: true,
@@ -278,11 +280,10 @@ impl<'a> WatchStream<'a> {
 
     /// Sends `events` in one response, or in consecutive fragments.
     async fn send(&mut self, id: WatchId, mut events: EventReader) -> Result<(), Status> {
-        let options = self
-            .watches
-            .get_mut(&id)
-            .expect("the watcher has the same watches");
-        options.has_events = true;
+        let options = self.watches.get(&id).expect("the watcher has the same watches");
+        self.has_events
+            .entry(id)
+            .and_modify(|has_events| *has_events = true);
         let is_fragmented = options.fragment && events.encoded_len >= FRAGMENTED_BYTES_MIN;
         let mut response = self.response(id, events.revision);
         if !is_fragmented {
@@ -342,14 +343,12 @@ impl<'a> WatchStream<'a> {
             self.periodic = (Instant::now() < due.until).then_some(due);
             return Ok(());
         }
-        let mut idle = Vec::new();
-        for (id, options) in &mut self.watches {
-            if !std::mem::take(&mut options.has_events) && options.progress_notify {
-                idle.extend(self.watcher.progress(*id).map(|revision| (*id, revision)));
+        for (id, has_events) in std::mem::take(&mut self.has_events) {
+            self.has_events.insert(id, false);
+            if !has_events && let Some(revision) = self.watcher.progress(id) {
+                self.start(&self.response(id, revision), 0).await?;
             }
-        }
-        for (id, revision) in idle {
-            self.start(&self.response(id, revision), 0).await?;
+            tokio::task::consume_budget().await;
         }
         Ok(())
     }
@@ -362,9 +361,8 @@ impl<'a> WatchStream<'a> {
             .iter()
             .filter(|due| self.has_reached(**due))
             .count();
-        let mut progress = self.watches.keys().map(|id| self.watcher.progress(*id));
         if reached > 0
-            && let Some(Some(revision)) = progress.try_fold(None, |_, revision| revision.map(Some))
+            && let Some(revision) = self.watcher.common_progress()
         {
             self.requested.drain(..reached);
             return self.start(&self.response(NO_WATCH, revision), 0).await;

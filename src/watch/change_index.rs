@@ -1,0 +1,316 @@
+//! Finds the past changes of a key range, without reading the changes of other keys.
+//!
+//! Cache and history are in the order of revisions. This index sorts their changes by key, in **spans** of
+//! consecutive revisions. A span is built when a watch first needs it, and then serves all watches.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use nezha_store::Store;
+use nezha_store::history::HistoryReader;
+use nezha_store::index::IndexError;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::oneshot;
+
+use super::cache::{ChangeId, EventCache};
+use super::history::EVENTS_MAX;
+use super::selection::Watch;
+use crate::metrics::WATCH_HISTORY_READS;
+
+/// Number of complete spans that fit into the index.
+const SPANS: usize = 64;
+/// Memory of a span without its changes, in bytes.
+const SPAN_OVERHEAD_BYTES: usize = 256;
+
+#[derive(Clone, Copy)]
+struct IndexedChange {
+    key_offset: u32,
+    key_len: u16,
+    is_delete: bool,
+    /// Distance from the first revision of the span.
+    revision_offset: u32,
+    position: u32,
+}
+
+#[derive(Default)]
+struct Span {
+    first: u64,
+    last: u64,
+    /// Spans are evicted in this order.
+    number: u64,
+    keys: Vec<u8>,
+    /// Puts before deletes, each in the order of their keys.
+    changes: Vec<IndexedChange>,
+    /// Whether the last revision has too many deletes. Watches seek them in the history, which sorts each
+    /// revision by key.
+    lacks_deletes: bool,
+}
+
+impl Span {
+    fn bytes(&self) -> usize {
+        SPAN_OVERHEAD_BYTES + self.keys.len() + size_of_val(&self.changes[..])
+    }
+
+    fn push(&mut self, (revision, position): ChangeId, key: &[u8], is_delete: bool) {
+        self.changes.push(IndexedChange {
+            key_offset: self.keys.len() as u32,
+            key_len: key.len() as u16,
+            is_delete,
+            revision_offset: (revision - self.first) as u32,
+            position,
+        });
+        self.keys.extend_from_slice(key);
+    }
+
+    /// Ends the span before `revision` if it is full and has no change of this revision.
+    fn ends_before(&mut self, revision: u64, bytes_max: usize) -> bool {
+        if self.bytes() >= bytes_max && self.changes.last().is_some_and(|last| self.id(last).0 < revision) {
+            self.last = self.last.min(revision - 1);
+        }
+        revision > self.last
+    }
+
+    fn id(&self, change: &IndexedChange) -> ChangeId {
+        (self.first + u64::from(change.revision_offset), change.position)
+    }
+
+    fn key(&self, change: &IndexedChange) -> &[u8] {
+        &self.keys[change.key_offset as usize..][..change.key_len.into()]
+    }
+
+    fn sorted(mut self) -> Self {
+        let mut changes = std::mem::take(&mut self.changes);
+        changes.sort_by_key(|change| (change.is_delete, self.key(change)));
+        changes.shrink_to_fit();
+        self.keys.shrink_to_fit();
+        Self { changes, ..self }
+    }
+
+    /// Merges two adjacent spans.
+    fn merge(&self, other: &Span) -> Span {
+        let mut merged = Span {
+            first: self.first.min(other.first),
+            last: self.last.max(other.last),
+            ..Span::default()
+        };
+        for span in [self, other] {
+            for change in &span.changes {
+                merged.push(span.id(change), span.key(change), change.is_delete);
+            }
+        }
+        merged.sorted()
+    }
+
+    fn find(&self, watch: &Watch, is_delete: bool) -> impl Iterator<Item = ChangeId> {
+        let start = (is_delete, &*watch.range.start);
+        let is_below = |change: &IndexedChange| (change.is_delete, self.key(change)) < start;
+        let rest = &self.changes[self.changes.partition_point(is_below)..];
+        let len = rest.partition_point(|change| {
+            change.is_delete == is_delete && watch.range.contains(self.key(change))
+        });
+        let unknown = (is_delete && self.lacks_deletes).then_some((self.last, 0));
+        rest[..len].iter().map(|change| self.id(change)).chain(unknown)
+    }
+}
+
+#[derive(Default)]
+struct State {
+    /// By first revision. They do not overlap.
+    spans: BTreeMap<u64, Arc<Span>>,
+    /// First revision of each span, by its number.
+    ages: BTreeMap<u64, u64>,
+    bytes: usize,
+    /// Number of built spans.
+    built: u64,
+    /// Spans may reach up to this revision.
+    published: u64,
+    /// The revision that each waiting watcher needs. Dropping its sender wakes it.
+    waiting: VecDeque<(u64, oneshot::Sender<IndexError>)>,
+    is_building: bool,
+}
+
+impl State {
+    fn span(&self, revision: u64) -> Option<&Arc<Span>> {
+        let (_, span) = self.spans.range(..=revision).next_back()?;
+        (revision <= span.last).then_some(span)
+    }
+
+    fn remove(&mut self, first: u64) {
+        if let Some(span) = self.spans.remove(&first) {
+            self.ages.remove(&span.number);
+            self.bytes -= span.bytes();
+        }
+    }
+}
+
+/// An index by key of the changes that watches have recently searched.
+pub(super) struct ChangeIndex {
+    store: Arc<Store>,
+    cache: Arc<RwLock<EventCache>>,
+    /// A single span may be larger, because it ends only between two revisions.
+    bytes_max: usize,
+    state: Mutex<State>,
+}
+
+impl ChangeIndex {
+    pub(super) fn new(store: Arc<Store>, cache: Arc<RwLock<EventCache>>, bytes_max: usize) -> Self {
+        Self {
+            store,
+            cache,
+            bytes_max,
+            state: Mutex::default(),
+        }
+    }
+
+    /// Returns the first changes of `watch` in `revisions`, in order, and the revision up to which they are
+    /// complete. `None` if the index lacks the first revision.
+    pub(super) fn find(&self, watch: &Watch, revisions: RangeInclusive<u64>) -> Option<(Vec<ChangeId>, u64)> {
+        let (mut found, mut next) = (Vec::new(), *revisions.start());
+        while next <= *revisions.end() && found.len() <= EVENTS_MAX {
+            let Some(span) = self.state.lock().span(next).cloned() else {
+                break;
+            };
+            // A merged span may repeat revisions.
+            let unread = next..=*revisions.end();
+            for is_delete in [false, true].into_iter().filter(|kind| !watch.omits(*kind)) {
+                found.extend(span.find(watch, is_delete).filter(|id| unread.contains(&id.0)));
+            }
+            next = span.last + 1;
+        }
+        let mut last = (next - 1).min(*revisions.end());
+        if found.len() > EVENTS_MAX {
+            last = found.select_nth_unstable(EVENTS_MAX).1.0;
+            found.retain(|id| id.0 <= last);
+        }
+        found.sort_unstable();
+        (next > *revisions.start()).then_some((found, last))
+    }
+
+    /// Waits until the index has `revision`, unless it is compacted. `published` must not be below it.
+    pub(super) async fn load(self: &Arc<Self>, revision: u64, published: u64) -> Result<(), IndexError> {
+        let (sender, failed) = oneshot::channel();
+        let is_building = {
+            let mut state = self.state.lock();
+            if state.span(revision).is_some() {
+                return Ok(());
+            }
+            state.published = state.published.max(published);
+            state.waiting.push_back((revision, sender));
+            std::mem::replace(&mut state.is_building, true)
+        };
+        if !is_building {
+            let (index, executor) = (self.clone(), self.store.executor());
+            drop(executor.spawn_blocking(move || index.build_spans()));
+        }
+        failed.await.map_or(Ok(()), Err)
+    }
+
+    /// Builds spans until no watcher waits. Blocking.
+    fn build_spans(&self) {
+        while let Some((mut span, waiter)) = self.next_span() {
+            match self.fill(&mut span) {
+                Ok(true) => self.insert(span.sorted()),
+                Ok(false) => {}
+                Err(error) => {
+                    let _ = waiter.send(error);
+                }
+            }
+        }
+    }
+
+    /// Wakes the watchers whose span exists, and returns an empty span for one of the others.
+    fn next_span(&self) -> Option<(Span, oneshot::Sender<IndexError>)> {
+        let mut state = self.state.lock();
+        let mut waiting = std::mem::take(&mut state.waiting);
+        waiting.retain(|(revision, waiter)| !waiter.is_closed() && state.span(*revision).is_none());
+        // Every second span is for the oldest revision. Watchers then meet, and share their spans even if the
+        // history is larger than the index.
+        let oldest = (0..waiting.len()).min_by_key(|at| waiting[*at].0);
+        let chosen = waiting.remove(oldest.filter(|_| state.built.is_multiple_of(2)).unwrap_or(0));
+        (state.waiting, state.is_building) = (waiting, chosen.is_some());
+        let (first, waiter) = chosen?;
+        let next = state.spans.range(first..).next();
+        let span = Span {
+            first,
+            last: next.map_or(state.published, |(next, _)| next - 1),
+            ..Span::default()
+        };
+        Some((span, waiter))
+    }
+
+    /// Adds changes to an empty span until it is full. Returns false if its first revision is compacted.
+    fn fill(&self, span: &mut Span) -> Result<bool, IndexError> {
+        let bytes_max = self.bytes_max / SPANS;
+        let cache = self.cache.read();
+        if let Some(events) = cache.events_from(span.first) {
+            let mut id = (0, 0);
+            for event in events {
+                if span.ends_before(event.revision(), bytes_max) {
+                    break;
+                }
+                id = (
+                    event.revision(),
+                    if event.revision() == id.0 { id.1 + 1 } else { 0 },
+                );
+                span.push(id, &event.change.key, event.change.new.is_none());
+            }
+            return Ok(true);
+        }
+        // The cache cannot seek keys, so the spans of its revisions must not lack deletes.
+        span.last = span.last.min(cache.first_revision() - 1);
+        drop(cache);
+        WATCH_HISTORY_READS.inc();
+        self.store.super_version().index().with_view(|view| {
+            if span.first < view.state().oldest_changes() {
+                return Ok(false);
+            }
+            for change in HistoryReader::new(view).changes(span.first..span.last + 1) {
+                let change = change?;
+                if span.ends_before(change.revision, bytes_max) {
+                    break;
+                } else if change.is_delete && span.bytes() > 2 * bytes_max {
+                    span.lacks_deletes = true;
+                } else {
+                    span.push((change.revision, change.position), &change.key, change.is_delete);
+                }
+            }
+            Ok(true)
+        })?
+    }
+
+    fn insert(&self, mut span: Span) {
+        // Merges small spans of similar size, so that their number is logarithmic.
+        let small_neighbour = |span: &Span| {
+            let state = self.state.lock();
+            let bytes_max = (2 * span.bytes()).min((self.bytes_max / SPANS).saturating_sub(span.bytes()));
+            let neighbours = [state.span(span.first - 1), state.span(span.last + 1)];
+            let mut neighbours = neighbours.into_iter().flatten();
+            neighbours.find(|other| other.bytes() <= bytes_max).cloned()
+        };
+        while let Some(neighbour) = small_neighbour(&span) {
+            span = span.merge(&neighbour);
+        }
+        let mut state = self.state.lock();
+        while let Some((&merged, _)) = state.spans.range(span.first..=span.last).next() {
+            state.remove(merged);
+        }
+        while state.bytes + span.bytes() > self.bytes_max
+            && let Some((_, &oldest)) = state.ages.first_key_value()
+        {
+            state.remove(oldest);
+        }
+        state.built += 1;
+        span.number = state.built;
+        state.bytes += span.bytes();
+        state.ages.insert(span.number, span.first);
+        state.spans.insert(span.first, Arc::new(span));
+    }
+
+    /// Returns the number of built spans, and the number and the bytes of those that exist.
+    #[cfg(test)]
+    pub(super) fn stats(&self) -> (u64, usize, usize) {
+        let state = self.state.lock();
+        (state.built, state.spans.len(), state.bytes)
+    }
+}
