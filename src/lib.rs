@@ -34,7 +34,7 @@ pub use membership::kubernetes::{SecretsOptions, fill_secrets};
 pub use node::exit;
 pub use node::{NodeParts, run_process};
 
-/// Parts of the node for `benches/baselines` and `jepsen/sim`. This interface is not stable.
+/// Parts of the node for `benches/baselines`, `jepsen/sim` and the tests. This interface is not stable.
 pub mod internals {
     // Configuration and console output.
     pub use crate::config::{HistoryConfig, HistoryMode, Retention, parse_bytes};
@@ -44,4 +44,7 @@ pub mod internals {
     pub use crate::node::Node;
     pub use crate::platform::{Accept, Accepted, Io, Platform, SimulatedNetwork, Transport};
     pub use crate::raft::{RaftHandle, RaftStatus, ServerState};
+
+    // The table of methods, and the limit of open files.
+    pub use crate::server::{Ports, ROWS, raise_open_files_limit};
 }

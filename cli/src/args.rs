@@ -160,6 +160,8 @@ pub enum Command {
     Health(admin::health::HealthArgs),
     /// Show the health of the cluster and each member
     Status(admin::status::StatusArgs),
+    /// List the connections of all members, with their load and memory
+    Clients(admin::clients::ClientsArgs),
     /// List, add, promote, update and remove members
     #[command(subcommand)]
     Member(admin::member::MemberCommand),

@@ -51,6 +51,7 @@ async fn main() -> ExitCode {
         | Command::Watch(_)
         | Command::Health(_)
         | Command::Status(_)
+        | Command::Clients(_)
         | Command::Check(_)
         | Command::LogLevel(_)
         | Command::Bench(_) => false,
@@ -111,6 +112,7 @@ async fn run_command(context: &Context, command: Command) -> Result<ExitCode, Cl
         Command::Lease(command) => data::lease::run(context, command).await,
         Command::Health(args) => admin::health::run(context, args).await,
         Command::Status(args) => admin::status::run(context, args).await,
+        Command::Clients(args) => admin::clients::run(context, args).await,
         Command::Member(command) => admin::member::run(context, command).await,
         Command::Leader(command) => admin::leader::run(context, command).await,
         Command::LogLevel(args) => admin::log_level::run(context, args).await,

@@ -86,17 +86,14 @@ impl Config {
     fn check_sizes(&mut self) -> Result<(), ConfigError> {
         // Four values: one that arrives, one in the queue of the log, and two more so that these two never
         // wait for each other.
-        let four_values = 4 * (self.value_bytes_max + MIB / 2);
-        // Raft may send all proposals in one append, and the log accepts at most 1 GiB per append.
-        let range = four_values..=512 * MIB;
+        self.values_bytes_max = (4 * (self.value_bytes_max + MIB / 2)).max(64 * MIB);
+        let default = (memory_bytes() / 8 / self.machine_nodes).max(64 * MIB);
         check_bytes(
-            "proposal-bytes-max",
-            &mut self.proposal_bytes_max,
-            64 * MIB,
-            range,
+            "client-memory-bytes",
+            &mut self.client_memory_bytes,
+            default,
+            16 * MIB..=1 << 50,
         )?;
-        let range = four_values..=u64::from(u32::MAX) / 2;
-        check_bytes("read-bytes-max", &mut self.read_bytes_max, 64 * MIB, range)?;
         // With less than eight segments, the active segment alone could stall writes.
         let range = 8 * self.log_segment_bytes..=1 << 50;
         check_bytes(

@@ -134,7 +134,7 @@ fn initial_cluster_is_sorted_by_name_and_checked() {
 fn values_out_of_range_name_the_range() {
     for (arg, expected) in [
         ("--value-bytes-max=65MiB", "must be 1024 to 67108864"),
-        ("--proposal-bytes-max=1MiB", "must be 69206016"),
+        ("--client-memory-bytes=1MiB", "must be 16777216"),
         ("--listen-client=nowhere", "expected HOST:PORT"),
         ("--listen-client=0.0.0.0:7379", "--advertise-client"),
         ("--listen-peer=127.0.0.1:7379", "separate ports"),
@@ -145,7 +145,7 @@ fn values_out_of_range_name_the_range() {
         assert!(error.contains(expected), "{arg}: {error}");
     }
     assert_eq!(
-        resolve(&["--value-bytes-max=64MiB"]).unwrap().proposal_bytes_max,
+        resolve(&["--value-bytes-max=64MiB"]).unwrap().values_bytes_max,
         258 * MIB
     );
 }

@@ -74,19 +74,18 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", default_value = "16MiB")]
     #[arg(value_parser = bytes_in(1024..=VALUE_BYTES_CEILING))]
     pub value_bytes_max: u64,
-    /// Limit on the bytes of client requests in flight [default: four values, at least 64MiB]
-    #[arg(long, hide = true, default_value = "0", value_parser = parse_bytes)]
-    pub proposal_bytes_max: u64,
-    /// Limit on the bytes of values in responses in flight, except large ranges [default: four values, at
-    /// least 64MiB]
-    #[arg(long, hide = true, default_value = "0", value_parser = parse_bytes)]
-    pub read_bytes_max: u64,
+    /// Maximum size of the writes that wait for their commit, and of the values in the response to a
+    /// transaction that writes, in bytes.
+    #[arg(skip)]
+    pub values_bytes_max: u64,
+    /// Memory for the requests, responses, watches and leases of all clients, at least 16MiB [default: an
+    /// eighth of the memory of the machine or container, at least 64MiB]
+    #[arg(long, value_name = "BYTES", default_value = "0", hide_default_value = true)]
+    #[arg(value_parser = parse_bytes)]
+    pub client_memory_bytes: u64,
     /// Maximum time that a request waits for admission before it is rejected
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     pub admission_timeout: Duration,
-    /// Maximum number of open scans.
-    #[arg(skip = 64_usize)]
-    pub scans_max: usize,
     /// Approximate size of a message of a scan, in bytes. Only simulations change it.
     #[arg(skip = MIB)]
     pub scan_chunk_bytes: u64,

@@ -58,7 +58,8 @@ impl Method {
 pub struct CallMetrics {
     /// `None` for an unknown method, and after the end of the call.
     method: Option<&'static Method>,
-    arrived: Instant,
+    /// When its headers arrived.
+    pub arrived: Instant,
 }
 
 impl CallMetrics {

@@ -115,6 +115,14 @@ metric! {
     )
 }
 metric! {
+    /// Connections that this member has closed to protect others, by reason.
+    CLIENT_CUTOFFS: IntCounterVec = register_int_counter_vec!(
+        "nezha_client_cutoffs_total",
+        "Number of connections that were cut off to protect other clients.",
+        &["reason"]
+    )
+}
+metric! {
     /// Failed TLS handshakes, by port.
     TLS_HANDSHAKE_FAILURES: IntCounterVec = register_int_counter_vec!(
         "nezha_tls_handshake_failures_total",

@@ -29,7 +29,7 @@ use crate::platform::Platform;
 use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
 use crate::server;
 use crate::server::Services;
-use crate::server::{AddresseeCheck, DirContents, PeerPort, PeerRouter, Router};
+use crate::server::{Accountant, AddresseeCheck, DirContents, PeerPort, PeerRouter, PortServer, Router};
 use crate::space::WriteController;
 use crate::tasks::Tasks;
 use crate::tasks::certificate_expiry::Certificates;
@@ -55,6 +55,9 @@ const PEER_PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Blocking threads for work other than scans: apply, log reads, point reads, administration.
 const BLOCKING_THREADS_SPARE: usize = 512;
+/// Memory for the callers of a metrics port, and for those of the peer port that are not members, in bytes.
+/// It is separate, so that clients cannot exclude probes and new members.
+const OTHER_PORT_BYTES: u64 = 16 << 20;
 
 /// Runs a node until SIGTERM, SIGINT or SIGQUIT; a second signal ends the process immediately. Blocking.
 ///
@@ -67,7 +70,7 @@ pub fn run(config: Config, parts: NodeParts) -> Result<(), NodeError> {
         .enable_all()
         .thread_name("kvd")
         // Each open scan occupies a thread, and must not delay apply and reads.
-        .max_blocking_threads(config.scans_max + BLOCKING_THREADS_SPARE)
+        .max_blocking_threads(server::SCANS_MAX + BLOCKING_THREADS_SPARE)
         .build()
         .map_err(|source| NodeError::System {
             what: "starting threads failed".to_owned(),
@@ -176,23 +179,22 @@ impl Node {
             contents,
         );
         let certificates = Certificates::new(client_tls.clone(), peer_tls.clone());
-        let (client_limits, peer_limits) = server::port_limits(server::raise_open_files_limit());
+        let open_files = server::raise_open_files_limit();
+        let (client_limits, peer_limits) = server::port_limits(open_files, config.client_memory_bytes);
+        let new_accountant = |budget| Accountant::new(&config.name, budget, config.admission_timeout);
+        let accountant = new_accountant(config.client_memory_bytes);
+        let client_server = PortServer {
+            limits: client_limits,
+            tls: client_tls,
+            accountant: accountant.clone(),
+            service: client_router,
+        };
         let mut clients = Vec::new();
         if let Some(addr) = &config.listen_etcd {
             let listener = listen(&net, addr, "--listen-etcd", &config.client_tls).await?;
-            clients.push(open_port(
-                listener,
-                client_limits,
-                client_tls.clone(),
-                client_router.clone(),
-            ));
+            clients.push(open_port(listener, client_server.clone()));
         }
-        clients.push(open_port(
-            client_listener,
-            client_limits,
-            client_tls,
-            client_router,
-        ));
+        clients.push(open_port(client_listener, client_server));
         let mut metrics = Vec::new();
         for url in &config.listen_metrics {
             // Monitoring has no client certificate.
@@ -202,12 +204,22 @@ impl Node {
                 PortTls::Disabled
             };
             let listener = listen(&net, &url.addr, "--listen-metrics-urls", &tls).await?;
-            let tls = tls::acceptor(&tls, &config.advertise_client)?;
-            metrics.push(open_port(listener, server::METRICS_PORT, tls, router.http()));
+            let server = PortServer {
+                limits: server::METRICS_PORT,
+                tls: tls::acceptor(&tls, &config.advertise_client)?,
+                accountant: new_accountant(OTHER_PORT_BYTES),
+                service: router.http(),
+            };
+            metrics.push(open_port(listener, server));
         }
-        let peer_router = PeerRouter::new(peer_port.clone(), router.clone());
-        let peer_router = AddresseeCheck::new(peer_router, &config.name, addressee.clone());
-        let members = open_port(peer_listener, peer_limits, peer_tls, peer_router);
+        let peer_router = PeerRouter::new(peer_port.clone(), router.clone(), accountant.clone());
+        let peer_server = PortServer {
+            limits: peer_limits,
+            tls: peer_tls,
+            accountant: new_accountant(OTHER_PORT_BYTES),
+            service: AddresseeCheck::new(peer_router, &config.name, addressee.clone()),
+        };
+        let members = open_port(peer_listener, peer_server);
         tracing::info!(
             name = config.name,
             clients = config.listen_client,
@@ -268,7 +280,14 @@ impl Node {
         }
         let state = Arc::new(NodeState::new(&config, &identity, raft, store));
         let tasks = Tasks::new(&config, &state, gc, certificates, size, net.dialer.clone());
-        let services = Services::new(&config, &parts.version, &state, &tasks, net.dialer.clone());
+        let services = Services::new(
+            &config,
+            &parts.version,
+            &state,
+            &tasks,
+            net.dialer.clone(),
+            accountant,
+        );
         let services = Arc::new(services);
         tasks.start(&config, &state, net.dialer, services.own_hash());
         router.open(&services);

@@ -1,17 +1,15 @@
 //! Opens and closes the ports of a node.
 
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use nezha_transport::TlsAcceptor;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::exit::NodeError;
 use crate::config::PortTls;
 use crate::platform::{Listener, Transport};
-use crate::server;
+use crate::server::{PortServer, PortService};
 
 /// Maximum time for connections to close when the node stops.
 const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -69,27 +67,9 @@ pub async fn listen(
     Ok(listener)
 }
 
-/// Serves `service` in the background until the port is closed.
-pub fn open_port<S>(
-    listener: Listener,
-    limits: server::PortLimits,
-    tls: Option<TlsAcceptor>,
-    service: S,
-) -> Port
-where
-    S: tonic::codegen::Service<
-            tonic::codegen::http::Request<tonic::body::Body>,
-            Response = tonic::codegen::http::Response<tonic::body::Body>,
-            Error = Infallible,
-        > + Clone
-        + Send
-        + 'static,
-    S::Future: Send,
-{
-    let (stop, mut stopped) = watch::channel(false);
-    let serving = tokio::spawn(server::serve(listener, limits, tls, service, async move {
-        // An error means that the sender was dropped: stop as well.
-        drop(stopped.wait_for(|stop| *stop).await);
-    }));
+/// Runs `server` in the background until the port is closed.
+pub fn open_port<S: PortService>(listener: Listener, server: PortServer<S>) -> Port {
+    let (stop, stopped) = watch::channel(false);
+    let serving = tokio::spawn(server.serve(listener, stopped));
     Port { serving, stop }
 }

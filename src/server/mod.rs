@@ -4,7 +4,7 @@
 //! 2. `http` serves what is not gRPC: metrics, probes, and the JSON gateway, which converts its calls to
 //!    gRPC.
 //! 3. `gate` admits the call, and decides which member runs it.
-//! 4. `memory` limits the bytes of requests and responses in flight.
+//! 4. `memory` counts the memory that each connection holds, and shares it fairly.
 //! 5. `api` has the handlers.
 
 mod api;
@@ -14,6 +14,11 @@ mod memory;
 mod port;
 
 pub use api::Services;
-pub use port::listener::{METRICS_PORT, PortLimits, port_limits, raise_open_files_limit, serve};
+pub use api::kv::SCANS_MAX;
+pub use gate::methods::{Ports, ROWS};
+pub use memory::Accountant;
+pub use port::connection::PortService;
+pub use port::limits::{METRICS_PORT, port_limits, raise_open_files_limit};
+pub use port::listener::PortServer;
 pub use port::peer_port::{DirContents, PeerPort};
 pub use port::router::{AddresseeCheck, PeerRouter, Router};

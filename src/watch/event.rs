@@ -305,24 +305,28 @@ pub struct EventReader {
 }
 
 impl EventReader {
-    /// Reads the first piece of `events`, which are not empty.
+    /// Reads the first piece of `events`, which are not empty. A large event from the history is read later,
+    /// when the caller has memory for it.
     pub(super) async fn open(
         readers: &Arc<Readers>,
         events: Vec<Arc<Event>>,
         prev_kv: bool,
+        is_cached: bool,
     ) -> Result<Self, ReadError> {
         let largest = events.iter().map(|event| event.encoded_len_max(prev_kv)).max();
         let mut reader = Self {
             revision: events.last().map_or(0, |last| last.revision()),
             encoded_len: 0,
             memory_bytes: events.iter().map(|event| event.bytes()).sum::<usize>() + largest.unwrap_or(0),
-            is_cached: false,
+            is_cached,
             readers: readers.clone(),
             prev_kv,
             first: Vec::new(),
             rest: events.into(),
         };
-        reader.first = reader.next_piece().await?;
+        if is_cached || reader.rest[0].encoded_len_max(prev_kv) <= PIECE_BYTES {
+            reader.first = reader.next_piece().await?;
+        }
         let rest = reader.rest.iter().map(|event| event.field_len(prev_kv));
         reader.encoded_len = reader.first.iter().map(EncodedEvent::field_len).chain(rest).sum();
         Ok(reader)

@@ -327,15 +327,15 @@ impl Watcher {
         let state = self.watches.get_mut(&id).expect("the watch has selected them");
         let (count, mut update) = (events.len() as u64, None);
         if count > 0 {
-            let mut reader = match EventReader::open(&self.value_readers, events, state.watch.prev_kv).await {
-                Err(ReadError::Moved) => {
-                    state.needs_history = true;
-                    return Ok(None);
-                }
-                opened => opened?,
-            };
+            let mut reader =
+                match EventReader::open(&self.value_readers, events, state.watch.prev_kv, is_cached).await {
+                    Err(ReadError::Moved) => {
+                        state.needs_history = true;
+                        return Ok(None);
+                    }
+                    opened => opened?,
+                };
             WATCH_EVENTS.inc_by(count);
-            reader.is_cached = is_cached;
             reader.memory_bytes += if is_cached { 0 } else { self.round.page.bytes };
             update = Some((id, Update::Events(reader)));
         }

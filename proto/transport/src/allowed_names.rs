@@ -8,6 +8,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use tokio_rustls::server::TlsStream;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::trusted_certificates::{Purpose, TrustedCertificates, verify_signatures_with_inner};
@@ -31,22 +32,30 @@ impl AllowedNames {
         let is_valid_for = |host: &String| {
             ServerName::try_from(host.as_str()).is_ok_and(|name| verify_server_name(&parsed, &name).is_ok())
         };
-        if self.has_common_name(certificate) || self.hostnames.iter().any(is_valid_for) {
+        let has_name = common_names(certificate)
+            .iter()
+            .any(|name| self.common_names.contains(name));
+        if has_name || self.hostnames.iter().any(is_valid_for) {
             return Ok(());
         }
         Err(CertificateError::ApplicationVerificationFailure.into())
     }
+}
 
-    fn has_common_name(&self, certificate: &CertificateDer<'_>) -> bool {
-        let Ok((_, certificate)) = X509Certificate::from_der(certificate) else {
-            return false;
-        };
-        let mut names = certificate.subject().iter_common_name();
-        names.any(|name| {
-            name.as_str()
-                .is_ok_and(|name| self.common_names.iter().any(|allowed| allowed == name))
-        })
-    }
+fn common_names(certificate: &CertificateDer<'_>) -> Vec<String> {
+    let Ok((_, certificate)) = X509Certificate::from_der(certificate) else {
+        return Vec::new();
+    };
+    let names = certificate.subject().iter_common_name();
+    names
+        .filter_map(|name| name.as_str().ok().map(str::to_owned))
+        .collect()
+}
+
+/// Returns the common name in the certificate of the client of a connection.
+pub fn client_name<S>(stream: &TlsStream<S>) -> Option<String> {
+    let certificate = stream.get_ref().1.peer_certificates()?.first()?;
+    common_names(certificate).into_iter().next()
 }
 
 /// Accepts the client certificates that `inner` accepts or that are trusted themselves, if they have an

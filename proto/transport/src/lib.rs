@@ -23,7 +23,7 @@ mod compatibility_test;
 mod handshake_test;
 
 pub use acceptor::{AcceptorOptions, TlsAcceptor};
-pub use allowed_names::AllowedNames;
+pub use allowed_names::{AllowedNames, client_name};
 pub use authority::{Authority, IssuedCertificate, self_signed};
 pub use cluster::ClusterCertificates;
 pub use connector::{ConnectorOptions, TlsConnector};

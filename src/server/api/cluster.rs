@@ -16,7 +16,7 @@ use crate::node_state::NodeState;
 use crate::raft::RaftHandle;
 use crate::raft::{MemberAddrs, MemberInfo, NodeId, RaftStatus};
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::{Admitted, Reply};
+use crate::server::memory::{Admitted, Reply};
 use crate::tasks::Tasks;
 use crate::tasks::auto_membership::AutoMembership;
 

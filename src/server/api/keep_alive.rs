@@ -14,7 +14,7 @@ use tonic::{Status, Streaming};
 use crate::server::api::{Services, etcd};
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{KEEP_ALIVE_STREAM, RENEW};
-use crate::server::memory::admission::StreamReply;
+use crate::server::memory::{Purpose, StreamReply};
 use crate::tasks::lease_expiry::RENEWALS_MAX;
 
 type Batch = Vec<LeaseKeepAliveResponse>;
@@ -59,7 +59,10 @@ async fn renew_all(
     let mut batches = requests
         .map_ok(|request| request.id)
         .try_ready_chunks(RENEWALS_MAX);
+    let buffers = stream.account.charge(Purpose::Buffer, 0);
     while let Some(ids) = batches.try_next().await.map_err(|error| error.1)? {
+        // One batch is sent, one is queued, and one waits.
+        buffers.cover((3 * ids.len() * size_of::<LeaseKeepAliveResponse>()) as u64);
         let call = stream.operation(Duration::ZERO, None);
         let handler = |request, call| services.leases.renew(request, call);
         let request = RenewRequest { ids: ids.clone() };

@@ -1,9 +1,10 @@
 //! Serves the lease calls of both APIs on the leader.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use nezha_api::errors;
+use nezha_api::errors::{self, Reason};
 use nezha_api::etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
@@ -12,13 +13,14 @@ use nezha_api::etcd::{
 use nezha_api::log::request::Request as LogRequest;
 use nezha_api::log::{LeaseGrant, LeaseRevoke};
 use nezha_api::peer::{RenewRequest, RenewResponse};
+use parking_lot::Mutex;
 use tonic::Status;
 
 use super::kv::KvHandler;
 use super::refusal::refusal_status;
 use crate::node_state::NodeState;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::{Admitted, Reply};
+use crate::server::memory::{Accountant, Admitted, ClientId, Purpose, Reply};
 use crate::tasks::lease_expiry::{Lessor, RENEWALS_MAX, TTL_MAX, TTL_MIN};
 use nezha_store::Store;
 use nezha_store::command;
@@ -27,6 +29,13 @@ use nezha_store::txn::{CommandResult, Refusal};
 
 /// Memory that each item of a list of leases or keys takes, without the bytes of a key.
 const ITEM_BYTES: u64 = 64;
+/// Memory of a lease on the leader, in bytes.
+const LEASE_BYTES: u64 = 512;
+/// Leases may take this fraction (1/n) of the memory for clients.
+const LEASE_SHARE: u64 = 4;
+/// A connection may have at most this many leases for each one that can still be granted. So it always leaves
+/// some for the others.
+const OWNED_PER_FREE_MAX: u64 = 7;
 
 /// Grants, renews and revokes leases.
 pub struct LeaseHandler {
@@ -34,12 +43,30 @@ pub struct LeaseHandler {
     store: Arc<Store>,
     kv: Arc<KvHandler>,
     lessor: Arc<Lessor>,
+    leases_max: u64,
+    /// For each connection, a counter of references: each of its leases holds one.
+    owners: Mutex<BTreeMap<ClientId, Weak<()>>>,
 }
 
 impl LeaseHandler {
     /// Serves the leases of `kv`. `lessor` has their timers.
-    pub fn new(kv: Arc<KvHandler>, lessor: Arc<Lessor>, node: Arc<NodeState>, store: Arc<Store>) -> Self {
+    pub fn new(
+        kv: Arc<KvHandler>,
+        lessor: Arc<Lessor>,
+        node: Arc<NodeState>,
+        store: Arc<Store>,
+        accountant: &Accountant,
+    ) -> Self {
+        // Weak, because the accountant outlives the node.
+        let counted = Arc::downgrade(&lessor);
+        accountant.count_leases(move || {
+            counted
+                .upgrade()
+                .map_or(0, |lessor| lessor.lease_count() as u64 * LEASE_BYTES)
+        });
         Self {
+            leases_max: accountant.budget / LEASE_SHARE / LEASE_BYTES,
+            owners: Mutex::default(),
             kv,
             lessor,
             node,
@@ -66,6 +93,31 @@ impl LeaseHandler {
             .map_err(|error: IndexError| node.store_error(&error.into()))
     }
 
+    /// Checks that there is memory for another lease of the caller. Returns the reference that it must hold.
+    fn admit_grant(&self, call: &CallContext) -> Result<Arc<()>, Status> {
+        call.account.accountant().refresh();
+        let (count, mut owners) = (self.lessor.lease_count(), self.owners.lock());
+        if owners.len() > 2 * count + 1024 {
+            owners.retain(|_, owner| owner.strong_count() > 0);
+        }
+        let owner = owners
+            .get(&call.account.id)
+            .and_then(Weak::upgrade)
+            .unwrap_or_default();
+        let owned = Arc::strong_count(&owner) as u64 - 1;
+        // Only `owned` includes the grants in flight.
+        if owned >= OWNED_PER_FREE_MAX * self.leases_max.saturating_sub(owned.max(count as u64)) {
+            let text = format!(
+                "too many leases: {count}, of which this connection has granted {owned}; limit {} \
+                 (--client-memory-bytes); attach several keys to one lease",
+                self.leases_max
+            );
+            return Err(errors::refused(Reason::LimitExceeded, &text));
+        }
+        owners.insert(call.account.id, Arc::downgrade(&owner));
+        Ok(owner)
+    }
+
     /// Grants a lease. Chooses an id if the request has none.
     pub async fn grant(&self, request: LeaseGrantRequest, call: CallContext) -> Reply<LeaseGrantResponse> {
         if request.ttl > TTL_MAX {
@@ -81,8 +133,8 @@ impl LeaseHandler {
                 rand::random_range(1..=i64::MAX)
             };
             let grant = command::request(LogRequest::LeaseGrant(LeaseGrant { id, ttl }));
-            let lessor = self.lessor.clone();
-            let done = move |result: &CommandResult| lessor.granted(id, ttl, result.log_index);
+            let (lessor, owner) = (self.lessor.clone(), self.admit_grant(&call)?);
+            let done = move |result: &CommandResult| lessor.granted(id, ttl, result.log_index, owner);
             let revision = match self.kv.write_then(grant, call.clone(), done).await? {
                 Ok(result) => result.revision,
                 Err(Refusal::LeaseExists) if !is_chosen => continue,
@@ -154,7 +206,11 @@ impl LeaseHandler {
         let (mut keys, mut permit) = (Vec::new(), None);
         if let Some(found) = lease.filter(|lease| request.keys && lease.keys > 0) {
             let bytes = found.key_bytes + found.keys * ITEM_BYTES;
-            permit = Some(self.kv.responses.acquire(bytes, call.deadline).await?);
+            permit = Some(
+                call.account
+                    .acquire(Purpose::Response, bytes, call.deadline)
+                    .await?,
+            );
             let read = move |view: &dyn IndexView| Ok((view.lease(id)?, view.lease_keys(id)?));
             (lease, keys) = self.view(&call, read).await?;
         }
@@ -172,7 +228,10 @@ impl LeaseHandler {
     /// Returns the ids of all leases.
     pub async fn list(&self, _: LeaseLeasesRequest, call: CallContext) -> Reply<LeaseLeasesResponse> {
         let bytes = self.lessor.lease_count() as u64 * ITEM_BYTES;
-        let permit = self.kv.responses.acquire(bytes, call.deadline).await?;
+        let permit = call
+            .account
+            .acquire(Purpose::Response, bytes, call.deadline)
+            .await?;
         let mut leases = self.view(&call, |view| view.leases()).await?;
         // By expiry, as in etcd.
         leases.sort_by_cached_key(|(id, _)| self.lessor.remaining(*id));

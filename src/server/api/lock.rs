@@ -32,7 +32,7 @@ use super::txn::unconditional_txn;
 use super::watch::read_error;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{LEASE_GRANT, TXN};
-use crate::server::memory::admission::{Reply, StreamReply};
+use crate::server::memory::{Purpose, Reply, StreamReply};
 use crate::watch::{KeyRange, Update, Watch, Watcher};
 
 /// TTL of the lease that a caller without one receives, in seconds, as in etcd.
@@ -347,6 +347,7 @@ impl LockCall {
         mut watcher: Watcher,
         responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
     ) -> Result<(), Status> {
+        let buffers = self.call.account.charge(Purpose::Stream, 0);
         let send = async |kv: KeyValue, revision| {
             if kv.value.len() > OBSERVED_BYTES_MAX {
                 let text = format!(
@@ -354,6 +355,12 @@ impl LockCall {
                     kv.value.len()
                 );
                 return Err(errors::refused(Reason::LimitExceeded, &text));
+            }
+            // The queue and the buffer of the encoder each keep a copy.
+            let (account, bytes) = (&self.call.account, 2 * kv.value.len() as u64);
+            if bytes > buffers.bytes() {
+                drop(account.acquire_until(Purpose::Stream, bytes, None).await?);
+                buffers.cover(bytes);
             }
             let _ = responses.send(Ok(self.leader_response(kv, revision))).await;
             Ok(())
@@ -403,6 +410,12 @@ impl LockCall {
             match watcher.next().await.map_err(failed)? {
                 Some((_, Update::Compacted(_))) => return Ok(None),
                 Some((_, Update::Events(mut reader))) => {
+                    let bytes = (reader.memory_bytes + reader.encoded_len) as u64;
+                    let _permit = self
+                        .call
+                        .account
+                        .acquire_until(Purpose::Response, bytes, None)
+                        .await?;
                     let mut events = Vec::new();
                     while !reader.is_done() {
                         events.extend(

@@ -22,7 +22,7 @@ use crate::config::{Config, PortTls};
 use crate::node_state::NodeState;
 use crate::server::gate::Gate;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::Budget;
+use crate::server::memory::{Accountant, Purpose};
 use crate::tasks::{OwnHash, Tasks};
 use cluster::ClusterHandler;
 use etcd::{EtcdCluster, EtcdMaintenance};
@@ -32,8 +32,8 @@ use maintenance::{Hasher, MaintenanceHandler};
 use txn::TxnHandler;
 use watch::WatchHandler;
 
-/// Limit of [`Services::json_messages`].
-const JSON_MESSAGES_BYTES_MAX: u64 = 256 << 20;
+/// Interval at which a member that stops checks whether its requests are complete.
+const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The services of the client port.
 pub struct Services {
@@ -48,10 +48,7 @@ pub struct Services {
     pub maintenance: MaintenanceHandler,
     pub etcd_cluster: EtcdCluster,
     pub etcd_maintenance: EtcdMaintenance,
-    /// Bytes of requests in flight.
-    pub requests: Budget,
-    /// Bytes of large messages that the streams of the JSON gateway convert.
-    pub json_messages: Budget,
+    accountant: Arc<Accountant>,
     /// Each call that another member has forwarded holds a receiver until its response was sent.
     pub forwarded_calls: tokio::sync::watch::Sender<()>,
 }
@@ -60,9 +57,13 @@ impl Services {
     /// Waits until the admitted requests and the forwarded calls are complete. Returns `false` if this takes
     /// longer than `limit`.
     pub async fn wait_idle(&self, limit: Duration) -> bool {
-        let forwarded = tokio::time::timeout(limit, self.forwarded_calls.closed());
-        let (is_idle, forwarded) = tokio::join!(self.requests.wait_idle(limit), forwarded);
-        is_idle && forwarded.is_ok()
+        let idle = async {
+            while self.accountant.used_for(Purpose::Request) > 0 {
+                tokio::time::sleep(IDLE_INTERVAL).await;
+            }
+            self.forwarded_calls.closed().await;
+        };
+        tokio::time::timeout(limit, idle).await.is_ok()
     }
 
     /// Returns the function with which the background check of the replicas hashes this member.
@@ -76,7 +77,14 @@ impl Services {
 
     /// Creates the services of `node`. `version` is the version of the program. `dialer` connects to other
     /// members.
-    pub fn new(config: &Config, version: &str, node: &Arc<NodeState>, tasks: &Tasks, dialer: Dialer) -> Self {
+    pub fn new(
+        config: &Config,
+        version: &str,
+        node: &Arc<NodeState>,
+        tasks: &Tasks,
+        dialer: Dialer,
+        accountant: Arc<Accountant>,
+    ) -> Self {
         // Handlers receive these parts, and do not take them from `node`.
         let (store, raft) = (&node.store, &node.raft);
         let kv = Arc::new(KvHandler::new(
@@ -88,15 +96,14 @@ impl Services {
         ));
         let hasher = Hasher::new(node.clone(), config.admission_timeout, store.clone());
         let txn = Arc::new(TxnHandler::new(config, kv.clone(), node.clone(), store.clone()));
-        let gate = Arc::new(Gate::new(node.clone(), dialer, txn.forwarded_responses()));
+        let gate = Arc::new(Gate::new(node.clone(), dialer));
         let maintenance = MaintenanceHandler::new(
             version,
             kv.clone(),
             tasks,
             hasher,
             gate.clone(),
-            store.clone(),
-            raft.clone(),
+            accountant.clone(),
         );
         let [client_tls, peer_tls] =
             [&config.client_tls, &config.peer_tls].map(|tls| *tls != PortTls::Disabled);
@@ -119,23 +126,18 @@ impl Services {
                 raft.clone(),
             ),
             maintenance,
-            leases: LeaseHandler::new(kv.clone(), tasks.lessor.clone(), node.clone(), store.clone()),
+            leases: LeaseHandler::new(
+                kv.clone(),
+                tasks.lessor.clone(),
+                node.clone(),
+                store.clone(),
+                &accountant,
+            ),
             kv,
             txn,
             gate,
             forwarded_calls: tokio::sync::watch::Sender::new(()),
-            json_messages: Budget::new(
-                "JSON messages",
-                &config.name,
-                JSON_MESSAGES_BYTES_MAX,
-                config.admission_timeout,
-            ),
-            requests: Budget::new(
-                "requests",
-                &config.name,
-                config.proposal_bytes_max,
-                config.admission_timeout,
-            ),
+            accountant,
         }
     }
 }

@@ -9,11 +9,13 @@ use tonic::Request;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use super::watch_connection::WatchConnection;
-use crate::server::memory::admission::{Permit, PermitSlot};
+use crate::server::memory::admission::PermitSlot;
+use crate::server::memory::{Account, Permit};
 
 /// Header of the response to a forwarded call: the revision of the leader after the call.
 pub const LEADER_REVISION: &str = "nezha-revision";
+/// Header of a forwarded call: the number and the address of the connection of its client.
+pub const CLIENT: &str = "nezha-client";
 /// Header of a client that wants the error NOT_LEADER instead of forwarding.
 pub const NO_FORWARD: &str = "nezha-no-forward";
 /// Header of an etcd client that wants an immediate error while there is no leader.
@@ -27,7 +29,7 @@ pub const TIMEOUT: &str = "grpc-timeout";
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(60);
 /// Maximum timeout.
 const DEADLINE_MAX: Duration = Duration::from_secs(3600);
-/// Deadline of an upload without the header: none.
+/// Deadline of an admission without the header: none.
 const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// Where a call comes from. The port states it, and no header can change it.
@@ -44,7 +46,7 @@ pub enum Origin {
 }
 
 /// What the port knows about a call, in the extensions of its request.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Arrival {
     /// When its headers arrived. Deadlines count from then, because the message may wait for admission.
     pub at: Instant,
@@ -52,6 +54,8 @@ pub struct Arrival {
     pub origin: Origin,
     /// Whether its path belongs to the etcd API.
     pub is_etcd: bool,
+    /// The account of its client.
+    pub account: Account,
 }
 
 /// Metadata of one call.
@@ -74,8 +78,8 @@ pub struct CallContext {
     pub permit: Option<Permit>,
     /// Permit for the values that a transaction copies into its log entry; held like `permit`.
     pub copies: Option<Permit>,
-    /// The connection of a watch stream.
-    pub watch_connection: Option<WatchConnection>,
+    /// Counts all memory of the call.
+    pub account: Account,
     no_forward: bool,
 }
 
@@ -99,6 +103,7 @@ impl CallContext {
             at: arrived,
             origin,
             is_etcd,
+            account,
         } = arrival;
         let set = |name| metadata.get(name).is_some_and(|value| value.as_bytes() == b"1");
         let stated = metadata.get(TIMEOUT).and_then(|value| value.to_str().ok());
@@ -113,7 +118,7 @@ impl CallContext {
             deadline_stated: stated.is_some(),
             permit: None,
             copies: None,
-            watch_connection: None,
+            account,
         }
     }
 
@@ -124,20 +129,18 @@ impl CallContext {
             at: Instant::now(),
             origin: Origin::Internal,
             is_etcd: false,
+            account: Account::internal(),
         };
         Self::from_metadata(&MetadataMap::new(), arrival).operation(timeout, None)
     }
 
     /// Reads the metadata of a stream. Each of its messages has its own permit.
     pub fn of_stream<T>(request: &Request<T>) -> Self {
-        let arrival = request
-            .extensions()
-            .get()
-            .expect("the router records each arrival");
-        Self {
-            watch_connection: request.extensions().get().cloned(),
-            ..Self::from_metadata(request.metadata(), *arrival)
-        }
+        let arrival = request.extensions().get().cloned();
+        Self::from_metadata(
+            request.metadata(),
+            arrival.expect("the router records each arrival"),
+        )
     }
 
     /// Returns the metadata of an operation that just arrived on the stream of this call. `timeout` comes
@@ -160,7 +163,7 @@ impl CallContext {
             deadline_stated: stated,
             permit,
             copies: None,
-            watch_connection: None,
+            account: self.account.clone(),
         }
     }
 
@@ -179,6 +182,9 @@ impl CallContext {
     pub fn forwarded<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
+        if let Ok(client) = format!("{} {}", self.account.id.number, self.account.address).try_into() {
+            metadata.insert(CLIENT, client);
+        }
         if self.requires_leader {
             metadata.insert(HAS_LEADER, MetadataValue::from_static("true"));
         }
@@ -196,8 +202,8 @@ pub fn is_etcd(path: &str) -> bool {
     packages.iter().any(|package| path.starts_with(package))
 }
 
-/// Returns when the message of a request must have arrived. `arrived` is when its `headers` arrived.
-pub fn upload_deadline(headers: &HeaderMap, arrived: Instant) -> Instant {
+/// Returns until when a request may wait for admission. `arrived` is when its `headers` arrived.
+pub fn admission_deadline(headers: &HeaderMap, arrived: Instant) -> Instant {
     let timeout = headers.get(TIMEOUT).and_then(|value| value.to_str().ok());
     let stated = timeout.and_then(|text| stated_deadline(text, arrived));
     stated.unwrap_or(arrived + UNLIMITED)
@@ -238,8 +244,13 @@ mod tests {
 
     /// Returns `request` as the router passes it on.
     fn arrive(mut request: Request<()>, at: Instant, origin: Origin) -> Request<()> {
-        let is_etcd = false;
-        request.extensions_mut().insert(Arrival { at, origin, is_etcd });
+        let (is_etcd, account) = (false, Account::internal());
+        request.extensions_mut().insert(Arrival {
+            at,
+            origin,
+            is_etcd,
+            account,
+        });
         request
     }
 
@@ -304,7 +315,7 @@ mod tests {
         request.metadata_mut().insert(TIMEOUT, "2S".parse().unwrap());
         let deadline = CallContext::of(&request).deadline;
         let headers = request.into_parts().0.into_headers();
-        assert_eq!(deadline, upload_deadline(&headers, arrived));
+        assert_eq!(deadline, admission_deadline(&headers, arrived));
         assert!(deadline < arrived + Duration::from_secs(2));
     }
 
@@ -319,7 +330,7 @@ mod tests {
             }
             assert!(CallContext::of(&request).deadline >= arrived + 2 * DEADLINE_DEFAULT);
             let headers = request.into_parts().0.into_headers();
-            assert!(upload_deadline(&headers, arrived) > arrived + DEADLINE_MAX);
+            assert!(admission_deadline(&headers, arrived) > arrived + DEADLINE_MAX);
         }
     }
 }

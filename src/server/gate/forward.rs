@@ -1,12 +1,13 @@
 //! Sends a call to the peer port of the leader, and converts the errors of the connection.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nezha_api::client::{Dialer, MemberChannel};
 use nezha_api::codec::SizedCodec;
 use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
 use prost::Message;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tonic::client::Grpc;
 use tonic::codegen::http::{self, uri::PathAndQuery};
@@ -17,25 +18,29 @@ use super::call_context::{CallContext, LEADER_REVISION, Origin};
 use super::leader_connection::LeaderConnection;
 use super::methods::{Access, Method, Row};
 use crate::node_state::NodeState;
-use crate::server::memory::admission::{
-    Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, PermitSlot, Reply, UNCOUNTED_BYTES_MAX,
+use crate::server::memory::admission::{AdmittedBody, BodyKind, MessageLimit, PermitSlot};
+use crate::server::memory::{Admitted, Reply};
+
+/// The responses of the leader are counted, because a slow client keeps them in the memory of this member.
+const RESPONSE_LIMIT: MessageLimit = MessageLimit {
+    kind: BodyKind::Response,
+    message_bytes_max: u32::MAX as u64,
+    too_large: |_, _| unreachable!("the length of a message has 32 bits"),
+    needs_permit: false,
 };
 
 /// Forwards calls to the leader.
 pub struct Forwarder {
     node: Arc<NodeState>,
     connection: LeaderConnection,
-    /// Counts the responses of the leader, because a slow client keeps them in the memory of this member.
-    responses: Budget,
 }
 
 impl Forwarder {
     /// Creates the forwarder of `node`. `dialer` connects to the leader.
-    pub fn new(node: Arc<NodeState>, dialer: Dialer, responses: Budget) -> Self {
+    pub fn new(node: Arc<NodeState>, dialer: Dialer) -> Self {
         Self {
             connection: LeaderConnection::new(dialer, node.local_header().cluster_id),
             node,
-            responses,
         }
     }
 
@@ -56,15 +61,39 @@ impl Forwarder {
         A: Message + Default + 'static,
     {
         let access = (method.access)(&message);
+        let Ok(_slot) = timeout_at(call.deadline, call.account.forwarded.acquire()).await else {
+            return Err(errors::timed_out(
+                &self.node.name,
+                "the earlier calls of this connection",
+            ));
+        };
         let (channel, request, path) = self.prepare(leader, &method.row, message, call)?;
-        let slot = PermitSlot::default();
-        let channel = MapResponse::new(channel, self.admit_response(access, slot.clone(), call.deadline));
+        let (slot, has_responded) = (PermitSlot::default(), Arc::new(AtomicBool::new(false)));
+        let admit = {
+            let (slot, account, until) = (slot.clone(), call.account.clone(), call.deadline);
+            let has_responded = has_responded.clone();
+            move |response: http::Response<Body>| {
+                has_responded.store(
+                    !response.headers().contains_key(Status::GRPC_STATUS),
+                    Ordering::Relaxed,
+                );
+                response.map(|body| Body::new(AdmittedBody::new(body, RESPONSE_LIMIT, account, slot, until)))
+            }
+        };
+        let channel = MapResponse::new(channel, admit);
         let sending = async {
             let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
             grpc.ready()
                 .await
                 .map_err(|error| Status::from_error(error.into()))?;
-            grpc.unary(request, path, SizedCodec::<Q, A>::default()).await
+            let response = grpc.unary(request, path, SizedCodec::<Q, A>::default()).await;
+            response.map_err(|status| {
+                // Without memory for the response, the error would say that nothing was changed.
+                if access == Access::LeaderWrite && has_responded.load(Ordering::Relaxed) {
+                    return errors::response_failed(&self.node.name, &status);
+                }
+                status
+            })
         };
         let sent = Instant::now();
         let mut response = self.wait_response(leader, access, call, sending).await?;
@@ -105,28 +134,6 @@ impl Forwarder {
         ))
     }
 
-    /// Returns a function that counts a response before it is read. `slot` receives the permit.
-    fn admit_response(
-        &self,
-        access: Access,
-        slot: PermitSlot,
-        until: Instant,
-    ) -> impl FnOnce(http::Response<Body>) -> http::Response<Body> + Clone + use<> {
-        let limit = MessageLimit {
-            kind: if access == Access::LeaderWrite {
-                BodyKind::WriteResponse
-            } else {
-                BodyKind::Unary
-            },
-            message_bytes_max: u64::from(u32::MAX),
-            too_large: |_, _| unreachable!("the length of a message has 32 bits"),
-            is_upload: false,
-            uncounted_bytes_max: UNCOUNTED_BYTES_MAX,
-            budget: self.responses.clone(),
-        };
-        move |response| response.map(|body| Body::new(AdmittedBody::new(body, limit, slot, until)))
-    }
-
     async fn wait_response<A>(
         &self,
         leader: &LeaderHint,
@@ -136,7 +143,7 @@ impl Forwarder {
     ) -> Result<A, Status> {
         let response = tokio::select! {
             biased;
-            response = tokio::time::timeout_at(call.deadline, sending) => response,
+            response = timeout_at(call.deadline, sending) => response,
             // A leader that hangs or is cut off keeps its connections open.
             () = self.node.raft.wait_leader_replaced(leader.id), if access == Access::LeaderRead => {
                 return Err(self.node.not_leader());

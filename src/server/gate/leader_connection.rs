@@ -9,11 +9,11 @@ use tonic::Status;
 use tonic::transport::Endpoint;
 
 /// Maximum number of concurrent calls on one connection between members.
-pub const PEER_STREAMS_MAX: u32 = 256;
+pub const PEER_STREAMS_MAX: u32 = 1024;
 /// Timeout of connecting to the leader.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
 /// Flow-control windows of the connection to the leader, in bytes. Responses that wait for admission must not
-/// block other calls, so the window of the connection is the sum of the windows of all calls: 32 MiB.
+/// block other calls, so the window of the connection is the sum of the windows of all calls: 128 MiB.
 const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = PEER_STREAMS_MAX * STREAM_WINDOW_BYTES;
 

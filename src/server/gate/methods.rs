@@ -146,6 +146,8 @@ methods! {
         Client, Small, Admin, |_| Always;
     LOG_LEVEL(v1::LogLevelRequest): ["/nezha.v1.MaintenanceService/LogLevel"],
         Client, Small, Admin, |_| Always;
+    CLIENTS(v1::ClientsRequest): ["/nezha.v1.MaintenanceService/Clients"],
+        Client, Small, Admin, |_| Always;
     CHECK_LEADER(peer::CheckLeaderRequest): ["/nezha.peer.v1.HealthService/CheckLeader"],
         Peer, Small, Member, |_| LeaderRead;
 
@@ -221,8 +223,11 @@ impl Row {
 /// The ports that serve a method. The leader receives forwarded calls on its peer port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ports {
+    /// Only the client port.
     Client,
+    /// Only the peer port.
     Peer,
+    /// Both ports.
     Both,
 }
 

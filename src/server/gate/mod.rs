@@ -9,7 +9,6 @@ pub mod forward;
 pub mod leader_connection;
 pub mod methods;
 pub mod read_point;
-pub mod watch_connection;
 
 use std::sync::Arc;
 
@@ -20,7 +19,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::node_state::NodeState;
-use crate::server::memory::admission::{Budget, Reply};
+use crate::server::memory::Reply;
 use call_context::CallContext;
 use forward::Forwarder;
 use methods::{Access, Method};
@@ -41,9 +40,9 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// Creates the gate of `node`. `dialer` connects to the leader, and `responses` counts its responses.
-    pub fn new(node: Arc<NodeState>, dialer: Dialer, responses: Budget) -> Self {
-        let forwarder = Forwarder::new(node.clone(), dialer, responses);
+    /// Creates the gate of `node`. `dialer` connects to the leader.
+    pub fn new(node: Arc<NodeState>, dialer: Dialer) -> Self {
+        let forwarder = Forwarder::new(node.clone(), dialer);
         Self { node, forwarder }
     }
 

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use http_body_util::Full;
 use prometheus::TEXT_FORMAT;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
@@ -15,6 +16,8 @@ use tonic::codegen::{BoxFuture, Service};
 use crate::node_state::CORRUPT_ALARM;
 use crate::server::api::etcd;
 use crate::server::api::maintenance::{Affects, HealthCheck, MaintenanceHandler};
+use crate::server::memory::Count;
+use crate::server::memory::response_body::OpenCall;
 
 /// Why all checks fail until [`HttpEndpoints::open`] is called.
 const STARTING: &str = "opening files and discovering the other members";
@@ -27,21 +30,21 @@ const INDEX: &str = "\
 /version          version of etcd whose API this is
 ";
 
-/// Maximum number of concurrent requests that read files or ask the other members.
-const REQUESTS_MAX: usize = 16;
+/// Maximum number of threads that gather metrics. Further requests wait in order, and probes never do.
+const SCRAPES_MAX: usize = 2;
 
 /// Serves the endpoints. Cheap to clone.
 #[derive(Clone)]
 pub struct HttpEndpoints {
     member: Arc<OnceLock<MaintenanceHandler>>,
-    free: Arc<Semaphore>,
+    scrapes: Arc<Semaphore>,
 }
 
 impl Default for HttpEndpoints {
     fn default() -> Self {
         Self {
             member: Arc::default(),
-            free: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            scrapes: Arc::new(Semaphore::new(SCRAPES_MAX)),
         }
     }
 }
@@ -57,13 +60,12 @@ fn has_parameter(query: &str, parameter: &str) -> bool {
     query.split('&').any(|each| each == parameter)
 }
 
-/// Whether the response depends only on the memory of this member. Such requests never wait, and have no
-/// limit.
+/// Whether the response depends only on the memory of this member.
 fn is_local(path: &str, query: &str) -> bool {
     match path {
         "/health" => has_parameter(query, "serializable=true"),
         "/readyz" => has_parameter(query, "exclude=linearizable_read"),
-        "/readyz/linearizable_read" | "/metrics" => false,
+        "/readyz/linearizable_read" => false,
         _ => true,
     }
 }
@@ -199,14 +201,24 @@ impl Service<Request<Body>> for HttpEndpoints {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (member, free) = (self.member.clone(), self.free.clone());
+        let (member, scrapes) = (self.member.clone(), self.scrapes.clone());
         Box::pin(async move {
             let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
-            let slot = free.try_acquire();
-            if slot.is_err() && !is_local(path, query) {
-                let text = format!("{REQUESTS_MAX} requests are in progress, try again\n");
-                return Ok(self::text(StatusCode::SERVICE_UNAVAILABLE, text));
+            let call: &OpenCall = request.extensions().get().expect("the port counts each call");
+            // The only call of a connection is within its share, so a probe never waits for memory.
+            if call.account().get(Count::OpenCalls) > 1
+                && let Err(status) = call.admit(false, Instant::now()).await
+            {
+                return Ok(text(
+                    StatusCode::TOO_MANY_REQUESTS,
+                    format!("{}\n", status.message()),
+                ));
             }
+            let _slots = if path == "/metrics" {
+                Some((call.account().readers.acquire().await, scrapes.acquire().await))
+            } else {
+                None
+            };
             if ![Method::GET, Method::HEAD].contains(request.method()) {
                 let text = format!("{} is not supported, use GET\n", request.method());
                 return Ok(self::text(StatusCode::METHOD_NOT_ALLOWED, text));
@@ -218,28 +230,27 @@ impl Service<Request<Body>> for HttpEndpoints {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use http_body_util::BodyExt;
 
     use super::*;
+    use crate::server::memory::{Accountant, Purpose};
 
-    /// Regression: `/health?serializable=true` failed while other probes waited for a majority.
+    /// Regression: probes failed while other requests were in progress.
     #[tokio::test]
-    async fn local_checks_have_no_limit() {
+    async fn probes_wait_neither_for_scrapes_nor_for_memory() {
         let mut endpoints = HttpEndpoints::default();
-        endpoints.free.forget_permits(REQUESTS_MAX);
-        for (path, is_refused) in [
-            ("/livez", false),
-            ("/health?exclude=NOSPACE&serializable=true", false),
-            ("/readyz/serializable_read", false),
-            ("/version", false),
-            ("/health", true),
-            ("/readyz", true),
-        ] {
-            let response = endpoints
-                .call(Request::get(path).body(Body::empty()).unwrap())
-                .await;
-            let text = response.unwrap().into_body().collect().await.unwrap().to_bytes();
-            assert_eq!(text.ends_with(b"try again\n"), is_refused, "{path}");
+        endpoints.scrapes.forget_permits(SCRAPES_MAX);
+        let account = Accountant::new("n1", 1 << 20, Duration::ZERO).open(String::new(), String::new());
+        let _all = account.charge(Purpose::Call, 1 << 20);
+        for path in ["/health", "/readyz"] {
+            let mut request = Request::get(path).body(Body::empty()).unwrap();
+            let call = OpenCall::new(&account, request.headers());
+            request.extensions_mut().insert(call);
+            let body = endpoints.call(request).await.unwrap().into_body();
+            let body = body.collect().await.unwrap().to_bytes();
+            assert!(str::from_utf8(&body).unwrap().contains(STARTING), "{body:?}");
         }
     }
 

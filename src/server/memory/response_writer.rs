@@ -13,7 +13,6 @@ use tonic::body::Body;
 use tonic::codegen::http::HeaderMap;
 
 use super::admission::PREFIX_BYTES;
-use super::chunked_body::SentChunks;
 
 /// Maximum size of a message in bytes. etcd's Go client accepts no larger one.
 pub const RESPONSE_BYTES_MAX: usize = (2 << 30) - 1;
@@ -27,8 +26,6 @@ pub struct ResponseWriter {
     chunk: Vec<u8>,
     /// Bytes of the current message that were not written yet.
     unwritten_bytes: usize,
-    /// Counts the chunks that the connection has taken.
-    pub sent: SentChunks,
 }
 
 impl ResponseWriter {
@@ -39,7 +36,6 @@ impl ResponseWriter {
             chunks,
             chunk: Vec::new(),
             unwritten_bytes: 0,
-            sent: SentChunks::default(),
         };
         (writer, Body::new(StreamBody::new(ReceiverStream::new(receiver))))
     }
@@ -85,7 +81,6 @@ impl ResponseWriter {
         if !self.chunk.is_empty() {
             let slot = self.chunks.reserve().await.map_err(|_| disconnected())?;
             slot.send(Ok(Frame::data(std::mem::take(&mut self.chunk).into())));
-            self.sent.add();
         }
         Ok(())
     }
@@ -101,18 +96,17 @@ impl ResponseWriter {
         self.unwritten_bytes > 0
     }
 
-    /// Ends the call with `status`. Only an error may follow an incomplete message.
+    /// Ends the call with `status`. Within a message, resets the stream instead: the client would report only
+    /// a truncated message, but it repeats the call after the reset. So the call must only read.
     pub async fn finish(mut self, status: Status) {
         let mut trailers = HeaderMap::new();
-        if self.flush().await.is_err() || status.add_header(&mut trailers).is_err() {
-            return self.reset(status).await;
-        }
-        let _ = self.chunks.send(Ok(Frame::trailers(trailers))).await;
-    }
-
-    /// Resets the stream. The client does not receive `cause`.
-    pub async fn reset(self, cause: Status) {
-        let _ = self.chunks.send(Err(cause)).await;
+        let is_complete = !self.has_partial_message() && self.flush().await.is_ok();
+        let end = if is_complete && status.add_header(&mut trailers).is_ok() {
+            Ok(Frame::trailers(trailers))
+        } else {
+            Err(Status::unavailable(status.message()))
+        };
+        let _ = self.chunks.send(end).await;
     }
 }
 

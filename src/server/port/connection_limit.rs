@@ -1,212 +1,179 @@
-//! Accepts the connections of a port, up to a limit.
-//!
-//! A connection is pending until its first request arrives. If the limit is reached, a new connection
-//! replaces the oldest pending one, so that clients that connect and send nothing cannot exclude others.
+//! Limits the connections of a port. A new connection always gets in, and replaces another one.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
-use crate::platform::{Io, Listener};
+use crate::metrics::CLIENT_CUTOFFS;
+use crate::server::memory::{Client, Count};
 
-/// Maximum time until a client has sent the start of HTTP/1.1 or HTTP/2, including the TLS handshake.
-const PREFACE_WAIT: Duration = Duration::from_secs(10);
-/// Pause after a failed accept. Without free descriptors, accepting fails immediately each time.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// A connection without open calls is idle if its last call has arrived this long ago. A younger
+/// connection is new: it may be a probe or a member that has not sent its call yet.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
 
-/// A connection without a request.
-pub struct PendingConnection {
-    pub stream: Box<dyn Io>,
-    pub from: SocketAddr,
-    pub pending: Arc<Pending>,
-    /// Resolves if another connection needs the place. See [`Pending::expired`].
-    pub evicted: oneshot::Receiver<()>,
-    /// Counts the connection until it is dropped.
-    pub permit: OwnedSemaphorePermit,
+/// What decides whether a connection is replaced.
+#[derive(Default)]
+pub struct Activity {
+    /// Set when its first bytes have arrived.
+    pub client: OnceLock<Arc<Client>>,
+    last_call: Mutex<Option<Instant>>,
+    /// Whether a member of this cluster uses the connection. Other connections are replaced first.
+    pub is_member: AtomicBool,
 }
 
-/// Accepts connections up to a limit.
-pub struct Incoming {
-    listener: Listener,
-    free: Arc<Semaphore>,
-    pending: Arc<Mutex<BTreeMap<u64, oneshot::Sender<()>>>>,
+impl Activity {
+    /// Records the arrival of a call.
+    pub fn call_arrived(&self) {
+        *self.last_call.lock() = Some(Instant::now());
+    }
+
+    fn is_idle(&self, now: Instant) -> bool {
+        let has_calls = self
+            .client
+            .get()
+            .is_some_and(|client| client.get(Count::OpenCalls) > 0);
+        !has_calls && self.last_call.lock().is_none_or(|last| now >= last + IDLE_AFTER)
+    }
+}
+
+struct Connection {
+    from: SocketAddr,
+    accepted: Instant,
+    activity: Arc<Activity>,
+    task: JoinHandle<()>,
+}
+
+/// The open connections of a port, by their order of arrival.
+pub struct Connections {
+    open: Arc<Mutex<BTreeMap<u64, Connection>>>,
     accepted: u64,
+    max: usize,
 }
 
-impl Incoming {
-    pub fn new(listener: Listener, connections_max: usize) -> Self {
+impl Connections {
+    pub fn new(max: usize) -> Self {
         Self {
-            listener,
-            free: Arc::new(Semaphore::new(connections_max)),
-            pending: Arc::default(),
+            open: Arc::default(),
             accepted: 0,
+            max,
         }
     }
 
-    /// Waits for the next connection. Failures to accept are logged.
-    pub async fn next(&mut self) -> PendingConnection {
-        loop {
-            let (stream, from) = match self.listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    self.accept_failed(&error).await;
-                    continue;
-                }
-            };
-            let Some(permit) = self.permit().await else {
-                tracing::warn!(%from, "too many connections, closing the new one");
-                continue;
-            };
-            self.accepted += 1;
-            let (evict, evicted) = oneshot::channel();
-            self.pending.lock().insert(self.accepted, evict);
-            let pending = Pending {
-                id: self.accepted,
-                all: self.pending.clone(),
-                has_preface: AtomicBool::new(false),
-                has_request: AtomicBool::new(false),
-            };
-            return PendingConnection {
-                stream,
+    /// Runs `serve` in a task. At the limit, first closes another connection.
+    pub async fn add(
+        &mut self,
+        from: SocketAddr,
+        activity: Arc<Activity>,
+        serve: impl Future<Output = ()> + Send + 'static,
+    ) {
+        if let Some(replaced) = self.take_replaced() {
+            let (address, reason, limit) = (replaced.from, "connection_limit", self.max);
+            CLIENT_CUTOFFS.with_label_values(&[reason]).inc();
+            tracing::warn!(%address, reason, limit, "client cut off");
+            replaced.task.abort();
+            // Its file descriptor is free afterwards.
+            let _ = replaced.task.await;
+        }
+        self.accepted += 1;
+        let (number, all) = (self.accepted, self.open.clone());
+        // Locked first, so that the task cannot remove its entry before it exists.
+        let mut open = self.open.lock();
+        let task = tokio::spawn(async move {
+            serve.await;
+            all.lock().remove(&number);
+        });
+        open.insert(
+            number,
+            Connection {
                 from,
-                pending: Arc::new(pending),
-                evicted,
-                permit,
+                accepted: Instant::now(),
+                activity,
+                task,
+            },
+        );
+    }
+
+    /// Removes a connection if the limit is reached, from the address with the most connections: the oldest
+    /// idle one, or else the newest one that is not new. If many are new, takes the oldest of them instead.
+    fn take_replaced(&self) -> Option<Connection> {
+        let mut open = self.open.lock();
+        if open.len() < self.max {
+            return None;
+        }
+        let (now, mut by_address) = (Instant::now(), BTreeMap::<IpAddr, usize>::new());
+        for connection in open.values() {
+            *by_address.entry(connection.from.ip()).or_default() += 1;
+        }
+        let is_new = |connection: &Connection| now < connection.accepted + IDLE_AFTER;
+        let is_flood = open.values().filter(|connection| is_new(connection)).count() > self.max / 4;
+        let (number, _) = open.iter().max_by_key(|(number, connection)| {
+            let (activity, number) = (&connection.activity, number.cast_signed());
+            let rank = if is_new(connection) {
+                (if is_flood { 2 } else { 0 }, -number)
+            } else if activity.is_idle(now) {
+                (3, -number)
+            } else {
+                (1, number)
             };
+            let is_stranger = !activity.is_member.load(Ordering::Relaxed);
+            (is_stranger, by_address[&connection.from.ip()], rank)
+        })?;
+        let number = *number;
+        open.remove(&number)
+    }
+
+    /// Waits until all connections have ended.
+    pub async fn closed(self) {
+        let open = std::mem::take(&mut *self.open.lock());
+        for connection in open.into_values() {
+            let _ = connection.task.await;
         }
-    }
-
-    /// Returns a permit for a connection. Closes the oldest pending connection if there is no other one.
-    async fn permit(&mut self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(permit) = self.free.clone().try_acquire_owned() {
-            return Some(permit);
-        }
-        let (_, oldest) = self.pending.lock().pop_first()?;
-        // On failure, the connection has just ended.
-        let _ = oldest.send(());
-        self.free.clone().acquire_owned().await.ok()
-    }
-
-    /// Logs a failed accept, and pauses.
-    async fn accept_failed(&mut self, error: &io::Error) {
-        use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
-        // Only this client has disconnected; the next connection is not affected.
-        if matches!(
-            error.kind(),
-            ConnectionAborted | ConnectionRefused | ConnectionReset
-        ) {
-            return;
-        }
-        tracing::warn!(%error, "accepting a connection failed, retrying");
-        sleep(ACCEPT_PAUSE).await;
-    }
-}
-
-/// Marks a connection as pending until its first request.
-pub struct Pending {
-    id: u64,
-    all: Arc<Mutex<BTreeMap<u64, oneshot::Sender<()>>>>,
-    has_preface: AtomicBool,
-    has_request: AtomicBool,
-}
-
-impl Pending {
-    /// Records that the client has sent the start of HTTP/1.1 or HTTP/2.
-    pub fn preface_arrived(&self) {
-        self.has_preface.store(true, Ordering::Relaxed);
-    }
-
-    /// Records that a request has arrived.
-    pub fn request_arrived(&self) {
-        if !self.has_request.load(Ordering::Relaxed) {
-            self.has_request.store(true, Ordering::Relaxed);
-            self.all.lock().remove(&self.id);
-        }
-    }
-
-    /// Waits until the connection must be closed: another one needs its place, or the client has sent nothing
-    /// for [`PREFACE_WAIT`]. Never returns after a request has arrived.
-    pub async fn expired(&self, mut evicted: oneshot::Receiver<()>) {
-        let evicted_early = timeout(PREFACE_WAIT, &mut evicted).await;
-        let is_evicted = match evicted_early {
-            Ok(result) => result.is_ok(),
-            Err(_) if !self.has_preface.load(Ordering::Relaxed) => true,
-            Err(_) => evicted.await.is_ok(),
-        };
-        // The sender was dropped, because a request has arrived.
-        if !is_evicted {
-            std::future::pending().await
-        }
-    }
-}
-
-impl Drop for Pending {
-    fn drop(&mut self) {
-        self.all.lock().remove(&self.id);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpStream;
-    use tokio::time::Instant;
-
     use super::*;
-    use crate::platform::Transport;
 
-    /// Without free descriptors, accepting fails immediately and repeatedly: this must neither close the port
-    /// nor loop without a pause.
-    #[tokio::test]
-    async fn accepting_pauses_after_a_failure_and_continues() {
-        let listener = Transport::default().bind("127.0.0.1:0").await.unwrap();
-        let addr = listener.local_addrs()[0];
-        let mut incoming = Incoming::new(listener, 1);
-        let before = Instant::now();
-        incoming
-            .accept_failed(&io::ErrorKind::ConnectionAborted.into())
-            .await;
-        assert!(before.elapsed() < ACCEPT_PAUSE);
-        incoming
-            .accept_failed(&io::Error::other("too many open files"))
-            .await;
-        assert!(before.elapsed() >= ACCEPT_PAUSE);
-        let _client = TcpStream::connect(addr).await.unwrap();
-        incoming.next().await;
+    /// Adds a connection from 10.0.0.`host`, and returns the numbers of the open ones.
+    async fn add(connections: &mut Connections, host: u8, act: impl FnOnce(&Activity)) -> Vec<u64> {
+        let activity = Arc::default();
+        act(&activity);
+        let from = SocketAddr::from(([10, 0, 0, host], 1));
+        connections.add(from, activity, std::future::pending()).await;
+        connections.open.lock().keys().copied().collect()
     }
 
-    #[tokio::test]
-    async fn a_new_connection_replaces_the_oldest_pending_one() {
-        let listener = Transport::default().bind("127.0.0.1:0").await.unwrap();
-        let addr = listener.local_addrs()[0];
-        let mut incoming = Incoming::new(listener, 2);
-        let mut clients = Vec::new();
-        let mut accept = async || {
-            clients.push(TcpStream::connect(addr).await.unwrap());
-            let PendingConnection {
-                pending,
-                evicted,
-                permit,
-                ..
-            } = incoming.next().await;
-            let waiting = pending.clone();
-            let ended = tokio::spawn(async move {
-                waiting.expired(evicted).await;
-                drop(permit);
-            });
-            (pending, ended)
-        };
-        let (first, first_ended) = accept().await;
-        let (_second, second_ended) = accept().await;
-        first.request_arrived();
-        let (_third, third_ended) = accept().await;
-        second_ended.await.unwrap();
-        assert!(!first_ended.is_finished() && !third_ended.is_finished());
+    #[tokio::test(start_paused = true)]
+    async fn a_new_connection_replaces_an_idle_one_and_spares_members_probes_and_other_addresses() {
+        let mut all = Connections::new(5);
+        add(&mut all, 2, |activity| {
+            activity.is_member.store(true, Ordering::Relaxed)
+        })
+        .await;
+        for host in [1, 2, 2, 2] {
+            add(&mut all, host, |_| {}).await;
+        }
+        tokio::time::sleep(IDLE_AFTER).await;
+        for busy in [3, 5] {
+            all.open.lock()[&busy].activity.call_arrived();
+        }
+        assert_eq!(add(&mut all, 2, |_| {}).await, [1, 2, 3, 5, 6], "the idle one");
+        assert_eq!(
+            add(&mut all, 2, |_| {}).await,
+            [1, 2, 3, 6, 7],
+            "the newest busy one"
+        );
+        assert_eq!(
+            add(&mut all, 2, |_| {}).await,
+            [1, 2, 3, 7, 8],
+            "the oldest of a flood"
+        );
     }
 }

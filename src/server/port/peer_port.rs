@@ -20,7 +20,7 @@ use crate::config::addr_problem;
 use crate::raft::PeerServer;
 
 /// The methods that a node calls before this member has recorded its start.
-const UNCHECKED_PATHS: [&str; 2] = [
+pub const UNCHECKED_PATHS: [&str; 2] = [
     "/nezha.peer.v1.PeerService/Identify",
     "/nezha.peer.v1.PeerService/AnnounceStart",
 ];
@@ -249,8 +249,8 @@ mod tests {
     use super::*;
     use crate::raft::PeerIdentity;
 
-    /// Sends 100 KB of empty messages as `sender`: member id and incarnation. Returns the error, and the number
-    /// of bytes that the port has read.
+    /// Sends 100 KB of empty messages as `sender`: member id and incarnation. Returns the error, and the
+    /// number of bytes that the port has read.
     async fn flood(port: &PeerPort, method: &str, sender: Option<(u64, u64)>) -> (Status, usize) {
         let read = Arc::new(AtomicUsize::new(0));
         let counter = read.clone();

@@ -19,32 +19,37 @@ pub const RANGES_BYTES_MAX: u64 = 256 << 20;
 const PAIR_BYTES: u64 = 128;
 
 /// Memory for the selected keys of a transaction.
-#[derive(Debug, Clone)]
-pub struct RangeMemory {
+pub struct RangeMemory<'a> {
     used: u64,
-    /// Maximum, in bytes.
+    /// In bytes.
     max: u64,
-    /// Whether the values of the keys also count, although they are not read yet.
-    pub counts_values: bool,
+    grow: &'a dyn Fn(u64) -> u64,
 }
 
-impl RangeMemory {
+impl<'a> RangeMemory<'a> {
     /// Limits the memory to `max` bytes.
     pub fn new(max: u64) -> Self {
         Self {
             used: 0,
             max,
-            counts_values: false,
+            grow: &|_| 0,
         }
     }
 
-    fn bytes_of(&self, pair: &Pair) -> u64 {
-        let is_value_counted = self.counts_values && inline(&pair.1).is_none();
-        pair_bytes(pair) + u64::from(is_value_counted) * pair.1.value_len() as u64
+    /// Calls `grow` with the needed bytes whenever they exceed the limit. It returns the new limit.
+    pub fn growing(grow: &'a dyn Fn(u64) -> u64) -> Self {
+        Self {
+            used: 0,
+            max: 0,
+            grow,
+        }
     }
 
     fn add(&mut self, bytes: u64) -> Result<(), RangeError> {
         self.used += bytes;
+        if self.used > self.max {
+            self.max = self.max.max((self.grow)(self.used));
+        }
         if self.used > self.max {
             return Err(RangeError::TooLarge(self.max));
         }
@@ -152,17 +157,14 @@ pub fn collect_range(
             memory.add(pair_bytes(&pair) + pair.1.value_len() as u64)?;
             pair.1.location = ValueLocation::Inline(value(&pair)?);
         } else {
-            memory.add(memory.bytes_of(&pair))?;
+            memory.add(pair_bytes(&pair))?;
         }
         result.pairs.push(pair);
         // Sorts early and drops the keys beyond `limit`, to bound the memory. The sort is stable, so the
         // result stays the same.
         if kept == usize::MAX && result.pairs.len() / 2 >= limit {
             sort(&mut result.pairs, target, is_descending);
-            memory.used -= result.pairs[limit..]
-                .iter()
-                .map(|pair| memory.bytes_of(pair))
-                .sum::<u64>();
+            memory.used -= result.pairs[limit..].iter().map(pair_bytes).sum::<u64>();
             result.pairs.truncate(limit);
         }
         Ok(())

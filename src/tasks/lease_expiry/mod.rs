@@ -254,7 +254,7 @@ impl Lessor {
     }
 
     /// Starts the timer of a lease that was just granted.
-    pub fn granted(&self, id: i64, ttl: i64, grant_index: u64) {
+    pub fn granted(&self, id: i64, ttl: i64, grant_index: u64, owner: Arc<()>) {
         let lease = Lease {
             ttl,
             grant_index,
@@ -263,7 +263,9 @@ impl Lessor {
             key_bytes: 0,
         };
         let term = self.raft.metrics().term;
-        self.state.lock().grant(term, id, &lease, Instant::now());
+        let mut state = self.state.lock();
+        state.grant(term, id, &lease, Instant::now());
+        state.timers.set_owner(id, owner);
     }
 
     /// Removes the timer of a lease that the log entry `revoke_index` has revoked.

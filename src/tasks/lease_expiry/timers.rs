@@ -1,6 +1,7 @@
 //! Expiry timers of leases.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -24,6 +25,8 @@ struct Timer {
     revoke_pending: bool,
     /// A checkpoint of its remaining time is proposed.
     checkpoint_pending: bool,
+    /// Counts the lease for the connection that has granted it.
+    _owner: Option<Arc<()>>,
 }
 
 /// Remaining time of a lease.
@@ -50,8 +53,16 @@ impl Timers {
             expires,
             revoke_pending: false,
             checkpoint_pending: false,
+            _owner: None,
         };
         self.by_id.insert(id, timer);
+    }
+
+    /// Keeps `owner` until the lease ends.
+    pub(super) fn set_owner(&mut self, id: i64, owner: Arc<()>) {
+        if let Some(timer) = self.by_id.get_mut(&id) {
+            timer._owner = Some(owner);
+        }
     }
 
     /// Gives a lease its whole TTL again. Returns false while its revocation or a checkpoint is proposed: a

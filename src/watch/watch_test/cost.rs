@@ -115,7 +115,7 @@ async fn small_watches_do_not_scan_a_large_revision() {
         fixture.apply();
         COMPARISONS.set(0);
         assert_eq!(count_all_events(&mut clients).await, WATCHES * 3 / 2);
-        assert!(COMPARISONS.get() < 200 * WATCHES, "{}", COMPARISONS.get());
+        assert!(COMPARISONS.get() < KEYS * WATCHES / 8, "{}", COMPARISONS.get());
         assert_eq!(fixture.hub.change_index.stats().0, 1);
     }
 }

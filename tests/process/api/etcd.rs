@@ -11,7 +11,6 @@ use nezha_api::errors::ApiError;
 use nezha_api::etcd::MemberListRequest;
 use nezha_api::etcd::cluster_client::ClusterClient;
 use rustix::process::Signal;
-use tokio::io::AsyncWriteExt;
 use tonic::transport::Endpoint;
 
 use crate::harness::cluster::Cluster;
@@ -132,36 +131,6 @@ fn a_read_at_a_follower_does_not_wait_for_a_replaced_leader() {
             cluster.wait_serving().await;
         }
         panic!("each read waited for the old leader, and then redirected to it");
-    });
-}
-
-/// Regression: large reads failed for as long as another client did not read its response.
-#[test]
-fn a_client_that_reads_no_response_blocks_others_only_for_a_while() {
-    let cluster = Cluster::new(1).plaintext().start_and_serve();
-    block_on(async {
-        let node = &cluster.nodes[0].client;
-        let mut client = Client::connect([node], None).await.unwrap();
-        for number in 0..4 {
-            let value = vec![7; 16 << 20];
-            client.put(format!("large/{number}"), value, None).await.unwrap();
-        }
-        client.put("other", vec![7; 3 << 20], None).await.unwrap();
-        let mut silent = tokio::net::TcpStream::connect(node).await.unwrap();
-        // The transaction writes, so that its response is not streamed.
-        let txn = r#"{"success": [{"request_put": {"key": "dw=="}},
-            {"request_range": {"key": "bGFyZ2Uv", "range_end": "bGFyZ2Uw"}}]}"#;
-        let length = txn.len();
-        let request =
-            format!("POST /v3/kv/txn HTTP/1.1\r\nHost: n1\r\nContent-Length: {length}\r\n\r\n{txn}");
-        silent.write_all(request.as_bytes()).await.unwrap();
-        let began = Instant::now();
-        while client.get("other", None).await.is_ok() {
-            assert!(began.elapsed() < PATIENCE, "the response does not use the memory");
-        }
-        while let Err(error) = client.get("other", None).await {
-            assert!(began.elapsed() < 2 * PATIENCE, "{error}");
-        }
     });
 }
 

@@ -28,6 +28,7 @@ use crate::api::followers::slow_down;
 use crate::harness::block_on;
 use crate::harness::client::Conn;
 use crate::harness::cluster::Cluster;
+use crate::harness::membership::wait_logged;
 use crate::harness::random::value_of;
 use crate::integrity::corruption::{find, log_files};
 
@@ -111,7 +112,10 @@ impl OpenResponse {
         loop {
             receive(&data);
             missing -= data.len();
-            let frame = self.body.frame().await.unwrap().unwrap();
+            let frame = match self.body.frame().await.unwrap() {
+                Ok(frame) => frame,
+                Err(reset) => return (reset, missing),
+            };
             if let Some(trailers) = frame.trailers_ref() {
                 return (Status::from_header_map(trailers).unwrap(), missing);
             }
@@ -287,26 +291,32 @@ fn a_follower_sends_a_large_range_only_with_all_acknowledged_writes() {
 }
 
 #[test]
-fn a_large_range_waits_for_memory_until_its_deadline() {
+fn a_large_range_waits_until_a_client_that_does_not_read_is_cut_off() {
     let cluster = Cluster::new(1)
         .plaintext()
-        .with_options(&["--admission-timeout=100ms"])
+        .with_options(&["--admission-timeout=100ms", "--client-memory-bytes=64MiB"])
         .start_and_serve();
     block_on(async {
         let conn = cluster.nodes[0].conn();
         for number in 0..2 {
             conn.put_surely(key(number), vec![0; 16 << 20]).await;
         }
-        // Each response reserves 33 of 256 MiB.
+        // Each response reserves 33 MiB.
         let mut unread = Vec::new();
-        for _ in 0..7 {
+        for _ in 0..2 {
             unread.push(OpenResponse::start(&cluster.nodes[0].conn(), "Range", all_keys()).await);
         }
-        let waiting = tokio::spawn(async move { client(&conn).range(all_keys()).await });
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        assert!(!waiting.is_finished());
-        unread.pop();
-        assert_eq!(waiting.await.unwrap().unwrap().into_inner().kvs.len(), 2);
+        assert_eq!(
+            client(&conn)
+                .range(all_keys())
+                .await
+                .unwrap()
+                .into_inner()
+                .kvs
+                .len(),
+            2
+        );
+        wait_logged(&cluster.nodes[0], "client cut off").await;
     });
 }
 
@@ -315,7 +325,7 @@ fn a_large_range_waits_for_memory_until_its_deadline() {
 #[test]
 fn a_slow_client_receives_its_response_and_delays_no_other_call() {
     let mut cluster = Cluster::new(1).plaintext();
-    let limits = ["--value-bytes-max=1MiB", "--proposal-bytes-max=8MiB"];
+    let limits = ["--value-bytes-max=1MiB", "--client-memory-bytes=16MiB"];
     cluster.nodes[0].extra.extend(limits.map(String::from));
     let cluster = cluster.start_and_serve();
     block_on(async {
@@ -362,7 +372,7 @@ fn a_follower_with_a_corrupt_file_serves_large_ranges() {
 }
 
 #[test]
-fn a_response_ends_with_an_error_after_its_lifetime() {
+fn a_response_is_reset_after_its_lifetime() {
     const KEYS: usize = 400;
     const VALUE_BYTES: usize = 100_000;
     let cluster = Cluster::new(1)
@@ -376,7 +386,9 @@ fn a_response_ends_with_an_error_after_its_lifetime() {
         tokio::time::sleep(Duration::from_secs(4)).await;
         let (status, missing) = unread.finish(|_| {}).await;
         assert!(
-            status.code() == Code::Unavailable && missing > 0,
+            status.code() == Code::Unavailable
+                && format!("{status:?}").contains("REFUSED_STREAM")
+                && missing > 0,
             "{status}, {missing}"
         );
     });

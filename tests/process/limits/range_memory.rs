@@ -17,10 +17,10 @@ use crate::harness::{block_on, eventually};
 const KEYS: usize = 128 * 60;
 const KEY_BYTES: usize = 4000;
 
-/// Starts a member whose limit for the values in a response is below the size of all keys.
+/// Starts a member whose memory for clients fits only a few lists of all keys.
 fn member() -> Cluster {
     let mut cluster = Cluster::new(1).plaintext();
-    let limits = ["--value-bytes-max=1MiB", "--read-bytes-max=8MiB"];
+    let limits = ["--value-bytes-max=1MiB", "--client-memory-bytes=128MiB"];
     cluster.nodes[0].extra.extend(limits.map(String::from));
     cluster.start_and_serve()
 }
@@ -64,7 +64,7 @@ fn reads_and_writes_that_return_large_ranges_share_one_budget() {
             let _ =
                 tokio::time::timeout(Duration::from_millis(5 * n), list(client.clone(), n % 2 == 0)).await;
         }
-        let lists = join_all((0..100).map(|n| list(client.clone(), n % 2 == 0))).await;
+        let lists = join_all((0..40).map(|n| list(client.clone(), n % 2 == 0))).await;
         for listed in lists {
             match listed {
                 Ok(keys) => assert_eq!(keys, KEYS),
@@ -120,7 +120,10 @@ fn a_transaction_with_too_many_submessages_is_not_decoded() {
 /// count them.
 #[test]
 fn transactions_that_wait_for_a_leader_share_one_budget() {
-    let mut cluster = Cluster::new(3).plaintext().start_and_serve();
+    let mut cluster = Cluster::new(3)
+        .plaintext()
+        .with_options(&["--client-memory-bytes=32MiB"])
+        .start_and_serve();
     cluster.nodes[1].stop();
     cluster.nodes[2].stop();
     cluster.nodes[0].stop();

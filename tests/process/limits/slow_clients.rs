@@ -107,7 +107,7 @@ fn stalled_requests_do_not_keep_the_memory_from_others() {
     const LENGTH: usize = 1_300_000;
     let cluster = Cluster::new(1)
         .plaintext()
-        .with_options(&["--value-bytes-max=1MiB", "--proposal-bytes-max=6MiB"])
+        .with_options(&["--value-bytes-max=1MiB", "--client-memory-bytes=16MiB"])
         .start_and_serve();
     block_on(async {
         let address = &cluster.nodes[0].client;
@@ -132,7 +132,7 @@ fn stalled_requests_do_not_keep_the_memory_from_others() {
             response
         }));
         let responses = responses.await;
-        let text = "which is too slow while other requests wait; retry after";
+        let text = "while other clients wait, and its share is";
         let is_cut_off = |response: &String| response.starts_with("HTTP/1.1 429") && response.contains(text);
         assert!(responses.iter().any(is_cut_off), "{responses:?}");
     });

@@ -1,6 +1,7 @@
 //! Commands that inspect and manage the cluster.
 
 pub mod check;
+pub mod clients;
 pub(crate) mod each_endpoint;
 pub mod gc;
 pub mod health;

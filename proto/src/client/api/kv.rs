@@ -247,6 +247,7 @@ has_header!(
     StatusResponse,
     PurgeResponse,
     LogLevelResponse,
+    ClientsResponse,
     MemberListResponse,
     MemberAddResponse,
     MemberPromoteResponse,

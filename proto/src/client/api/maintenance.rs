@@ -1,6 +1,7 @@
 use prost::Message;
 use tonic::{Request, Response, Status};
 
+use crate::MESSAGE_BYTES_MAX;
 use crate::client::call::{CallKind, HasHeader};
 use crate::client::member_channel::MemberChannel;
 use crate::client::{Client, ClientError, rpc};
@@ -43,6 +44,18 @@ impl Client {
         let send = |mut service: Service, request| async move { service.log_level(request).await };
         let response = self.call_member(endpoint, CallKind::Read, request, send);
         Ok(response.await?.1.level)
+    }
+
+    /// Returns the connections of the member.
+    pub async fn clients(&self, endpoint: &str) -> Result<v1::ClientsResponse, ClientError> {
+        let send = |service: Service, request| async move {
+            service
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .clients(request)
+                .await
+        };
+        let response = self.call_member(endpoint, CallKind::Read, v1::ClientsRequest {}, send);
+        Ok(response.await?.1)
     }
 
     /// Returns the hash of a key range.

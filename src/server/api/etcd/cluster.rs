@@ -7,7 +7,7 @@ use nezha_api::etcd::{Member, MemberListRequest, MemberListResponse};
 use crate::node_state::NodeState;
 use crate::raft::RaftHandle;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::{Admitted, Reply};
+use crate::server::memory::{Admitted, Reply};
 
 /// Implements `Cluster`.
 pub struct EtcdCluster {

@@ -21,7 +21,7 @@ use crate::server::api::kv::KvHandler;
 use crate::server::api::maintenance::MaintenanceHandler;
 use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::{Admitted, Reply};
+use crate::server::memory::{Admitted, Reply};
 use nezha_store::Store;
 use nezha_store::command;
 

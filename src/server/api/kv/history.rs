@@ -16,14 +16,15 @@ use super::read::{KeyRead, metadata};
 use super::{KvHandler, validate};
 use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::{Reply, UNCOUNTED_BYTES_MAX};
+use crate::server::memory::{Admitted, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 use nezha_store::history::{HistoryReader, KeyVersion};
 use nezha_store::index::{IndexError, IndexView};
 use nezha_store::txn::check_revision;
 use nezha_store::{SuperVersion, command};
 
-/// Maximum number of versions in a response, which then needs no permit.
+/// Maximum number of versions in a response, and their memory in bytes.
 const VERSIONS_MAX: usize = 256;
+const VERSIONS_BYTES: u64 = 32 << 10;
 
 impl KvHandler {
     /// Reads one key at the revision of the request.
@@ -52,6 +53,10 @@ impl KvHandler {
         validate::key(&request.key)?;
         self.node.read_point(false, &call).await?;
         let node = self.node.clone();
+        let permit = call
+            .account
+            .acquire(Purpose::Response, VERSIONS_BYTES, call.deadline)
+            .await?;
         let read = self.read_at(request.revision, &call, move |view, revision| {
             let versions = HistoryReader::new(view).versions(&request.key, revision, VERSIONS_MAX + 1)?;
             let oldest_revision = view.state().compacted().max(1);
@@ -64,7 +69,7 @@ impl KvHandler {
                 oldest_revision,
             })
         });
-        Ok(read.await?.1.into())
+        Ok(Admitted(read.await?.1, Some(permit)))
     }
 
     /// Returns the revision that the store had at a time.

@@ -23,7 +23,6 @@ use crate::config::Config;
 use crate::node_state::NodeState;
 use crate::raft::RaftHandle;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::Budget;
 use crate::space::{WriteController, WriteStallCause};
 use nezha_store::Store;
 use nezha_store::txn::Refusal;
@@ -31,6 +30,7 @@ use nezha_store::{PendingWrite, WriteKind};
 
 use index_lookups::IndexLookups;
 pub use read::{KeyRead, TryRead};
+pub use scan::SCANS_MAX;
 pub use write::{delete_response, put_response};
 
 /// Maximum number of threads that read value files and scan the index; further reads wait in order.
@@ -45,9 +45,9 @@ struct KvLimits {
     scan_lifetime: Duration,
     /// Approximate size of a message of a scan.
     scan_chunk_bytes: u64,
-    /// Maximum wait for a scan slot or for disk space.
+    /// Maximum wait for disk space, or for earlier proposals.
     admission_timeout: Duration,
-    scans_max: usize,
+    values_bytes_max: u64,
 }
 
 /// Reads and writes the keys of this node. The caller has routed the call.
@@ -57,12 +57,13 @@ pub struct KvHandler {
     pub node: Arc<NodeState>,
     write_controller: Arc<WriteController>,
     limits: KvLimits,
-    /// Limits the bytes of large responses in flight.
-    pub responses: Budget,
-    /// Slots of open scans.
-    scans: Arc<Semaphore>,
+    /// Limits the bytes that are proposed and have no outcome yet. Clients cannot delay their release.
+    /// Small and large writes have one each, so that small ones do not wait behind large ones.
+    proposals: [Arc<Semaphore>; 2],
     /// Slots of threads that read value files and scan the index.
     readers: Arc<Semaphore>,
+    /// Further slots, for the first read of each connection.
+    first_readers: Arc<Semaphore>,
     index_lookups: IndexLookups,
 }
 
@@ -91,6 +92,7 @@ impl KvHandler {
         Self {
             index_lookups: IndexLookups::spawn(store.clone()),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
+            first_readers: Arc::new(Semaphore::new(READERS_MAX)),
             node,
             write_controller,
             limits: KvLimits {
@@ -98,15 +100,9 @@ impl KvHandler {
                 scan_lifetime: config.scan_lifetime,
                 scan_chunk_bytes: config.scan_chunk_bytes,
                 admission_timeout: config.admission_timeout,
-                scans_max: config.scans_max,
+                values_bytes_max: config.values_bytes_max,
             },
-            responses: Budget::new(
-                "responses",
-                &config.name,
-                config.read_bytes_max,
-                config.admission_timeout,
-            ),
-            scans: Arc::new(Semaphore::new(config.scans_max)),
+            proposals: [(); 2].map(|()| Arc::new(Semaphore::new(config.values_bytes_max as usize))),
             store,
             raft,
         }

@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::{KvHandler, validate};
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::{Admitted, Permit, Reply, UNCOUNTED_BYTES_MAX};
+use crate::server::memory::{Account, Admitted, Permit, Purpose, READERS_MAX, Reply, UNCOUNTED_BYTES_MAX};
 use nezha_store::SuperVersion;
 use nezha_store::index::IndexEntry;
 
@@ -28,7 +28,7 @@ pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
 pub enum TryRead {
     /// The read is complete.
     Done(KeyRead),
-    /// The read must wait for the disk or for the budget of responses. Contains the index entry, if it was in
+    /// The read must wait for the disk or for memory. Contains the index entry, if it was in
     /// memory.
     Blocked(Option<IndexEntry>),
 }
@@ -71,8 +71,8 @@ impl KeyRead {
 impl KvHandler {
     /// Reads one key.
     ///
-    /// Errors: DATA_CORRUPT with file and offset if the value is corrupt; OVERLOADED if too many bytes of
-    /// responses are in flight.
+    /// Errors: DATA_CORRUPT with file and offset if the value is corrupt; OVERLOADED if there is no
+    /// memory for it.
     pub async fn get(&self, request: GetRequest, call: CallContext) -> Reply<GetResponse> {
         let is_stale = validate::get(&request)?;
         let revision = self.node.read_point(is_stale, &call).await?;
@@ -80,7 +80,13 @@ impl KvHandler {
         let mut read = if request.revision != 0 {
             Box::pin(self.get_past(request, &call)).await?
         } else {
-            match self.try_read(&super_version, &request, revision, UNCOUNTED_BYTES_MAX)? {
+            match self.try_read(
+                &super_version,
+                &request,
+                revision,
+                UNCOUNTED_BYTES_MAX,
+                &call.account,
+            )? {
                 TryRead::Done(read) => read,
                 TryRead::Blocked(entry) => {
                     let found = entry.map(|entry| (super_version, entry));
@@ -101,6 +107,7 @@ impl KvHandler {
         request: &GetRequest,
         revision: u64,
         uncounted_bytes_max: u64,
+        account: &Account,
     ) -> Result<TryRead, Status> {
         let in_memory = super_version.index().try_get(&request.key);
         let Some(found) = in_memory.map_err(|e| self.node.store_error(&e.into()))? else {
@@ -116,7 +123,7 @@ impl KvHandler {
         let bytes = entry.value_len() as u64;
         let mut permit = None;
         if bytes > uncounted_bytes_max {
-            permit = self.responses.try_acquire(bytes);
+            permit = account.try_acquire(Purpose::Response, bytes);
             if permit.is_none() {
                 return Ok(TryRead::Blocked(Some(entry)));
             }
@@ -152,7 +159,11 @@ impl KvHandler {
         let bytes = entry.value_len() as u64;
         let mut permit = None;
         if bytes > uncounted_bytes_max {
-            permit = Some(self.responses.acquire(bytes, call.deadline).await?);
+            permit = Some(
+                call.account
+                    .acquire(Purpose::Response, bytes, call.deadline)
+                    .await?,
+            );
         }
         let in_memory = super_version.try_read(&entry, &request.key);
         let value = match in_memory.map_err(|error| self.node.store_error(&error))? {
@@ -199,12 +210,21 @@ impl KvHandler {
         call: &CallContext,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let slot = tokio::time::timeout_at(call.deadline, self.readers.clone().acquire_owned());
-        let Ok(Ok(slot)) = slot.await else {
+        let slots = async {
+            let own = call.account.readers.clone().acquire_owned().await;
+            let is_first = call.account.readers.available_permits() + 1 == READERS_MAX;
+            let shared = if is_first {
+                &self.first_readers
+            } else {
+                &self.readers
+            };
+            (own, shared.clone().acquire_owned().await)
+        };
+        let Ok(slots) = tokio::time::timeout_at(call.deadline, slots).await else {
             return Err(errors::timed_out(&self.node.name, "a free reader thread"));
         };
         let read = self.store.executor().spawn_blocking(move || {
-            let _slot = slot;
+            let _slots = slots;
             read()
         });
         read.await

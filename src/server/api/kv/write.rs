@@ -1,11 +1,13 @@
 //! Puts and deletes of one key, and the proposal of all commands of clients.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use nezha_api::errors;
 use nezha_api::v1::{DeleteRequest, DeleteResponse, PutRequest, PutResponse, ResponseHeader};
 use nezha_vlog::Command;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::{KvHandler, validate};
@@ -13,11 +15,18 @@ use crate::metrics::{PROPOSALS_FAILED, PROPOSALS_PENDING};
 use crate::raft::WriteError;
 use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::Reply;
+use crate::server::memory::{PROPOSED_BYTES_MAX, Reply};
 use nezha_store::ApplyResult;
 use nezha_store::command;
 use nezha_store::command::WriteResult;
 use nezha_store::txn::CommandResult;
+
+/// Added to the size of each proposal, in bytes.
+const PROPOSAL_OVERHEAD_BYTES: u64 = 1 << 10;
+/// Maximum size of a small proposal, in bytes.
+const SMALL_PROPOSAL_BYTES: u32 = 64 << 10;
+/// Retry delay for clients if too many bytes are proposed.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Creates the response to a put.
 pub fn put_response(header: Option<ResponseHeader>, result: &CommandResult) -> PutResponse {
@@ -86,7 +95,11 @@ impl KvHandler {
             Ok(pending) => pending,
             Err(status) => return done(Err(status)),
         };
-        let permits = (call.permit.take(), call.copies.take(), disk_space);
+        let window = match self.admit_proposal(&command, &call).await {
+            Ok(window) => window,
+            Err(status) => return done(Err(status)),
+        };
+        let permits = (call.permit.take(), call.copies.take(), disk_space, window);
         let (raft, arrived) = (self.raft.clone(), call.arrived);
         PROPOSALS_PENDING.inc();
         let respond = move |result: Result<ApplyResult, WriteError>| {
@@ -100,6 +113,31 @@ impl KvHandler {
             done(result.map_err(|error| self.proposal_error(error)));
         };
         raft.propose(command, respond).await;
+    }
+
+    /// Waits until earlier proposals have left space for `command`. Errors: OVERLOADED.
+    async fn admit_proposal(
+        &self,
+        command: &Command,
+        call: &CallContext,
+    ) -> Result<[OwnedSemaphorePermit; 2], Status> {
+        let limit = self.limits.values_bytes_max;
+        let bytes = (command.size() + PROPOSAL_OVERHEAD_BYTES).min(limit) as u32;
+        let (own, own_bytes) = (&call.account.proposals, bytes.min(PROPOSED_BYTES_MAX));
+        let shared = &self.proposals[usize::from(bytes > SMALL_PROPOSAL_BYTES)];
+        if let Ok(own) = own.clone().try_acquire_many_owned(own_bytes)
+            && let Ok(shared) = shared.clone().try_acquire_many_owned(bytes)
+        {
+            return Ok([own, shared]);
+        }
+        let permits = Box::pin(timeout_at(self.admission_deadline(call), async {
+            let own = own.clone().acquire_many_owned(own_bytes).await.ok()?;
+            Some([own, shared.clone().acquire_many_owned(bytes).await.ok()?])
+        }));
+        permits.await.ok().flatten().ok_or_else(|| {
+            let what = "too many bytes of writes wait for their commit";
+            errors::overloaded(&self.node.name, what, RETRY_AFTER)
+        })
     }
 
     /// Proposes `command`, and waits for the result until the deadline of the call.
@@ -124,7 +162,7 @@ impl KvHandler {
             let _ = tx.send(result);
         };
         self.clone().propose(command, call, done).await;
-        match tokio::time::timeout_at(deadline, rx).await {
+        match timeout_at(deadline, rx).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(errors::outcome_unknown(&self.node.name, "Raft stopped")),
             Err(_) => Err(errors::outcome_unknown(

@@ -85,6 +85,16 @@ impl MaintenanceHandler {
     fn gather(&self) -> Result<NodeMetrics, StoreError> {
         let mut metrics = NodeMetrics::default();
         self.raft_metrics(&mut metrics);
+        metrics.gauge(
+            "nezha_client_memory_bytes",
+            "Memory that clients hold.",
+            self.accountant.refresh(),
+        );
+        metrics.gauge(
+            "nezha_client_memory_max_bytes",
+            "Limit of the memory for clients (--client-memory-bytes).",
+            self.accountant.budget,
+        );
         self.store_metrics(&mut metrics)?;
         gc_metrics(&mut metrics, &self.gc.status()?);
         Ok(metrics)

@@ -1,6 +1,7 @@
 //! `MaintenanceService`: status and health of this node, metrics, gc, hashes, purge and log level. Calls are
 //! not forwarded.
 
+mod clients;
 mod hash;
 mod metrics;
 
@@ -26,7 +27,7 @@ use crate::server::api::kv::KvHandler;
 use crate::server::gate::Gate;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::CHECK_LEADER;
-use crate::server::memory::admission::{Admitted, Reply};
+use crate::server::memory::{Accountant, Admitted, Reply};
 use crate::space::{Space, WriteStalls};
 use crate::tasks::certificate_expiry::Certificates;
 use crate::tasks::gc::GcWorker;
@@ -53,6 +54,7 @@ pub struct MaintenanceHandler {
     gc: Arc<GcWorker>,
     certificates: Arc<Certificates>,
     gate: Arc<Gate>,
+    accountant: Arc<Accountant>,
     pub hasher: Hasher,
     /// Version of the program.
     version: Arc<str>,
@@ -67,10 +69,12 @@ impl MaintenanceHandler {
         tasks: &Tasks,
         hasher: Hasher,
         gate: Arc<Gate>,
-        store: Arc<Store>,
-        raft: RaftHandle,
+        accountant: Arc<Accountant>,
     ) -> Self {
         Self {
+            store: kv.node.store.clone(),
+            raft: kv.node.raft.clone(),
+            accountant,
             node: kv.node.clone(),
             kv,
             gc: tasks.gc.clone(),
@@ -79,8 +83,6 @@ impl MaintenanceHandler {
             gate,
             version: version.into(),
             started: StdInstant::now(),
-            store,
-            raft,
         }
     }
 

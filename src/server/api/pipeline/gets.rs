@@ -10,7 +10,7 @@ use tonic::Status;
 use super::responses::{OperationSlot, QueuedResponse, ResponseSender};
 use crate::server::api::kv::{KeyRead, KvHandler, TryRead};
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::Admitted;
+use crate::server::memory::Admitted;
 
 /// Maximum number of gets that share a read index.
 const ROUND_MAX: usize = 256;
@@ -85,7 +85,13 @@ fn read(kv: &Arc<KvHandler>, responses: &ResponseSender, gets: Vec<Get>, revisio
     let confirmed = Instant::now();
     let super_version = kv.super_version();
     for get in gets {
-        match kv.try_read(&super_version, &get.request, revision, UNCOUNTED_BYTES_MAX) {
+        match kv.try_read(
+            &super_version,
+            &get.request,
+            revision,
+            UNCOUNTED_BYTES_MAX,
+            &get.call.account,
+        ) {
             Ok(TryRead::Done(admitted)) => {
                 kv.node.log_slow_read(get.call.arrived, confirmed);
                 responses.send(get_response(get.slot, Ok(admitted)));

@@ -6,14 +6,12 @@
 //! the next read index. Only operations that wait for another member, disk space or the disk have their own
 //! task.
 //!
-//! Memory of one stream: [`OPERATIONS_MAX`] operations, whose requests and values the budgets count, and one
-//! response that is being sent. If a client reads no responses for [`UNREAD_WAIT`], they are dropped and
-//! their bytes released. (I12)
+//! A stream has at most [`OPERATIONS_MAX`] operations in flight. The account of its connection counts them,
+//! with their requests and values. (I12)
 
 mod gets;
 mod responses;
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,10 +20,8 @@ use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::pipeline_response::Result as Outcome;
 use nezha_api::v1::pipeline_service_server::PipelineService;
 use nezha_api::v1::{PipelineRequest, ResponseHeader};
-use nezha_transport::PROGRESS_TIMEOUT;
 use nezha_vlog::Command;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Services;
@@ -35,7 +31,8 @@ use crate::metrics::calls::CallMetrics;
 use crate::server::gate::Route;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{DELETE, GET, PUT};
-use crate::server::memory::admission::{Admitted, PermitSlot, Reply};
+use crate::server::memory::admission::PermitSlot;
+use crate::server::memory::{Admitted, Count, Permit, Purpose, Reply};
 use gets::{Get, Gets};
 use nezha_store::txn::CommandResult;
 pub use responses::VALUE_BYTES_MAX;
@@ -43,28 +40,19 @@ use responses::{OperationSlot, QueuedResponse, ResponseSender, ResponseStream};
 
 /// Maximum number of operations in flight on one stream, including unread responses.
 const OPERATIONS_MAX: usize = 1024;
-/// Maximum number of open pipelines.
-const PIPELINES_MAX: usize = 1024;
-/// Retry delay for clients above this limit.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// If a client reads no responses for this time, up to twice as long, the stream is aborted.
-const UNREAD_WAIT: Duration = PROGRESS_TIMEOUT;
+/// Memory of a queued response without its value, in bytes.
+const OPERATION_BYTES: u64 = 256;
 
 /// Implements `PipelineService`.
 #[derive(Clone)]
 pub struct PipelineHandler {
     services: Arc<Services>,
-    /// Slots of open pipelines.
-    slots: Arc<Semaphore>,
 }
 
 impl PipelineHandler {
     /// Serves operations with the handlers in `services`.
     pub fn new(services: Arc<Services>) -> Self {
-        Self {
-            services,
-            slots: Arc::new(Semaphore::new(PIPELINES_MAX)),
-        }
+        Self { services }
     }
 }
 
@@ -77,27 +65,21 @@ impl PipelineService for PipelineHandler {
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<ResponseStream>, Status> {
         let kv = &self.services.kv;
-        let Ok(open) = self.slots.clone().try_acquire_owned() else {
-            let what = format!("{PIPELINES_MAX} pipelines are open");
-            return Err(errors::overloaded(&self.services.node.name, &what, RETRY_AFTER));
-        };
         let call = CallContext::of_stream(&request);
         let permits = request.extensions().get::<PermitSlot>().cloned();
-        let (responses, stream) = responses::channel(kv.clone());
+        let (responses, stream) = responses::channel(kv.clone(), call.account.charge(Purpose::Buffer, 0));
         let gets = Gets::spawn(kv, &responses);
         let reader = Reader {
             services: self.services.clone(),
+            operations: call.account.charge(Purpose::Buffer, 0),
             call,
             permits: permits.unwrap_or_default(),
             slots: Arc::new(Semaphore::new(OPERATIONS_MAX)),
             responses,
             gets,
-            _open: open,
         };
-        let mut response = Response::new(stream);
-        response.extensions_mut().insert(reader.responses.sent_chunks());
         tokio::spawn(reader.run(request.into_inner()));
-        Ok(response)
+        Ok(Response::new(stream))
     }
 }
 
@@ -108,14 +90,14 @@ struct Reader {
     call: CallContext,
     permits: PermitSlot,
     slots: Arc<Semaphore>,
+    /// Counts the largest number of operations that were in flight.
+    operations: Permit,
     responses: ResponseSender,
     gets: Gets,
-    _open: OwnedSemaphorePermit,
 }
 
 impl Reader {
-    /// Runs until the client ends the stream, violates the protocol, sends too slowly, or does not read its
-    /// responses.
+    /// Runs until the client ends the stream or violates the protocol.
     async fn run(self, requests: Streaming<PipelineRequest>) {
         let Err(status) = self.receive(requests).await else {
             return;
@@ -123,50 +105,27 @@ impl Reader {
         // Releases the memory of the message that has not arrived completely.
         while self.permits.take().is_some() {}
         // The client repeats the operations without a response, so all that have arrived need theirs first.
-        let mut completed = pin!(self.slots.acquire_many(OPERATIONS_MAX as u32));
-        while tokio::time::timeout(UNREAD_WAIT, &mut completed).await.is_err() {
-            if !self.responses.is_client_reading() {
-                let what = "the operations before an error on their stream";
-                let status = errors::outcome_unknown(&self.services.node.name, what);
-                return self.responses.abort(status);
-            }
-        }
+        let _completed = self.slots.acquire_many(OPERATIONS_MAX as u32).await;
         self.responses.end(status);
     }
 
     /// Receives operations. Errors: the stream has failed, and its other operations may still run.
     async fn receive(&self, mut requests: Streaming<PipelineRequest>) -> Result<(), Status> {
-        let mut watch = tokio::time::interval(UNREAD_WAIT);
-        watch.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            let next = async {
-                let slot = self.slots.clone().acquire_owned().await;
-                // Never happens: the semaphore is not closed.
-                let slot = slot.map_err(|e| Status::internal(e.to_string()))?;
-                Ok(requests.message().await?.map(|request| (request, slot)))
-            };
-            tokio::select! {
-                biased;
-                next = next => match next {
-                    Ok(Some((request, slot))) => self.take(request, slot).await,
-                    Ok(None) => return Ok(()),
-                    Err(status) => return Err(status),
-                },
-                _ = watch.tick() => if !self.responses.is_client_reading() {
-                    tracing::debug!("client does not read the responses of its pipeline, aborting \
-                                     the stream");
-                    let what = "the client to read its responses";
-                    self.responses.abort(errors::timed_out(&self.services.node.name, what));
-                    return Ok(());
-                },
-            }
+        while let Ok(slot) = self.slots.clone().acquire_owned().await
+            && let Some(request) = requests.message().await?
+        {
+            let in_flight = OPERATIONS_MAX - self.slots.available_permits();
+            self.operations.cover(in_flight as u64 * OPERATION_BYTES);
+            self.take(request, slot).await;
         }
+        Ok(())
     }
 
     /// Starts an operation.
     async fn take(&self, request: PipelineRequest, permit: OwnedSemaphorePermit) {
         let timeout = Duration::from_millis(request.timeout_ms.into());
         let call = self.call.operation(timeout, self.permits.take());
+        call.account.add(Count::Operations, 1);
         let gate = &self.services.gate;
         let (path, route) = match &request.operation {
             Some(Operation::Put(put)) => (PUT.row.paths[0], gate.admit(&PUT, put, &call).ok()),

@@ -2,19 +2,16 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, ready};
 
 use nezha_api::v1::{OperationError, PipelineResponse, ResponseHeader, pipeline_response};
-use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
 use crate::metrics::calls::CallMetrics;
 use crate::server::api::kv::KvHandler;
-use crate::server::memory::admission::{Admitted, Permit, Reply};
-use crate::server::memory::chunked_body::SentChunks;
+use crate::server::memory::{Admitted, Permit, Reply};
 
 /// Maximum value size on a pipeline: larger values would delay the operations after them.
 pub const VALUE_BYTES_MAX: u64 = 1 << 20;
@@ -25,7 +22,7 @@ pub struct OperationSlot {
     pub id: u64,
     /// Ends when the response is queued.
     pub call: CallMetrics,
-    /// Held until the response was sent.
+    /// Held until the connection has taken the response.
     pub permit: OwnedSemaphorePermit,
 }
 
@@ -36,7 +33,7 @@ pub struct QueuedResponse {
     response: pipeline_response::Result,
     /// Permit for the bytes of the value.
     permit: Option<Permit>,
-    slot: OwnedSemaphorePermit,
+    _slot: OwnedSemaphorePermit,
 }
 
 impl QueuedResponse {
@@ -66,135 +63,52 @@ impl QueuedResponse {
             revision,
             response,
             permit,
-            slot: slot.permit,
+            _slot: slot.permit,
         }
     }
 }
-
-const QUEUE_EMPTY: u64 = u64::MAX;
 
 type Queued = Result<QueuedResponse, Status>;
 
 /// Sender of the response stream, which ends when the last clone is dropped.
 #[derive(Clone)]
-pub struct ResponseSender {
-    queue: mpsc::UnboundedSender<Queued>,
-    shared: Arc<ResponseQueue>,
-}
-
-/// The queue. It is shared, so that [`ResponseSender::abort`] can drop the responses of a client that does
-/// not read them.
-struct ResponseQueue {
-    queue: Mutex<mpsc::UnboundedReceiver<Queued>>,
-    /// Number of responses that were queued, and that the stream has taken.
-    sent: AtomicU64,
-    taken: AtomicU64,
-    /// Parts of responses that the connection has taken.
-    sent_chunks: SentChunks,
-    /// Progress at the last check; [`QUEUE_EMPTY`] if the queue was empty.
-    seen: AtomicU64,
-    aborted: Mutex<Option<Status>>,
-}
+pub struct ResponseSender(mpsc::UnboundedSender<Queued>);
 
 impl ResponseSender {
     /// Queues a response. Does not block; the slots of operations limit the length of the queue.
     pub fn send(&self, response: QueuedResponse) {
-        self.shared.sent.fetch_add(1, Ordering::Relaxed);
         // The client may have disconnected.
-        let _ = self.queue.send(Ok(response));
+        let _ = self.0.send(Ok(response));
     }
 
     /// Ends the stream with an error after the queued responses.
     pub fn end(&self, status: Status) {
-        let _ = self.queue.send(Err(status));
-    }
-
-    /// Returns the counter for the body of the stream.
-    pub fn sent_chunks(&self) -> SentChunks {
-        self.shared.sent_chunks.clone()
-    }
-
-    /// Whether the client reads its responses: it has taken a part of one since the last call, or the queue
-    /// was empty then.
-    pub fn is_client_reading(&self) -> bool {
-        let taken = self.shared.taken.load(Ordering::Relaxed);
-        let wait = self.shared.sent.load(Ordering::Relaxed) > taken;
-        let progress = taken + self.shared.sent_chunks.get();
-        let seen = if wait { progress } else { QUEUE_EMPTY };
-        self.shared.seen.swap(seen, Ordering::Relaxed) != progress
-    }
-
-    /// Drops all queued and future responses, and ends the stream with an error. The transport does not poll
-    /// the stream while its client does not read, so it would keep them.
-    pub fn abort(&self, status: Status) {
-        *self.shared.aborted.lock() = Some(status);
-        self.shared.close();
+        let _ = self.0.send(Err(status));
     }
 }
 
-impl ResponseQueue {
-    /// Drops all queued and future responses, with their slots and memory.
-    fn close(&self) {
-        let mut queue = self.queue.lock();
-        queue.close();
-        while queue.try_recv().is_ok() {}
-    }
-
-    fn poll(&self, cx: &mut std::task::Context<'_>) -> Poll<Option<Queued>> {
-        let next = ready!(self.queue.lock().poll_recv(cx));
-        if matches!(next, Some(Ok(_))) {
-            self.taken.fetch_add(1, Ordering::Relaxed);
-        }
-        Poll::Ready(next.or_else(|| self.aborted.lock().take().map(Err)))
-    }
-}
-
-fn queue() -> (ResponseSender, Arc<ResponseQueue>) {
-    let (queue, responses) = mpsc::unbounded_channel();
-    let shared = Arc::new(ResponseQueue {
-        queue: Mutex::new(responses),
-        sent: AtomicU64::new(0),
-        taken: AtomicU64::new(0),
-        sent_chunks: SentChunks::default(),
-        seen: AtomicU64::new(QUEUE_EMPTY),
-        aborted: Mutex::default(),
-    });
-    let responses = ResponseSender {
-        queue,
-        shared: shared.clone(),
-    };
-    (responses, shared)
-}
-
-/// Creates the sender and the stream.
-pub fn channel(kv: Arc<KvHandler>) -> (ResponseSender, ResponseStream) {
-    let (sender, shared) = queue();
+/// Creates the sender and the stream. `buffers` counts the memory that the stream keeps.
+pub fn channel(kv: Arc<KvHandler>, buffers: Permit) -> (ResponseSender, ResponseStream) {
+    let (sender, queue) = mpsc::unbounded_channel();
     let stream = ResponseStream {
         kv,
-        shared,
+        queue,
         header: None,
-        sending: None,
+        buffers,
         ended: false,
     };
-    (sender, stream)
+    (ResponseSender(sender), stream)
 }
 
 /// The response stream.
 pub struct ResponseStream {
     kv: Arc<KvHandler>,
-    shared: Arc<ResponseQueue>,
+    queue: mpsc::UnboundedReceiver<Queued>,
     /// The last sent header.
     header: Option<ResponseHeader>,
-    /// Permit and slot of the last response; held until the connection polls for the next one.
-    sending: Option<(Option<Permit>, OwnedSemaphorePermit)>,
+    /// Counts the buffer of the encoder, which keeps the size of the largest value.
+    buffers: Permit,
     ended: bool,
-}
-
-/// The connection drops the stream when it is lost.
-impl Drop for ResponseStream {
-    fn drop(&mut self) {
-        self.shared.close();
-    }
 }
 
 impl ResponseStream {
@@ -225,14 +139,14 @@ impl Stream for ResponseStream {
         if this.ended {
             return Poll::Ready(None);
         }
-        this.sending = None;
-        let Some(next) = ready!(this.shared.poll(cx)) else {
+        let Some(next) = ready!(this.queue.poll_recv(cx)) else {
             return Poll::Ready(None);
         };
         Poll::Ready(Some(match next {
             Ok(response) => {
                 let header = this.changed_header(response.revision);
-                this.sending = Some((response.permit, response.slot));
+                this.buffers
+                    .cover(response.permit.as_ref().map_or(0, Permit::bytes));
                 Ok(PipelineResponse {
                     id: response.id,
                     header,
@@ -245,56 +159,5 @@ impl Stream for ResponseStream {
                 Err(status)
             }
         }))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::future::poll_fn;
-    use std::time::Duration;
-
-    use nezha_api::v1::PutResponse;
-    use tokio::sync::Semaphore;
-    use tokio::time::Instant;
-
-    use super::*;
-    use crate::server::memory::admission::Budget;
-
-    fn response(budget: &Budget, slots: &Arc<Semaphore>) -> QueuedResponse {
-        let slot = OperationSlot {
-            id: 1,
-            call: CallMetrics::start("", Instant::now()),
-            permit: slots.clone().try_acquire_owned().unwrap(),
-        };
-        let done = pipeline_response::Result::Put(PutResponse::default());
-        QueuedResponse::new(slot, Ok(Admitted((1, done), budget.try_acquire(100))))
-    }
-
-    /// Regression: the responses to a client that did not read them kept their bytes in the budget until it
-    /// disconnected.
-    #[tokio::test]
-    async fn abort_releases_all_permits_and_slots() {
-        let budget = Budget::new("responses", "n1", 1000, Duration::ZERO);
-        let slots = Arc::new(Semaphore::new(8));
-        let (responses, shared) = queue();
-        assert!(responses.is_client_reading(), "the queue is empty");
-        assert!(responses.is_client_reading(), "still empty");
-        (0..3).for_each(|_| responses.send(response(&budget, &slots)));
-        assert!(responses.is_client_reading(), "they were just queued");
-        drop(poll_fn(|cx| shared.poll(cx)).await);
-        assert!(responses.is_client_reading(), "one was taken");
-        assert!(!responses.is_client_reading(), "none was taken since");
-        assert_eq!((budget.acquired(), slots.available_permits()), (200, 6));
-        responses.abort(Status::aborted("aborted"));
-        assert_eq!((budget.acquired(), slots.available_permits()), (0, 8));
-        responses.send(response(&budget, &slots));
-        assert_eq!(
-            (budget.acquired(), slots.available_permits()),
-            (0, 8),
-            "a late response is dropped"
-        );
-        let end = poll_fn(|cx| shared.poll(cx)).await;
-        assert!(matches!(end, Some(Err(status)) if status.message() == "aborted"));
-        assert!(poll_fn(|cx| shared.poll(cx)).await.is_none());
     }
 }

@@ -3,7 +3,6 @@
 //!
 //! This module validates requests, limits their memory and creates responses. `store/txn/` evaluates them.
 
-mod range_budget;
 mod read;
 mod response;
 mod streamed;
@@ -16,7 +15,8 @@ use nezha_api::errors::{self, ApiError, Reason};
 use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RequestOp, TxnRequest, TxnResponse,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest,
+    TxnResponse,
 };
 use nezha_vlog::format::BODY_LEN_MAX;
 use tonic::Status;
@@ -27,35 +27,28 @@ use crate::config::Config;
 use crate::node_state::NodeState;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{Access, TXN};
-use crate::server::memory::admission::{Admitted, Budget, Permit, Reply};
+use crate::server::memory::{Admitted, Permit, Purpose, Reply};
 use nezha_store::Store;
 use nezha_store::txn;
-use nezha_store::txn::{
-    CommandResult, CountCache, PrepareError, PreparedTxn, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal,
-};
+use nezha_store::txn::{CommandResult, CountCache, PrepareError, PreparedTxn, RangeError, Refusal};
 use nezha_store::{ApplyResult, command};
 
-use range_budget::{RangeBudget, returned_ranges};
 pub use read::TxnReply;
 
 /// Maximum number of attempts of a transaction whose compared values change while it is proposed.
 const ATTEMPTS_MAX: usize = 64;
-/// Maximum memory of the comparisons and operations of all transactions in flight, in bytes.
-const DECODED_BYTES_MAX: u64 = 128 << 20;
+/// Lists up to this size are never refused, and ranges up to this size are not read in advance, in bytes.
+const SMALL_BYTES: u64 = 256 << 10;
 
 /// Serves the transactions of this member. The caller has routed them by their [`access`].
 pub struct TxnHandler {
     store: Arc<Store>,
     node: Arc<NodeState>,
     kv: Arc<KvHandler>,
-    range_budget: RangeBudget,
-    decoded_lists: Budget,
-    /// Counts the values of streamed responses.
-    streamed: Budget,
     counts: Arc<CountCache>,
     /// See [`Config`].
     max_txn_ops: usize,
-    read_bytes_max: u64,
+    values_bytes_max: u64,
     scan_lifetime: Duration,
 }
 
@@ -79,15 +72,49 @@ fn list_bytes(txn: &TxnRequest) -> usize {
     lists + nested.sum::<usize>()
 }
 
+/// Counts the lists of a transaction before it is routed: they may be 70 times as large as in the admitted
+/// message.
+///
+/// Errors: OVERLOADED, without a wait, because the lists are already in memory.
+pub fn admit_lists(txn: &TxnRequest, call: &CallContext) -> Result<Permit, Status> {
+    // The gate and a reader thread may each keep a copy.
+    let (bytes, account) = (3 * list_bytes(txn) as u64, &call.account);
+    if bytes <= SMALL_BYTES {
+        return Ok(account.charge(Purpose::Request, bytes));
+    }
+    let permit = account.try_acquire(Purpose::Request, bytes);
+    permit.ok_or_else(|| account.overloaded(bytes))
+}
+
+/// Returns a read for each range whose keys the response may contain, in both branches.
+fn returned_ranges(txn: &TxnRequest) -> Vec<RangeRequest> {
+    let mut ranges = Vec::new();
+    for operation in txn.success.iter().chain(&txn.failure) {
+        match &operation.request {
+            Some(TxnOperation::RequestRange(range)) if !range.range_end.is_empty() => {
+                ranges.push(range.clone())
+            }
+            Some(TxnOperation::RequestDeleteRange(delete))
+                if delete.prev_kv && !delete.range_end.is_empty() =>
+            {
+                ranges.push(RangeRequest {
+                    key: delete.key.clone(),
+                    range_end: delete.range_end.clone(),
+                    ..RangeRequest::default()
+                });
+            }
+            Some(TxnOperation::RequestTxn(nested)) => ranges.append(&mut returned_ranges(nested)),
+            _ => {}
+        }
+    }
+    ranges
+}
+
 /// Why a transaction has failed.
 enum Failure {
     Refused(Refusal),
     Prepare(PrepareError),
     Range(RangeError),
-}
-
-fn is_too_large(read: &Result<CommandResult, Failure>) -> bool {
-    matches!(read, Err(Failure::Range(RangeError::TooLarge(_))))
 }
 
 impl TxnHandler {
@@ -96,43 +123,12 @@ impl TxnHandler {
         Self {
             node,
             kv,
-            range_budget: RangeBudget::new(&config.name, config.admission_timeout),
-            decoded_lists: Budget::new(
-                "decoded transactions",
-                &config.name,
-                DECODED_BYTES_MAX,
-                Duration::ZERO,
-            ),
-            streamed: Budget::new(
-                "streamed responses",
-                &config.name,
-                streamed::STREAMED_BYTES_MAX,
-                config.admission_timeout,
-            ),
             counts: Arc::default(),
             max_txn_ops: config.max_txn_ops,
-            read_bytes_max: config.read_bytes_max,
+            values_bytes_max: config.values_bytes_max,
             scan_lifetime: config.scan_lifetime,
             store,
         }
-    }
-
-    /// Returns the budget for responses that arrive from the leader. Only a list of many keys can exceed the
-    /// budget of values.
-    pub fn forwarded_responses(&self) -> Budget {
-        let lists = self.range_budget.large.clone();
-        self.kv.responses.clone().with_overflow(lists)
-    }
-
-    /// Counts the lists of a transaction before it is routed: they may be 70 times as large as in the
-    /// admitted message.
-    ///
-    /// Errors: OVERLOADED, without a wait, because the lists are already in memory.
-    pub fn admit_lists(&self, txn: &TxnRequest) -> Result<Permit, Status> {
-        // The gate and a reader thread may each keep a copy.
-        let bytes = 3 * list_bytes(txn) as u64;
-        let permit = self.decoded_lists.try_acquire(bytes);
-        permit.ok_or_else(|| self.decoded_lists.overloaded(bytes))
     }
 
     /// Runs a transaction. Its response is not streamed.
@@ -142,8 +138,8 @@ impl TxnHandler {
             return self.write(request, call).await;
         }
         self.node.read_point(read::is_stale(&request), &call).await?;
-        let read = self.read_keys(request, false, &call).await?;
-        self.txn_response(read.result, read.permit, &call).await
+        let (result, permit) = self.read_keys(request, &call).await?;
+        self.txn_response(result, Some(permit), &call).await
     }
 
     /// Writes a key.
@@ -211,25 +207,16 @@ impl TxnHandler {
         {
             range.revision = 0;
         }
-        let bound = ranges
-            .iter()
-            .map(txn::range_bytes_max)
-            .sum::<u64>()
-            .min(RANGES_BYTES_MAX);
-        let reads = unconditional_txn(ranges.into_iter().map(TxnOperation::RequestRange));
-        for (share, bytes) in self.range_budget.reservations(Access::LeaderWrite) {
-            let permit = share.acquire(bytes, call.deadline).await?;
-            if bound <= bytes
-                || !is_too_large(
-                    &self
-                        .read_within(reads.clone(), RangeMemory::new(bytes), call)
-                        .await?,
-                )
-            {
-                return Ok(Some(permit));
-            }
+        let bound: u64 = ranges.iter().map(txn::range_bytes_max).sum();
+        if bound <= SMALL_BYTES {
+            return call
+                .account
+                .acquire(Purpose::Keys, bound, call.deadline)
+                .await
+                .map(Some);
         }
-        unreachable!("the last reservation has the maximum size")
+        let reads = unconditional_txn(ranges.into_iter().map(TxnOperation::RequestRange));
+        Ok(Some(self.read_counted(reads, call).await?.1))
     }
 
     async fn write_txn(
@@ -275,7 +262,11 @@ impl TxnHandler {
         if bytes > BODY_LEN_MAX {
             return Err(self.failure_status(Failure::Prepare(PrepareError::TooLarge)));
         }
-        call.copies = Some(self.kv.responses.acquire(bytes, call.deadline).await?);
+        call.copies = Some(
+            call.account
+                .acquire(Purpose::Response, bytes, call.deadline)
+                .await?,
+        );
         Ok(call)
     }
 

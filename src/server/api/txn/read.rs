@@ -6,16 +6,23 @@ use bytes::Bytes;
 use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
-use nezha_store::txn::{self, CommandResult, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal};
+use nezha_store::SuperVersion;
+use nezha_store::txn::{self, CommandResult, CountCache, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::range_budget::returned_ranges;
+use super::response::ResponseSize;
 use super::streamed::ResponseType;
-use super::{ATTEMPTS_MAX, Failure, TxnHandler, is_too_large, unconditional_txn, validate};
+use super::{ATTEMPTS_MAX, Failure, TxnHandler, unconditional_txn, validate};
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::methods::Access;
-use crate::server::memory::admission::{Admitted, Permit, UNCOUNTED_BYTES_MAX};
+use crate::server::memory::{Account, Admitted, Permit, Purpose, UNCOUNTED_BYTES_MAX};
+
+/// First reservation for the keys of a read, in bytes. It grows while they are read.
+const FIRST_BYTES: u64 = 16 << 10;
+/// Maximum step by which it grows, in bytes.
+const STEP_BYTES_MAX: u64 = 1 << 20;
+/// A response whose keys and values exceed this size is streamed, in bytes.
+const WHOLE_BYTES_MAX: u64 = 2 << 20;
 
 /// The response to a range or a transaction.
 pub enum TxnReply<A> {
@@ -25,13 +32,10 @@ pub enum TxnReply<A> {
     Streamed(Body),
 }
 
-/// The keys that a transaction has read.
-pub(super) struct KeysRead {
-    pub(super) result: CommandResult,
-    /// The reservation for its ranges.
-    pub(super) permit: Option<Permit>,
-    /// Whether the smallest reservation was too small.
-    is_large: bool,
+/// Whether the response with `result` is streamed. `keys` counts its keys.
+fn is_large(result: &CommandResult, keys: &Permit) -> bool {
+    // The first check avoids a pass over many keys.
+    keys.bytes() > WHOLE_BYTES_MAX || ResponseSize::of(&result.txn).total() > WHOLE_BYTES_MAX
 }
 
 /// Returns the reads of a transaction without nested ones.
@@ -57,20 +61,20 @@ impl TxnHandler {
     ) -> Result<TxnReply<RangeResponse>, Status> {
         validate::range(&request)?;
         self.node.read_point(request.serializable, &call).await?;
-        if let Some(read) = self.try_read_key(&request)? {
+        if let Some(read) = self.try_read_key(&request, &call.account)? {
             return Ok(TxnReply::Whole(read));
         }
         // As in etcd, except within a transaction.
         request.revision = request.revision.max(0);
-        let counts_values = !request.range_end.is_empty();
+        let is_range = !request.range_end.is_empty();
         let txn = unconditional_txn([TxnOperation::RequestRange(request)]);
-        let read = self.read_keys(txn, counts_values, &call).await?;
-        if read.is_large {
+        let (result, keys) = self.read_keys(txn, &call).await?;
+        if is_range && is_large(&result, &keys) {
             return Ok(TxnReply::Streamed(
-                self.stream(read, ResponseType::Range, call).await?,
+                self.stream(result, keys, ResponseType::Range, call).await?,
             ));
         }
-        let Admitted(mut txn, permit) = self.txn_response(read.result, read.permit, &call).await?;
+        let Admitted(mut txn, permit) = self.txn_response(result, Some(keys), &call).await?;
         let Some(OperationResponse::ResponseRange(only)) = txn.responses.remove(0).response else {
             unreachable!("a response has the type of its operation")
         };
@@ -89,16 +93,20 @@ impl TxnHandler {
     ) -> Result<TxnReply<TxnResponse>, Status> {
         validate::txn(&request, self.max_txn_ops)?;
         self.node.read_point(is_stale(&request), &call).await?;
-        let read = self.read_keys(request, true, &call).await?;
-        Ok(if read.is_large {
-            TxnReply::Streamed(self.stream(read, ResponseType::Txn, call).await?)
+        let (result, keys) = self.read_keys(request, &call).await?;
+        Ok(if is_large(&result, &keys) {
+            TxnReply::Streamed(self.stream(result, keys, ResponseType::Txn, call).await?)
         } else {
-            TxnReply::Whole(self.txn_response(read.result, read.permit, &call).await?)
+            TxnReply::Whole(self.txn_response(result, Some(keys), &call).await?)
         })
     }
 
     /// Reads a single key, if this member has its index entry and its value in memory.
-    fn try_read_key(&self, request: &RangeRequest) -> Result<Option<Admitted<RangeResponse>>, Status> {
+    fn try_read_key(
+        &self,
+        request: &RangeRequest,
+        account: &Account,
+    ) -> Result<Option<Admitted<RangeResponse>>, Status> {
         if !request.range_end.is_empty() || request.revision > 0 || txn::has_filters(request) {
             return Ok(None);
         }
@@ -117,7 +125,7 @@ impl TxnHandler {
             let mut value = Bytes::new();
             if !request.keys_only {
                 if entry.value_len() as u64 > UNCOUNTED_BYTES_MAX {
-                    permit = self.kv.responses.try_acquire(entry.value_len() as u64);
+                    permit = account.try_acquire(Purpose::Response, entry.value_len() as u64);
                     if permit.is_none() {
                         return Ok(None);
                     }
@@ -133,76 +141,79 @@ impl TxnHandler {
         Ok(Some(Admitted(response, permit)))
     }
 
-    /// Reads the keys of a transaction that only reads, after its read point. With `counts_values`, the
-    /// values must also fit the smallest reservation.
+    /// Reads the keys of a transaction that only reads, after its read point. Also returns their permit.
     pub(super) async fn read_keys(
         &self,
         request: TxnRequest,
-        counts_values: bool,
         call: &CallContext,
-    ) -> Result<KeysRead, Status> {
+    ) -> Result<(CommandResult, Permit), Status> {
         validate::sizes(&request, self.kv.value_bytes_max())?;
         for range in reads(&request) {
             self.node.check_applied(range.revision.cast_unsigned())?;
         }
-        let has_ranges = !returned_ranges(&request).is_empty();
-        let reservations = self.range_budget.reservations(Access::Local);
-        for (step, (share, bytes)) in reservations.into_iter().enumerate() {
-            // Streamed responses keep only the larger shares, so small ranges do not wait for their slow
-            // clients.
-            let is_large = step > 0;
-            let permit = if is_large {
-                // etcd's Go client does not repeat a call after OVERLOADED.
-                Some(share.acquire_until(bytes, call.deadline).await?)
-            } else if has_ranges {
-                Some(share.acquire(bytes, call.deadline).await?)
-            } else {
-                // Reads of a few single keys do not wait behind ranges.
-                None
-            };
-            let mut memory = RangeMemory::new(bytes);
-            memory.counts_values = counts_values && !is_large;
-            let read = self.read_within(request.clone(), memory, call).await?;
-            if !is_too_large(&read) {
-                let result = read.map_err(|failure| self.failure_status(failure))?;
-                return Ok(KeysRead {
-                    result,
-                    permit,
-                    is_large,
-                });
-            }
-        }
-        Err(self.failure_status(Failure::Range(RangeError::TooLarge(RANGES_BYTES_MAX))))
+        let (result, permit) = self.read_counted(request, call).await?;
+        Ok((result.map_err(|failure| self.failure_status(failure))?, permit))
     }
 
-    /// Runs a transaction that only reads, within `memory`.
-    pub(super) async fn read_within(
+    /// Runs a transaction that only reads. Its permit grows with the keys. If it cannot grow, the read
+    /// releases it, waits for a larger one, and starts again.
+    pub(super) async fn read_counted(
         &self,
         request: TxnRequest,
-        memory: RangeMemory,
         call: &CallContext,
-    ) -> Result<Result<CommandResult, Failure>, Status> {
-        let super_version = self.store.super_version();
-        let counts = self.counts.clone();
-        let read = self.kv.on_cancelable_reader(call, move |is_canceled| {
-            for _ in 0..ATTEMPTS_MAX {
-                let prepared = txn::prepare(request.clone(), &super_version, is_canceled);
-                let prepared = prepared.map_err(Failure::Prepare)?;
-                match txn::read(
-                    &prepared.txn,
-                    &super_version,
-                    &counts,
-                    memory.clone(),
-                    is_canceled,
+    ) -> Result<(Result<CommandResult, Failure>, Permit), Status> {
+        let mut bytes = FIRST_BYTES;
+        loop {
+            // etcd's Go client does not repeat a call after OVERLOADED.
+            let permit = call
+                .account
+                .acquire_until(Purpose::Keys, bytes, Some(call.deadline))
+                .await?;
+            let (request, super_version, counts) =
+                (request.clone(), self.store.super_version(), self.counts.clone());
+            let read = self.kv.on_cancelable_reader(call, move |is_canceled| {
+                let grow = |needed: u64| {
+                    if needed > permit.bytes() {
+                        permit.try_grow((needed + needed.min(STEP_BYTES_MAX)).min(RANGES_BYTES_MAX));
+                    }
+                    permit.bytes()
+                };
+                (
+                    read(&request, &super_version, &counts, &grow, is_canceled),
+                    permit,
                 )
-                .map_err(Failure::Range)?
-                {
-                    Err(Refusal::Conflict) => {}
-                    result => return result.map_err(Failure::Refused),
+            });
+            match read.await? {
+                (Err(Failure::Range(RangeError::TooLarge(max))), _) if max < RANGES_BYTES_MAX => {
+                    bytes = (2 * max).max(WHOLE_BYTES_MAX).min(RANGES_BYTES_MAX);
                 }
+                read => return Ok(read),
             }
-            Err(Failure::Refused(Refusal::Conflict))
-        });
-        read.await
+        }
     }
+}
+
+/// Runs a transaction that only reads. Blocking. `grow`: see [`RangeMemory::growing`].
+fn read(
+    request: &TxnRequest,
+    super_version: &Arc<SuperVersion>,
+    counts: &CountCache,
+    grow: &dyn Fn(u64) -> u64,
+    is_canceled: &dyn Fn() -> bool,
+) -> Result<CommandResult, Failure> {
+    for _ in 0..ATTEMPTS_MAX {
+        let prepared = txn::prepare(request.clone(), super_version, is_canceled).map_err(Failure::Prepare)?;
+        let read = txn::read(
+            &prepared.txn,
+            super_version,
+            counts,
+            RangeMemory::growing(grow),
+            is_canceled,
+        );
+        match read.map_err(Failure::Range)? {
+            Err(Refusal::Conflict) => {}
+            result => return result.map_err(Failure::Refused),
+        }
+    }
+    Err(Failure::Refused(Refusal::Conflict))
 }

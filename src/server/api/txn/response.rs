@@ -12,19 +12,29 @@ use tonic::Status;
 
 use super::{Failure, TxnHandler};
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::{Admitted, Permit, Reply};
+use crate::server::memory::{Admitted, Permit, Purpose, Reply};
 use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, TxnResult, pair_bytes};
 use nezha_store::{SuperVersion, ValueReader};
 
 /// Memory that a response needs, in bytes.
 #[derive(Default)]
-struct ResponseSize {
+pub(super) struct ResponseSize {
     /// Keys with their index entries.
     pairs: u64,
     values: u64,
 }
 
 impl ResponseSize {
+    pub(super) fn of(txn: &TxnResult) -> Self {
+        let mut size = Self::default();
+        size.add_txn(txn);
+        size
+    }
+
+    pub(super) fn total(&self) -> u64 {
+        self.pairs + self.values
+    }
+
     fn add_txn(&mut self, txn: &TxnResult) {
         for operation in &txn.operations {
             match operation {
@@ -52,40 +62,32 @@ impl ResponseSize {
 }
 
 impl TxnHandler {
-    /// Creates the response to a transaction. Reads its values on a blocking thread, when the budget of
-    /// responses has enough free bytes. `key_permit` is the reservation for its keys, if it has ranges.
+    /// Creates the response to a transaction. Reads its values on a blocking thread, when there is memory for
+    /// them. `key_permit` is the reservation for its keys, if it has ranges.
     pub(super) async fn txn_response(
         self: &Arc<Self>,
         result: CommandResult,
-        mut key_permit: Option<Permit>,
+        key_permit: Option<Permit>,
         call: &CallContext,
     ) -> Reply<TxnResponse> {
         let header = Some(self.node.etcd_header(result.revision));
         let (response, permit) = if result.txn.has_pairs() {
             let result = self.read_pending(result, call).await?;
-            let mut size = ResponseSize::default();
-            size.add_txn(&result.txn);
-            let (mut bytes, limit) = (size.values, self.read_bytes_max);
+            let size = ResponseSize::of(&result.txn);
+            let (bytes, limit) = (size.values, self.values_bytes_max);
             if bytes > limit {
                 let text = format!(
-                    "response too large: {bytes} bytes of values, limit {limit} (--read-bytes-max); use \
+                    "response too large: {bytes} bytes of values, limit {limit}; use \
                      `limit`, or a separate Range call"
                 );
                 return Err(errors::refused(Reason::LimitExceeded, &text));
             }
-            if let Some(key_permit) = &mut key_permit {
-                key_permit.shrink_to(size.pairs);
-            }
-            // The budget of responses counts the keys that have no reservation.
-            bytes += size
-                .pairs
-                .saturating_sub(key_permit.as_ref().map_or(0, Permit::bytes) as u64);
-            let permit = self
-                .kv
-                .responses
-                .acquire(bytes, call.deadline)
-                .await?
-                .with(key_permit);
+            // Until the deadline, because the transaction may already have written.
+            let permit = call
+                .account
+                .acquire_until(Purpose::Response, size.total(), Some(call.deadline))
+                .await?;
+            drop(key_permit);
             let this = self.clone();
             // The thread holds the permit, because it continues if the client disconnects.
             let convert = move || (this.convert(result.txn, result.super_version.as_ref()), permit);

@@ -1,36 +1,29 @@
 //! Sends the response to a large read while it reads the values. The length of the message follows from the
 //! index entries. (I12)
 //!
-//! A response is large if its keys and values exceed 2 MiB, the smallest reservation of `range_budget`. Once
-//! it has started, it fails only if this member fails, and clients repeat a read after a broken connection.
+//! If a response that has started cannot be finished, its stream is reset, and clients repeat the read.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::codec::field_len;
 use nezha_api::errors::{self, Reason};
 use nezha_api::etcd::{RangeResponse, ResponseHeader, TxnResponse};
-use nezha_transport::PROGRESS_TIMEOUT;
 use prost::Message;
 use prost::encoding::{self, WireType};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::TxnHandler;
-use super::read::KeysRead;
 use super::response::inner_header;
 use crate::server::api::etcd;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::Permit;
-use crate::server::memory::chunked_body::SentChunks;
 use crate::server::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
+use crate::server::memory::{Cause, Count, Permit, Purpose};
 use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, RangeResult, pair_bytes};
 use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
 
-/// Maximum memory for the values of all streamed responses, in bytes.
-pub(super) const STREAMED_BYTES_MAX: u64 = 256 << 20;
 /// Size of the encoded keys and values that a thread reads at a time, in bytes. The last value may exceed it.
 const PIECE_BYTES: usize = 256 << 10;
 /// Memory of a response besides its keys and two copies of its largest value: a piece, and the batches of its
@@ -53,13 +46,14 @@ pub(super) enum ResponseType {
 }
 
 impl TxnHandler {
-    /// Starts to send the values of `read`, and returns the body of the response.
+    /// Starts to send the values of `result`, and returns the body of the response. `keys` counts its keys.
     ///
     /// Errors: OVERLOADED; LIMIT_EXCEEDED above 2 GiB. If a value is corrupt or the client is too slow, the
-    /// body ends with an error.
+    /// stream is reset.
     pub(super) async fn stream(
         self: &Arc<Self>,
-        read: KeysRead,
+        result: CommandResult,
+        keys: Permit,
         response_type: ResponseType,
         mut call: CallContext,
     ) -> Result<Body, Status> {
@@ -68,10 +62,10 @@ impl TxnHandler {
         call.deadline = call.deadline.min(expiry);
         // The request is no longer in memory. Writes and a graceful stop wait for its permit.
         call.permit = None;
-        let header = self.node.etcd_header(read.result.revision);
+        let header = self.node.etcd_header(result.revision);
         // Runs on a blocking thread, because a million keys would delay Raft.
-        let layout = move || (Layout::new(read.result, header, response_type), read.permit);
-        let (layout, mut key_permit) = self.kv.on_reader(&call, layout).await?;
+        let layout = move || (Layout::new(result, header, response_type), keys);
+        let (layout, keys) = self.kv.on_reader(&call, layout).await?;
         if layout.len > RESPONSE_BYTES_MAX {
             let text = format!(
                 "response too large: {} bytes, limit {RESPONSE_BYTES_MAX}; use `limit` or `keys_only`",
@@ -79,16 +73,17 @@ impl TxnHandler {
             );
             return Err(errors::refused(Reason::LimitExceeded, &text));
         }
-        if let Some(key_permit) = &mut key_permit {
-            key_permit.shrink_to(layout.pair_bytes);
-        }
+        keys.resize(layout.pair_bytes);
         let bytes = RESPONSE_OVERHEAD_BYTES + 2 * layout.largest_value_bytes as u64;
-        let permit = self.streamed.acquire_until(bytes, call.deadline).await?;
+        let values = call
+            .account
+            .acquire_until(Purpose::Response, bytes, Some(call.deadline))
+            .await?;
         // The Rust client waits beyond its stated deadline while bytes arrive. Other clients cancel the call
         // at their deadline.
         call.deadline = expiry;
         let (writer, body) = ResponseWriter::new();
-        tokio::spawn(self.clone().send(layout, writer, permit.with(key_permit), call));
+        tokio::spawn(self.clone().send(layout, writer, [keys, values], call));
         Ok(body)
     }
 
@@ -97,21 +92,29 @@ impl TxnHandler {
         self: Arc<Self>,
         layout: Layout,
         mut writer: ResponseWriter,
-        permit: Permit,
+        permits: [Permit; 2],
         call: CallContext,
     ) {
-        let (bytes, sent) = (layout.len, writer.sent.clone());
-        let timed_out = |cause| {
-            tracing::warn!(bytes, cause, "streamed response timed out");
-            errors::timed_out(&self.node.name, "a large response to be sent")
-        };
-        let status = tokio::select! {
-            biased;
-            result = self.write_layout(layout, &mut writer, permit, &call) => {
-                result.err().unwrap_or_else(|| Status::ok(""))
+        let bytes = layout.len;
+        let written = timeout_at(
+            call.deadline,
+            self.write_layout(layout, &mut writer, permits, &call),
+        )
+        .await;
+        let status = match written {
+            Ok(result) => result.err().unwrap_or_else(|| Status::ok("")),
+            Err(_) => {
+                let address = &call.account.address;
+                tracing::warn!(address, bytes, "streamed response timed out (--scan-lifetime)");
+                call.account.add(Count::ExpiredResponses, 1);
+                // Go's client repeats a call after a reset only once, and then reports a truncated message.
+                // After the end of its connection, it reports the cause.
+                if call.account.get(Count::ExpiredResponses) > 1 {
+                    call.account.accountant().cut_off(&call.account, Cause::Expired);
+                    writer.closed().await;
+                }
+                errors::timed_out(&self.node.name, "a large response to be sent")
             }
-            () = sleep_until(call.deadline) => timed_out("--scan-lifetime"),
-            () = wait_stalled(&sent, PROGRESS_TIMEOUT) => timed_out("no progress"),
         };
         let status = if call.is_etcd {
             etcd::convert(status)
@@ -125,7 +128,7 @@ impl TxnHandler {
         &self,
         layout: Layout,
         writer: &mut ResponseWriter,
-        permit: Permit,
+        permits: [Permit; 2],
         call: &CallContext,
     ) -> Result<(), Status> {
         writer.start(layout.len).await?;
@@ -134,9 +137,9 @@ impl TxnHandler {
             writer.write(&range.before).await?;
             let mut pairs = range.pairs;
             while !pairs.is_done {
-                // The thread holds the permit, because it continues if the client disconnects.
-                let permit = permit.clone();
-                let read = move || (pairs.next_piece(), pairs, permit);
+                // The thread holds the permits, because it continues if the client disconnects.
+                let permits = permits.clone();
+                let read = move || (pairs.next_piece(), pairs, permits);
                 let piece;
                 (piece, pairs, _) = self.kv.on_reader(call, read).await?;
                 writer
@@ -150,17 +153,6 @@ impl TxnHandler {
             "the message length must equal its prefix"
         );
         Ok(())
-    }
-}
-
-/// Returns after one to two `timeout`s without a sent chunk.
-async fn wait_stalled(sent: &SentChunks, timeout: Duration) {
-    loop {
-        let before = sent.get();
-        sleep(timeout).await;
-        if sent.get() == before {
-            return;
-        }
     }
 }
 
@@ -293,29 +285,5 @@ impl PairEncoder {
             encoding::message::encode(KVS_FIELD, &item, &mut piece);
         }
         Ok(piece)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_response_stalls_only_after_its_last_chunk() {
-        let (sent, timeout) = (SentChunks::default(), Duration::from_secs(60));
-        let mut last_chunk = Instant::now();
-        let client = async {
-            for _ in 0..10 {
-                sleep(timeout * 9 / 10).await;
-                sent.add();
-                last_chunk = Instant::now();
-            }
-        };
-        let stalled = async {
-            wait_stalled(&sent, timeout).await;
-            Instant::now()
-        };
-        let ((), stalled) = tokio::join!(client, stalled);
-        assert!((timeout..=2 * timeout).contains(&(stalled - last_chunk)));
     }
 }

@@ -1,6 +1,5 @@
 //! Serves the watch streams of both APIs on this member. `src/watch/` provides their events.
 
-mod slow_responses;
 mod stream;
 
 use std::sync::Arc;
@@ -10,7 +9,6 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use nezha_api::errors;
 use nezha_api::etcd::WatchRequest;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::body::Body;
 use tonic::{Status, Streaming};
 
@@ -21,18 +19,16 @@ use crate::raft::RaftHandle;
 use crate::server::gate::Gate;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::WATCH;
-use crate::server::gate::watch_connection::WatchConnection;
 use crate::server::memory::response_writer::ResponseWriter;
+use crate::server::memory::{Count, Permit, Purpose};
 use crate::watch::Watcher;
 use nezha_store::Store;
 use stream::{StreamContext, WatchStream};
 
 pub use stream::read_error;
 
-/// Maximum number of watch streams, waiting locks and observed elections on this member.
-const STREAMS_MAX: usize = 65_536;
-/// Retry delay for clients above the limit of streams.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Memory of a watcher with the task of its call, in bytes.
+const WATCHER_BYTES: u64 = 4 << 10;
 
 /// Serves watches.
 pub struct WatchHandler {
@@ -40,7 +36,6 @@ pub struct WatchHandler {
     raft: RaftHandle,
     node: Arc<NodeState>,
     gate: Arc<Gate>,
-    streams: Arc<Semaphore>,
     context: StreamContext,
 }
 
@@ -57,7 +52,6 @@ impl WatchHandler {
             context: StreamContext::new(config, node.clone()),
             node,
             gate,
-            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             store,
             raft,
         }
@@ -72,10 +66,11 @@ impl WatchHandler {
         call: CallContext,
     ) -> Result<Body, Status> {
         self.gate.admit(&WATCH, &WatchRequest::default(), &call)?;
-        let (watcher, slot) = self.open(&call).await?;
+        let (watcher, permit) = self.open(&call).await?;
         let (mut writer, body) = ResponseWriter::new();
         tokio::spawn(async move {
-            let stream = WatchStream::new(&self.context, watcher, &mut writer);
+            let _counted = call.account.count(Count::WatchStreams, 1);
+            let stream = WatchStream::new(&self.context, &call.account, watcher, &mut writer);
             let requests = requests.map(|request| {
                 let request = request?;
                 self.gate
@@ -89,34 +84,28 @@ impl WatchHandler {
                 Some(status) = interrupted.next() => status,
                 Err(status) = stream.run(requests) => status,
             };
-            if writer.has_partial_message() {
-                // Clients then watch again from their last revision.
-                writer.reset(status).await;
+            let status = if call.is_etcd {
+                etcd::convert(status)
             } else {
-                writer
-                    .finish(if call.is_etcd {
-                        etcd::convert(status)
-                    } else {
-                        status
-                    })
-                    .await;
-            }
-            drop(slot);
+                status
+            };
+            // After a reset, clients watch again from their last revision.
+            writer.finish(status).await;
+            drop(permit);
         });
         Ok(body)
     }
 
-    /// Creates the watcher of a call that waits for changes. The call keeps the returned slot until it ends.
+    /// Creates the watcher of a call that waits for changes. The call keeps the permit until it ends.
     ///
     /// Errors: OVERLOADED.
-    pub async fn open(&self, call: &CallContext) -> Result<(Watcher, OwnedSemaphorePermit), Status> {
-        let node = &self.node;
-        let Ok(slot) = self.streams.clone().try_acquire_owned() else {
-            let what = format!("{STREAMS_MAX} watch streams are open");
-            return Err(errors::overloaded(&node.name, &what, RETRY_AFTER));
-        };
-        let group = call.watch_connection.as_ref().map_or(0, WatchConnection::number);
-        Ok((Watcher::new(self.raft.watch_hub().clone(), group).await, slot))
+    pub async fn open(&self, call: &CallContext) -> Result<(Watcher, Permit), Status> {
+        let permit = call
+            .account
+            .acquire(Purpose::Stream, WATCHER_BYTES, call.deadline)
+            .await?;
+        let group = call.account.id.number;
+        Ok((Watcher::new(self.raft.watch_hub().clone(), group).await, permit))
     }
 
     /// Waits until a call must end, and returns its error: as [`NodeState::interrupted`], or this member is

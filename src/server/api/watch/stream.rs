@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -11,15 +11,15 @@ use nezha_api::errors;
 use nezha_api::etcd::watch_create_request::FilterType;
 use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use tonic::Status;
 
-use super::slow_responses::SlowResponses;
 use crate::config::Config;
 use crate::node_state::{NodeState, REVISION_WAIT};
-use crate::server::memory::admission::{Budget, Permit};
 use crate::server::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
+use crate::server::memory::{Account, Count, Counted, Permit, Purpose, UNCOUNTED_BYTES_MAX};
 use crate::watch::{EncodedEvent, EventReader, KeyRange, ReadError, Update, Watch, WatchId, Watcher};
 
 /// Id in responses that belong to no single watch.
@@ -28,8 +28,12 @@ const NO_WATCH: WatchId = -1;
 const EVENTS_BYTES_MAX: usize = RESPONSE_BYTES_MAX + 1 - (1 << 10);
 /// Size from which the events of a revision are sent in fragments, if the watch allows that.
 const FRAGMENTED_BYTES_MIN: usize = 1 << 20;
-/// Maximum memory of all watches, without events, in bytes.
-const WATCHES_BYTES_MAX: u64 = 512 << 20;
+/// Memory of the chunks of a response on their way to the connection, in bytes.
+const CHUNKS_BYTES: u64 = 96 << 10;
+/// Events from the cache count for a stream if it needs longer to send them, because the cache may drop them.
+const SLOW_AFTER: Duration = Duration::from_secs(1);
+/// Maximum wait for the memory of a new watch. Other connections are cut off within this time.
+const MEMORY_WAIT: Duration = Duration::from_secs(3);
 /// Memory of a watch without its keys, in bytes.
 const WATCH_BYTES: usize = 1 << 10;
 /// Interval at which a due progress notification checks whether this member has reached its revision.
@@ -38,8 +42,8 @@ const PROGRESS_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Settings and limits that all streams of a member share.
 pub(super) struct StreamContext {
     node: Arc<NodeState>,
-    watches: Budget,
-    slow_responses: SlowResponses,
+    /// For each cached revision, a counter of references: each stream that sends it slowly holds one.
+    slow_streams: Mutex<BTreeMap<u64, Weak<()>>>,
     progress_interval: Duration,
 }
 
@@ -47,9 +51,26 @@ impl StreamContext {
     pub(super) fn new(config: &Config, node: Arc<NodeState>) -> Self {
         Self {
             node,
-            watches: Budget::new("watches", &config.name, WATCHES_BYTES_MAX, Duration::ZERO),
-            slow_responses: SlowResponses::default(),
+            slow_streams: Mutex::default(),
             progress_interval: config.watch_progress_interval,
+        }
+    }
+
+    /// Runs while a stream sends a cached revision of `bytes`. The slow streams each count an equal part.
+    async fn count_if_slow(&self, revision: u64, bytes: u64, permit: &Permit) -> Infallible {
+        sleep(SLOW_AFTER).await;
+        let streams = {
+            let mut all = self.slow_streams.lock();
+            let streams = all.get(&revision).and_then(Weak::upgrade).unwrap_or_default();
+            all.insert(revision, Arc::downgrade(&streams));
+            if all.len().is_power_of_two() {
+                all.retain(|_, streams| streams.strong_count() > 0);
+            }
+            streams
+        };
+        loop {
+            permit.resize(CHUNKS_BYTES + bytes / Arc::strong_count(&streams) as u64);
+            sleep(SLOW_AFTER).await;
         }
     }
 }
@@ -58,20 +79,16 @@ impl StreamContext {
 pub fn read_error(node: &NodeState, error: ReadError) -> Status {
     match error {
         ReadError::Store(error) => node.store_error(&error),
-        ReadError::Moved => too_slow(node),
+        // Clients watch again after this error.
+        ReadError::Moved => errors::timed_out(&node.name, "the client to read a large response"),
         ReadError::Thread(_) => errors::stopping(&node.name),
     }
-}
-
-/// Returns the error for a response that cannot be completed. Clients watch again after it.
-fn too_slow(node: &NodeState) -> Status {
-    errors::timed_out(&node.name, "the client to read a large response")
 }
 
 /// Options of a watch that concern only its responses.
 struct WatchOptions {
     fragment: bool,
-    _memory: Permit,
+    _counted: (Permit, Counted),
 }
 
 /// A progress notification that is due.
@@ -86,6 +103,9 @@ struct DueProgress {
 
 pub(super) struct WatchStream<'a> {
     context: &'a StreamContext,
+    account: &'a Account,
+    /// Whether the last new watch had no memory. Further ones then do not wait for it.
+    lacks_memory: bool,
     watcher: Watcher,
     writer: &'a mut ResponseWriter,
     watches: BTreeMap<WatchId, WatchOptions>,
@@ -102,9 +122,16 @@ pub(super) struct WatchStream<'a> {
 }
 
 impl<'a> WatchStream<'a> {
-    pub(super) fn new(context: &'a StreamContext, watcher: Watcher, writer: &'a mut ResponseWriter) -> Self {
+    pub(super) fn new(
+        context: &'a StreamContext,
+        account: &'a Account,
+        watcher: Watcher,
+        writer: &'a mut ResponseWriter,
+    ) -> Self {
         Self {
             context,
+            account,
+            lacks_memory: false,
             watcher,
             writer,
             watches: BTreeMap::new(),
@@ -149,8 +176,9 @@ impl<'a> WatchStream<'a> {
     async fn handle(&mut self, request: WatchRequest) -> Result<bool, Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
+                let memory = self.reserve(&create).await;
                 let revision = self.announce_revision();
-                let added = self.add(&create, revision);
+                let added = self.add(&create, revision, memory);
                 let response = WatchResponse {
                     created: true,
                     canceled: added.is_err(),
@@ -172,9 +200,31 @@ impl<'a> WatchStream<'a> {
         Ok(false)
     }
 
+    /// Reserves the memory of a new watch.
+    async fn reserve(&mut self, request: &WatchCreateRequest) -> Option<Permit> {
+        let bytes = (WATCH_BYTES + 2 * request.key.len() + request.range_end.len()) as u64;
+        let until = Instant::now()
+            + if self.lacks_memory {
+                Duration::ZERO
+            } else {
+                MEMORY_WAIT
+            };
+        let memory = self
+            .account
+            .acquire_until(Purpose::Stream, bytes, Some(until))
+            .await;
+        self.lacks_memory = memory.is_err();
+        memory.ok()
+    }
+
     /// Adds a watch, which by default starts after `revision`. Errors: the reason for the client, with etcd's
     /// text if it has one.
-    fn add(&mut self, request: &WatchCreateRequest, revision: u64) -> Result<WatchId, &'static str> {
+    fn add(
+        &mut self,
+        request: &WatchCreateRequest,
+        revision: u64,
+        memory: Option<Permit>,
+    ) -> Result<WatchId, &'static str> {
         let start_revision = match u64::try_from(request.start_revision) {
             Ok(0) => revision + 1,
             Ok(start) => start,
@@ -195,10 +245,8 @@ impl<'a> WatchStream<'a> {
         if request.watch_id != 0 && self.watches.contains_key(&request.watch_id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream");
         }
-        let bytes = WATCH_BYTES + 2 * key.len() + request.range_end.len();
-        let memory = self.context.watches.try_acquire(bytes as u64);
-        let memory =
-            memory.ok_or("too many watches on this member: limit 512 MiB; watch prefixes instead of keys")?;
+        let memory = memory
+            .ok_or("no memory for another watch (--client-memory-bytes); watch prefixes instead of keys")?;
         let mut id = request.watch_id;
         if id == 0 {
             while self.watches.contains_key(&self.next_id) {
@@ -220,7 +268,7 @@ impl<'a> WatchStream<'a> {
             .extend(request.progress_notify.then_some((id, false)));
         let options = WatchOptions {
             fragment: request.fragment,
-            _memory: memory,
+            _counted: (memory, self.account.count(Count::Watches, 1)),
         };
         self.watches.insert(id, options);
         Ok(id)
@@ -260,22 +308,30 @@ impl<'a> WatchStream<'a> {
         {
             match update {
                 Update::Compacted(oldest) => self.cancel(id, oldest, String::new()).await?,
-                Update::Events(events) => {
-                    let (bytes, sent) = (events.memory_bytes, self.writer.sent.clone());
-                    let cached_revision = events.is_cached.then_some(events.revision);
-                    tokio::select! {
-                        biased;
-                        result = self.send(id, events) => result?,
-                        () = context.slow_responses.evicted(bytes, cached_revision, &sent) => {
-                            tracing::warn!(bytes, "closed a watch stream: its client is too slow for a \
-                                large response");
-                            return Err(too_slow(&context.node));
-                        }
-                    }
+                Update::Events(events) if events.memory_bytes as u64 <= UNCOUNTED_BYTES_MAX => {
+                    self.send(id, events).await?
                 }
+                // Boxed, so that an idle stream stays small.
+                Update::Events(events) => Box::pin(self.send_large(id, events)).await?,
             }
         }
         Ok(())
+    }
+
+    /// Sends `events` when there is memory for them.
+    async fn send_large(&mut self, id: WatchId, events: EventReader) -> Result<(), Status> {
+        let (context, bytes, revision) = (self.context, events.memory_bytes as u64, events.revision);
+        let is_shared = events.is_cached && bytes > CHUNKS_BYTES;
+        let own_bytes = if is_shared { CHUNKS_BYTES } else { bytes };
+        let permit = self
+            .account
+            .acquire_until(Purpose::Response, own_bytes, None)
+            .await?;
+        tokio::select! {
+            biased;
+            result = self.send(id, events) => result,
+            never = context.count_if_slow(revision, bytes, &permit), if is_shared => match never {},
+        }
     }
 
     /// Sends `events` in one response, or in consecutive fragments.

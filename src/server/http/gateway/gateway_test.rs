@@ -9,13 +9,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::*;
+use crate::server::memory::{Account, Permit};
 
 /// A gRPC message whose field 2 is the number 7.
 const MESSAGE: &[u8] = &[0, 0, 0, 0, 2, 0x10, 7];
-
-fn budget() -> Budget {
-    Budget::new("requests", "n1", 1 << 20, Duration::from_secs(1))
-}
 
 fn post(path: &str, text: &str) -> Request<Body> {
     let request = Request::post(path).header(header::CONTENT_LENGTH, text.len());
@@ -24,18 +21,16 @@ fn post(path: &str, text: &str) -> Request<Body> {
 
 /// Sends `request` to a gateway whose service responds with the body from `serve`.
 async fn call(
-    requests: Budget,
-    request: Request<Body>,
+    mut request: Request<Body>,
     serve: impl FnOnce(Request<Body>) -> Body + Send + 'static,
 ) -> Response<Body> {
     let mut serve = Some(serve);
     let service = tower::service_fn(move |request| {
         std::future::ready(Ok(Response::new(serve.take().unwrap()(request))))
     });
-    Gateway::new(service, requests.clone(), requests)
-        .call(request)
-        .await
-        .unwrap()
+    let call = OpenCall::new(&Account::internal(), request.headers());
+    request.extensions_mut().insert(call);
+    Gateway::new(service).call(request).await.unwrap()
 }
 
 async fn next_text(body: &mut Body) -> String {
@@ -45,7 +40,7 @@ async fn next_text(body: &mut Body) -> String {
 
 #[tokio::test]
 async fn a_request_reserves_twice_its_length_and_keeps_its_metadata() {
-    let (requests, text) = (budget(), r#"{"TTL": 60}"#);
+    let text = r#"{"TTL": 60}"#;
     let mut request = post("/v3/lease/grant", text);
     for name in [
         "authorization",
@@ -57,8 +52,11 @@ async fn a_request_reserves_twice_its_length_and_keeps_its_metadata() {
             .headers_mut()
             .insert(name, header::HeaderValue::from_static("true"));
     }
-    let response = call(requests.clone(), request, move |request| {
-        assert_eq!(requests.acquired(), 2 * text.len() as u64);
+    let response = call(request, move |request| {
+        assert_eq!(
+            request.extensions().get::<Permit>().unwrap().bytes(),
+            2 * text.len() as u64
+        );
         let mut names: Vec<&str> = request.headers().keys().map(|name| name.as_str()).collect();
         names.sort_unstable();
         assert_eq!(names, ["authorization", "content-type", "hasleader"]);
@@ -75,7 +73,7 @@ async fn each_message_of_a_stream_is_sent_before_the_next_one_exists() {
     let send = |bytes| frames.send(Ok(Frame::data(Bytes::from_static(bytes)))).unwrap();
     let serve = |_| Body::new(StreamBody::new(UnboundedReceiverStream::new(received)));
     send(MESSAGE);
-    let response = call(budget(), post("/v3/lease/keepalive", "{}"), serve);
+    let response = call(post("/v3/lease/keepalive", "{}"), serve);
     let response = tokio::time::timeout(Duration::from_secs(1), response).await;
     let (mut body, line) = (response.unwrap().into_body(), "{\"result\":{\"ID\":\"7\"}}\n");
     assert_eq!(next_text(&mut body).await, line);
@@ -90,7 +88,7 @@ async fn each_message_of_a_stream_is_sent_before_the_next_one_exists() {
 #[tokio::test]
 async fn a_request_with_too_many_objects_is_not_parsed() {
     let text = format!(r#"{{"compare": [{}"#, "{},".repeat(nezha_api::SUBMESSAGES_MAX));
-    let response = call(budget(), post("/v3/kv/txn", &text), |_| Body::empty()).await;
+    let response = call(post("/v3/kv/txn", &text), |_| Body::empty()).await;
     let error = next_text(&mut response.into_body()).await;
     assert!(error.contains("more than 100000 submessages"), "{error}");
 }

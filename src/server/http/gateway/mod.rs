@@ -14,21 +14,20 @@ use std::convert::Infallible;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use http_body_util::Full;
+use futures::TryStreamExt;
+use http_body_util::{BodyExt, Full};
 use prost_reflect::{DescriptorPool, MethodDescriptor};
-use tokio::time::Instant;
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
 use crate::server::gate::methods::{Row, Size};
-use crate::server::memory::admission::Budget;
-use crate::server::memory::slow_uploads::Upload;
+use crate::server::memory::response_body::OpenCall;
 
 pub use errors::error_response;
 use errors::{http_status, json_response, response, stream_error_body};
-use request::{SMALL_BODY_BYTES, collect};
 
 /// Prefixes of the paths. `/v3beta/` and `/v3alpha/` are for older clients.
 const PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
@@ -59,8 +58,6 @@ static ROUTES: LazyLock<HashMap<&'static str, (MethodDescriptor, Size)>> = LazyL
 #[derive(Clone)]
 pub struct Gateway<S> {
     grpc: S,
-    requests: Budget,
-    stream_messages: Budget,
 }
 
 impl<S> Gateway<S>
@@ -68,14 +65,9 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Send + 'static,
     S::Future: Send,
 {
-    /// Creates a gateway. `requests` counts the bytes of the requests, and `stream_messages` those of large
-    /// messages in responses that are streams.
-    pub fn new(grpc: S, requests: Budget, stream_messages: Budget) -> Self {
-        Self {
-            grpc,
-            requests,
-            stream_messages,
-        }
+    /// Creates a gateway.
+    pub fn new(grpc: S) -> Self {
+        Self { grpc }
     }
 
     /// Responds to a request.
@@ -87,6 +79,11 @@ where
                 let text = "requests of web pages are refused";
                 return Ok(error_response(&Status::permission_denied(text)));
             }
+            let call: OpenCall = request
+                .extensions()
+                .get()
+                .cloned()
+                .expect("the port counts each call");
             let path = request.uri().path().to_owned();
             let name = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
             let method = name.and_then(|name| ROUTES.get(name));
@@ -98,13 +95,15 @@ where
                     let text = format!("this version of Nezha does not support {path}");
                     error_response(&Status::unimplemented(text))
                 };
-                // Reads the rest of a small body, because hyper closes a connection with unread data.
-                let mut upload =
-                    Upload::new(self.requests.uploads.clone(), Instant::now() + UNUSED_BODY_WAIT);
-                let _ = collect(request.into_body(), SMALL_BODY_BYTES, &mut upload).await;
+                // Reads the rest of the body, because hyper closes a connection with unread data.
+                let unused = request
+                    .into_body()
+                    .into_data_stream()
+                    .try_for_each(async |_| Ok(()));
+                let _ = timeout(UNUSED_BODY_WAIT, unused).await;
                 return Ok(response);
             };
-            Ok(match self.respond(method, *size, request).await {
+            Ok(match self.respond(method, *size, request, call).await {
                 Ok(response) => response,
                 Err(status) if method.is_server_streaming() => {
                     json_response(http_status(status.code()), stream_error_body(&status))
@@ -119,13 +118,18 @@ where
         method: &MethodDescriptor,
         size: Size,
         request: Request<Body>,
+        call: OpenCall,
     ) -> Result<Response<Body>, Status> {
-        let call = request::to_grpc(method, size, request, &self.requests).await?;
-        let response = match self.grpc.call(call).await {
+        let request = tokio::select! {
+            biased;
+            request = request::to_grpc(method, size, request, &call) => request?,
+            error = call.account().cut_off_error() => return Err(Status::new(error.code(), error.message())),
+        };
+        let response = match self.grpc.call(request).await {
             Ok(response) => response,
             Err(never) => match never {},
         };
-        let body = response::json_body(method, response, self.stream_messages).await?;
+        let body = response::json_body(method, response, call.account().clone()).await?;
         Ok(self::response(StatusCode::OK, "application/json", body))
     }
 }

@@ -1,7 +1,7 @@
 //! Reads a request in JSON, and converts it to gRPC.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::codec::check_submessages;
 use prost::Message;
@@ -13,13 +13,14 @@ use tonic::{Code, Status};
 
 use super::parse::parse;
 use crate::server::api::etcd::errors::{convert, error};
-use crate::server::gate::call_context::{TIMEOUT, upload_deadline};
+use crate::server::gate::call_context::{TIMEOUT, admission_deadline};
 use crate::server::gate::methods::Size;
-use crate::server::memory::admission::{Budget, PREFIX_BYTES};
-use crate::server::memory::slow_uploads::Upload;
+use crate::server::memory::admission::{PREFIX_BYTES, Upload};
+use crate::server::memory::response_body::OpenCall;
+use crate::server::memory::{Account, Count, Purpose};
 
 /// Maximum length of the request to calls without values. Keys may be longer in JSON than in gRPC.
-pub const SMALL_BODY_BYTES: u64 = 256 << 10;
+const SMALL_BODY_BYTES: u64 = 256 << 10;
 /// Maximum length of a body without `Content-Length`: slightly more than the largest request of etcd.
 const CHUNKED_BODY_BYTES: u64 = 3 << 20;
 /// Maximum length of the request to calls with values. Base64 has four characters for three bytes.
@@ -33,7 +34,7 @@ pub async fn to_grpc(
     method: &MethodDescriptor,
     size: Size,
     request: Request<Body>,
-    requests: &Budget,
+    call: &OpenCall,
 ) -> Result<Request<Body>, Status> {
     let bytes_max = match size {
         Size::Value | Size::Txn => LARGE_BODY_BYTES,
@@ -45,15 +46,20 @@ pub async fn to_grpc(
     if limit > bytes_max {
         return Err(error(Code::InvalidArgument, "request is too large"));
     }
-    let until = upload_deadline(request.headers(), Instant::now());
+    let until = admission_deadline(request.headers(), Instant::now());
+    let (account, is_stream) = (call.account(), method.is_server_streaming());
+    call.admit(is_stream, until).await.map_err(convert)?;
+    let upload = Upload::start(account, limit).await.map_err(convert)?;
     // At most two forms of the request are in memory at a time: the text and the parsed message, then two
     // copies of the message.
-    let reserved = 2 * limit;
-    let permit = requests.acquire(reserved, until).await.map_err(convert)?;
-    let mut upload = Upload::new(requests.uploads.clone(), until);
-    upload.start(reserved, 0);
+    let permit = account
+        .acquire(Purpose::Request, 2 * limit, until)
+        .await
+        .map_err(convert)?;
     let (parts, body) = request.into_parts();
-    let text = collect(body, limit, &mut upload).await?;
+    let text = collect(body, limit, account).await?;
+    drop(upload);
+    permit.resize(2 * text.len() as u64);
     // Base64 has no braces.
     check_submessages(text.iter().filter(|byte| **byte == b'{').count()).map_err(convert)?;
     // As in etcd, unknown fields are ignored, but not unknown names of enumerations.
@@ -63,15 +69,16 @@ pub async fn to_grpc(
     };
     let messages = messages.map_err(|error| Status::invalid_argument(error.to_string()))?;
     drop(text);
-    let mut call = Request::new(Body::new(Full::new(encode(messages))));
-    *call.version_mut() = Version::HTTP_2;
-    *call.method_mut() = Method::POST;
-    *call.uri_mut() = grpc_path(method)
+    let mut grpc = Request::new(Body::new(Full::new(encode(messages))));
+    *grpc.version_mut() = Version::HTTP_2;
+    *grpc.method_mut() = Method::POST;
+    *grpc.uri_mut() = grpc_path(method)
         .parse()
         .map_err(|_| Status::internal("invalid path"))?;
-    *call.headers_mut() = metadata(&parts.headers);
-    call.extensions_mut().insert(permit);
-    Ok(call)
+    *grpc.headers_mut() = metadata(&parts.headers);
+    grpc.extensions_mut().insert(permit);
+    grpc.extensions_mut().insert(call.clone());
+    Ok(grpc)
 }
 
 /// Returns the gRPC path of `method`.
@@ -102,13 +109,14 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Reads a body of up to `bytes_max` bytes. Errors: it is longer, or the sender has failed.
-pub async fn collect(mut body: Body, bytes_max: u64, upload: &mut Upload) -> Result<Bytes, Status> {
+async fn collect(mut body: Body, bytes_max: u64, account: &Account) -> Result<Bytes, Status> {
     let mut received = BytesMut::with_capacity(usize::try_from(bytes_max).unwrap_or(0));
-    while let Some(frame) = upload.frame(&mut body).await {
+    while let Some(frame) = body.frame().await {
         let Ok(data) = frame?.into_data() else { continue };
         if (received.len() + data.len()) as u64 > bytes_max {
             return Err(error(Code::InvalidArgument, "request is too large"));
         }
+        account.add(Count::ReceivedBytes, data.len() as u64);
         received.extend_from_slice(&data);
     }
     Ok(received.freeze())

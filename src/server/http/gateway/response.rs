@@ -1,13 +1,10 @@
 //! Sends the messages of a gRPC response as JSON, while the service produces them.
 
-use std::time::Duration;
-
 use bytes::{Buf, Bytes};
 use futures::{StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost_reflect::MethodDescriptor;
-use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Response};
 use tonic::{Code, Status};
@@ -15,37 +12,33 @@ use tonic::{Code, Status};
 use super::errors::stream_error_body;
 use super::json::{CHUNK_BYTES, JsonEncoder, Progress, concat};
 use crate::server::api::etcd::errors::convert;
-use crate::server::memory::admission::{Budget, PREFIX_BYTES, Permit};
-use crate::server::memory::chunked_body::ChunkedBody;
+use crate::server::memory::admission::PREFIX_BYTES;
+use crate::server::memory::{Account, Permit, Purpose, UNCOUNTED_BYTES_MAX};
 
 /// Size up to which a message of a stream is one HTTP chunk, because some clients parse each chunk
 /// separately. It fits etcd's largest value twice, in base64.
 const STREAM_CHUNK_BYTES_MAX: usize = 5 << 20;
-/// A smaller message of a stream is not counted, because the limit of connections is sufficient.
-const UNCOUNTED_BYTES_MAX: usize = 128 << 10;
-/// Maximum wait for the memory of a message; the budget may have a lower one.
-const MEMORY_WAIT: Duration = Duration::from_secs(60);
 
 /// Returns the body with the messages of `response`. Each message of a stream is a line with a field
 /// `result`.
 ///
 /// Waits for the first message. Errors: the call has failed before it. A later error is the last line of the
-/// body, or aborts the body if a part of its message was sent. `stream_messages` counts each large message of
-/// a stream until it was sent. A unary response already has a permit.
+/// body, or aborts the body if a part of its message was sent. `account` counts each message of a stream
+/// while it is converted. A unary response already has a permit.
 pub async fn json_body(
     method: &MethodDescriptor,
-    response: Response<Body>,
-    stream_messages: Budget,
+    mut response: Response<Body>,
+    account: Account,
 ) -> Result<Body, Status> {
     check_status(response.headers())?;
-    let permit = response.extensions().get::<Permit>().cloned();
+    let permit = response.extensions_mut().remove::<Permit>();
     let mut body = JsonBody {
         method: method.clone(),
         messages: MessageReader {
             body: Some(response.into_body()),
             received: Bytes::new(),
-            budget: method.is_server_streaming().then_some(stream_messages),
-            permit: None,
+            account: method.is_server_streaming().then_some(account),
+            permit,
         },
         current: None,
     };
@@ -65,11 +58,7 @@ pub async fn json_body(
     });
     let chunks = stream::iter([Ok(first)]).chain(rest);
     let frames = chunks.map_ok(|chunk| Frame::data(Bytes::from(chunk)));
-    let body = Body::new(StreamBody::new(frames));
-    if method.is_server_streaming() {
-        return Ok(body);
-    }
-    Ok(Body::new(ChunkedBody::new(body, permit, None)))
+    Ok(Body::new(StreamBody::new(frames)))
 }
 
 struct JsonBody {
@@ -126,7 +115,8 @@ struct MessageReader {
     body: Option<Body>,
     /// Received bytes of the next messages.
     received: Bytes,
-    budget: Option<Budget>,
+    /// `None` for a unary call.
+    account: Option<Account>,
     /// Counts the last message until the next one is requested.
     permit: Option<Permit>,
 }
@@ -135,7 +125,7 @@ impl MessageReader {
     /// Waits for the start of the next message, and returns its length; `None` after the last one. Errors:
     /// the status of the call, once.
     async fn start(&mut self) -> Result<Option<usize>, Status> {
-        self.permit = None;
+        self.permit.take_if(|_| self.account.is_some());
         while self.received.len() < PREFIX_BYTES {
             if !self.receive().await? {
                 return Ok(None);
@@ -143,10 +133,10 @@ impl MessageReader {
         }
         self.received.advance(1);
         let len = self.received.get_u32() as usize;
-        if let Some(budget) = self.budget.as_ref().filter(|_| len > UNCOUNTED_BYTES_MAX) {
+        if let Some(account) = self.account.as_ref().filter(|_| len as u64 > UNCOUNTED_BYTES_MAX) {
             // One chunk of the JSON, and the message itself if the service buffers it.
             let bytes = STREAM_CHUNK_BYTES_MAX.min(len / 3 * 4) + STREAM_CHUNK_BYTES_MAX.min(len);
-            let permit = budget.acquire(bytes as u64, Instant::now() + MEMORY_WAIT).await;
+            let permit = account.acquire_until(Purpose::Json, bytes as u64, None).await;
             self.permit = Some(permit.map_err(convert)?);
         }
         Ok(Some(len))

@@ -3,19 +3,20 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::{Stream, TryFutureExt};
+use http_body::Frame;
+use http_body_util::BodyExt;
 use nezha_api::codec::SizedCodec;
 use nezha_api::{MESSAGE_BYTES_MAX, errors};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codec::Codec;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::codegen::BoxFuture;
 use tonic::codegen::http::header::CONTENT_TYPE;
-use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::codegen::http::{Request, Response};
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::server::Grpc;
 use tonic::{Code, Status, Streaming};
@@ -24,12 +25,12 @@ use tower::service_fn;
 use crate::metrics::calls::CallMetrics;
 use crate::server::api::pipeline;
 use crate::server::api::txn::TxnReply;
-use crate::server::gate::call_context::{Arrival, CallContext, ENCODING, Origin, is_etcd, upload_deadline};
-use crate::server::gate::methods::Size;
-use crate::server::memory::admission::{
-    Admitted, AdmittedBody, BodyKind, Budget, MessageLimit, Permit, PermitSlot,
+use crate::server::gate::call_context::{
+    Arrival, CallContext, ENCODING, Origin, admission_deadline, is_etcd,
 };
-use crate::server::memory::chunked_body::{ChunkedBody, SentChunks};
+use crate::server::gate::methods::Size;
+use crate::server::memory::admission::{AdmittedBody, BodyKind, MessageLimit, PermitSlot};
+use crate::server::memory::{Account, Admitted, Permit};
 use nezha_store::KEY_BYTES_MAX;
 
 /// Maximum difference between the sizes of a message and its value: key, precondition, field headers. It also
@@ -42,7 +43,7 @@ const SMALL_MESSAGE_BYTES_MAX: u64 = 8 * KEY_BYTES_MAX;
 const STREAM_MESSAGE_BYTES_MAX: u64 = 1 << 10;
 /// Maximum size of a response that is compressed. Compressing a larger one would block a thread that Raft
 /// also needs.
-const COMPRESSED_BYTES_MAX: usize = 256 << 10;
+const COMPRESSED_BYTES_MAX: u64 = 256 << 10;
 
 pub(super) type ResponseFuture = BoxFuture<Response<Body>, Infallible>;
 
@@ -50,28 +51,26 @@ pub(super) type ResponseFuture = BoxFuture<Response<Body>, Infallible>;
 #[derive(Clone)]
 struct StreamedBody(Arc<Mutex<Option<Body>>>);
 
-/// Returns the limit of the requests of a method. `requests` counts their bytes.
-pub(super) fn request_limit(size: Size, requests: &Budget, value_bytes_max: u64) -> MessageLimit {
-    let counted = |kind, message_bytes_max, too_large| MessageLimit {
+/// Returns the limit of the requests of a method.
+pub(super) fn request_limit(size: Size, value_bytes_max: u64) -> MessageLimit {
+    let with_values = |kind, message_bytes_max, too_large| MessageLimit {
         kind,
         message_bytes_max,
         too_large,
-        is_upload: true,
-        uncounted_bytes_max: 0,
-        budget: requests.clone(),
+        needs_permit: true,
     };
-    let uncounted = |kind, bytes_max| MessageLimit {
-        uncounted_bytes_max: bytes_max,
-        ..counted(kind, bytes_max, message_too_large)
+    let small = |kind, bytes_max| MessageLimit {
+        needs_permit: false,
+        ..with_values(kind, bytes_max, message_too_large)
     };
     let [value, pipeline] = [value_bytes_max, pipeline::VALUE_BYTES_MAX].map(|max| max + ENVELOPE_BYTES);
     match size {
-        Size::Small => uncounted(BodyKind::Unary, SMALL_MESSAGE_BYTES_MAX),
-        Size::Value => counted(BodyKind::Unary, value, value_request_too_large),
-        Size::Txn => counted(BodyKind::Unary, MESSAGE_BYTES_MAX as u64, message_too_large),
-        Size::SmallStream => uncounted(BodyKind::Stream, STREAM_MESSAGE_BYTES_MAX),
-        Size::WatchStream => uncounted(BodyKind::Stream, SMALL_MESSAGE_BYTES_MAX),
-        Size::Pipeline => counted(BodyKind::Stream, pipeline, pipeline_request_too_large),
+        Size::Small => small(BodyKind::Unary, SMALL_MESSAGE_BYTES_MAX),
+        Size::Value => with_values(BodyKind::Unary, value, value_request_too_large),
+        Size::Txn => with_values(BodyKind::Unary, MESSAGE_BYTES_MAX as u64, message_too_large),
+        Size::SmallStream => small(BodyKind::Stream, STREAM_MESSAGE_BYTES_MAX),
+        Size::WatchStream => small(BodyKind::Stream, SMALL_MESSAGE_BYTES_MAX),
+        Size::Pipeline => with_values(BodyKind::Stream, pipeline, pipeline_request_too_large),
     }
 }
 
@@ -97,8 +96,7 @@ pub(super) struct GrpcCall {
     pub(super) origin: Origin,
     pub(super) limit: MessageLimit,
     pub(super) metrics: CallMetrics,
-    /// Counts the call until its response starts. Streams have their own slots.
-    pub(super) slot: OwnedSemaphorePermit,
+    pub(super) account: Account,
 }
 
 impl GrpcCall {
@@ -186,12 +184,6 @@ impl GrpcCall {
         })
     }
 
-    /// Releases the slot of a call that may wait without a limit. Its handler counts it as a stream.
-    pub(super) fn without_slot(mut self) -> Self {
-        drop(self.slot.split(1));
-        self
-    }
-
     /// Returns the decoder of the request and the encoder of the response. Only the etcd API supports
     /// compression.
     fn codec<Q, A>(&self) -> Grpc<SizedCodec<A, Q>>
@@ -207,17 +199,28 @@ impl GrpcCall {
         grpc
     }
 
-    /// Passes the admitted request to `service`, and returns its response.
+    /// Passes the request to `service`, and returns its response. The body admits each message.
     pub(super) fn serve(self, service: impl FnOnce(Request<Body>) -> ResponseFuture) -> ResponseFuture {
-        // Only the JSON gateway sends requests that already have a permit.
-        let is_gateway = self.request.extensions().get::<Permit>().is_some();
-        let (request, permit) = admitted(self.request, self.origin, self.limit);
+        let (slot, arrived) = (PermitSlot::default(), self.metrics.arrived);
+        let (mut parts, body) = self.request.into_parts();
+        parts.extensions.insert(slot.clone());
+        parts.extensions.insert(Arrival {
+            at: arrived,
+            origin: self.origin,
+            is_etcd: is_etcd(parts.uri.path()),
+            account: self.account.clone(),
+        });
+        let (mut limit, until) = (self.limit, admission_deadline(&parts.headers, arrived));
+        // The JSON gateway has counted its message.
+        if let Some(permit) = parts.extensions.remove::<Permit>() {
+            slot.fill(permit);
+            limit.kind = BodyKind::Converted;
+        }
+        let body = Body::new(AdmittedBody::new(body, limit, self.account, slot.clone(), until));
         Box::pin(respond(
-            service(request),
+            service(Request::from_parts(parts, body)),
             self.metrics,
-            self.slot,
-            permit,
-            is_gateway,
+            slot,
         ))
     }
 }
@@ -262,64 +265,37 @@ impl<A> UnaryResponse for Admitted<A> {
     }
 }
 
-/// Wraps the body of a request in an [`AdmittedBody`], and returns the slot from which its handler takes the
-/// permit.
-fn admitted(request: Request<Body>, origin: Origin, mut limit: MessageLimit) -> (Request<Body>, PermitSlot) {
-    let (permit, arrived) = (PermitSlot::default(), Instant::now());
-    let (mut parts, body) = request.into_parts();
-    parts.extensions.insert(permit.clone());
-    parts.extensions.insert(Arrival {
-        at: arrived,
-        origin,
-        is_etcd: is_etcd(parts.uri.path()),
-    });
-    let until = match limit.kind {
-        BodyKind::Unary | BodyKind::WriteResponse => upload_deadline(&parts.headers, arrived),
-        // Each message of a stream has its own deadline.
-        BodyKind::Stream => upload_deadline(&HeaderMap::new(), arrived),
-    };
-    if let Some(counted) = parts.extensions.remove::<Permit>() {
-        // The JSON gateway has counted the message.
-        permit.fill(counted);
-        limit.uncounted_bytes_max = limit.message_bytes_max;
-    }
-    let body = AdmittedBody::new(body, limit, permit.clone(), until);
-    (Request::from_parts(parts, Body::new(body)), permit)
-}
-
-/// Waits for the response, and releases the slot of the call. `is_gateway`: the JSON gateway splits the
-/// response into chunks itself.
+/// Waits for the response, and ends the metrics of the call with its status.
 async fn respond(
     response: ResponseFuture,
     call: CallMetrics,
-    slot: OwnedSemaphorePermit,
     permit: PermitSlot,
-    is_gateway: bool,
 ) -> Result<Response<Body>, Infallible> {
     let mut response = response.await?;
-    drop(slot);
     let status = Status::from_header_map(response.headers());
     if let Some(status) = status.as_ref().and_then(|status| decode_error(status, &permit)) {
         call.finish(status.code());
         return Ok(status.into_http());
     }
-    let permit = response.extensions().get::<Permit>().cloned();
     let streamed = response.extensions_mut().remove::<StreamedBody>();
     let is_streamed = streamed.is_some();
     if let Some(body) = streamed.and_then(|body| body.0.lock().take()) {
         *response.body_mut() = body;
     }
-    let stream = if is_streamed || call.has_response_stream() && status.is_none() {
-        Some(call)
-    } else {
+    if !is_streamed && (status.is_some() || !call.has_response_stream()) {
         call.finish(status.map_or(Code::Ok, |status| status.code()));
-        None
-    };
-    if (permit.is_none() || is_gateway) && stream.is_none() {
         return Ok(response);
     }
-    let sent = response.extensions().get::<SentChunks>().cloned();
-    Ok(response.map(|body| Body::new(ChunkedBody::new(body, permit, stream).counted(sent))))
+    let mut call = Some(call);
+    let finish = move |frame: Frame<Bytes>| {
+        if let Some(trailers) = frame.trailers_ref()
+            && let Some(call) = call.take()
+        {
+            call.finish(Status::from_header_map(trailers).map_or(Code::Ok, |status| status.code()));
+        }
+        frame
+    };
+    Ok(response.map(|body| Body::new(body.map_frame(finish))))
 }
 
 /// Returns the error for a request that tonic could not decode, instead of tonic's INTERNAL without details;

@@ -18,21 +18,23 @@ use crate::server::api::health::HealthHandler;
 use crate::server::api::keep_alive;
 use crate::server::api::lock::LockCall;
 use crate::server::api::pipeline::PipelineHandler;
-use crate::server::api::txn::TxnReply;
+use crate::server::api::txn::{TxnReply, admit_lists};
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{self, Access, Method, Row};
-use crate::server::memory::admission::{MessageLimit, Reply, StreamReply};
+use crate::server::memory::admission::{BodyKind, MessageLimit};
+use crate::server::memory::{Reply, StreamReply};
 
 /// The handler of one method.
-#[derive(Clone)]
 pub(super) struct Handler {
     pub(super) row: &'static Row,
     pub(super) limit: MessageLimit,
-    pub(super) serve: Arc<dyn Fn(GrpcCall) -> ResponseFuture + Send + Sync>,
+    /// Whether a call may last without a limit.
+    pub(super) is_endless: bool,
+    pub(super) serve: Box<dyn Fn(GrpcCall) -> ResponseFuture + Send + Sync>,
 }
 
 /// Returns the handlers of all methods, by their paths.
-pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Handler> {
+pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Handler>> {
     let mut all = Registry {
         services: services.clone(),
         handlers: HashMap::new(),
@@ -80,6 +82,7 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Handle
         GC_RESUME => maintenance.gc_resume,
         PURGE => maintenance.purge,
         LOG_LEVEL => maintenance.log_level,
+        CLIENTS => maintenance.clients,
         CHECK_LEADER => maintenance.check_leader,
         ETCD_STATUS => etcd_maintenance.status,
         DEFRAGMENT => etcd_maintenance.defragment,
@@ -143,22 +146,24 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Handle
 /// Collects the handlers.
 struct Registry {
     services: Arc<Services>,
-    handlers: HashMap<&'static str, Handler>,
+    handlers: HashMap<&'static str, Arc<Handler>>,
 }
 
 impl Registry {
     /// Adds a handler that calls the gate itself.
-    fn add<Q>(
+    fn add<Q: Default>(
         &mut self,
         method: &'static Method<Q>,
         serve: impl Fn(Arc<Services>, GrpcCall) -> ResponseFuture + Send + Sync + 'static,
     ) {
         let (services, row) = (self.services.clone(), &method.row);
-        let handler = Handler {
+        let limit = request_limit(row.size, services.kv.value_bytes_max());
+        let handler = Arc::new(Handler {
             row,
-            limit: request_limit(row.size, &services.requests, services.kv.value_bytes_max()),
-            serve: Arc::new(move |call| serve(services.clone(), call)),
-        };
+            limit,
+            is_endless: limit.kind == BodyKind::Stream || (method.access)(&Q::default()) == Access::Watch,
+            serve: Box::new(move |call| serve(services.clone(), call)),
+        });
         self.handlers
             .extend(row.paths.iter().map(|path| (*path, handler.clone())));
     }
@@ -170,9 +175,7 @@ impl Registry {
         A: prost::Message + 'static,
         F: Future<Output = Reply<A>> + Send + 'static,
     {
-        let may_wait = (method.access)(&Q::default()) == Access::Watch;
         self.add(method, move |services, call| {
-            let call = if may_wait { call.without_slot() } else { call };
             call.unary(move |request, call| async move {
                 services.gate.admit(method, &request, &call)?;
                 handler(LockCall::new(services, call), request).await
@@ -218,7 +221,7 @@ async fn txn(
     call: CallContext,
 ) -> Result<TxnReply<TxnResponse>, Status> {
     let Services { gate, txn, .. } = &*services;
-    let _lists = txn.admit_lists(&request)?;
+    let _lists = admit_lists(&request, &call)?;
     if (methods::TXN.access)(&request) == Access::Local {
         gate.admit(&methods::TXN, &request, &call)?;
         return txn.read_only_txn(request, call).await;

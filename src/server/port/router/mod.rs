@@ -12,7 +12,6 @@ use std::task::{Context as TaskContext, Poll};
 use std::time::Duration;
 
 use nezha_api::errors;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -22,21 +21,18 @@ use tonic::{Code, Status};
 use crate::metrics::calls::CallMetrics;
 use crate::server::api::Services;
 use crate::server::api::etcd;
-use crate::server::gate::call_context::{ENCODING, Origin, is_etcd};
+use crate::server::gate::call_context::{ENCODING, Origin, admission_deadline, is_etcd};
 use crate::server::gate::read_point::LEADER_WAIT;
 use crate::server::http::endpoints::HttpEndpoints;
-use crate::server::http::gateway::Gateway;
+use crate::server::http::gateway::{self, Gateway};
+use crate::server::memory::Purpose;
+use crate::server::memory::response_body::{CALL_BYTES, OpenCall};
 use grpc_call::{GrpcCall, ResponseFuture};
 use handlers::{Handler, handlers};
 
 pub use addressee::AddresseeCheck;
 pub use peer::PeerRouter;
 
-/// Maximum number of concurrent calls on all connections. The number of calls that wait for admission has a
-/// lower limit: see [`crate::server::memory::admission::UNREAD_MAX`].
-const CALLS_MAX: usize = 4096;
-/// Retry delay for clients above this limit.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// Interval at which calls check if this member has started.
 const START_INTERVAL: Duration = Duration::from_millis(20);
 /// Time after the start of the services in which calls of the etcd API wait for the first leader, even those
@@ -50,7 +46,6 @@ const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 #[derive(Clone)]
 pub struct Router {
     name: Arc<str>,
-    calls: Arc<Semaphore>,
     open: Arc<OnceLock<OpenServices>>,
     http: HttpEndpoints,
 }
@@ -58,7 +53,7 @@ pub struct Router {
 /// The services of a member that has started them.
 struct OpenServices {
     services: Arc<Services>,
-    handlers: HashMap<&'static str, Handler>,
+    handlers: HashMap<&'static str, Arc<Handler>>,
     since: Instant,
 }
 
@@ -67,7 +62,6 @@ impl Router {
     pub fn new(name: &str) -> Self {
         Self {
             name: name.into(),
-            calls: Arc::new(Semaphore::new(CALLS_MAX)),
             open: Arc::default(),
             http: HttpEndpoints::default(),
         }
@@ -101,6 +95,11 @@ fn is_grpc(request: &Request<Body>) -> bool {
         && content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
 
+fn open_call(request: &Request<Body>) -> OpenCall {
+    let call = request.extensions().get().cloned();
+    call.expect("the port counts each call")
+}
+
 fn reject(status: Status) -> ResponseFuture {
     Box::pin(async move { Ok(status.into_http()) })
 }
@@ -131,9 +130,9 @@ impl Router {
         if !is_etcd || origin != Origin::Client {
             return self.serve(request, origin);
         }
-        let mut router = self.clone();
+        let (mut router, call) = (self.clone(), open_call(&request));
         Box::pin(async move {
-            router.wait_open().await;
+            router.wait_open(call).await;
             router.serve(request, origin).await.map(etcd::convert_error)
         })
     }
@@ -148,9 +147,12 @@ impl Router {
         })
     }
 
-    /// Waits until this member has started. Returns immediately if too many calls are waiting.
-    async fn wait_open(&self) {
-        let Ok(_slot) = self.calls.try_acquire() else {
+    /// Waits until this member has started. Returns immediately if there is no memory for waiting.
+    async fn wait_open(&self, call: OpenCall) {
+        if self.is_started() {
+            return;
+        }
+        let Some(_permit) = call.account().try_acquire(Purpose::Call, CALL_BYTES) else {
             return;
         };
         let wait = async {
@@ -165,16 +167,9 @@ impl Router {
         if !is_grpc(&request) {
             let is_gateway = request.uri().path().starts_with("/v3");
             return match self.open.get() {
-                Some(open) if is_gateway => {
-                    let Services {
-                        requests,
-                        json_messages,
-                        ..
-                    } = &*open.services;
-                    Gateway::new(self.clone(), requests.clone(), json_messages.clone()).call(request)
-                }
+                Some(_) if is_gateway => Gateway::new(self.clone()).call(request),
                 None if is_gateway => {
-                    let response = crate::server::http::gateway::error_response(&self.starting());
+                    let response = gateway::error_response(&self.starting());
                     Box::pin(async { Ok(response) })
                 }
                 _ => self.http.call(request),
@@ -188,28 +183,29 @@ impl Router {
         let path = request.uri().path();
         let Some(handler) = open.handlers.get(path) else {
             return reject(Status::unimplemented(format!(
-                "this version of Nezha does not support {path}"
+                "this version of Nezha does not support {path:.200}"
             )));
         };
         if !handler.row.ports.serve(origin) {
             metrics.finish(Code::Unimplemented);
             return reject(Status::unimplemented(format!("this port does not serve {path}")));
         }
-        let Ok(slot) = self.calls.clone().try_acquire_owned() else {
-            open.services.requests.uploads.release_call();
-            metrics.finish(Code::ResourceExhausted);
-            return reject(errors::overloaded(
-                &self.name,
-                &format!("{CALLS_MAX} calls are in flight"),
-                RETRY_AFTER,
-            ));
-        };
-        (handler.serve)(GrpcCall {
-            request,
-            origin,
-            limit: handler.limit.clone(),
-            metrics,
-            slot,
+        let handler = handler.clone();
+        Box::pin(async move {
+            let (call, arrived) = (open_call(&request), metrics.arrived);
+            let until = admission_deadline(request.headers(), arrived);
+            if let Err(status) = call.admit(handler.is_endless, until).await {
+                metrics.finish(status.code());
+                return Ok(status.into_http());
+            }
+            let grpc_call = GrpcCall {
+                request,
+                origin,
+                account: call.account().clone(),
+                limit: handler.limit,
+                metrics,
+            };
+            (handler.serve)(grpc_call).await
         })
     }
 }

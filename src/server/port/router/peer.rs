@@ -1,20 +1,25 @@
 //! Routes the calls of the peer port.
 
 use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context as TaskContext, Poll};
 
 use http_body_util::BodyExt;
-use nezha_api::client::FROM_HEADER;
+use nezha_api::client::{FROM_HEADER, header_number};
 use nezha_api::errors;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{HeaderMap, Request, Response};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::{ResponseFuture, Router, is_grpc, reject};
-use crate::server::gate::call_context::{LEADER_REVISION, Origin};
+use crate::server::gate::call_context::{CLIENT, LEADER_REVISION, Origin};
 use crate::server::gate::methods::{RAFT_SERVICE, Row};
+use crate::server::memory::response_body::OpenCall;
+use crate::server::memory::{Account, Accountant, ClientId};
+use crate::server::port::connection_limit::Activity;
 use crate::server::port::peer_port::PeerPort;
 
 /// Routes the calls of the peer port: Raft messages, and calls of clients that other members forward.
@@ -22,12 +27,31 @@ use crate::server::port::peer_port::PeerPort;
 pub struct PeerRouter {
     port: PeerPort,
     clients: Router,
+    accountant: Arc<Accountant>,
 }
 
 impl PeerRouter {
-    /// Routes forwarded calls to `clients`, and all others to `port`.
-    pub fn new(port: PeerPort, clients: Router) -> Self {
-        Self { port, clients }
+    /// Routes forwarded calls to `clients`, and all others to `port`. `accountant` counts forwarded calls.
+    pub fn new(port: PeerPort, clients: Router, accountant: Arc<Accountant>) -> Self {
+        Self {
+            port,
+            clients,
+            accountant,
+        }
+    }
+
+    /// Returns the account of the client whose call a member has forwarded, or else that of the member.
+    fn forwarded_account(&self, headers: &HeaderMap) -> Account {
+        let client = headers
+            .get(CLIENT)
+            .and_then(|client| client.to_str().ok()?.split_once(' '));
+        let (number, address) = client.unwrap_or_default();
+        let id = ClientId {
+            member: header_number(headers, FROM_HEADER),
+            number: number.parse().unwrap_or(0),
+        };
+        self.accountant
+            .account(id, || (address.to_owned(), String::new()))
     }
 }
 
@@ -44,6 +68,14 @@ impl Service<Request<Body>> for PeerRouter {
         let path = request.uri().path();
         if !is_grpc(&request) {
             return reject(Status::unimplemented("this port serves only other members"));
+        }
+        if let Some(activity) = request.extensions().get::<Arc<Activity>>()
+            && !activity.is_member.load(Ordering::Relaxed)
+        {
+            let checked = self
+                .port
+                .check_sender(&MetadataMap::from_headers(request.headers().clone()));
+            activity.is_member.store(checked.is_ok(), Ordering::Relaxed);
         }
         if path.starts_with(RAFT_SERVICE) {
             return self.port.serve(request);
@@ -67,6 +99,8 @@ impl Service<Request<Body>> for PeerRouter {
             });
         }
         parts.headers = metadata.into_headers();
+        let call = OpenCall::new(&self.forwarded_account(&parts.headers), &parts.headers);
+        parts.extensions.insert(call.clone());
         let request = Request::from_parts(parts, body);
         let Some(services) = self.clients.open.get().map(|open| open.services.clone()) else {
             return self.clients.route(request, Origin::Member);
@@ -78,7 +112,14 @@ impl Service<Request<Body>> for PeerRouter {
         }
         let response = self.clients.route(request, Origin::Member);
         Box::pin(async move {
-            let mut response = response.await?;
+            let mut response = tokio::select! {
+                biased;
+                response = response => response?,
+                why = call.account().cut_off.wait() => {
+                    errors::outcome_unknown(&services.node.name, why).into_http()
+                }
+            };
+            response.extensions_mut().insert(call);
             let revision = services.node.store.index().revision();
             response.headers_mut().insert(LEADER_REVISION, revision.into());
             let keep_in_flight = move |frame| {

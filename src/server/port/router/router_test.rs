@@ -8,7 +8,7 @@ use tonic::codegen::http::StatusCode;
 use super::grpc_call::request_limit;
 use super::*;
 use crate::server::gate::methods::Size;
-use crate::server::memory::admission::{Budget, Reply};
+use crate::server::memory::{Account, Reply};
 
 /// Regression: the response was 405, so that clients did not try again.
 #[tokio::test]
@@ -24,13 +24,12 @@ async fn a_starting_member_asks_clients_of_the_gateway_to_try_again() {
 
 /// Returns the error of a put whose handler fails without details.
 async fn put(body: &'static str) -> Status {
-    let budget = Budget::new("requests", "n1", 1 << 20, Duration::ZERO);
     let call = GrpcCall {
         request: Request::new(Body::new(body.to_owned())),
         origin: Origin::Client,
-        limit: request_limit(Size::Value, &budget, 100),
+        limit: request_limit(Size::Value, 100),
         metrics: CallMetrics::start("", Instant::now()),
-        slot: Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap(),
+        account: Account::internal(),
     };
     let handler = |_: PutRequest, _| async { Reply::<PutResponse>::Err(Status::internal("handler")) };
     let response = call.unary(handler).await.unwrap();

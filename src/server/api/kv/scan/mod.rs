@@ -6,19 +6,18 @@
 //! Memory of one scan: the reader (index entries of about 4 MiB of rows, and records of 256 KiB), the current
 //! chunk, [`QUEUE_CHUNKS`] queued chunks, and one that is being sent. A chunk has about the size in
 //! [`super::KvLimits`], and up to half as much again that was read with it. A larger value has its own chunk,
-//! is counted in the budget of responses, and is never read ahead.
+//! has its own permit, and is never read ahead.
 
 use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::errors;
 use nezha_api::v1::{ResponseHeader, Row, ScanRequest, ScanResponse};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;
@@ -27,7 +26,7 @@ use super::read::metadata;
 use super::{KvHandler, validate};
 use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::admission::{Permit, StreamReply};
+use crate::server::memory::{Account, Permit, Purpose, StreamReply};
 use nezha_store::history::HistoryReader;
 use nezha_store::index::{IndexEntry, IndexError, ScanRange};
 use nezha_store::txn::check_revision;
@@ -40,11 +39,11 @@ const ROW_OVERHEAD_BYTES: u64 = 64;
 /// Capacity of the queue of chunks.
 const QUEUE_CHUNKS: usize = 1;
 
-/// Maximum wait for the budget of responses. Then the scan checks whether its client is still connected, and
-/// queues again behind others, which may need less.
-const QUEUE_WAIT: Duration = Duration::from_secs(1);
-/// Retry delay for clients if no slot is free.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// Memory of a scan, in bytes.
+const SCAN_BYTES: u64 = 8 << 20;
+/// Number of threads that are enough for all scans. Each counts at least as the fraction 2/n of the memory
+/// for clients.
+pub const SCANS_MAX: usize = 512;
 
 /// A chunk with the permits for its large values.
 struct ScanChunk {
@@ -65,7 +64,7 @@ enum Stop {
 impl KvHandler {
     /// Starts a scan.
     ///
-    /// Errors: OVERLOADED if too many scans are open.
+    /// Errors: OVERLOADED if there is no memory for it.
     pub async fn scan(
         self: &Arc<Self>,
         request: ScanRequest,
@@ -75,12 +74,8 @@ impl KvHandler {
         let is_stale = validate::is_stale(request.consistency)?;
         self.node.read_point(is_stale, &call).await?;
         self.node.check_applied(request.revision)?;
-        let wait = self.admission_deadline(&call);
-        let slot = tokio::time::timeout_at(wait, self.scans.clone().acquire_owned()).await;
-        let Ok(Ok(slot)) = slot else {
-            let what = format!("{} scans are open", self.limits.scans_max);
-            return Err(errors::overloaded(&self.node.name, &what, RETRY_AFTER));
-        };
+        let bytes = SCAN_BYTES.max(call.account.accountant().budget / SCANS_MAX as u64 * 2);
+        let slot = call.account.acquire(Purpose::Keys, bytes, call.deadline).await?;
         let expiry = Instant::now() + self.limits.scan_lifetime;
         let deadline = if call.deadline_stated {
             expiry.min(call.deadline)
@@ -92,6 +87,7 @@ impl KvHandler {
         let super_version = self.store.super_version();
         let scan = RunningScan {
             kv: self.clone(),
+            account: call.account,
             reader: (!request.keys_only).then(|| ValueReader::new(super_version.clone())),
             queue,
             deadline,
@@ -150,6 +146,7 @@ fn rows(
 /// State of a scan on its thread.
 struct RunningScan {
     kv: Arc<KvHandler>,
+    account: Account,
     /// Reads the values; `None` for a scan of keys.
     reader: Option<ValueReader>,
     queue: mpsc::Sender<ScanChunk>,
@@ -173,7 +170,7 @@ impl RunningScan {
         mut self,
         super_version: &SuperVersion,
         range: &ScanRange,
-        slot: OwnedSemaphorePermit,
+        slot: Permit,
         failed: &Mutex<Option<Status>>,
     ) {
         let end = match self.visit_all(super_version, range) {
@@ -308,18 +305,17 @@ impl RunningScan {
         Stop::Failed(Box::new(self.kv.node.store_error(error)))
     }
 
-    /// Waits for the budget of responses, until the scan expires. A scan that has sent rows cannot be
-    /// rejected as overloaded.
+    /// Waits for memory, until the scan expires. A scan that has sent rows cannot be rejected as overloaded.
     fn acquire(&self, bytes: u64) -> Result<Permit, Stop> {
-        loop {
-            let until = self.deadline.min(Instant::now() + QUEUE_WAIT);
-            let kv = self.kv.clone();
-            let taken = self.wait(async move { kv.responses.acquire_by(bytes, until).await });
-            if let Some(permit) = taken {
-                return Ok(permit);
+        let (account, queue, until) = (self.account.clone(), self.queue.clone(), Some(self.deadline));
+        let permit = self.wait(async move {
+            tokio::select! {
+                biased;
+                permit = account.acquire_until(Purpose::Response, bytes, until) => permit.ok(),
+                () = queue.closed() => None,
             }
-            self.check_expired()?;
-        }
+        });
+        permit.ok_or_else(|| self.expired())
     }
 
     /// Sends the current chunk. Waits for the client until the scan expires.

@@ -1,0 +1,156 @@
+//! `kvctl clients`: the connections of all members.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::Args;
+use futures::future::join_all;
+use nezha_api::client::{Client, ClientError};
+use nezha_api::errln;
+use nezha_api::v1::{ClientConnection, ClientsResponse, Member};
+use serde::Serialize;
+
+use crate::args::Format;
+use crate::context::Context;
+use crate::error::{CliError, cause};
+use crate::output::{format_bytes, format_table, print, print_json_list};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvctl clients
+  kvctl clients -w jsonl | jq 'select(.watches > 1000)'
+
+Shows all members, and not only --endpoints. The connection with the most memory comes first. The rates are
+measured for one second. NAME is the common name in the certificate of the client. The leader also lists
+a client of another member (VIA) while it runs calls of this client. If a member is unreachable, the command
+lists the others and then fails.
+JSON keys: member, via, address, name, calls_per_second, received_bytes_per_second, sent_bytes_per_second,
+open_calls, memory_bytes, share_bytes, watches.";
+
+/// Time between the two requests from which the rates follow.
+const MEASURED_TIME: Duration = Duration::from_secs(1);
+
+/// Arguments of `kvctl clients`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct ClientsArgs {}
+
+#[derive(Serialize)]
+struct Row {
+    member: String,
+    via: Option<String>,
+    address: String,
+    name: String,
+    calls_per_second: u64,
+    received_bytes_per_second: u64,
+    sent_bytes_per_second: u64,
+    open_calls: u64,
+    memory_bytes: u64,
+    share_bytes: u64,
+    watches: u64,
+}
+
+/// Runs the command.
+pub async fn run(context: &Context, _: ClientsArgs) -> Result<(), CliError> {
+    let client = &context.client;
+    // The member's own list, so that the command also works without a leader.
+    let lists = join_all(
+        context
+            .endpoints
+            .iter()
+            .map(|endpoint| client.member_list_from(endpoint)),
+    );
+    let (_, members) = lists
+        .await
+        .into_iter()
+        .reduce(Result::or)
+        .expect("there is an endpoint")?;
+    let measured = join_all(
+        members
+            .iter()
+            .map(|member| measure(client, &member.client_endpoint)),
+    );
+    let (mut rows, mut failure) = (Vec::new(), None);
+    for (member, measured) in members.iter().zip(measured.await) {
+        match measured {
+            Ok((before, after)) => rows.extend(rows_of(&before, after, &members)),
+            Err(error) => {
+                errln!("{} is not listed: {}", member.name, cause(&error));
+                failure = Some(error);
+            }
+        }
+    }
+    rows.sort_by_key(|row| Reverse(row.memory_bytes));
+    match context.table_format() {
+        format @ (Format::Json | Format::Jsonl) => print_json_list(format, &rows)?,
+        format => print(table(format, rows).as_bytes())?,
+    }
+    failure.map_or(Ok(()), |error| Err(error.into()))
+}
+
+async fn measure(client: &Client, endpoint: &str) -> Result<(ClientsResponse, ClientsResponse), ClientError> {
+    let before = client.clients(endpoint).await?;
+    tokio::time::sleep(MEASURED_TIME).await;
+    Ok((before, client.clients(endpoint).await?))
+}
+
+fn rows_of(before: &ClientsResponse, after: ClientsResponse, members: &[Member]) -> Vec<Row> {
+    let id = |connection: &ClientConnection| (connection.forwarded_by, connection.number);
+    let old: BTreeMap<_, _> = before.connections.iter().map(|old| (id(old), old)).collect();
+    let millis = after.uptime_ms.saturating_sub(before.uptime_ms).max(1);
+    let row = |new: ClientConnection| {
+        let rate = |counter: fn(&ClientConnection) -> u64| {
+            let old = old.get(&id(&new)).map_or(0, |old| counter(old));
+            (counter(&new).saturating_sub(old) * 1000 + millis / 2) / millis
+        };
+        let via = members.iter().find(|member| member.id == new.forwarded_by);
+        Row {
+            member: after.name.clone(),
+            via: via.map(|member| member.name.clone()),
+            calls_per_second: rate(|connection| connection.calls),
+            received_bytes_per_second: rate(|connection| connection.received_bytes),
+            sent_bytes_per_second: rate(|connection| connection.sent_bytes),
+            address: new.address,
+            name: new.name,
+            open_calls: new.open_calls,
+            memory_bytes: new.memory_bytes,
+            share_bytes: after.share_bytes,
+            watches: new.watches,
+        }
+    };
+    after.connections.into_iter().map(row).collect()
+}
+
+fn table(format: Format, rows: Vec<Row>) -> String {
+    let header = [
+        "MEMBER",
+        "VIA",
+        "ADDRESS",
+        "NAME",
+        "CALLS/S",
+        "IN/S",
+        "OUT/S",
+        "OPEN CALLS",
+        "MEMORY",
+        "SHARE",
+        "WATCHES",
+    ];
+    let cells = |row: Row| {
+        vec![
+            row.member,
+            row.via.unwrap_or_default(),
+            row.address,
+            // A certificate may contain control characters.
+            row.name.escape_debug().to_string(),
+            row.calls_per_second.to_string(),
+            format_bytes(row.received_bytes_per_second),
+            format_bytes(row.sent_bytes_per_second),
+            row.open_calls.to_string(),
+            format_bytes(row.memory_bytes),
+            format_bytes(row.share_bytes),
+            row.watches.to_string(),
+        ]
+    };
+    format_table(format, &header, rows.into_iter().map(cells).collect())
+}

@@ -1,0 +1,515 @@
+//! The budget of memory for clients, their accounts, and the queue of tasks that wait for memory.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use nezha_api::errors;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
+use tonic::Status;
+
+use super::client::{Client, ClientId, Count};
+use super::fair_share::{Cause, Demand, Rounds, Shortage, flooding};
+use super::ledger::{Grant, Ledger, PURPOSES, Purpose};
+use crate::metrics::CLIENT_CUTOFFS;
+
+/// Memory of a connection without calls, in bytes.
+pub const CONNECTION_BYTES: u64 = 32 << 10;
+/// Minimum share of a connection, in bytes. It fits an idle connection with a watch.
+pub const SHARE_BYTES_MIN: u64 = 64 << 10;
+/// Maximum of [`Count::Input`].
+const INPUT_BYTES_MAX: u64 = 44 << 20;
+/// A connection may have one new call that waits for each such part of its share, in bytes.
+const WAITER_BYTES: u64 = 16 << 10;
+/// Interval at which a task that waits checks whether a round of `fair_share` is due.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Retry delay for clients if the budget is exhausted.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+
+/// Counts memory, and decides which connection receives more.
+pub struct Accountant {
+    node: String,
+    /// In bytes.
+    pub budget: u64,
+    /// Maximum wait of [`Account::acquire`].
+    wait: Duration,
+    state: Mutex<State>,
+    /// Copies of the state, for readers without the lock.
+    is_exhausted: AtomicBool,
+    account_count: AtomicU64,
+    counted_lease_bytes: AtomicU64,
+    last_number: AtomicU64,
+    accounts: Mutex<BTreeMap<ClientId, Weak<OpenAccount>>>,
+    rounds: Mutex<Rounds>,
+    lease_bytes: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
+}
+
+/// Position in a queue: the bytes that the connection would hold, and the order of arrival. So the connection
+/// with the least memory is served first.
+type Position = (u64, u64);
+
+#[derive(Default)]
+struct State {
+    ledger: Ledger,
+    queues: [BTreeMap<Position, Waiter>; PURPOSES],
+    arrivals: u64,
+    /// The smallest of the tasks that were served since the last round.
+    served: Option<Demand>,
+}
+
+struct Waiter {
+    account: Account,
+    purpose: Purpose,
+    bytes: u64,
+    permit: oneshot::Sender<Permit>,
+}
+
+impl Waiter {
+    fn demand(&self) -> Demand {
+        Demand {
+            held: self.account.get(Count::Memory),
+            wanted: self.bytes,
+            client: self.account.id,
+        }
+    }
+}
+
+impl Accountant {
+    /// Creates an accountant with `budget` bytes for the node called `node`. Calls wait at most `wait`.
+    pub fn new(node: &str, budget: u64, wait: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            node: node.to_owned(),
+            budget,
+            wait,
+            state: Mutex::new(State {
+                ledger: Ledger::new(budget),
+                ..State::default()
+            }),
+            is_exhausted: AtomicBool::new(false),
+            account_count: AtomicU64::new(0),
+            counted_lease_bytes: AtomicU64::new(0),
+            last_number: AtomicU64::new(0),
+            accounts: Mutex::default(),
+            rounds: Mutex::default(),
+            lease_bytes: OnceLock::new(),
+        })
+    }
+
+    /// Opens the account of a new connection. `name` comes from its certificate.
+    pub fn open(self: &Arc<Self>, address: String, name: String) -> Account {
+        let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
+        self.account(ClientId { member: 0, number }, || (address, name))
+    }
+
+    /// Returns the account with this id. If there is none, or if it was cut off, opens one with the address
+    /// and name from `describe`. An account is closed when its last clone and its last permit are dropped.
+    pub fn account(self: &Arc<Self>, id: ClientId, describe: impl FnOnce() -> (String, String)) -> Account {
+        // Declared first, because dropping the last clone of an account takes the lock.
+        let existing;
+        let mut accounts = self.accounts.lock();
+        existing = accounts.get(&id).and_then(Weak::upgrade);
+        if let Some(account) = existing
+            .as_ref()
+            .filter(|open| !open.client.cut_off.initialized())
+        {
+            return Account(account.clone());
+        }
+        let (address, name) = describe();
+        let account = Arc::new(OpenAccount {
+            accountant: self.clone(),
+            client: Arc::new(Client::new(id, address, name)),
+        });
+        accounts.insert(id, Arc::downgrade(&account));
+        self.account_count.fetch_add(1, Ordering::Relaxed);
+        Account(account)
+    }
+
+    /// Returns the connections that have an account and are not cut off.
+    pub fn clients(&self) -> Vec<Arc<Client>> {
+        let open: Vec<_> = self.accounts.lock().values().filter_map(Weak::upgrade).collect();
+        let clients = open.iter().map(|open| open.client.clone());
+        clients.filter(|client| !client.cut_off.initialized()).collect()
+    }
+
+    /// Returns the bytes that each connection may keep if others wait.
+    pub fn share(&self) -> u64 {
+        let budget = self
+            .budget
+            .saturating_sub(self.counted_lease_bytes.load(Ordering::Relaxed));
+        (budget / self.account_count.load(Ordering::Relaxed).max(1)).max(SHARE_BYTES_MIN)
+    }
+
+    /// Whether the budget is used up.
+    pub fn is_exhausted(&self) -> bool {
+        self.is_exhausted.load(Ordering::Relaxed)
+    }
+
+    /// Counts the result of `bytes` as the memory of the leases, which belongs to no connection.
+    pub fn count_leases(&self, bytes: impl Fn() -> u64 + Send + Sync + 'static) {
+        let _ = self.lease_bytes.set(Box::new(bytes));
+    }
+
+    /// Updates the memory of the leases, and returns the counted bytes.
+    pub fn refresh(&self) -> u64 {
+        let bytes = self.lease_bytes.get().map_or(0, |bytes| bytes());
+        let mut state = self.state.lock();
+        let old = self.counted_lease_bytes.swap(bytes, Ordering::Relaxed);
+        state.ledger.resize(Grant::of(Purpose::Fixed), old, bytes);
+        let used = state.ledger.used;
+        self.serve_waiters(state);
+        used
+    }
+
+    /// Returns the counted bytes of one purpose.
+    pub fn used_for(&self, purpose: Purpose) -> u64 {
+        self.state.lock().ledger.by_purpose[purpose as usize]
+    }
+
+    fn admit(&self, state: &State, client: &Client, purpose: Purpose, bytes: u64) -> Option<Grant> {
+        let is_within_share = || client.get(Count::Memory) + bytes <= self.share();
+        state.ledger.admit(purpose, is_within_share)
+    }
+
+    /// Enters the new size of a permit.
+    fn resize(&self, state: &mut State, client: &Client, grant: Grant, old: u64, new: u64) {
+        state.ledger.resize(grant, old, new);
+        client.add(Count::Memory, new.wrapping_sub(old));
+        if grant.purpose == Purpose::Buffer {
+            client.add(Count::Buffered, new.wrapping_sub(old));
+        }
+        let is_exhausted = state.ledger.is_exhausted();
+        self.is_exhausted.store(is_exhausted, Ordering::Relaxed);
+    }
+
+    /// Gives memory to the tasks that may have it now, and releases the lock.
+    fn serve_waiters(&self, mut state: MutexGuard<'_, State>) {
+        let mut served = Vec::new();
+        loop {
+            let firsts = state.queues.iter().filter_map(BTreeMap::first_key_value);
+            let admitted = firsts.filter_map(|(position, waiter)| {
+                let grant = self.admit(&state, &waiter.account, waiter.purpose, waiter.bytes)?;
+                Some((*position, grant))
+            });
+            let Some((position, grant)) = admitted.min_by_key(|(position, _)| *position) else {
+                break;
+            };
+            let waiter = state.queues[grant.purpose as usize].remove(&position);
+            let waiter = waiter.expect("the position is from this queue");
+            let size = waiter.demand();
+            state.served = Some(state.served.map_or(size, |other| other.min(size)));
+            served.push((
+                waiter.account.enter(&mut state, grant, waiter.bytes),
+                waiter.permit,
+            ));
+        }
+        // If a task no longer waits, its permit is dropped, which takes the lock.
+        drop(state);
+        for (permit, sender) in served {
+            let _ = sender.send(permit);
+        }
+    }
+
+    /// Runs a round of `fair_share` if it is due.
+    fn enforce_shares(&self, now: Instant) {
+        let Some(mut rounds) = self.rounds.try_lock().filter(|rounds| rounds.is_due(now)) else {
+            return;
+        };
+        let excess = self.refresh().saturating_sub(self.budget);
+        let mut state = self.state.lock();
+        let served = state.served.take();
+        let waiters = state.queues.iter().flat_map(BTreeMap::values);
+        let waiters = waiters.map(Waiter::demand);
+        let shortage = Shortage {
+            share: self.share(),
+            excess,
+            budget: self.budget,
+            waiters: waiters.chain(served).collect(),
+            is_moving: served.is_some(),
+        };
+        drop(state);
+        for (client, cause) in rounds.run(now, self.clients(), &shortage) {
+            self.cut_off(&client, cause);
+        }
+    }
+
+    /// If the buffers exceed the budget, cuts off the connections with the most until the others have half.
+    fn limit_buffers(&self, state: MutexGuard<'_, State>) {
+        let is_flooded = state.ledger.by_purpose[Purpose::Buffer as usize] > self.budget;
+        drop(state);
+        let Some(_rounds) = is_flooded.then(|| self.rounds.try_lock()).flatten() else {
+            return;
+        };
+        for client in flooding(self.clients(), self.budget / 2) {
+            self.cut_off(&client, Cause::Flooding);
+        }
+    }
+
+    /// Ends the connection of `client`, with a log line and a metric.
+    pub fn cut_off(&self, client: &Client, cause: Cause) {
+        let (held_bytes, share_bytes, reason) = (client.get(Count::Memory), self.share(), cause.label());
+        if client.cut_off.set(cause.explain(held_bytes, share_bytes)).is_ok() {
+            CLIENT_CUTOFFS.with_label_values(&[reason]).inc();
+            let (address, name) = (&client.address, &client.name);
+            tracing::warn!(address, name, reason, held_bytes, share_bytes, "client cut off");
+        }
+    }
+}
+
+/// The memory of one connection. Cheap to clone.
+#[derive(Clone)]
+pub struct Account(Arc<OpenAccount>);
+
+struct OpenAccount {
+    accountant: Arc<Accountant>,
+    client: Arc<Client>,
+}
+
+impl Drop for OpenAccount {
+    fn drop(&mut self) {
+        let mut accounts = self.accountant.accounts.lock();
+        // Another account may have replaced this one.
+        if accounts
+            .get(&self.client.id)
+            .is_some_and(|open| open.strong_count() == 0)
+        {
+            accounts.remove(&self.client.id);
+        }
+        self.accountant.account_count.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Deref for Account {
+    type Target = Arc<Client>;
+
+    fn deref(&self) -> &Arc<Client> {
+        &self.0.client
+    }
+}
+
+impl std::fmt::Debug for Account {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.client.fmt(f)
+    }
+}
+
+impl Account {
+    /// Returns an account without a limit, for calls that the member makes itself.
+    pub fn internal() -> Self {
+        Accountant::new("", u64::MAX, Duration::ZERO).account(ClientId::default(), Default::default)
+    }
+
+    /// Returns the accountant of this account.
+    pub fn accountant(&self) -> &Accountant {
+        &self.0.accountant
+    }
+
+    /// Counts `bytes` that are already in memory, also if the budget is exhausted.
+    pub fn charge(&self, purpose: Purpose, bytes: u64) -> Permit {
+        let accountant = self.accountant();
+        let mut state = accountant.state.lock();
+        let permit = self.enter(&mut state, Grant::of(purpose), bytes);
+        accountant.limit_buffers(state);
+        permit
+    }
+
+    /// Reserves `bytes` if that is possible without a wait.
+    pub fn try_acquire(&self, purpose: Purpose, bytes: u64) -> Option<Permit> {
+        let mut state = self.accountant().state.lock();
+        let grant = self.accountant().admit(&state, self, purpose, bytes)?;
+        Some(self.enter(&mut state, grant, bytes))
+    }
+
+    /// Reserves `bytes`. Waits until `until`, but at most `--admission-timeout`. Errors: OVERLOADED.
+    pub async fn acquire(&self, purpose: Purpose, bytes: u64, until: Instant) -> Result<Permit, Status> {
+        if let Some(permit) = self.try_acquire(purpose, bytes) {
+            return Ok(permit);
+        }
+        let until = until.min(Instant::now() + self.accountant().wait);
+        self.acquire_until(purpose, bytes, Some(until)).await
+    }
+
+    /// Reserves `bytes`. Waits until `until`, or without a limit. Other connections may be cut off in this
+    /// time.
+    ///
+    /// Errors: OVERLOADED, also if this connection is cut off, or if too many of its new calls wait.
+    pub async fn acquire_until(
+        &self,
+        purpose: Purpose,
+        bytes: u64,
+        until: Option<Instant>,
+    ) -> Result<Permit, Status> {
+        match self.try_acquire(purpose, bytes) {
+            Some(permit) => Ok(permit),
+            // Boxed, so that the futures of the callers stay small.
+            None => Box::pin(self.wait(purpose, bytes, until)).await,
+        }
+    }
+
+    async fn wait(&self, purpose: Purpose, bytes: u64, until: Option<Instant>) -> Result<Permit, Status> {
+        let accountant = self.accountant();
+        let is_new = matches!(purpose, Purpose::Call | Purpose::Stream);
+        if is_new && self.get(Count::Waiters) >= accountant.share() / WAITER_BYTES {
+            return Err(self.overloaded(bytes));
+        }
+        let _counted = (
+            self.count(Count::Waiters, 1),
+            self.count(Count::WantedBytes, bytes),
+        );
+        let (_queued, mut permit) = self.enqueue(purpose, bytes);
+        let mut cut_off = pin!(self.cut_off_error());
+        loop {
+            let now = Instant::now();
+            if until.is_some_and(|until| now >= until) {
+                return Err(self.overloaded(bytes));
+            }
+            accountant.enforce_shares(now);
+            let check = now + CHECK_INTERVAL;
+            tokio::select! {
+                biased;
+                error = &mut cut_off => return Err(error),
+                permit = &mut permit => return permit.map_err(|_| self.overloaded(bytes)),
+                () = sleep_until(check.min(until.unwrap_or(check))) => {}
+            }
+        }
+    }
+
+    fn enqueue(&self, purpose: Purpose, bytes: u64) -> (Queued<'_>, oneshot::Receiver<Permit>) {
+        let (accountant, (permit, receiver)) = (self.accountant(), oneshot::channel());
+        let waiter = Waiter {
+            account: self.clone(),
+            purpose,
+            bytes,
+            permit,
+        };
+        let mut state = accountant.state.lock();
+        state.arrivals += 1;
+        // A large request counts only with the share, so that smaller ones cannot starve it.
+        let earlier = self.get(Count::Memory) + self.get(Count::WantedBytes) - bytes;
+        let position = (earlier + bytes.min(accountant.share()), state.arrivals);
+        state.queues[purpose as usize].insert(position, waiter);
+        // Memory may have been released since the first attempt.
+        accountant.serve_waiters(state);
+        (Queued(accountant, purpose, position), receiver)
+    }
+
+    /// Checks that this connection may have `bytes` more of [`Count::Input`]. Errors: OVERLOADED.
+    pub fn check_input(&self, bytes: u64) -> Result<(), Status> {
+        let (accountant, input) = (self.accountant(), self.get(Count::Input));
+        let is_above_share = accountant.is_exhausted() && input > accountant.share() / 2;
+        if input + bytes <= INPUT_BYTES_MAX && !is_above_share {
+            return Ok(());
+        }
+        let what = format!("{input} bytes of requests of this connection are not processed yet");
+        Err(errors::overloaded(&accountant.node, &what, RETRY_AFTER))
+    }
+
+    /// Returns the error for a call whose `bytes` are not available.
+    pub fn overloaded(&self, bytes: u64) -> Status {
+        let (accountant, held) = (self.accountant(), self.get(Count::Memory));
+        let what = format!(
+            "clients hold all {} bytes of memory (--client-memory-bytes); this connection holds {held}, and \
+             needs {bytes} more",
+            accountant.budget
+        );
+        errors::overloaded(&accountant.node, &what, RETRY_AFTER)
+    }
+
+    /// Waits until this connection is cut off, and returns the error for its calls that have changed nothing.
+    pub async fn cut_off_error(&self) -> Status {
+        errors::overloaded(&self.accountant().node, self.cut_off.wait().await, RETRY_AFTER)
+    }
+
+    fn enter(&self, state: &mut State, grant: Grant, bytes: u64) -> Permit {
+        self.accountant().resize(state, self, grant, 0, bytes);
+        Permit(Arc::new(Reservation {
+            account: self.clone(),
+            grant,
+            bytes: AtomicU64::new(bytes),
+        }))
+    }
+}
+
+/// Removes a task from its queue when it is dropped.
+struct Queued<'a>(&'a Accountant, Purpose, Position);
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        if state.queues[self.1 as usize].remove(&self.2).is_some() {
+            self.0.serve_waiters(state);
+        }
+    }
+}
+
+/// Counted bytes, which are released when the last clone is dropped.
+#[derive(Debug, Clone)]
+pub struct Permit(Arc<Reservation>);
+
+#[derive(Debug)]
+struct Reservation {
+    account: Account,
+    grant: Grant,
+    bytes: AtomicU64,
+}
+
+impl Permit {
+    /// Returns the number of bytes.
+    pub fn bytes(&self) -> u64 {
+        self.0.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Changes the number of bytes, also if the budget is exhausted.
+    pub fn resize(&self, bytes: u64) {
+        self.0.resize(self.0.account.accountant().state.lock(), bytes);
+    }
+
+    /// Raises the number of bytes to at least `bytes`, also if the budget is exhausted.
+    pub fn cover(&self, bytes: u64) {
+        if bytes > self.bytes() {
+            self.resize(bytes);
+            let accountant = self.0.account.accountant();
+            accountant.limit_buffers(accountant.state.lock());
+        }
+    }
+
+    /// Raises the number of bytes to `bytes` if that is possible without a wait.
+    pub fn try_grow(&self, bytes: u64) -> bool {
+        let Reservation { account, grant, .. } = &*self.0;
+        let state = account.accountant().state.lock();
+        let more = bytes.saturating_sub(self.bytes());
+        let is_admitted = account
+            .accountant()
+            .admit(&state, account, grant.purpose, more)
+            .is_some();
+        if is_admitted {
+            self.0.resize(state, bytes);
+        }
+        is_admitted
+    }
+}
+
+impl Reservation {
+    fn resize(&self, mut state: MutexGuard<'_, State>, bytes: u64) {
+        let (accountant, old) = (
+            self.account.accountant(),
+            self.bytes.swap(bytes, Ordering::Relaxed),
+        );
+        accountant.resize(&mut state, &self.account, self.grant, old, bytes);
+        accountant.serve_waiters(state);
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.resize(self.account.accountant().state.lock(), 0);
+    }
+}
+
+#[cfg(test)]
+#[path = "accountant_test.rs"]
+mod tests;

@@ -1,0 +1,191 @@
+//! Goal: a lone connection may use all memory, and the right connections are cut off when others wait.
+//! Method: accounts without a network, on a paused clock.
+
+use futures::FutureExt;
+use futures::future::join_all;
+use nezha_api::errors::{ApiError, Reason};
+use tokio::time::sleep;
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+const BUDGET: u64 = 64 * MIB;
+const WAIT: Duration = Duration::from_secs(5);
+
+fn accounts<const N: usize>() -> [Account; N] {
+    let accountant = Accountant::new("n1", BUDGET, WAIT);
+    std::array::from_fn(|n| accountant.open(format!("client {n}"), String::new()))
+}
+
+async fn acquire(account: &Account, bytes: u64) -> Result<Permit, Status> {
+    account
+        .acquire(Purpose::Response, bytes, Instant::now() + 100 * WAIT)
+        .await
+}
+
+/// Holds `bytes` like a connection: sends `rate` bytes per second, and releases them when it is cut off.
+fn hold(account: &Account, bytes: u64, rate: u64) {
+    let (account, permit) = (account.clone(), account.charge(Purpose::Response, bytes));
+    tokio::spawn(async move {
+        let _permit = permit;
+        while !account.cut_off.initialized() {
+            sleep(Duration::from_millis(100)).await;
+            account.add(Count::SentBytes, rate / 10);
+        }
+    });
+}
+
+fn cut_off<const N: usize>(accounts: &[Account; N]) -> Vec<usize> {
+    (0..N).filter(|n| accounts[*n].cut_off.initialized()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lone_connection_uses_the_whole_budget_and_is_not_cut_off_for_its_own_calls() {
+    let all @ [lone, other] = &accounts();
+    let _idle = other.charge(Purpose::Fixed, 1);
+    let permits: Vec<_> = std::iter::from_fn(|| lone.try_acquire(Purpose::Response, MIB)).collect();
+    assert_eq!(permits.len() as u64 * MIB, BUDGET);
+    let refused = acquire(lone, MIB).await.unwrap_err();
+    assert_eq!(ApiError::from_status(&refused).reason, Some(Reason::Overloaded));
+    assert!(cut_off(all).is_empty());
+    drop(permits);
+    assert_eq!(lone.accountant().refresh(), 1);
+}
+
+/// Regression: a call that had waited while its connection was small got this connection cut off.
+#[tokio::test(start_paused = true)]
+async fn a_connection_is_not_cut_off_for_its_own_earlier_call() {
+    let all @ [lone, _] = &accounts();
+    let read = async |_| {
+        let _permit = lone.acquire_until(Purpose::Response, BUDGET, None).await.unwrap();
+        sleep(Duration::from_millis(700)).await;
+    };
+    join_all((0..10).map(read)).await;
+    assert!(cut_off(all).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_slowest_connection_above_its_share_is_cut_off_within_two_seconds() {
+    let all @ [faster, slower, within, idle, waiter] = &accounts();
+    hold(faster, 30 * MIB, MIB);
+    hold(slower, 20 * MIB, MIB / 10);
+    hold(within, 12 * MIB, 10);
+    hold(idle, 2 * MIB, 0);
+    let _unfinished = within.count(Count::Unfinished, 1);
+    let start = Instant::now();
+    // Larger than its share, so that it does not get the reserve.
+    acquire(waiter, 16 * MIB).await.unwrap();
+    assert!((Duration::from_secs(1)..Duration::from_secs(2)).contains(&start.elapsed()));
+    assert_eq!(cut_off(all), [1]);
+    assert!(
+        slower
+            .cut_off
+            .get()
+            .unwrap()
+            .contains("its share is 13421772 bytes")
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_connections_follow_but_slow_and_idle_ones_stay() {
+    let all @ [stalled, slow, idle, waiter] = &accounts();
+    let _unfinished = [stalled, slow].map(|account| account.count(Count::Unfinished, 1));
+    hold(stalled, 16 * MIB, 0);
+    hold(slow, 16 * MIB, 10);
+    hold(idle, 16 * MIB, 0);
+    let _own = waiter.charge(Purpose::Response, 16 * MIB);
+    acquire(waiter, 20 * MIB).await.unwrap();
+    assert_eq!(cut_off(all), [0]);
+}
+
+/// With many idle connections, a busy client is always above its share.
+#[tokio::test(start_paused = true)]
+async fn a_connection_above_its_share_waits_only_until_a_larger_one_is_cut_off() {
+    let all = accounts::<100>();
+    hold(&all[0], 60 * MIB, 0);
+    hold(&all[1], 2 * MIB, 0);
+    hold(&all[2], 2 * MIB, 0);
+    acquire(&all[2], MIB).await.unwrap();
+    assert_eq!(cut_off(&all), [0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_with_short_deadlines_also_cause_a_cut_off() {
+    let [large, impatient] = &accounts();
+    hold(large, BUDGET, 0);
+    let start = Instant::now();
+    let deadline = || Instant::now() + Duration::from_millis(450);
+    while impatient
+        .acquire(Purpose::Response, 40 * MIB, deadline())
+        .await
+        .is_err()
+    {
+        assert!(start.elapsed() < Duration::from_secs(2));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_connections_take_turns_without_a_cut_off() {
+    let all = accounts::<100>();
+    let read = async |account: &Account| {
+        for _ in 0..20 {
+            let _permit = acquire(account, 8 * MIB).await.unwrap();
+            sleep(Duration::from_millis(150)).await;
+            account.add(Count::SentBytes, 8 * MIB);
+        }
+    };
+    join_all(all.iter().map(read)).await;
+    assert!(cut_off(&all).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_purpose_and_the_small_connections_have_a_reserve() {
+    let [large, small] = &accounts();
+    let _watches = large.charge(Purpose::Stream, BUDGET);
+    assert!(large.try_acquire(Purpose::Stream, 1).is_none());
+    let stages = [Purpose::Call, Purpose::Request, Purpose::Keys, Purpose::Response];
+    let _call = stages.map(|purpose| large.try_acquire(purpose, BUDGET).unwrap());
+    assert!(large.try_acquire(Purpose::Response, 1).is_none());
+    assert!(small.try_acquire(Purpose::Response, MIB).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_connection_with_the_least_memory_is_served_first() {
+    let [holder, greedy, modest] = &accounts();
+    let held = holder.charge(Purpose::Response, BUDGET);
+    let mut first = Box::pin(acquire(greedy, BUDGET));
+    let mut second = Box::pin(acquire(greedy, BUDGET));
+    let mut third = Box::pin(acquire(modest, BUDGET));
+    for waiting in [&mut first, &mut second, &mut third] {
+        assert!(waiting.now_or_never().is_none());
+    }
+    drop(held);
+    drop(first.await.unwrap());
+    let _permit = third.await.unwrap();
+    assert!(second.now_or_never().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_of_buffers_cuts_off_their_connection_at_once() {
+    let all @ [flooding, other] = &accounts();
+    let _large = other.charge(Purpose::Request, 2 * BUDGET);
+    let _full = flooding.charge(Purpose::Buffer, BUDGET);
+    assert!(cut_off(all).is_empty());
+    drop(other.charge(Purpose::Buffer, 1));
+    assert_eq!(cut_off(all), [0]);
+}
+
+#[tokio::test]
+async fn forwarded_calls_of_one_client_share_an_account_until_it_is_cut_off() {
+    let accountant = Accountant::new("n1", BUDGET, WAIT);
+    let of = |number| accountant.account(ClientId { member: 2, number }, Default::default);
+    let (first, permit) = (of(1), of(1).charge(Purpose::Request, 7));
+    assert_eq!((first.get(Count::Memory), of(2).get(Count::Memory)), (7, 0));
+    accountant.cut_off(&first, Cause::AboveShare);
+    let second = of(1);
+    drop((first, permit));
+    assert!(!second.cut_off.initialized());
+    assert_eq!(accountant.clients().len(), 1);
+    drop(second);
+    assert!(accountant.accounts.lock().is_empty());
+}

@@ -1,0 +1,132 @@
+//! Identity and activity of one client connection.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::sync::{Semaphore, SetOnce};
+
+/// Maximum size of the large request messages of one connection that arrive at the same time, in bytes.
+pub const UPLOAD_BYTES_MAX: u32 = 16 << 20;
+/// Maximum number of reader threads for one connection. The member has more, so that others find a free one.
+pub const READERS_MAX: usize = 48;
+/// Maximum number of calls of one connection that are forwarded to the leader at the same time. The
+/// connection to the leader has more streams.
+const FORWARDED_MAX: usize = 256;
+
+/// Maximum size of the writes of one connection that are proposed or next in line, in bytes.
+pub const PROPOSED_BYTES_MAX: u32 = 34 << 20;
+
+/// Identifies a connection in the cluster.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClientId {
+    /// The member that has the connection and forwards its calls; 0 for this member.
+    pub member: u64,
+    /// Number of the connection on that member; 0 for the calls of the member itself.
+    pub number: u64,
+}
+
+/// A counter of a [`Client`].
+#[derive(Debug, Clone, Copy)]
+pub enum Count {
+    /// Bytes of its permits.
+    Memory,
+    /// The part of its memory that has arrived without admission.
+    Buffered,
+    /// Calls since it has connected.
+    Calls,
+    /// Operations on its pipelines since it has connected.
+    Operations,
+    /// Calls whose response was not sent completely.
+    OpenCalls,
+    /// Bytes of request messages since it has connected.
+    ReceivedBytes,
+    /// Bytes of response messages since it has connected.
+    SentBytes,
+    /// Messages that it has not sent or not read completely.
+    Unfinished,
+    /// Bytes of requests that no handler has received yet, except large messages that are arriving.
+    Input,
+    /// Tasks that wait for memory.
+    Waiters,
+    /// Bytes for which these tasks wait.
+    WantedBytes,
+    /// Streamed responses that it has not read within their lifetime.
+    ExpiredResponses,
+    WatchStreams,
+    Watches,
+}
+
+/// A connection of a client.
+#[derive(Debug)]
+pub struct Client {
+    pub id: ClientId,
+    /// Address and port of the client.
+    pub address: String,
+    /// Common name in the certificate of the client; empty without one.
+    pub name: String,
+    /// Why the connection must end. Only the accountant sets it.
+    pub cut_off: SetOnce<String>,
+    /// Has [`UPLOAD_BYTES_MAX`] permits.
+    pub uploads: Arc<Semaphore>,
+    /// Has [`PROPOSED_BYTES_MAX`] permits.
+    pub proposals: Arc<Semaphore>,
+    /// Slots of reader threads.
+    pub readers: Arc<Semaphore>,
+    /// Slots of forwarded calls.
+    pub forwarded: Semaphore,
+    counts: [AtomicU64; Count::Watches as usize + 1],
+}
+
+impl Client {
+    pub(super) fn new(id: ClientId, address: String, name: String) -> Self {
+        Self {
+            id,
+            address,
+            name,
+            cut_off: SetOnce::new(),
+            uploads: Arc::new(Semaphore::new(UPLOAD_BYTES_MAX as usize)),
+            proposals: Arc::new(Semaphore::new(PROPOSED_BYTES_MAX as usize)),
+            readers: Arc::new(Semaphore::new(READERS_MAX)),
+            forwarded: Semaphore::new(FORWARDED_MAX),
+            counts: Default::default(),
+        }
+    }
+
+    /// Returns the value of a counter.
+    pub fn get(&self, count: Count) -> u64 {
+        self.counts[count as usize].load(Ordering::Relaxed)
+    }
+
+    /// Increases a counter.
+    pub fn add(&self, count: Count, amount: u64) {
+        self.counts[count as usize].fetch_add(amount, Ordering::Relaxed);
+    }
+
+    pub(super) fn subtract(&self, count: Count, amount: u64) {
+        self.counts[count as usize].fetch_sub(amount, Ordering::Relaxed);
+    }
+
+    /// Increases a counter until the result is dropped.
+    pub fn count(self: &Arc<Self>, count: Count, amount: u64) -> Counted {
+        self.add(count, amount);
+        Counted {
+            client: self.clone(),
+            count,
+            amount,
+        }
+    }
+}
+
+/// A part of a counter, which is subtracted when it is dropped.
+#[derive(Debug)]
+pub struct Counted {
+    client: Arc<Client>,
+    count: Count,
+    amount: u64,
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.client.subtract(self.count, self.amount);
+    }
+}

@@ -1,0 +1,94 @@
+//! The counted bytes, and the rule that admits more.
+//!
+//! A request for memory is admitted while the budget is not exhausted, whatever its size. So no size needs a
+//! special case.
+//!
+//! A call holds memory while it waits for more: first for the call, then for its message, its keys and its
+//! response. If calls in an early stage could take all memory, none could finish. Each [`Purpose`] may
+//! therefore always use a *reserve*, also if the budget is exhausted. Connections within their share have
+//! another reserve, so that they rarely wait for a cut-off.
+
+/// Each reserve is this fraction (1/n) of the budget.
+const RESERVE_SHARE: u64 = 16;
+
+/// What memory is used for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// Connections and leases. Their numbers have limits, so they never wait.
+    Fixed,
+    /// Headers, unread frames and the buffers of streams, which grow without admission.
+    Buffer,
+    /// Calls that may last without a limit, and their watches.
+    Stream,
+    /// Other calls.
+    Call,
+    /// Request messages.
+    Request,
+    /// Keys of ranges, and the buffers of scans.
+    Keys,
+    /// Values and events, until they are sent.
+    Response,
+    /// Events while they are converted to JSON.
+    Json,
+}
+
+/// Number of [`Purpose`]s.
+pub const PURPOSES: usize = Purpose::Json as usize + 1;
+
+/// Where counted bytes are entered.
+#[derive(Debug, Clone, Copy)]
+pub struct Grant {
+    pub purpose: Purpose,
+    /// Whether they use the reserve of the connections within their share.
+    pub is_reserve: bool,
+}
+
+impl Grant {
+    /// Returns a grant without the reserve.
+    pub fn of(purpose: Purpose) -> Self {
+        Self {
+            purpose,
+            is_reserve: false,
+        }
+    }
+}
+
+/// The counted bytes of all connections.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    budget: u64,
+    pub used: u64,
+    pub by_purpose: [u64; PURPOSES],
+    reserve_used: u64,
+}
+
+impl Ledger {
+    pub fn new(budget: u64) -> Self {
+        Self {
+            budget,
+            ..Self::default()
+        }
+    }
+
+    pub fn is_exhausted(&self) -> bool {
+        self.used >= self.budget
+    }
+
+    /// Decides whether a connection may take more memory now.
+    pub fn admit(&self, purpose: Purpose, is_within_share: impl FnOnce() -> bool) -> Option<Grant> {
+        let reserve = self.budget / RESERVE_SHARE;
+        let is_reserve = self.is_exhausted() && self.by_purpose[purpose as usize] >= reserve;
+        let is_admitted = !is_reserve || self.reserve_used < reserve && is_within_share();
+        is_admitted.then_some(Grant { purpose, is_reserve })
+    }
+
+    /// Changes the size of a grant.
+    pub fn resize(&mut self, grant: Grant, old: u64, new: u64) {
+        let resize = |sum: &mut u64| *sum = *sum + new - old;
+        resize(&mut self.used);
+        resize(&mut self.by_purpose[grant.purpose as usize]);
+        if grant.is_reserve {
+            resize(&mut self.reserve_used);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Counts a call from its headers until the connection has written the last byte of its response.
+
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes};
+use futures::task::AtomicWaker;
+use http_body::{Body as HttpBody, Frame, SizeHint};
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, Response};
+
+use super::accountant::{Account, Permit};
+use super::client::Count;
+use super::ledger::Purpose;
+
+/// Memory of a call before its admission, without its headers, in bytes.
+const OPEN_BYTES: u64 = 3 << 10;
+/// Memory of a header without its value, in bytes.
+const HEADER_BYTES: usize = 128;
+/// Further memory of an admitted call, including a small request or response, in bytes.
+pub const CALL_BYTES: u64 = 8 << 10;
+/// The same for a call that may last without a limit.
+const STREAM_BYTES: u64 = 16 << 10;
+/// Memory of a chunk without its data, in bytes.
+const CHUNK_BYTES: u64 = 1 << 10;
+/// A response pauses while the connection has not written this many of its bytes.
+const UNSENT_BYTES_MAX: u64 = 256 << 10;
+
+/// An open call, in the extensions of its request. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct OpenCall(Arc<CallState>);
+
+#[derive(Debug)]
+struct CallState {
+    account: Account,
+    _headers: Permit,
+    admitted: OnceLock<Permit>,
+    /// Memory of the chunks that the connection has not written yet, in bytes.
+    unsent: AtomicU64,
+    /// Woken when a chunk was written.
+    sender: AtomicWaker,
+}
+
+impl Drop for CallState {
+    fn drop(&mut self) {
+        self.account.subtract(Count::OpenCalls, 1);
+    }
+}
+
+impl OpenCall {
+    /// Counts a call whose `headers` have arrived.
+    pub fn new(account: &Account, headers: &HeaderMap) -> Self {
+        let bytes = headers
+            .iter()
+            .map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
+        account.add(Count::Calls, 1);
+        account.add(Count::OpenCalls, 1);
+        Self(Arc::new(CallState {
+            account: account.clone(),
+            _headers: account.charge(Purpose::Buffer, OPEN_BYTES + bytes.sum::<usize>() as u64),
+            admitted: OnceLock::new(),
+            unsent: AtomicU64::new(0),
+            sender: AtomicWaker::new(),
+        }))
+    }
+
+    /// Returns the account of its connection.
+    pub fn account(&self) -> &Account {
+        &self.0.account
+    }
+
+    /// Reserves the memory for serving the call, unless it has some. Errors: see [`Account::acquire`].
+    pub async fn admit(&self, is_endless: bool, until: Instant) -> Result<(), Status> {
+        if self.0.admitted.get().is_none() {
+            let (purpose, bytes) = if is_endless {
+                (Purpose::Stream, STREAM_BYTES)
+            } else {
+                (Purpose::Call, CALL_BYTES)
+            };
+            let _ = self
+                .0
+                .admitted
+                .set(self.account().acquire(purpose, bytes, until).await?);
+        }
+        Ok(())
+    }
+}
+
+/// The body of a response, whose chunks are counted.
+pub struct ResponseBody {
+    inner: Body,
+    /// `None` for the messages of Raft.
+    call: Option<OpenCall>,
+    /// Counts the message until it has become a chunk.
+    permit: Option<Permit>,
+}
+
+impl ResponseBody {
+    /// Wraps the body of the response to `call`. The extensions of `response` may have the [`Permit`] of its
+    /// message, and the [`OpenCall`] of a forwarded call.
+    pub fn wrap(mut response: Response<Body>, call: Option<OpenCall>) -> Response<Self> {
+        let extensions = response.extensions_mut();
+        let (permit, call) = (extensions.remove(), call.or_else(|| extensions.remove()));
+        response.map(|inner| Self { inner, call, permit })
+    }
+}
+
+impl HttpBody for ResponseBody {
+    type Data = Chunk;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Chunk>, Status>>> {
+        let this = self.get_mut();
+        if let Some(OpenCall(call)) = &this.call {
+            // While memory is short, each response has only one chunk.
+            let is_short = call.account.accountant().is_exhausted();
+            let is_full =
+                || call.unsent.load(Ordering::Acquire) > if is_short { 0 } else { UNSENT_BYTES_MAX };
+            if is_full() {
+                call.sender.register(cx.waker());
+                if is_full() {
+                    return Poll::Pending;
+                }
+            }
+        }
+        let frame = ready!(Pin::new(&mut this.inner).poll_frame(cx));
+        let chunk = |data| Chunk::new(data, this.call.clone(), this.permit.take());
+        Poll::Ready(frame.map(|frame| Ok(frame?.map_data(chunk))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+/// A part of a response. It is counted until the connection drops it, and each byte that the connection takes
+/// is progress.
+pub struct Chunk {
+    data: Bytes,
+    counted: Option<(OpenCall, Permit)>,
+}
+
+impl Chunk {
+    /// Replaces `permit`, which has counted the data so far.
+    pub fn new(data: Bytes, call: Option<OpenCall>, permit: Option<Permit>) -> Self {
+        let counted = call.map(|call| {
+            let bytes = CHUNK_BYTES + data.len() as u64;
+            call.0.unsent.fetch_add(bytes, Ordering::Relaxed);
+            call.account().add(Count::Unfinished, 1);
+            let permit = call.account().charge(Purpose::Response, bytes);
+            (call, permit)
+        });
+        drop(permit);
+        Self { data, counted }
+    }
+}
+
+impl Buf for Chunk {
+    fn remaining(&self) -> usize {
+        self.data.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.data
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.data.advance(count);
+        if let Some((call, _)) = &self.counted {
+            call.account().add(Count::SentBytes, count as u64);
+        }
+    }
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        if let Some((OpenCall(call), permit)) = &self.counted {
+            call.account.subtract(Count::Unfinished, 1);
+            call.unsent.fetch_sub(permit.bytes(), Ordering::Release);
+            call.sender.wake();
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Serves one accepted connection: TLS, then HTTP/1.1 or HTTP/2.
+
+use std::convert::Infallible;
+use std::error::Error;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::TryFutureExt;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tonic::body::Body;
+use tonic::codegen::http::{Extensions, Request, Response};
+use tonic::codegen::{BoxFuture, Service};
+
+use super::connection_limit::Activity;
+use super::limits::PortLimits;
+use super::socket::Socket;
+use crate::server::memory::Account;
+use crate::server::memory::response_body::{OpenCall, ResponseBody};
+
+/// Maximum size of the headers of a request.
+pub const HEADER_BYTES_MAX: u32 = 16 << 10;
+/// Maximum time in which a client that is cut off can receive the reason.
+pub const CLOSE_WAIT: Duration = Duration::from_millis(200);
+/// Maximum time to receive the headers of an HTTP/1.1 request, and lifetime of an idle HTTP/1.1 connection.
+const HTTP1_HEADER_WAIT: Duration = Duration::from_secs(75);
+
+/// Serves the requests of a port. It is always ready.
+pub trait PortService:
+    Service<
+        Request<Body>,
+        Response = Response<Body>,
+        Error = Infallible,
+        Future = BoxFuture<Response<Body>, Infallible>,
+    > + Clone
+    + Send
+    + Sync
+    + 'static
+{
+}
+
+impl<S> PortService for S where
+    S: Service<
+            Request<Body>,
+            Response = Response<Body>,
+            Error = Infallible,
+            Future = BoxFuture<Response<Body>, Infallible>,
+        > + Clone
+        + Send
+        + Sync
+        + 'static
+{
+}
+
+/// A connection whose first bytes have arrived.
+pub struct ServedConnection<S> {
+    pub service: S,
+    pub limits: PortLimits,
+    pub account: Account,
+    pub activity: Arc<Activity>,
+    /// True when the port has stopped.
+    pub stop: watch::Receiver<bool>,
+}
+
+impl<S: PortService> ServedConnection<S> {
+    /// Adds the call to the extensions of its request. The call of a member has the [`Activity`] instead.
+    pub fn prepare(&self, extensions: &mut Extensions, call: Option<OpenCall>) {
+        self.activity.call_arrived();
+        match call {
+            Some(call) => drop(extensions.insert(call)),
+            None => drop(extensions.insert(self.activity.clone())),
+        }
+    }
+
+    /// Serves HTTP/1.1 until the client closes `socket`, the port has stopped, or the client is cut off.
+    pub async fn serve_http1(&self, socket: &mut Socket) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let service = service_fn(|request: Request<Incoming>| {
+            let call = Some(OpenCall::new(&self.account, request.headers()));
+            let mut request = request.map(Body::new);
+            self.prepare(request.extensions_mut(), call.clone());
+            let response = self.service.clone().call(request);
+            response.map_ok(|response| ResponseBody::wrap(response, call))
+        });
+        let mut connection = pin!(
+            hyper::server::conn::http1::Builder::new()
+                .timer(TokioTimer::new())
+                .header_read_timeout(HTTP1_HEADER_WAIT)
+                .max_buf_size(HEADER_BYTES_MAX as usize)
+                // Without this, hyper may copy a whole chunk into its own buffer, which is not counted.
+                .writev(true)
+                .serve_connection(TokioIo::new(socket), service)
+        );
+        let mut stop = self.stop.clone();
+        let is_cut_off = tokio::select! {
+            biased;
+            result = &mut connection => return Ok(result?),
+            _ = self.account.cut_off.wait() => true,
+            _ = stop.wait_for(|stop| *stop) => false,
+        };
+        connection.as_mut().graceful_shutdown();
+        if is_cut_off {
+            // The gateway responds with the reason, unless the response has started.
+            return Ok(timeout(CLOSE_WAIT, connection).await??);
+        }
+        Ok(connection.await?)
+    }
+}

@@ -1,0 +1,126 @@
+//! The limits of the three kinds of ports.
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::server::gate::leader_connection::PEER_STREAMS_MAX;
+use crate::server::memory::SHARE_BYTES_MIN;
+use crate::server::memory::admission::WINDOW_BYTES;
+
+/// File descriptors that are reserved for log segments, index and calls to other members.
+const FILES_RESERVED: u64 = 1024;
+
+/// Limits of one port.
+#[derive(Debug, Clone, Copy)]
+pub struct PortLimits {
+    /// Name of the port in metrics.
+    pub port: &'static str,
+    /// Maximum number of connections. A further one replaces another one.
+    pub connections_max: usize,
+    /// Maximum number of concurrent calls per connection.
+    pub streams_max: u32,
+    /// Flow-control window of a call: maximum unread bytes.
+    pub stream_window_bytes: u32,
+    /// Maximum size of an HTTP/2 frame.
+    pub frame_bytes_max: u32,
+}
+
+/// Limits of the client port. Only memory limits the calls of a connection: gRPC libraries queue further
+/// calls without an error, so watches would block all other calls.
+pub const CLIENT_PORT: PortLimits = PortLimits {
+    port: "client",
+    connections_max: 16_384,
+    streams_max: u32::MAX >> 1,
+    stream_window_bytes: WINDOW_BYTES,
+    frame_bytes_max: 64 << 10,
+};
+
+/// Limits of the peer port: few connections, each with the values of many clients. The unread bytes of
+/// forwarded calls are limited by the admission of the member that forwards them.
+pub const PEER_PORT: PortLimits = PortLimits {
+    port: "peer",
+    connections_max: 256,
+    streams_max: PEER_STREAMS_MAX,
+    stream_window_bytes: 4 << 20,
+    frame_bytes_max: 256 << 10,
+};
+
+/// Limits of ports for metrics and health checks.
+pub const METRICS_PORT: PortLimits = PortLimits {
+    port: "metrics",
+    connections_max: 64,
+    streams_max: 16,
+    stream_window_bytes: 64 << 10,
+    frame_bytes_max: 16 << 10,
+};
+
+/// Raises the limit of open files to its hard limit, and returns the new limit.
+///
+/// If this fails, logs a warning and returns the current limit.
+pub fn raise_open_files_limit() -> u64 {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
+    let current = match setrlimit(Resource::Nofile, raised) {
+        Ok(()) => limit.maximum,
+        Err(error) => {
+            tracing::warn!(%error, "raising the limit of open files failed");
+            limit.current
+        }
+    };
+    current.unwrap_or(u64::MAX)
+}
+
+/// Returns the limits of the client port and of the peer port for a process with `open_files` descriptors.
+/// The minimum shares of all client connections fit into `client_memory_bytes`.
+///
+/// Reserves 1024 descriptors for files, or half if there are fewer than 2048: clients retry rejected
+/// connections, but a node that cannot open the next log segment stops.
+pub fn port_limits(open_files: u64, client_memory_bytes: u64) -> (PortLimits, PortLimits) {
+    let (clients, members) = connections(open_files);
+    if clients < CLIENT_PORT.connections_max || members < PEER_PORT.connections_max {
+        tracing::warn!(
+            open_files,
+            clients,
+            members,
+            "limit of open files is low, accepting fewer connections; raise it with ulimit -n"
+        );
+    }
+    let limited = |port: PortLimits, connections_max: usize| PortLimits {
+        connections_max,
+        ..port
+    };
+    let clients = clients.min((client_memory_bytes / SHARE_BYTES_MIN) as usize);
+    (limited(CLIENT_PORT, clients), limited(PEER_PORT, members))
+}
+
+/// Returns the maximum numbers of client and member connections.
+fn connections(open_files: u64) -> (usize, usize) {
+    let available = open_files - FILES_RESERVED.min(open_files / 2);
+    let available = usize::try_from(available).unwrap_or(usize::MAX);
+    // Members need only few connections, but without them there is no majority.
+    let members = PEER_PORT.connections_max.min(available / 4);
+    (CLIENT_PORT.connections_max.min(available - members), members)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_leave_descriptors_to_files() {
+        assert_eq!(connections(0), (0, 0));
+        assert_eq!(connections(256), (96, 32));
+        assert_eq!(connections(1024), (384, 128));
+        assert_eq!(connections(4096), (2816, 256));
+        let all = (CLIENT_PORT.connections_max, PEER_PORT.connections_max);
+        assert_eq!(connections(1 << 20), all);
+        assert_eq!(connections(u64::MAX), all);
+        for open_files in 0..10_000 {
+            let (clients, members) = connections(open_files);
+            let left = open_files - (clients + members) as u64;
+            assert!(left >= FILES_RESERVED.min(open_files / 2), "{open_files}");
+        }
+    }
+}

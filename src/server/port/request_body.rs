@@ -1,0 +1,161 @@
+//! The body of an HTTP/2 request. Its unread frames are copied into one buffer, and counted.
+//!
+//! In the queue of the library, a frame of one byte takes hundreds of bytes, and keeps the whole read buffer
+//! of the connection in memory. The task of the call therefore takes all frames that the handler has left.
+//! The flow-control window opens only when the handler reads them.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use h2::RecvStream;
+use http_body::{Body as HttpBody, Frame};
+use parking_lot::Mutex;
+use tonic::Status;
+
+use crate::server::memory::{Account, Count, Counted, Permit, Purpose};
+
+/// The side of the handler.
+pub struct RequestBody(Arc<Mutex<Input>>);
+
+/// The side of the task of the call. The body fails when it is dropped.
+pub struct Drain(Arc<Mutex<Input>>, Account);
+
+struct Input {
+    /// `None` after the end, after an error, and after the handler has dropped the body.
+    stream: Option<RecvStream>,
+    error: Option<Status>,
+    unread: Vec<u8>,
+    /// Counts the capacity of `unread`.
+    counted: Option<(Permit, Counted)>,
+    /// The task of the call. The library wakes only this one.
+    task: Option<Waker>,
+    /// The handler, while it waits.
+    reader: Option<Waker>,
+}
+
+impl RequestBody {
+    /// Wraps `stream`. Without an account, the frames stay in the library.
+    pub fn new(stream: RecvStream, account: Option<&Account>) -> (Self, Option<Drain>) {
+        let input = Arc::new(Mutex::new(Input {
+            stream: Some(stream),
+            error: None,
+            unread: Vec::new(),
+            counted: None,
+            task: None,
+            reader: None,
+        }));
+        let drain = account.map(|account| Drain(input.clone(), account.clone()));
+        (Self(input), drain)
+    }
+}
+
+impl Input {
+    /// Returns the next frame; `None` after the end.
+    fn poll_stream(&mut self, waker: &Waker) -> Poll<Option<Bytes>> {
+        let Some(stream) = &mut self.stream else {
+            return Poll::Ready(None);
+        };
+        let waker = self.task.as_ref().unwrap_or(waker);
+        stream
+            .poll_data(&mut Context::from_waker(waker))
+            .map(|data| match data {
+                Some(Ok(data)) => Some(data),
+                end => {
+                    self.stream = None;
+                    self.error = end.and_then(Result::err).map(Status::from);
+                    None
+                }
+            })
+    }
+
+    /// Discards the rest of the body.
+    fn fail(&mut self, error: Status) {
+        (self.stream, self.error, self.unread, self.counted) = (None, Some(error), Vec::new(), None);
+    }
+
+    fn append(&mut self, data: &[u8], account: &Account) -> Result<(), Status> {
+        let len = self.unread.len() + data.len();
+        if len > self.unread.capacity() {
+            let bytes = len.next_power_of_two();
+            self.counted = None;
+            account.check_input(bytes as u64)?;
+            let permit = account.charge(Purpose::Buffer, bytes as u64);
+            self.counted = Some((permit, account.count(Count::Input, bytes as u64)));
+            self.unread.reserve_exact(bytes - self.unread.len());
+        }
+        self.unread.extend_from_slice(data);
+        Ok(())
+    }
+}
+
+impl Drain {
+    /// Takes the frames that have arrived, and wakes the task of `cx` at the next one.
+    pub fn poll(&self, cx: &mut Context<'_>) {
+        let input = &mut *self.0.lock();
+        let Some(stream) = &mut input.stream else { return };
+        input.task.get_or_insert_with(|| cx.waker().clone());
+        // A handler that waits runs first, so that it can take the frames without a copy.
+        if stream.flow_control().used_capacity() > input.unread.len()
+            && let Some(reader) = input.reader.take()
+        {
+            reader.wake();
+            return cx.waker().wake_by_ref();
+        }
+        while let Poll::Ready(data) = input.poll_stream(cx.waker()) {
+            if let Some(reader) = input.reader.take() {
+                reader.wake();
+            }
+            let Some(data) = data else { return };
+            if let Err(error) = input.append(&data, &self.1) {
+                input.fail(error);
+            }
+        }
+    }
+}
+
+impl Drop for Drain {
+    fn drop(&mut self) {
+        let mut input = self.0.lock();
+        if input.stream.is_some() || !input.unread.is_empty() {
+            input.fail(Status::cancelled("the call has ended"));
+        }
+        if let Some(reader) = input.reader.take() {
+            reader.wake();
+        }
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        let input = &mut *self.0.lock();
+        (input.stream, input.unread, input.counted) = (None, Vec::new(), None);
+    }
+}
+
+impl HttpBody for RequestBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let input = &mut *self.0.lock();
+        let data = if input.unread.is_empty() {
+            input.poll_stream(cx.waker())
+        } else {
+            input.counted = None;
+            Poll::Ready(Some(std::mem::take(&mut input.unread).into()))
+        };
+        input.reader = data.is_pending().then(|| cx.waker().clone());
+        data.map(|data| {
+            let Some(data) = data else {
+                return input.error.take().map(Err);
+            };
+            if let Some(stream) = &mut input.stream {
+                // Fails only if the stream is closed.
+                let _ = stream.flow_control().release_capacity(data.len());
+            }
+            Some(Ok(Frame::data(data)))
+        })
+    }
+}

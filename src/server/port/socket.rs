@@ -1,0 +1,151 @@
+//! The bytes of an accepted connection, below HTTP.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+
+use nezha_transport::{Interceptor, ProgressTimeout};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+
+use super::authority_filter::AuthorityFilter;
+use crate::metrics::{CLIENT_RECEIVED_BYTES, CLIENT_SENT_BYTES};
+use crate::platform::Io;
+
+/// Length of the HTTP/2 connection preface.
+const PREFACE_BYTES: usize = 24;
+/// First bytes of the preface.
+const PREFACE_START: [u8; 4] = *b"PRI ";
+
+/// A connection that ends if it makes no progress.
+pub type Socket = ProgressTimeout<Throttled, Traffic>;
+
+/// Lets the HTTP/2 server limit the reads of the library, and see whether its writes wait.
+#[derive(Default)]
+pub struct SocketState {
+    /// Bytes that may still be read. At 0, reads are pending, and no task is woken.
+    pub read_quota: AtomicUsize,
+    pub is_write_blocked: AtomicBool,
+}
+
+/// Waits for the first bytes of a connection. Also returns the state if it uses HTTP/2.
+pub async fn open(
+    mut stream: Box<dyn Io>,
+    is_client: bool,
+) -> io::Result<(Socket, Option<Arc<SocketState>>)> {
+    let mut start = [0; PREFACE_START.len()];
+    stream.read_exact(&mut start).await?;
+    let state = (start == PREFACE_START).then(Arc::<SocketState>::default);
+    let traffic = Traffic {
+        is_client,
+        is_http2: state.is_some(),
+        authority: AuthorityFilter::new(PREFACE_BYTES),
+    };
+    let throttled = Throttled {
+        stream,
+        start: start.to_vec(),
+        state: state.clone(),
+    };
+    Ok((ProgressTimeout::new(throttled, traffic), state))
+}
+
+/// A connection that follows its [`SocketState`].
+pub struct Throttled {
+    stream: Box<dyn Io>,
+    /// The first bytes, until they are read again.
+    start: Vec<u8>,
+    state: Option<Arc<SocketState>>,
+}
+
+impl Throttled {
+    fn record<T>(&self, written: Poll<T>) -> Poll<T> {
+        if let Some(state) = &self.state {
+            state
+                .is_write_blocked
+                .store(written.is_pending(), Ordering::Relaxed);
+        }
+        written
+    }
+}
+
+impl AsyncRead for Throttled {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if !this.start.is_empty() {
+            let count = this.start.len().min(buf.remaining());
+            buf.put_slice(this.start.drain(..count).as_slice());
+            return Poll::Ready(Ok(()));
+        }
+        let Some(state) = &this.state else {
+            return Pin::new(&mut this.stream).poll_read(cx, buf);
+        };
+        let (quota, before) = (state.read_quota.load(Ordering::Relaxed), buf.filled().len());
+        if quota == 0 {
+            return Poll::Pending;
+        }
+        ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+        let left = quota.saturating_sub(buf.filled().len() - before);
+        state.read_quota.store(left, Ordering::Relaxed);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Throttled {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.record(written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.record(written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
+        self.record(flushed)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+/// Counts the bytes of a client's connection, and changes its requests so that the HTTP/2 library accepts
+/// them.
+pub struct Traffic {
+    is_client: bool,
+    is_http2: bool,
+    authority: AuthorityFilter,
+}
+
+impl Interceptor for Traffic {
+    fn received(&mut self, data: &mut [u8]) {
+        if self.is_client {
+            CLIENT_RECEIVED_BYTES.inc_by(data.len() as u64);
+        }
+        if self.is_client && self.is_http2 {
+            self.authority.apply(data);
+        }
+    }
+
+    fn sent(&mut self, bytes: usize) {
+        if self.is_client {
+            CLIENT_SENT_BYTES.inc_by(bytes as u64);
+        }
+    }
+
+    /// There are no pings in HTTP/1.1.
+    fn sends_pings(&self) -> bool {
+        self.is_http2
+    }
+}
