@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod cluster;
+pub mod neighbour;
 pub mod nemesis;
 pub mod report;
 pub mod run;

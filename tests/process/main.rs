@@ -65,6 +65,7 @@ mod integrity {
 /// Memory, CPU time, invalid input and slow connections.
 mod limits {
     mod bad_input;
+    mod bad_neighbour;
     mod idle;
     mod large_ranges;
     mod large_values;
@@ -88,6 +89,7 @@ mod membership {
 /// Start, command line, monitoring and security.
 mod operations {
     mod cli;
+    mod clients;
     mod local;
     pub(crate) mod monitoring;
     mod permissions;

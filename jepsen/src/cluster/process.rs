@@ -124,6 +124,11 @@ impl Process {
         self.memory("VmRSS:")
     }
 
+    /// Resident memory without mapped files, in bytes.
+    pub fn anonymous_bytes(&self) -> Result<u64> {
+        self.memory("RssAnon:")
+    }
+
     /// Peak resident memory since the start or the last [`Process::reset_peak`], in bytes.
     pub fn peak_resident_bytes(&self) -> Result<u64> {
         self.memory("VmHWM:")

@@ -56,6 +56,7 @@ impl fmt::Display for Parameters {
             Parameters::None => Ok(()),
             Parameters::PowerCut(cut) => write!(f, "{cut}"),
             Parameters::Partition(shape) => write!(f, "{shape}"),
+            Parameters::Neighbour(attack) => write!(f, "{attack}"),
             Parameters::Loss { percent } => write!(f, "{percent} %"),
             Parameters::Delay { delay, jitter } => {
                 write!(f, "{} ms, jitter {} ms", delay.as_millis(), jitter.as_millis())

@@ -425,6 +425,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
                     self.stop_failed(*member, &exit);
                 }
             }
+            Undo::Neighbour => self.cluster.stop_neighbour()?,
             // Before the second half of the fault.
             Undo::KillAtInstall(member) => self.start(*member)?,
             Undo::SyscallFaults(member) => {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use super::*;
+use crate::neighbour::Attack;
 use crate::workload::Recorder;
 use anyhow::Result;
 use parking_lot::Mutex;
@@ -136,6 +137,16 @@ impl TargetCluster for Fake {
         self.kill(member)?;
         self.start(member)?;
         self.mark(fails, format!("{member} logs nothing")).map(|()| None)
+    }
+    fn start_neighbour(&mut self, _: usize, _: Attack) -> Result<()> {
+        assert!(
+            !self.wrongs.contains("neighbour"),
+            "a neighbour is already running"
+        );
+        self.mark(true, "neighbour".to_owned())
+    }
+    fn stop_neighbour(&mut self) -> Result<()> {
+        self.mark(false, "neighbour".to_owned())
     }
     fn request_removal(&mut self, _: usize) -> Result<bool> {
         Ok(false)

@@ -55,6 +55,8 @@ pub enum FaultKind {
     RemoveLive,
     /// Log output that fails.
     LogOutput,
+    /// A client that misbehaves.
+    BadNeighbour,
 }
 
 /// Group of fault kinds, for `--only`.
@@ -75,7 +77,7 @@ pub enum FaultGroup {
 use FaultGroup::{Api, Disk, Membership, Network, Process};
 
 /// Kind, name, group, description.
-const TABLE: [(FaultKind, &str, FaultGroup, &str); 26] = [
+const TABLE: [(FaultKind, &str, FaultGroup, &str); 27] = [
     (
         FaultKind::Kill,
         "kill",
@@ -207,6 +209,12 @@ const TABLE: [(FaultKind, &str, FaultGroup, &str); 26] = [
         Process,
         "a member restarts with a log output that fails",
     ),
+    (
+        FaultKind::BadNeighbour,
+        "bad-neighbour",
+        Network,
+        "a client of one member stops reading or sending, opens very many calls, or cancels them at once",
+    ),
 ];
 
 impl FaultKind {
@@ -290,7 +298,7 @@ mod tests {
         for (position, kind) in FaultKind::all().enumerate() {
             assert_eq!(kind as usize, position);
         }
-        assert_eq!(FaultKind::LogOutput as usize + 1, TABLE.len());
+        assert_eq!(FaultKind::BadNeighbour as usize + 1, TABLE.len());
     }
 
     #[test]

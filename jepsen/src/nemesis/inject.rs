@@ -103,6 +103,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             FaultKind::OlderCopy => self.restore_older_copy(planned)?,
             FaultKind::RemoveLive => self.request_removal()?,
             FaultKind::LogOutput => self.fail_log_output(planned)?,
+            FaultKind::BadNeighbour => self.start_neighbour(planned)?,
         };
         if injected.undo == Undo::Nothing {
             let now = self.recorder.now();

@@ -4,6 +4,7 @@
 //! recorded in the history. The executor never destroys more data than a replicated store can lose: at most
 //! one disk is lost at a time, and a majority of the others has its data before the next disk is lost.
 
+mod bad_neighbour;
 mod display;
 mod executor;
 mod exits;

@@ -3,12 +3,14 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use nezha_api::v1::Role;
 use nezha_api::{Client, ClientOptions};
+use nezha_transport::TlsConnector;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::runtime::Handle;
 
 use super::target_cluster::{Api, Exit, Refused, Side, TargetCluster};
 use crate::cluster::{Cluster, tls};
+use crate::neighbour::{Attack, Neighbour};
 
 /// Timeout of an API call.
 const CALL_PATIENCE: Duration = Duration::from_secs(2);
@@ -20,6 +22,7 @@ pub struct LocalCluster {
     cluster: Cluster,
     /// A member that was added but not promoted yet.
     learner: Option<usize>,
+    neighbour: Option<Neighbour>,
 }
 
 /// A cluster that the harness has not started.
@@ -43,6 +46,7 @@ impl LocalCluster {
         LocalCluster {
             cluster,
             learner: None,
+            neighbour: None,
         }
     }
 
@@ -175,6 +179,17 @@ impl TargetCluster for LocalCluster {
         self.cluster.fail_log_output(member, fails)?;
         self.cluster.start(member)?;
         Ok(exit)
+    }
+
+    fn start_neighbour(&mut self, member: usize, attack: Attack) -> Result<()> {
+        let tls = tls::certificates().map(|certificates| TlsConnector::new(certificates.client_options()));
+        let endpoint = &self.cluster.endpoints()[member];
+        self.neighbour = Some(Neighbour::start(attack, endpoint, tls.transpose()?)?);
+        Ok(())
+    }
+
+    fn stop_neighbour(&mut self) -> Result<()> {
+        self.neighbour.take().map(Neighbour::stop).transpose().map(drop)
     }
 
     fn rot(&mut self, member: usize, seed: u64) -> Result<Option<String>> {

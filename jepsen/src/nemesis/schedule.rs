@@ -7,6 +7,7 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::FaultKind;
+use crate::neighbour::Attack;
 
 /// Shortest and longest gap between two faults.
 const GAP: (Duration, Duration) = (Duration::from_millis(600), Duration::from_millis(3000));
@@ -84,6 +85,8 @@ pub enum Parameters {
     },
     /// Parameters of a power cut.
     PowerCut(PowerCut),
+    /// Behaviour of a bad neighbour.
+    Neighbour(Attack),
     /// Parameters of a burst.
     Burst {
         /// What runs first.
@@ -298,6 +301,7 @@ fn parameters(rng: &mut StdRng, kind: FaultKind) -> Parameters {
             },
         },
         FaultKind::PowerCut => Parameters::PowerCut(cut(rng)),
+        FaultKind::BadNeighbour => Parameters::Neighbour(Attack::draw_read_only(rng)),
         FaultKind::SlowDisk => Parameters::Throttle {
             bytes_per_second: rng.random_range(50_000..1_000_000),
         },

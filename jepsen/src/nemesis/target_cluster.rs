@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 
 pub use crate::cluster::{Exit, Refused, Side};
+use crate::neighbour::Attack;
 
 /// A cluster into which faults are injected. Positions of members are stable. The default methods are those
 /// of an external cluster, which supports only calls of its API.
@@ -103,6 +104,14 @@ pub trait TargetCluster: Send {
     }
     /// Restarts the member with a failing or a working log output. Returns the exit if its code is not 0.
     fn fail_log_output(&mut self, _member: usize, _fails: bool) -> Result<Option<Exit>> {
+        unsupported()
+    }
+    /// Starts a client that misbehaves at the member.
+    fn start_neighbour(&mut self, _member: usize, _attack: Attack) -> Result<()> {
+        unsupported()
+    }
+    /// Stops this client.
+    fn stop_neighbour(&mut self) -> Result<()> {
         unsupported()
     }
     /// Flips bits in a cold file. Returns a description, or `None` if there is no cold file yet.

@@ -31,6 +31,8 @@ pub enum Undo {
     SlowDisk(usize),
     /// Restart the member with a working log output.
     LogOutput(usize),
+    /// Stop the bad neighbour.
+    Neighbour,
     /// End the faults of system calls.
     SyscallFaults(usize),
     /// Start the member, to kill it while it installs a snapshot: the second half of the fault.

@@ -1,0 +1,161 @@
+//! Goal: one client cannot hurt another, whichever method it calls and however it misbehaves.
+//! Method: a bad neighbour misbehaves at one member, while a victim at each member puts, gets, lists, watches
+//! and renews a lease. No call of a victim may fail, and each member must stay below its stated memory.
+//!
+//! A *case* is a request, a path, a protocol, a way to misbehave, and the role of the member. The seed draws
+//! some cases, and `NEZHA_TEST_ALL` selects all. `NEZHA_NEIGHBOUR` selects those whose names have all of its
+//! words, such as `NEZHA_NEIGHBOUR="zero-window grpc leader"`.
+
+mod connections;
+mod stage;
+mod victim;
+
+use std::fmt;
+use std::time::Duration;
+
+use nezha::internals::{Ports, ROWS};
+use nezha_jepsen::neighbour::{Attack, Protocol, REQUESTS, Request, Way};
+use rand::seq::IndexedRandom;
+
+use crate::harness::{block_on, random};
+use stage::Stage;
+
+/// Cases that each run includes, because they once stopped the calls of all other clients.
+const REGRESSIONS: [&str; 3] = [
+    "zero-window grpc /etcdserverpb.KV/Range value leader",
+    "zero-window grpc /etcdserverpb.KV/Range range leader",
+    "stalled-large grpc /etcdserverpb.KV/Txn put leader",
+];
+
+/// An attack on one member.
+#[derive(Clone, Copy)]
+struct Case {
+    attack: Attack,
+    is_at_leader: bool,
+    /// Whether the neighbour calls the peer port, as a stranger.
+    is_at_peer_port: bool,
+}
+
+impl fmt::Display for Case {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let role = if self.is_at_leader { "leader" } else { "follower" };
+        write!(f, "{} {role}", self.attack)
+    }
+}
+
+/// Returns the requests for one path of a method. A path without its own has those of the first path.
+fn requests(path: &str, first_path: &str) -> Vec<&'static Request> {
+    let of = |path| Vec::from_iter(REQUESTS.iter().filter(|request| request.path == path));
+    let requests = [of(path), of(first_path)].into_iter().find(|of| !of.is_empty());
+    requests.unwrap_or_else(|| panic!("{path} has no row in jepsen/src/neighbour/requests.rs"))
+}
+
+/// Returns the cases of all methods.
+fn all_cases() -> Vec<Case> {
+    let mut cases = Vec::new();
+    for row in ROWS {
+        let grpc = row.paths.iter().map(|path| (*path, Protocol::Grpc));
+        let json = [Protocol::JsonHttp1, Protocol::JsonHttp2]
+            .into_iter()
+            .flat_map(|protocol| row.json_paths.iter().map(move |path| (*path, protocol)));
+        for (path, protocol) in grpc.chain(json) {
+            let requests = requests(path, row.paths[0]).into_iter();
+            for attack in requests.flat_map(|request| Attack::each_way(request, path, protocol)) {
+                cases.extend([true, false].map(|is_at_leader| Case {
+                    attack,
+                    is_at_leader,
+                    is_at_peer_port: row.ports == Ports::Peer,
+                }));
+            }
+        }
+    }
+    cases
+}
+
+/// Returns the cases whose names have all of these words.
+fn named(words: &str) -> Vec<Case> {
+    let mut cases = all_cases();
+    cases.retain(|case| {
+        let name = case.to_string();
+        let has = |word| name.split(' ').any(|own| own == word);
+        words.split_whitespace().all(has)
+    });
+    assert!(!cases.is_empty(), "no case has the words {words:?}");
+    cases
+}
+
+/// Draws two cases for each way. The first one has a request with a load, because most methods have none.
+fn draw(seed: u64) -> Vec<Case> {
+    let (all, mut rng) = (all_cases(), random::rng(seed, 0));
+    let mut cases = REGRESSIONS.map(named).concat();
+    for way in Way::ALL {
+        for needs_load in [true, false] {
+            let fits =
+                |case: &&Case| case.attack.way == way && !(needs_load && case.attack.request.load.is_empty());
+            cases.push(**Vec::from_iter(all.iter().filter(fits)).choose(&mut rng).unwrap());
+        }
+    }
+    cases
+}
+
+#[test]
+fn a_bad_neighbour_hurts_no_other_client() {
+    let seed = random::seed("a_bad_neighbour_hurts_no_other_client", 14056544091213886540);
+    let cases = match std::env::var("NEZHA_NEIGHBOUR") {
+        Ok(words) => named(&words),
+        Err(_) if std::env::var_os("NEZHA_TEST_ALL").is_some() => all_cases(),
+        Err(_) => draw(seed),
+    };
+    let mut failures = Vec::new();
+    block_on(async {
+        let mut reusable = None;
+        for (case, number) in cases.iter().zip(1..) {
+            let mut stage = match reusable.take() {
+                Some(stage) => stage,
+                None => Stage::start().await,
+            };
+            print!("{number}/{} {case}: ", cases.len());
+            match stage.check(case).await {
+                Ok(summary) => {
+                    println!("{summary}");
+                    reusable = Some(stage);
+                }
+                Err(error) => {
+                    println!("FAILED: {error:#}\n{}", stage.log_tails());
+                    failures.push(format!("NEZHA_NEIGHBOUR=\"{case}\": {error:#}"));
+                }
+            }
+        }
+    });
+    assert!(failures.is_empty(), "failed cases:\n{}", failures.join("\n"));
+}
+
+/// Prints the 99th percentile of the victims' calls, without and with each neighbour that only holds
+/// resources.
+#[test]
+#[ignore = "a measurement, which needs an idle machine"]
+fn latency_next_to_a_bad_neighbour() {
+    const PERIOD: Duration = Duration::from_secs(5);
+    let mut cases = named(&std::env::var("NEZHA_NEIGHBOUR").unwrap_or("grpc leader".into()));
+    cases.retain(|Case { attack, .. }| {
+        let holds = matches!(
+            attack.way,
+            Way::ZeroWindow | Way::UnreadSocket | Way::StalledLarge
+        );
+        holds && attack.path == attack.request.path && !attack.request.load.is_empty()
+    });
+    block_on(async {
+        let mut stage = Stage::start().await;
+        for case in cases {
+            let alone = stage.p99(PERIOD).await.unwrap();
+            let neighbour = stage.start_neighbour(&case).await.unwrap();
+            // The neighbour first takes its resources.
+            stage.p99(PERIOD).await.unwrap();
+            let disturbed = stage.p99(PERIOD).await.unwrap();
+            neighbour.stop().unwrap();
+            stage.wait_for_release().await.unwrap();
+            let ratio = disturbed.div_duration_f64(alone);
+            println!("{ratio:5.1} times: {disturbed:.1?} instead of {alone:.1?}: {case}");
+        }
+    });
+}
