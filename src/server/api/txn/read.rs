@@ -185,7 +185,7 @@ impl TxnHandler {
             });
             match read.await? {
                 (Err(Failure::Range(RangeError::TooLarge(max))), _) if max < RANGES_BYTES_MAX => {
-                    bytes = (2 * max).max(WHOLE_BYTES_MAX).min(RANGES_BYTES_MAX);
+                    bytes = (2 * max).clamp(WHOLE_BYTES_MAX, RANGES_BYTES_MAX);
                 }
                 read => return Ok(read),
             }
