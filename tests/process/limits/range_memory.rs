@@ -64,7 +64,7 @@ fn reads_and_writes_that_return_large_ranges_share_one_budget() {
             let _ =
                 tokio::time::timeout(Duration::from_millis(5 * n), list(client.clone(), n % 2 == 0)).await;
         }
-        let lists = join_all((0..40).map(|n| list(client.clone(), n % 2 == 0))).await;
+        let lists = join_all((0..100).map(|n| list(client.clone(), n % 2 == 0))).await;
         for listed in lists {
             match listed {
                 Ok(keys) => assert_eq!(keys, KEYS),

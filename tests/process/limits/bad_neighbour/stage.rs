@@ -22,8 +22,8 @@ const CLIENT_MEMORY_OPTION: &str = "--client-memory-bytes";
 /// Size of each cache.
 const CACHE_BYTES: u64 = 4 * MIB;
 const CACHE_OPTIONS: [&str; 3] = ["--log-cache-bytes", "--watch-cache-bytes", "--index-cache-bytes"];
-/// How much the anonymous memory of a member may grow: the stated memory, for requests of a few MiB.
-const GROWTH_BYTES_MAX: u64 = 3 * CLIENT_MEMORY_BYTES + 128 * MIB + CACHE_OPTIONS.len() as u64 * CACHE_BYTES;
+/// The stated memory: how much the anonymous memory of a member may grow.
+const GROWTH_BYTES_MAX: u64 = 2 * CLIENT_MEMORY_BYTES + 128 * MIB + CACHE_OPTIONS.len() as u64 * CACHE_BYTES;
 /// Upper bounds of the counted bytes of the victims, and of one lease.
 const IDLE_BYTES_MAX: u64 = MIB;
 const LEASE_BYTES_MAX: u64 = 1 << 10;
