@@ -145,7 +145,7 @@ impl Dialer {
 
     /// Returns a channel that connects on first use, and reconnects after a failure. Never blocks.
     pub fn lazy(&self, endpoint: Endpoint) -> Channel {
-        let endpoint = self.with_pings(endpoint);
+        let endpoint = self.with_http2_options(endpoint);
         match &self.kind {
             Kind::Tcp(tls) => {
                 let (endpoint, connector) = self.tcp(endpoint, tls);
@@ -157,7 +157,7 @@ impl Dialer {
 
     /// Returns a connected channel.
     pub async fn connect(&self, endpoint: Endpoint) -> Result<Channel, Error> {
-        let endpoint = self.with_pings(endpoint);
+        let endpoint = self.with_http2_options(endpoint);
         match &self.kind {
             Kind::Tcp(tls) => {
                 let (endpoint, connector) = self.tcp(endpoint, tls);
@@ -167,11 +167,13 @@ impl Dialer {
         }
     }
 
-    fn with_pings(&self, endpoint: Endpoint) -> Endpoint {
+    fn with_http2_options(&self, endpoint: Endpoint) -> Endpoint {
         endpoint
             .http2_keep_alive_interval(self.ping_interval)
             .keep_alive_while_idle(true)
             .keep_alive_timeout(self.pong_timeout)
+            // h2 counts late responses to canceled calls as errors, and closes the connection after 1024.
+            .http2_max_local_error_reset_streams(None)
     }
 
     fn tcp(&self, endpoint: Endpoint, tls: &Option<TlsConnector>) -> (Endpoint, TcpConnector) {
