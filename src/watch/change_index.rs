@@ -14,7 +14,8 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 
 use super::cache::{ChangeId, EventCache};
-use super::history::EVENTS_MAX;
+use super::history::{EVENTS_MAX, Seeks};
+use super::range_index::KeyRange;
 use super::selection::Watch;
 use crate::metrics::WATCH_HISTORY_READS;
 
@@ -102,15 +103,21 @@ impl Span {
         merged.sorted()
     }
 
-    fn find(&self, watch: &Watch, is_delete: bool) -> impl Iterator<Item = ChangeId> {
+    /// Returns the indexed puts or deletes in the range of `watch`.
+    fn in_range(&self, watch: &Watch, is_delete: bool) -> &[IndexedChange] {
         let start = (is_delete, &*watch.range.start);
         let is_below = |change: &IndexedChange| (change.is_delete, self.key(change)) < start;
         let rest = &self.changes[self.changes.partition_point(is_below)..];
         let len = rest.partition_point(|change| {
             change.is_delete == is_delete && watch.range.contains(self.key(change))
         });
+        &rest[..len]
+    }
+
+    fn find(&self, watch: &Watch, is_delete: bool) -> impl Iterator<Item = ChangeId> {
+        let changes = self.in_range(watch, is_delete).iter();
         let unknown = (is_delete && self.lacks_deletes).then_some((self.last, 0));
-        rest[..len].iter().map(|change| self.id(change)).chain(unknown)
+        changes.map(|change| self.id(change)).chain(unknown)
     }
 }
 
@@ -185,6 +192,25 @@ impl ChangeIndex {
         }
         found.sort_unstable();
         (next > *revisions.start()).then_some((found, last))
+    }
+
+    /// Returns the keys that `watch` reads from the history for `revisions`, which are in order. A watch that
+    /// omits deletes reads only the keys of its puts, because its range may have a million deletes.
+    pub(super) fn seeks(&self, watch: &Watch, mut revisions: &[u64]) -> Seeks {
+        let mut seeks = Seeks::new();
+        while watch.no_deletes
+            && let Some(span) = revisions
+                .first()
+                .and_then(|first| self.state.lock().span(*first).cloned())
+        {
+            let (indexed, rest) = revisions.split_at(revisions.partition_point(|at| *at <= span.last));
+            let puts = span.in_range(watch, false).iter();
+            let puts = puts.filter(|put| indexed.binary_search(&span.id(put).0).is_ok());
+            seeks.extend(puts.map(|put| (span.id(put).0, KeyRange::new(span.key(put), b""))));
+            revisions = rest;
+        }
+        seeks.extend(revisions.iter().map(|revision| (*revision, watch.range.clone())));
+        seeks
     }
 
     /// Waits until the index has `revision`, unless it is compacted. `published` must not be below it.

@@ -12,6 +12,7 @@ use prost::Message;
 use prost::encoding::{self, WireType};
 use tokio::sync::Semaphore;
 
+use crate::metrics::WATCH_EVENTS;
 use nezha_store::JoinError;
 use nezha_store::index::{IndexEntry, IndexError};
 use nezha_store::{Change, Store, StoreError, SuperVersion};
@@ -289,6 +290,7 @@ impl Readers {
 /// All events that a watch receives for one or more revisions. It reads their values piece by piece, because
 /// one revision may be larger than the memory.
 pub struct EventReader {
+    pub(super) first_revision: u64,
     /// Revision of the last event.
     pub revision: u64,
     /// Sum of [`EncodedEvent::field_len`] of all events.
@@ -316,6 +318,7 @@ impl EventReader {
         let largest = events.iter().map(|event| event.encoded_len_max(prev_kv)).max();
         let mut reader = Self {
             revision: events.last().map_or(0, |last| last.revision()),
+            first_revision: events[0].revision(),
             encoded_len: 0,
             memory_bytes: events.iter().map(|event| event.bytes()).sum::<usize>() + largest.unwrap_or(0),
             is_cached,
@@ -325,11 +328,16 @@ impl EventReader {
             rest: events.into(),
         };
         if is_cached || reader.rest[0].encoded_len_max(prev_kv) <= PIECE_BYTES {
-            reader.first = reader.next_piece().await?;
+            reader.first = reader.read_piece().await?;
         }
         let rest = reader.rest.iter().map(|event| event.field_len(prev_kv));
         reader.encoded_len = reader.first.iter().map(EncodedEvent::field_len).chain(rest).sum();
         Ok(reader)
+    }
+
+    /// Returns the memory of its list of events, in bytes. Watches do not share it.
+    pub fn list_bytes(&self) -> usize {
+        self.rest.capacity() * size_of::<Arc<Event>>()
     }
 
     /// Whether all events were returned.
@@ -339,9 +347,14 @@ impl EventReader {
 
     /// Returns the next events. After an error, the client must watch again from its last complete revision.
     pub async fn next_piece(&mut self) -> Result<Vec<EncodedEvent>, ReadError> {
-        if !self.first.is_empty() {
-            return Ok(std::mem::take(&mut self.first));
+        if self.first.is_empty() {
+            self.first = self.read_piece().await?;
         }
+        WATCH_EVENTS.inc_by(self.first.len() as u64);
+        Ok(std::mem::take(&mut self.first))
+    }
+
+    async fn read_piece(&mut self) -> Result<Vec<EncodedEvent>, ReadError> {
         let (mut piece, mut bytes) = (Vec::new(), 0);
         while let Some(event) = self.rest.pop_front_if(|event| {
             bytes += event.encoded_len_max(self.prev_kv);

@@ -1,12 +1,13 @@
 //! Reads events from the history, for watches that the cache cannot serve.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::WatchId;
 use super::event::{Event, Origin};
+use super::range_index::KeyRange;
 use super::selection::{Selection, Watch};
 use crate::metrics::WATCH_HISTORY_READS;
 use nezha_store::history::HistoryReader;
@@ -26,6 +27,9 @@ pub(super) struct PageRequest {
     pub(super) last: u64,
 }
 
+/// Revisions and key ranges to read.
+pub(super) type Seeks = BTreeSet<(u64, KeyRange)>;
+
 /// The next events of some watches.
 #[derive(Default)]
 pub(super) struct Page {
@@ -41,6 +45,7 @@ impl Page {
     pub(super) fn read(
         super_version: &Arc<SuperVersion>,
         requests: &mut VecDeque<PageRequest>,
+        seeks: impl Fn(&PageRequest) -> Seeks,
     ) -> Result<Page, IndexError> {
         WATCH_HISTORY_READS.inc();
         let (view, origin) = (super_version.index().view()?, Origin::of(super_version));
@@ -50,7 +55,7 @@ impl Page {
                 continue;
             }
             let event = |change| Arc::new(Event::new(change, &origin, false));
-            let changes = read_changes(&mut reader, &request)?;
+            let changes = read_changes(&mut reader, &request.watch, seeks(&request))?;
             let events: Vec<_> = changes.into_iter().map(event).collect();
             count += events.len();
             page.bytes += events.iter().map(|event| event.bytes()).sum::<usize>();
@@ -61,10 +66,10 @@ impl Page {
 }
 
 /// Returns the requested changes, in the order of their operations.
-fn read_changes(reader: &mut HistoryReader, request: &PageRequest) -> Result<Vec<Change>, IndexError> {
-    let (watch, mut found) = (&request.watch, Vec::new());
-    for &revision in &request.revisions {
-        found.extend(reader.changes_in_range(revision, &watch.range.start, |key| watch.range.contains(key))?);
+fn read_changes(reader: &mut HistoryReader, watch: &Watch, seeks: Seeks) -> Result<Vec<Change>, IndexError> {
+    let mut found = Vec::new();
+    for (revision, keys) in seeks {
+        found.extend(reader.changes_in_range(revision, &keys.start, |key| keys.contains(key))?);
     }
     found.sort_by_key(|change| (change.revision, change.position));
     // The history has only the entries that changes have replaced. So the new entry of a put is the old one

@@ -219,6 +219,7 @@ impl Fixture {
         let mut client = Client {
             watcher: Watcher::new(self.hub.clone(), 0).await,
             watches: Vec::new(),
+            rewinds: 0,
         };
         watches.into_iter().for_each(|watch| client.add(watch));
         client
@@ -254,6 +255,8 @@ struct Client {
     watcher: Watcher,
     /// By id.
     watches: Vec<Received>,
+    /// Number of updates that it takes back next.
+    rewinds: usize,
 }
 
 impl Client {
@@ -296,6 +299,10 @@ impl Client {
                     .map_or(received.watch.start_revision, |last| revision(last) + 1);
                 assert!(next < oldest && oldest <= fixture.store.index().state().oldest_changes());
                 received.compacted = Some(oldest);
+            }
+            Update::Events(reader) if self.rewinds > 0 => {
+                self.rewinds -= 1;
+                self.watcher.rewind(id, reader);
             }
             Update::Events(mut reader) => {
                 let mut len = 0;
@@ -378,6 +385,7 @@ async fn watches_receive_the_events_of_the_model() {
                     prev_kv: rng.random(),
                 }),
                 78..83 => drop(clients[0].read(&fixture).await),
+                83..86 => clients[step % 2].rewinds += 1,
                 _ => drop(clients[1].read(&fixture).await),
             }
         }

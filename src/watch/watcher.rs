@@ -13,7 +13,7 @@ use super::event::{EventReader, ReadError, Readers};
 use super::history::{EVENTS_MAX, Page, PageRequest};
 use super::hub::{Hub, Notification, WatcherId};
 use super::selection::{Selection, Watch};
-use crate::metrics::{WATCH_EVENTS, WATCH_STREAMS, WATCHES};
+use crate::metrics::{WATCH_STREAMS, WATCHES};
 
 planted!(mod "../../jepsen/planted/watch.rs");
 
@@ -209,6 +209,19 @@ impl Watcher {
         }
     }
 
+    /// Takes back the last update before it was read, and frees all loaded events. The watcher returns them
+    /// again later.
+    pub fn rewind(&mut self, id: WatchId, events: EventReader) {
+        self.round.page = Page::default();
+        self.advance(id, events.first_revision);
+        self.watches
+            .entry(id)
+            .and_modify(|state| state.needs_history = !events.is_cached);
+        if self.round.ready.front() != Some(&id) {
+            self.round.ready.push_front(id);
+        }
+    }
+
     /// Returns the next watch that looks for its events, unless the requests already fill a page.
     async fn next_ready(&mut self) -> Option<WatchId> {
         let requested = self.round.requests.iter().map(|request| request.revisions.len());
@@ -267,6 +280,7 @@ impl Watcher {
             .filter(|_| !state.needs_history || changes.is_empty())
             .and_then(|events| watch.scan(events, last));
         if let Some(selection) = cached {
+            drop(changes);
             return self.deliver(id, selection, true).await;
         }
         state.needs_history = false;
@@ -294,7 +308,9 @@ impl Watcher {
 
     async fn load_page(&mut self) -> Result<(), ReadError> {
         let mut requests = std::mem::take(&mut self.round.requests);
-        let read = move |super_version: &_| Ok((Page::read(super_version, &mut requests)?, requests));
+        let index = self.hub.change_index.clone();
+        let seeks = move |request: &PageRequest| index.seeks(&request.watch, &request.revisions);
+        let read = move |super_version: &_| Ok((Page::read(super_version, &mut requests, seeks)?, requests));
         let readers = self.hub.history_readers.for_group(self.id.0);
         (self.round.page, self.round.requests) = readers.run(read).await?;
         planted!("slow-watch-loses-event" => self.skip_revision());
@@ -325,8 +341,8 @@ impl Watcher {
         is_cached: bool,
     ) -> Result<Option<(WatchId, Update)>, ReadError> {
         let state = self.watches.get_mut(&id).expect("the watch has selected them");
-        let (count, mut update) = (events.len() as u64, None);
-        if count > 0 {
+        let mut update = None;
+        if !events.is_empty() {
             let mut reader =
                 match EventReader::open(&self.value_readers, events, state.watch.prev_kv, is_cached).await {
                     Err(ReadError::Moved) => {
@@ -335,7 +351,6 @@ impl Watcher {
                     }
                     opened => opened?,
                 };
-            WATCH_EVENTS.inc_by(count);
             reader.memory_bytes += if is_cached { 0 } else { self.round.page.bytes };
             update = Some((id, Update::Events(reader)));
         }

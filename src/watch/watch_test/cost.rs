@@ -187,3 +187,21 @@ async fn a_watcher_with_many_watches_removes_them_in_the_background() {
     }
     assert_eq!(copies(), 0);
 }
+
+/// Regression: each watch read all deletes of a revision in which it had one put.
+#[tokio::test]
+async fn a_watch_does_not_read_the_changes_that_its_filter_omits() {
+    let mut fixture = Fixture::new(0, UNLIMITED);
+    let next = fill(&mut fixture);
+    fixture.write([put("a", ""), delete_from("k")]);
+    fixture.apply();
+    let puts = Watch {
+        no_deletes: true,
+        ..all_keys(next)
+    };
+    let index = &fixture.hub.change_index;
+    index.load(next, next).await.unwrap();
+    let seeks = Vec::from_iter(index.seeks(&puts, &[next]));
+    assert_eq!(seeks, [(next, KeyRange::new(b"a", b""))]);
+    fixture.watch([puts]).await.catch_up(&fixture).await;
+}
