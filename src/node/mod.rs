@@ -53,7 +53,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval of HTTP/2 pings between members. Forwarded calls of clients wait until a lost leader is noticed.
 const PEER_PING_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Blocking threads for work other than scans: apply, log reads, point reads, administration.
+/// Blocking threads for work other than scans and hashes: apply, log reads, point reads, administration.
 const BLOCKING_THREADS_SPARE: usize = 512;
 /// Memory for the callers of a metrics port, and for those of the peer port that are not members, in bytes.
 /// It is separate, so that clients cannot exclude probes and new members.
@@ -70,7 +70,7 @@ pub fn run(config: Config, parts: NodeParts) -> Result<(), NodeError> {
         .enable_all()
         .thread_name("kvd")
         // Each open scan occupies a thread, and must not delay apply and reads.
-        .max_blocking_threads(server::SCANS_MAX + BLOCKING_THREADS_SPARE)
+        .max_blocking_threads(server::SCAN_THREADS_MAX + BLOCKING_THREADS_SPARE)
         .build()
         .map_err(|source| NodeError::System {
             what: "starting threads failed".to_owned(),

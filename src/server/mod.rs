@@ -14,9 +14,9 @@ mod memory;
 mod port;
 
 pub use api::Services;
-pub use api::kv::SCANS_MAX;
 pub use gate::methods::{Ports, ROWS};
 pub use memory::Accountant;
+pub use memory::SCAN_THREADS_MAX;
 pub use port::connection::PortService;
 pub use port::limits::{METRICS_PORT, port_limits, raise_open_files_limit};
 pub use port::listener::PortServer;

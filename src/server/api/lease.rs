@@ -1,10 +1,9 @@
 //! Serves the lease calls of both APIs on the leader.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::errors::{self, Reason};
+use nezha_api::errors;
 use nezha_api::etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
@@ -13,14 +12,14 @@ use nezha_api::etcd::{
 use nezha_api::log::request::Request as LogRequest;
 use nezha_api::log::{LeaseGrant, LeaseRevoke};
 use nezha_api::peer::{RenewRequest, RenewResponse};
-use parking_lot::Mutex;
 use tonic::Status;
 
 use super::kv::KvHandler;
+use super::lease_quota::LeaseQuota;
 use super::refusal::refusal_status;
 use crate::node_state::NodeState;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Accountant, Admitted, ClientId, Purpose, Reply};
+use crate::server::memory::{Accountant, Admitted, Purpose, Reply};
 use crate::tasks::lease_expiry::{Lessor, RENEWALS_MAX, TTL_MAX, TTL_MIN};
 use nezha_store::Store;
 use nezha_store::command;
@@ -33,9 +32,6 @@ const ITEM_BYTES: u64 = 64;
 const LEASE_BYTES: u64 = 512;
 /// Leases may take this fraction (1/n) of the memory for clients.
 const LEASE_SHARE: u64 = 4;
-/// A connection may have at most this many leases for each one that can still be granted. So it always leaves
-/// some for the others.
-const OWNED_PER_FREE_MAX: u64 = 7;
 
 /// Grants, renews and revokes leases.
 pub struct LeaseHandler {
@@ -43,9 +39,7 @@ pub struct LeaseHandler {
     store: Arc<Store>,
     kv: Arc<KvHandler>,
     lessor: Arc<Lessor>,
-    leases_max: u64,
-    /// For each connection, a counter of references: each of its leases holds one.
-    owners: Mutex<BTreeMap<ClientId, Weak<()>>>,
+    quota: LeaseQuota,
 }
 
 impl LeaseHandler {
@@ -65,8 +59,7 @@ impl LeaseHandler {
                 .map_or(0, |lessor| lessor.lease_count() as u64 * LEASE_BYTES)
         });
         Self {
-            leases_max: accountant.budget / LEASE_SHARE / LEASE_BYTES,
-            owners: Mutex::default(),
+            quota: LeaseQuota::new(accountant.budget / LEASE_SHARE / LEASE_BYTES),
             kv,
             lessor,
             node,
@@ -93,31 +86,6 @@ impl LeaseHandler {
             .map_err(|error: IndexError| node.store_error(&error.into()))
     }
 
-    /// Checks that there is memory for another lease of the caller. Returns the reference that it must hold.
-    fn admit_grant(&self, call: &CallContext) -> Result<Arc<()>, Status> {
-        call.account.accountant().refresh();
-        let (count, mut owners) = (self.lessor.lease_count(), self.owners.lock());
-        if owners.len() > 2 * count + 1024 {
-            owners.retain(|_, owner| owner.strong_count() > 0);
-        }
-        let owner = owners
-            .get(&call.account.id)
-            .and_then(Weak::upgrade)
-            .unwrap_or_default();
-        let owned = Arc::strong_count(&owner) as u64 - 1;
-        // Only `owned` includes the grants in flight.
-        if owned >= OWNED_PER_FREE_MAX * self.leases_max.saturating_sub(owned.max(count as u64)) {
-            let text = format!(
-                "too many leases: {count}, of which this connection has granted {owned}; limit {} \
-                 (--client-memory-bytes); attach several keys to one lease",
-                self.leases_max
-            );
-            return Err(errors::refused(Reason::LimitExceeded, &text));
-        }
-        owners.insert(call.account.id, Arc::downgrade(&owner));
-        Ok(owner)
-    }
-
     /// Grants a lease. Chooses an id if the request has none.
     pub async fn grant(&self, request: LeaseGrantRequest, call: CallContext) -> Reply<LeaseGrantResponse> {
         if request.ttl > TTL_MAX {
@@ -133,7 +101,9 @@ impl LeaseHandler {
                 rand::random_range(1..=i64::MAX)
             };
             let grant = command::request(LogRequest::LeaseGrant(LeaseGrant { id, ttl }));
-            let (lessor, owner) = (self.lessor.clone(), self.admit_grant(&call)?);
+            call.account.accountant().refresh();
+            let lessor = self.lessor.clone();
+            let owner = self.quota.admit(&call.account, lessor.lease_count())?;
             let done = move |result: &CommandResult| lessor.granted(id, ttl, result.log_index, owner);
             let revision = match self.kv.write_then(grant, call.clone(), done).await? {
                 Ok(result) => result.revision,
@@ -232,13 +202,16 @@ impl LeaseHandler {
             .account
             .acquire(Purpose::Response, bytes, call.deadline)
             .await?;
-        let mut leases = self.view(&call, |view| view.leases()).await?;
-        // By expiry, as in etcd.
-        leases.sort_by_cached_key(|(id, _)| self.lessor.remaining(*id));
-        let leases = leases.into_iter().map(|(id, _)| LeaseStatus { id });
+        let lessor = self.lessor.clone();
+        let read = move |view: &dyn IndexView| {
+            let mut leases = Vec::from_iter(view.leases()?.iter().map(|(id, _)| LeaseStatus { id: *id }));
+            // By expiry, as in etcd.
+            leases.sort_by_cached_key(|lease| lessor.remaining(lease.id));
+            Ok(leases)
+        };
         let response = LeaseLeasesResponse {
+            leases: self.view(&call, read).await?,
             header: Some(self.node.local_etcd_header()),
-            leases: leases.collect(),
         };
         Ok(Admitted(response, Some(permit)))
     }

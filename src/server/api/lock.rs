@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use nezha_api::client::prefix_range;
 use nezha_api::errors::{self, ApiError, Reason};
 use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -22,17 +21,19 @@ use nezha_api::etcd::{
     ProclaimResponse, PutRequest, RangeRequest, ResignRequest, ResignResponse, ResponseHeader, TxnRequest,
     TxnResponse, UnlockRequest, UnlockResponse,
 };
-use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
+use prost::Message;
+use tokio::sync::oneshot;
 use tonic::Status;
+use tonic::body::Body;
 
 use super::Services;
 use super::etcd;
 use super::txn::unconditional_txn;
-use super::watch::read_error;
+use super::watch::{EventMemory, read_error};
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{LEASE_GRANT, TXN};
-use crate::server::memory::{Purpose, Reply, StreamReply};
+use crate::server::memory::response_writer::ResponseWriter;
+use crate::server::memory::{Admitted, Reply};
 use crate::watch::{KeyRange, Update, Watch, Watcher};
 
 /// TTL of the lease that a caller without one receives, in seconds, as in etcd.
@@ -41,9 +42,8 @@ const DEFAULT_TTL: i64 = 60;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which a member tries to delete the key of a call that was canceled or has failed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum size of a value that `Observe` sends, in bytes, because each observer has its own copy. etcd
-/// accepts no larger request.
-const OBSERVED_BYTES_MAX: usize = 3 << 19;
+/// Number of copies of its name that a waiting call keeps, in keys, ranges and watches.
+const NAME_COPIES: usize = 10;
 
 /// One call of a lock or an election.
 #[derive(Clone)]
@@ -164,14 +164,15 @@ impl LockCall {
 
     /// Releases a lock.
     pub async fn unlock(self, request: UnlockRequest) -> Reply<UnlockResponse> {
-        let header = self.txn(unconditional_txn([delete(request.key)])).await?.header;
+        let header = self.txn(unconditional_txn([delete(request.key)])).await?.0.header;
         Ok(UnlockResponse { header }.into())
     }
 
     /// Waits until the lease of the request is the leader. If the caller disconnects earlier, deletes its
     /// key.
     pub async fn campaign(mut self, request: CampaignRequest) -> Reply<CampaignResponse> {
-        let (mut watcher, slot) = self.services.watches.open(&self.call).await?;
+        let key_bytes = NAME_COPIES * request.name.len();
+        let (mut watcher, slot) = self.services.watches.open(&self.call, key_bytes).await?;
         let (mut respond, response) = oneshot::channel();
         let stopping = errors::stopping(&self.services.node.name);
         // The task outlives the call, so that it can delete the key.
@@ -219,7 +220,7 @@ impl LockCall {
             prev_kv: true,
             ..PutRequest::default()
         });
-        let response = self.txn(unconditional_txn([put])).await?;
+        let response = self.txn(unconditional_txn([put])).await?.0;
         let written = revision(response.header);
         let leader = LeaderKey {
             name: key.slice(..request.name.len()),
@@ -264,8 +265,11 @@ impl LockCall {
             keys_only: true,
             ..owner_request(&own.name)
         };
+        let slot = self.services.new_waiters.slot(self.call.account.id, &own.name);
+        let mut slot = Some(slot.lock_owned().await);
         loop {
-            let read = self.read([own_key.clone(), predecessor.clone()]).await?;
+            let read = self.read([own_key.clone(), predecessor.clone()]).await?.0;
+            slot.take();
             if first_key(&read, 0).is_none_or(|key| key.create_revision != own.rev) {
                 let text = "the lease has ended, or its key was deleted, while it waited";
                 return Err(errors::refused(Reason::LeaseNotFound, text));
@@ -296,7 +300,7 @@ impl LockCall {
         });
         let TxnResponse {
             header, succeeded, ..
-        } = self.txn(if_leader(&leader, put)).await?;
+        } = self.txn(if_leader(&leader, put)).await?.0;
         if !succeeded {
             return Err(election_error("not leader"));
         }
@@ -309,91 +313,93 @@ impl LockCall {
         let header = self
             .txn(if_leader(&leader, delete(leader.key.clone())))
             .await?
+            .0
             .header;
         Ok(ResignResponse { header }.into())
     }
 
     /// Returns the current leader.
     pub async fn leader(self, request: LeaderRequest) -> Reply<LeaderResponse> {
-        let read = self
-            .txn(unconditional_txn([Operation::RequestRange(owner_request(
-                &request.name,
-            ))]))
-            .await?;
+        let owner = Operation::RequestRange(owner_request(&request.name));
+        let Admitted(read, permit) = self.txn(unconditional_txn([owner])).await?;
         let kv = first_key(&read, 0).ok_or_else(|| election_error("no leader"))?;
-        Ok(self.leader_response(kv.clone(), revision(read.header)).into())
+        Ok(Admitted(
+            self.leader_response(kv.clone(), revision(read.header)),
+            permit,
+        ))
     }
 
-    /// Returns the current leader, each of its later values, and its successors.
-    pub async fn observe(self, request: LeaderRequest) -> StreamReply<LeaderResponse> {
-        let (watcher, slot) = self.services.watches.open(&self.call).await?;
-        let (responses, receiver) = mpsc::channel(1);
+    /// Returns a stream with the current leader, each of its later values, and its successors.
+    pub async fn observe(self, request: LeaderRequest) -> Result<Body, Status> {
+        let key_bytes = NAME_COPIES * request.name.len();
+        let (watcher, slot) = self.services.watches.open(&self.call, key_bytes).await?;
+        let (mut writer, body) = ResponseWriter::new(self.call.account.clone());
+        let owner = owner_request(&request.name);
         tokio::spawn(async move {
+            let _slot = slot;
             let status = tokio::select! {
                 biased;
-                () = responses.closed() => return,
+                status = writer.closed() => status,
                 status = self.services.watches.interrupted(&self.call) => status,
-                Err(status) = self.send_leaders(&request.name, watcher, &responses) => status,
+                Err(status) = self.send_leaders(owner, watcher, &mut writer) => status,
             };
-            let _ = responses.send(Err(etcd::convert(status))).await;
-            drop(slot);
+            writer.finish(etcd::convert(status)).await;
         });
-        Ok(ReceiverStream::new(receiver).boxed())
+        Ok(body)
     }
 
     async fn send_leaders(
         &self,
-        name: &[u8],
+        owner: RangeRequest,
         mut watcher: Watcher,
-        responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
+        writer: &mut ResponseWriter,
     ) -> Result<(), Status> {
-        let buffers = self.call.account.charge(Purpose::Stream, 0);
-        let send = async |kv: KeyValue, revision| {
-            if kv.value.len() > OBSERVED_BYTES_MAX {
-                let text = format!(
-                    "the value of the leader has {} bytes, limit 1.5 MiB; use a watch",
-                    kv.value.len()
-                );
-                return Err(errors::refused(Reason::LimitExceeded, &text));
-            }
-            // The queue and the buffer of the encoder each keep a copy.
-            let (account, bytes) = (&self.call.account, 2 * kv.value.len() as u64);
-            if bytes > buffers.bytes() {
-                drop(account.acquire_until(Purpose::Stream, bytes, None).await?);
-                buffers.cover(bytes);
-            }
-            let _ = responses.send(Ok(self.leader_response(kv, revision))).await;
-            Ok(())
-        };
-        let owner = owner_request(name);
         loop {
-            let read = self.read([owner.clone()]).await?;
-            let mut leader = None;
-            if let Some(kv) = first_key(&read, 0) {
-                leader = Some(kv.key.clone());
-                send(kv.clone(), revision(read.header)).await?;
+            let Admitted(read, permit) = self.read([owner.clone()]).await?;
+            let (kv, mut last) = (first_key(&read, 0).cloned(), revision(read.header));
+            drop(read);
+            let mut leader = kv.as_ref().map(|kv| kv.key.to_vec());
+            if let Some(kv) = kv {
+                self.send_leader(writer, kv, last).await?;
             }
-            let candidates = KeyRange::new(&owner.key, &owner.range_end);
-            watcher.remove(0);
-            watcher.add(
-                0,
-                Watch::new(candidates, revision(read.header).cast_unsigned() + 1),
-            );
-            'leadership: while let Some(events) = self.next_events(&mut watcher).await? {
+            drop(permit);
+            'leadership: loop {
+                // Watches only the leader's key, so that other candidates do not wake the observer.
+                let keys = match &leader {
+                    Some(key) => KeyRange::new(key, b""),
+                    None => KeyRange::new(&owner.key, &owner.range_end),
+                };
+                watcher.remove(0);
+                watcher.add(0, Watch::new(keys, last.cast_unsigned() + 1));
+                let Some(Admitted(events, _permit)) = self.next_events(&mut watcher).await? else {
+                    break;
+                };
                 for event in events {
                     let (is_put, kv) = (event.r#type() == EventType::Put, event.kv.unwrap_or_default());
+                    last = kv.mod_revision;
                     // Without a leader, the first candidate becomes the leader.
-                    if *leader.get_or_insert_with(|| kv.key.clone()) != kv.key {
+                    if *leader.get_or_insert_with(|| kv.key.to_vec()) != kv.key {
                         continue;
                     }
                     if !is_put {
                         break 'leadership;
                     }
-                    let revision = kv.mod_revision;
-                    send(kv, revision).await?;
+                    self.send_leader(writer, kv, last).await?;
                 }
             }
         }
+    }
+
+    async fn send_leader(
+        &self,
+        writer: &mut ResponseWriter,
+        kv: KeyValue,
+        revision: i64,
+    ) -> Result<(), Status> {
+        let message = self.leader_response(kv, revision).encode_to_vec();
+        writer.start(message.len()).await?;
+        writer.write(&message).await?;
+        writer.flush().await
     }
 
     fn leader_response(&self, kv: KeyValue, revision: i64) -> LeaderResponse {
@@ -404,30 +410,25 @@ impl LockCall {
     }
 
     /// Waits for the next events of any watch; `None` if they are compacted.
-    async fn next_events(&self, watcher: &mut Watcher) -> Result<Option<Vec<Event>>, Status> {
+    async fn next_events(&self, watcher: &mut Watcher) -> Result<Option<Admitted<Vec<Event>>>, Status> {
+        let mut memory = EventMemory::default();
         let failed = |error| read_error(&self.services.node, error);
         loop {
             match watcher.next().await.map_err(failed)? {
                 Some((_, Update::Compacted(_))) => return Ok(None),
-                Some((_, Update::Events(mut reader))) => {
+                Some((id, Update::Events(mut reader))) => {
                     let bytes = (reader.memory_bytes + reader.encoded_len) as u64;
-                    let _permit = self
-                        .call
-                        .account
-                        .acquire_until(Purpose::Response, bytes, None)
-                        .await?;
+                    let Some(permit) = memory.try_admit(&self.call.account, bytes) else {
+                        watcher.rewind(id, reader);
+                        memory.wait(&self.call.account, bytes).await?;
+                        continue;
+                    };
                     let mut events = Vec::new();
                     while !reader.is_done() {
-                        events.extend(
-                            reader
-                                .next_piece()
-                                .await
-                                .map_err(failed)?
-                                .iter()
-                                .map(|event| event.decode()),
-                        );
+                        let piece = reader.next_piece().await.map_err(failed)?;
+                        events.extend(piece.iter().map(|event| event.decode()));
                     }
-                    return Ok(Some(events));
+                    return Ok(Some(Admitted(events, Some(permit))));
                 }
                 None => {
                     watcher.changed().await;
@@ -438,13 +439,13 @@ impl LockCall {
     }
 
     /// Reads ranges at one revision. Waits for the end of an outage, so that the caller keeps its position.
-    async fn read(&self, ranges: impl IntoIterator<Item = RangeRequest>) -> Result<TxnResponse, Status> {
+    async fn read(&self, ranges: impl IntoIterator<Item = RangeRequest>) -> Reply<TxnResponse> {
         self.retry_txn(unconditional_txn(ranges.into_iter().map(Operation::RequestRange)))
             .await
     }
 
     /// Repeats an idempotent transaction during an outage.
-    async fn retry_txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn retry_txn(&self, request: TxnRequest) -> Reply<TxnResponse> {
         let is_outage = |reason: Reason| reason.is_transient() || reason == Reason::OutcomeUnknown;
         loop {
             match self.txn(request.clone()).await {
@@ -455,13 +456,12 @@ impl LockCall {
         }
     }
 
-    async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn txn(&self, request: TxnRequest) -> Reply<TxnResponse> {
         let permit = self.call.permit.clone();
         let call = self.call.operation(Duration::ZERO, permit);
         let Services { gate, txn, .. } = &*self.services;
         let handler = |request, call| txn.txn(request, call);
         // Boxed, so that the future of a waiting call stays small.
-        let reply = Box::pin(gate.serve(&TXN, request, call, handler));
-        Ok(reply.await?.0)
+        Box::pin(gate.serve(&TXN, request, call, handler)).await
     }
 }

@@ -6,7 +6,9 @@ pub mod health;
 pub mod keep_alive;
 pub mod kv;
 pub mod lease;
+mod lease_quota;
 pub mod lock;
+mod lock_waiters;
 pub mod maintenance;
 pub mod pipeline;
 pub mod refusal;
@@ -43,6 +45,7 @@ pub struct Services {
     pub txn: Arc<TxnHandler>,
     pub leases: LeaseHandler,
     pub watches: Arc<WatchHandler>,
+    new_waiters: lock_waiters::NewWaiters,
     pub cluster: ClusterHandler,
     /// Status and maintenance of this member.
     pub maintenance: MaintenanceHandler,
@@ -94,7 +97,7 @@ impl Services {
             store.clone(),
             raft.clone(),
         ));
-        let hasher = Hasher::new(node.clone(), config.admission_timeout, store.clone());
+        let hasher = Hasher::new(node.clone(), store.clone());
         let txn = Arc::new(TxnHandler::new(config, kv.clone(), node.clone(), store.clone()));
         let gate = Arc::new(Gate::new(node.clone(), dialer));
         let maintenance = MaintenanceHandler::new(
@@ -116,6 +119,7 @@ impl Services {
                 store.clone(),
                 raft.clone(),
             )),
+            new_waiters: Default::default(),
             cluster: ClusterHandler::new(node.clone(), tasks, raft.clone()),
             etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls, raft.clone()),
             etcd_maintenance: EtcdMaintenance::new(

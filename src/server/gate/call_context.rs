@@ -1,9 +1,11 @@
 //! Metadata of a call: origin, deadline, forwarding, admission.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_api::transfer_time;
 use prost::Message;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::codegen::http::HeaderMap;
@@ -16,6 +18,10 @@ use crate::server::memory::{Account, Permit};
 pub const LEADER_REVISION: &str = "nezha-revision";
 /// Header of a forwarded call: the number and the address of the connection of its client.
 pub const CLIENT: &str = "nezha-client";
+/// Header of a forwarded call with a large request: its size in bytes.
+pub const REQUEST_BYTES: &str = "nezha-request-bytes";
+/// Header of the response to a forwarded call whose client the leader has cut off.
+pub const CUT_OFF: &str = "nezha-cut-off";
 /// Header of a client that wants the error NOT_LEADER instead of forwarding.
 pub const NO_FORWARD: &str = "nezha-no-forward";
 /// Header of an etcd client that wants an immediate error while there is no leader.
@@ -78,6 +84,8 @@ pub struct CallContext {
     pub permit: Option<Permit>,
     /// Permit for the values that a transaction copies into its log entry; held like `permit`.
     pub copies: Option<Permit>,
+    /// Slot of a transaction for which apply reads key ranges; held like `permit`.
+    pub range_write: Option<Arc<OwnedSemaphorePermit>>,
     /// Counts all memory of the call.
     pub account: Account,
     no_forward: bool,
@@ -118,6 +126,7 @@ impl CallContext {
             deadline_stated: stated.is_some(),
             permit: None,
             copies: None,
+            range_write: None,
             account,
         }
     }
@@ -163,6 +172,7 @@ impl CallContext {
             deadline_stated: stated,
             permit,
             copies: None,
+            range_write: None,
             account: self.account.clone(),
         }
     }

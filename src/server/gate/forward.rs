@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures::future::OptionFuture;
 use nezha_api::client::{Dialer, MemberChannel};
 use nezha_api::codec::SizedCodec;
 use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
@@ -14,12 +15,14 @@ use tonic::codegen::http::{self, uri::PathAndQuery};
 use tonic::{Code, Request, Response, Status};
 use tower::util::MapResponse;
 
-use super::call_context::{CallContext, LEADER_REVISION, Origin};
-use super::leader_connection::LeaderConnection;
+use super::call_context::{CUT_OFF, CallContext, LEADER_REVISION, Origin, REQUEST_BYTES};
+use super::leader_connection::{LARGE_MESSAGE_BYTES, LeaderConnection};
 use super::methods::{Access, Method, Row};
 use crate::node_state::NodeState;
-use crate::server::memory::admission::{AdmittedBody, BodyKind, MessageLimit, PermitSlot};
-use crate::server::memory::{Admitted, Reply};
+use crate::server::memory::admission::{
+    AdmittedBody, BodyKind, FORWARDED_WINDOW_BYTES, MessageLimit, PermitSlot,
+};
+use crate::server::memory::{Admitted, Cause, Reply, UNCOUNTED_BYTES_MAX};
 
 /// The responses of the leader are counted, because a slow client keeps them in the memory of this member.
 const RESPONSE_LIMIT: MessageLimit = MessageLimit {
@@ -61,7 +64,15 @@ impl Forwarder {
         A: Message + Default + 'static,
     {
         let access = (method.access)(&message);
-        let Ok(_slot) = timeout_at(call.deadline, call.account.forwarded.acquire()).await else {
+        let slots = async {
+            // Small calls, such as the renewals of leases, do not wait for the bytes of large ones.
+            let bytes = Some(message.encoded_len()).filter(|bytes| *bytes > LARGE_MESSAGE_BYTES);
+            let bytes = bytes.map(|bytes| FORWARDED_WINDOW_BYTES.min(bytes as u32));
+            let window =
+                OptionFuture::from(bytes.map(|bytes| call.account.forwarded_bytes.acquire_many(bytes)));
+            (window.await, call.account.forwarded.acquire().await)
+        };
+        let Ok(_slots) = timeout_at(call.deadline, slots).await else {
             return Err(errors::timed_out(
                 &self.node.name,
                 "the earlier calls of this connection",
@@ -73,6 +84,9 @@ impl Forwarder {
             let (slot, account, until) = (slot.clone(), call.account.clone(), call.deadline);
             let has_responded = has_responded.clone();
             move |response: http::Response<Body>| {
+                if response.headers().contains_key(CUT_OFF) {
+                    account.accountant().cut_off(&account, Cause::Forwarded);
+                }
                 has_responded.store(
                     !response.headers().contains_key(Status::GRPC_STATUS),
                     Ordering::Relaxed,
@@ -88,8 +102,13 @@ impl Forwarder {
                 .map_err(|error| Status::from_error(error.into()))?;
             let response = grpc.unary(request, path, SizedCodec::<Q, A>::default()).await;
             response.map_err(|status| {
+                let has_responded = has_responded.load(Ordering::Relaxed);
+                // After the headers, the leader reports a cut-off with the reset ENHANCE_YOUR_CALM.
+                if has_responded && status.code() == Code::ResourceExhausted && status.details().is_empty() {
+                    call.account.accountant().cut_off(&call.account, Cause::Forwarded);
+                }
                 // Without memory for the response, the error would say that nothing was changed.
-                if access == Access::LeaderWrite && has_responded.load(Ordering::Relaxed) {
+                if access == Access::LeaderWrite && has_responded {
                     return errors::response_failed(&self.node.name, &status);
                 }
                 status
@@ -124,8 +143,12 @@ impl Forwarder {
         else {
             return Err(self.node.not_leader());
         };
-        let channel = self.connection.channel(leader.id, addr, message.encoded_len())?;
+        let bytes = message.encoded_len();
+        let channel = self.connection.channel(leader.id, addr, bytes)?;
         let mut request = call.forwarded(message);
+        if bytes as u64 > UNCOUNTED_BYTES_MAX {
+            request.metadata_mut().insert(REQUEST_BYTES, bytes.into());
+        }
         self.node.raft.sign(request.metadata_mut(), leader.id);
         Ok((
             channel,

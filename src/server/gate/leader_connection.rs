@@ -8,18 +8,17 @@ use parking_lot::Mutex;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-/// Maximum number of concurrent calls on one connection between members.
-pub const PEER_STREAMS_MAX: u32 = 1024;
+use crate::server::memory::admission::RESPONSE_WINDOW_BYTES;
+
 /// Timeout of connecting to the leader.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
-/// Flow-control windows of the connection to the leader, in bytes. Responses that wait for admission must not
-/// block other calls, so the window of the connection is the sum of the windows of all calls: 128 MiB.
-const STREAM_WINDOW_BYTES: u32 = 128 << 10;
-const CONNECTION_WINDOW_BYTES: u32 = PEER_STREAMS_MAX * STREAM_WINDOW_BYTES;
+/// Flow-control window of the connection to the leader, in bytes: the maximum of HTTP/2. Responses that wait
+/// for admission must not block the calls of other clients.
+const CONNECTION_WINDOW_BYTES: u32 = u32::MAX >> 1;
 
 /// Messages above this size use a separate connection, so that other calls do not wait behind them if the
 /// network is slow.
-const LARGE_MESSAGE_BYTES: usize = 64 << 10;
+pub(super) const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
 /// The connections to the leader: one for large messages, and one for all others.
 ///
@@ -74,7 +73,7 @@ impl LeaderConnection {
         let to = Endpoint::from_shared(format!("http://{endpoint}"))
             .map_err(|e| errors::invalid_request("leader_endpoint", &format!("{endpoint}: {e}")))?
             .connect_timeout(CONNECT_WAIT)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_stream_window_size(RESPONSE_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         Ok(Channels {
             small: MemberChannel::new(self.dialer.lazy(to.clone()), self.cluster_id),

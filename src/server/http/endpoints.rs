@@ -16,7 +16,6 @@ use tonic::codegen::{BoxFuture, Service};
 use crate::node_state::CORRUPT_ALARM;
 use crate::server::api::etcd;
 use crate::server::api::maintenance::{Affects, HealthCheck, MaintenanceHandler};
-use crate::server::memory::Count;
 use crate::server::memory::response_body::OpenCall;
 
 /// Why all checks fail until [`HttpEndpoints::open`] is called.
@@ -116,16 +115,10 @@ async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -
             let body = format!(r#"{{"etcdserver":"{version}","etcdcluster":"3.5.0"}}"#);
             typed(StatusCode::OK, "application/json", body)
         }
-        "/metrics" => match member {
-            Some(member) => match member.metrics().await {
-                Ok(metrics) => typed(StatusCode::OK, TEXT_FORMAT, metrics),
-                Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-            },
-            None => text(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "this member is still starting\n".to_owned(),
-            ),
-        },
+        "/metrics" => text(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "this member is still starting\n".to_owned(),
+        ),
         _ => text(StatusCode::NOT_FOUND, format!("unknown path: {path}\n\n{INDEX}")),
     }
 }
@@ -205,25 +198,25 @@ impl Service<Request<Body>> for HttpEndpoints {
         Box::pin(async move {
             let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
             let call: &OpenCall = request.extensions().get().expect("the port counts each call");
-            // The only call of a connection is within its share, so a probe never waits for memory.
-            if call.account().get(Count::OpenCalls) > 1
-                && let Err(status) = call.admit(false, Instant::now()).await
-            {
+            // A probe fits into the minimum share of its connection.
+            if let Err(status) = call.admit(false, Instant::now()).await {
                 return Ok(text(
                     StatusCode::TOO_MANY_REQUESTS,
                     format!("{}\n", status.message()),
                 ));
             }
-            let _slots = if path == "/metrics" {
-                Some((call.account().readers.acquire().await, scrapes.acquire().await))
-            } else {
-                None
-            };
             if ![Method::GET, Method::HEAD].contains(request.method()) {
                 let text = format!("{} is not supported, use GET\n", request.method());
                 return Ok(self::text(StatusCode::METHOD_NOT_ALLOWED, text));
             }
-            Ok(respond(member.get(), path, query).await)
+            let Some(member) = member.get().filter(|_| path == "/metrics") else {
+                return Ok(respond(member.get(), path, query).await);
+            };
+            let _own_slot = call.account().readers.acquire().await;
+            Ok(match member.metrics(scrapes.acquire_owned().await).await {
+                Ok(metrics) => typed(StatusCode::OK, TEXT_FORMAT, metrics),
+                Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+            })
         })
     }
 }
@@ -242,8 +235,11 @@ mod tests {
     async fn probes_wait_neither_for_scrapes_nor_for_memory() {
         let mut endpoints = HttpEndpoints::default();
         endpoints.scrapes.forget_permits(SCRAPES_MAX);
-        let account = Accountant::new("n1", 1 << 20, Duration::ZERO).open(String::new(), String::new());
-        let _all = account.charge(Purpose::Call, 1 << 20);
+        let accountant = Accountant::new("n1", 1 << 20, Duration::ZERO);
+        let [account, other] = [(); 2].map(|()| accountant.open(String::new(), String::new()));
+        let _all = other.charge(Purpose::Call, 1 << 20);
+        let third = accountant.open(String::new(), String::new());
+        let _reserve = third.try_acquire(Purpose::Call, 1 << 18).unwrap();
         for path in ["/health", "/readyz"] {
             let mut request = Request::get(path).body(Body::empty()).unwrap();
             let call = OpenCall::new(&account, request.headers());

@@ -30,6 +30,9 @@ use super::ledger::Purpose;
 pub const PREFIX_BYTES: usize = 5;
 /// Flow-control window of a client's call, in bytes. A message of this size arrives without admission.
 pub const WINDOW_BYTES: u32 = 256 << 10;
+/// Flow-control windows of a forwarded call and of its response, in bytes.
+pub const FORWARDED_WINDOW_BYTES: u32 = 4 << 20;
+pub const RESPONSE_WINDOW_BYTES: u32 = 128 << 10;
 /// Added to the size of each message, for its task and its index entry.
 const MESSAGE_OVERHEAD_BYTES: u64 = 1 << 10;
 /// Maximum compression ratio of gzip.
@@ -37,7 +40,7 @@ const GZIP_RATIO_MAX: u64 = 1032;
 
 /// Counts a request message while it arrives.
 pub struct Upload {
-    _unfinished: Counted,
+    unfinished: Option<Counted>,
     _input: Option<Counted>,
     _slot: Option<OwnedSemaphorePermit>,
 }
@@ -52,14 +55,43 @@ impl Upload {
             let bytes = bytes.min(UPLOAD_BYTES_MAX.into()) as u32;
             slot = account.uploads.clone().acquire_many_owned(bytes).await.ok();
         } else if account.id.member == 0 {
-            account.check_input(bytes)?;
-            input = Some(account.count(Count::Input, bytes));
+            input = Some(account.count_input(bytes)?);
         }
         Ok(Self {
-            _unfinished: account.count(Count::Unfinished, 1),
+            unfinished: Some(account.count(Count::Unfinished, 1)),
             _input: input,
             _slot: slot,
         })
+    }
+
+    /// Marks the message as complete. It still counts as input.
+    pub fn finish(&mut self) {
+        self.unfinished = None;
+    }
+}
+
+/// Counts the part of a message from another member that arrives before its admission. It stays in the
+/// buffers of the connection.
+#[derive(Clone)]
+pub struct UnadmittedBytes {
+    _permit: Permit,
+}
+
+impl UnadmittedBytes {
+    /// Counts a message of `bytes` on a stream whose flow-control window has `window` bytes.
+    ///
+    /// Errors: OVERLOADED if such messages take half of the exhausted budget, and this client is above its
+    /// share.
+    pub fn count(account: &Account, bytes: u64, window: u32) -> Result<Self, Status> {
+        let (accountant, bytes) = (account.accountant(), bytes.min(window.into()));
+        if accountant.is_exhausted()
+            && accountant.used_for(Purpose::Forwarded) > accountant.budget / 2
+            && account.get(Count::Memory) + bytes > accountant.share()
+        {
+            return Err(account.overloaded(bytes));
+        }
+        let _permit = account.charge(Purpose::Forwarded, bytes);
+        Ok(Self { _permit })
     }
 }
 
@@ -139,6 +171,13 @@ pub struct AdmittedBody {
     slot: PermitSlot,
     /// Received bytes that were not delivered yet.
     buffered: Bytes,
+    /// Counts `buffered` while the body waits.
+    buffered_permit: Option<(Permit, Option<Counted>)>,
+    /// Whether the [`Upload`] of the current message counts all of it as input.
+    is_small_upload: bool,
+    /// Dropped when the message is admitted.
+    pub unadmitted: Option<UnadmittedBytes>,
+    has_ended: bool,
     state: BodyState,
     until: Instant,
     upload: Option<Upload>,
@@ -157,6 +196,10 @@ impl AdmittedBody {
             account,
             slot,
             buffered: Bytes::new(),
+            buffered_permit: None,
+            is_small_upload: false,
+            unadmitted: None,
+            has_ended: false,
             state: BodyState::Prefix,
             until,
             upload: None,
@@ -170,6 +213,7 @@ impl AdmittedBody {
 
     fn open(&mut self, (permit, upload): Admission) {
         (self.state, self.upload) = (BodyState::Open(self.message_bytes()), upload);
+        self.unadmitted = None;
         let memory = permit.as_ref().map_or(0, Permit::bytes);
         if let Some(buffers) = &self.buffers {
             buffers.cover(memory.max(self.buffered.len() as u64));
@@ -206,6 +250,7 @@ impl AdmittedBody {
             ),
         };
         let memory = memory + MESSAGE_OVERHEAD_BYTES;
+        self.is_small_upload = is_upload && bytes <= WINDOW_BYTES.into();
         if !is_upload {
             let permit = is_counted
                 .then(|| self.account.try_acquire(purpose, memory))
@@ -214,6 +259,13 @@ impl AdmittedBody {
                 self.open((permit, None));
                 return Ok(());
             }
+        }
+        if kind == BodyKind::Response {
+            self.unadmitted = Some(UnadmittedBytes::count(
+                &self.account,
+                bytes,
+                RESPONSE_WINDOW_BYTES,
+            )?);
         }
         let (account, until) = (self.account.clone(), self.until);
         let admission = async move {
@@ -247,8 +299,7 @@ impl AdmittedBody {
         if matches!(self.limit.kind, BodyKind::Unary | BodyKind::Stream) {
             self.account.add(Count::ReceivedBytes, bytes);
         }
-        self.state = BodyState::Open(left - bytes);
-        // A unary request is unfinished until its stream ends, because the decoder reads to the end.
+        (self.state, self.buffered_permit) = (BodyState::Open(left - bytes), None);
         if is_stream && bytes == left {
             (self.state, self.upload) = (BodyState::Prefix, None);
         }
@@ -257,11 +308,75 @@ impl AdmittedBody {
 
     /// Appends a frame to the received bytes.
     fn buffer(&mut self, data: Bytes) {
+        if data.is_empty() {
+            return;
+        }
+        self.buffered_permit = None;
         self.buffered = if self.buffered.is_empty() {
             data
         } else {
             [&self.buffered[..], &data[..]].concat().into()
         };
+    }
+
+    /// Whether the received bytes complete a unary request whose stream is still open. The decoder would
+    /// wait for the end with the decoded message, which may be 70 times as large.
+    fn awaits_end_of_stream(&self) -> bool {
+        let is_complete = matches!(self.state, BodyState::Open(left) if left == self.buffered.len() as u64);
+        is_complete && self.limit.kind == BodyKind::Unary && !self.has_ended
+    }
+
+    /// Counts the received bytes of a client before a wait. Errors: OVERLOADED.
+    fn count_buffered(&mut self) -> Result<(), Status> {
+        let (account, bytes) = (&self.account, self.buffered.len() as u64);
+        if account.id.member != 0 || self.limit.kind == BodyKind::Response {
+            return Ok(());
+        }
+        if self.buffered_permit.is_none() {
+            // A frame keeps the whole read buffer of the connection in memory, even its empty rest.
+            self.buffered = Bytes::copy_from_slice(&self.buffered);
+            if bytes > UNCOUNTED_BYTES_MAX {
+                let input = (!self.is_small_upload)
+                    .then(|| account.count_input(bytes))
+                    .transpose()?;
+                self.buffered_permit = Some((account.charge(Purpose::Buffer, bytes), input));
+            }
+        }
+        if self.awaits_end_of_stream() {
+            self.upload.get_or_insert_with(|| Upload {
+                unfinished: Some(account.count(Count::Unfinished, 1)),
+                _input: None,
+                _slot: None,
+            });
+        }
+        Ok(())
+    }
+
+    fn poll_admitted(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        loop {
+            let may_deliver = !self.buffered.is_empty() && !self.awaits_end_of_stream();
+            match &mut self.state {
+                BodyState::Waiting(admission) => {
+                    let admission = ready!(admission.poll_unpin(cx));
+                    self.state = BodyState::Prefix;
+                    self.open(admission?);
+                }
+                &mut BodyState::Open(left) if may_deliver => return Poll::Ready(Some(self.deliver(left))),
+                BodyState::Prefix if self.buffered.len() >= PREFIX_BYTES => self.admit()?,
+                _ if self.has_ended => return Poll::Ready(None),
+                _ => match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
+                    Some(Ok(frame)) => match frame.into_data() {
+                        Ok(data) => self.buffer(data),
+                        // If the message is incomplete, the decoder returns the right error.
+                        Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+                    },
+                    end => {
+                        (self.upload, self.has_ended) = (None, true);
+                        end.transpose()?;
+                    }
+                },
+            }
+        }
     }
 }
 
@@ -271,33 +386,11 @@ impl HttpBody for AdmittedBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
-        loop {
-            match &mut this.state {
-                BodyState::Waiting(admission) => {
-                    let admission = ready!(admission.poll_unpin(cx));
-                    this.state = BodyState::Prefix;
-                    this.open(admission?);
-                }
-                BodyState::Open(left) if !this.buffered.is_empty() => {
-                    let left = *left;
-                    return Poll::Ready(Some(this.deliver(left)));
-                }
-                BodyState::Prefix if this.buffered.len() >= PREFIX_BYTES => this.admit()?,
-                BodyState::Prefix | BodyState::Open(_) => {
-                    match ready!(Pin::new(&mut this.inner).poll_frame(cx)) {
-                        Some(Ok(frame)) => match frame.into_data() {
-                            Ok(data) => this.buffer(data),
-                            // Trailers before the prefix is complete: the decoder returns the right error.
-                            Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
-                        },
-                        other => {
-                            this.upload = None;
-                            return Poll::Ready(other);
-                        }
-                    }
-                }
-            }
+        let frame = this.poll_admitted(cx);
+        if frame.is_pending() {
+            this.count_buffered()?;
         }
+        frame
     }
 
     fn is_end_stream(&self) -> bool {

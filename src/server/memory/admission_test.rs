@@ -143,3 +143,35 @@ async fn the_unfinished_small_messages_of_a_connection_are_limited() {
     assert_eq!(admitted.count() as u64 * u64::from(WINDOW_BYTES), 44 << 20);
     assert_eq!(calls[255].1, Some(false));
 }
+
+/// Regression: the first frame of each waiting upload was not counted.
+#[tokio::test]
+async fn the_frames_of_waiting_uploads_count_as_input() {
+    let account = account();
+    let _stalled = announce(&account, 20 << 20);
+    let sent = [prefix(1 << 20), vec![0; 60_000]].concat();
+    let mut waiting = body(&account, BodyKind::Unary, &sent, sent.len(), false);
+    assert!(waiting.frame().now_or_never().is_none());
+    assert_eq!(
+        [Count::Input, Count::Buffered].map(|count| account.get(count)),
+        [60_005; 2]
+    );
+}
+
+/// Regression: a client that did not end its stream kept the decoded request in memory, uncounted.
+#[tokio::test]
+async fn a_unary_request_is_unfinished_until_its_stream_ends() {
+    let account = account();
+    let mut body = body(&account, BodyKind::Unary, &message(300), 1000, false);
+    assert!(body.frame().now_or_never().is_none());
+    assert_eq!(account.get(Count::Unfinished), 1);
+}
+
+#[tokio::test]
+async fn unread_forwarded_requests_are_counted_and_limited() {
+    let accountant = Accountant::new("n1", BUDGET, WAIT);
+    let [large, small] = [(); 2].map(|()| accountant.open(String::new(), String::new()));
+    let unadmitted = Vec::from_iter((0..100).flat_map(|_| UnadmittedBytes::count(&large, 16 << 20, 4 << 20)));
+    assert_eq!((unadmitted.len(), large.get(Count::Memory)), (16, BUDGET));
+    assert!(UnadmittedBytes::count(&small, 1 << 20, 4 << 20).is_ok());
+}

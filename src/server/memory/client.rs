@@ -3,16 +3,28 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SetOnce};
+use tokio::time::Instant;
+
+use super::ledger::PURPOSES;
 
 /// Maximum size of the large request messages of one connection that arrive at the same time, in bytes.
 pub const UPLOAD_BYTES_MAX: u32 = 16 << 20;
 /// Maximum number of reader threads for one connection. The member has more, so that others find a free one.
 pub const READERS_MAX: usize = 48;
-/// Maximum number of calls of one connection that are forwarded to the leader at the same time. The
-/// connection to the leader has more streams.
+/// Maximum number of calls of one connection that are forwarded to the leader at the same time.
 const FORWARDED_MAX: usize = 256;
-
+/// Maximum number of bytes that the large ones of these calls send before the leader admits them.
+const FORWARDED_BYTES_MAX: usize = 32 << 20;
+/// Maximum number of proposals of one connection for which apply reads key ranges. Their cost does not depend
+/// on their size, and the writes of all other clients wait for them.
+const RANGE_WRITES_MAX: usize = 8;
+/// Maximum number of tasks of one connection in each queue of the accountant. Further tasks wait outside,
+/// where they cost no CPU time.
+const QUEUED_MAX: usize = 32;
+/// Maximum number of hashes of one connection that run at the same time.
+const HASHES_MAX: usize = 2;
 /// Maximum size of the writes of one connection that are proposed or next in line, in bytes.
 pub const PROPOSED_BYTES_MAX: u32 = 34 << 20;
 
@@ -23,6 +35,13 @@ pub struct ClientId {
     pub member: u64,
     /// Number of the connection on that member; 0 for the calls of the member itself.
     pub number: u64,
+}
+
+impl ClientId {
+    /// Whether a member makes the calls itself, such as health checks and hashes.
+    pub fn is_member(self) -> bool {
+        self.number == 0
+    }
 }
 
 /// A counter of a [`Client`].
@@ -48,10 +67,8 @@ pub enum Count {
     Input,
     /// Tasks that wait for memory.
     Waiters,
-    /// Bytes for which these tasks wait.
+    /// Bytes for which its tasks in the queues wait.
     WantedBytes,
-    /// Streamed responses that it has not read within their lifetime.
-    ExpiredResponses,
     WatchStreams,
     Watches,
 }
@@ -72,8 +89,18 @@ pub struct Client {
     pub proposals: Arc<Semaphore>,
     /// Slots of reader threads.
     pub readers: Arc<Semaphore>,
+    /// Slots of threads that compute a hash.
+    pub hashes: Arc<Semaphore>,
+    /// Has [`FORWARDED_BYTES_MAX`] permits.
+    pub forwarded_bytes: Semaphore,
     /// Slots of forwarded calls.
     pub forwarded: Semaphore,
+    /// Has [`RANGE_WRITES_MAX`] permits.
+    pub range_writes: Arc<Semaphore>,
+    /// When the first of its recent streamed responses expired unread.
+    pub first_expiry: Mutex<Option<Instant>>,
+    /// Slots in the queues of the accountant.
+    pub(super) queued: [Semaphore; PURPOSES],
     counts: [AtomicU64; Count::Watches as usize + 1],
 }
 
@@ -87,7 +114,12 @@ impl Client {
             uploads: Arc::new(Semaphore::new(UPLOAD_BYTES_MAX as usize)),
             proposals: Arc::new(Semaphore::new(PROPOSED_BYTES_MAX as usize)),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
+            hashes: Arc::new(Semaphore::new(HASHES_MAX)),
+            forwarded_bytes: Semaphore::new(FORWARDED_BYTES_MAX),
             forwarded: Semaphore::new(FORWARDED_MAX),
+            range_writes: Arc::new(Semaphore::new(RANGE_WRITES_MAX)),
+            first_expiry: Mutex::default(),
+            queued: std::array::from_fn(|_| Semaphore::new(QUEUED_MAX)),
             counts: Default::default(),
         }
     }

@@ -30,8 +30,10 @@ pub enum Cause {
     Stalled,
     /// The memory that arrives without admission has reached its limit.
     Flooding,
-    /// A large response has expired again.
+    /// A large response has expired, and so has its retry.
     Expired,
+    /// The leader has cut off its forwarded calls.
+    Forwarded,
 }
 
 impl Cause {
@@ -42,6 +44,7 @@ impl Cause {
             Cause::Stalled => "stalled",
             Cause::Flooding => "flooding",
             Cause::Expired => "expired",
+            Cause::Forwarded => "forwarded",
         }
     }
 
@@ -55,6 +58,7 @@ impl Cause {
             }
             Cause::AboveShare => format!("while other clients wait, and its share is {share} bytes"),
             Cause::Stalled => "while other clients wait, and a message makes no progress".to_owned(),
+            Cause::Forwarded => "here, and more on the leader, where other clients wait".to_owned(),
             Cause::Flooding => {
                 "of which too much is in unread responses and in the buffers of streams".to_owned()
             }
@@ -64,6 +68,20 @@ impl Cause {
              fewer calls and watches, or raise --client-memory-bytes"
         )
     }
+}
+
+/// Returns the max-min fair share of `budget`: connections that hold less leave the rest to the others. One
+/// share stays free for a new connection. `held` has the bytes of each connection.
+pub fn max_min_share(mut held: Vec<u64>, mut budget: u64) -> u64 {
+    held.sort_unstable();
+    let mut shares = held.len() as u64 + 1;
+    for bytes in held {
+        if bytes > budget / shares {
+            break;
+        }
+        (budget, shares) = (budget - bytes, shares - 1);
+    }
+    budget / shares
 }
 
 /// Returns the connections with the most buffers, so that the others have at most `bytes_max`.

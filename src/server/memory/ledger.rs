@@ -9,7 +9,7 @@
 //! another reserve, so that they rarely wait for a cut-off.
 
 /// Each reserve is this fraction (1/n) of the budget.
-const RESERVE_SHARE: u64 = 16;
+pub const RESERVE_SHARE: u64 = 16;
 
 /// What memory is used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +18,8 @@ pub enum Purpose {
     Fixed,
     /// Headers, unread frames and the buffers of streams, which grow without admission.
     Buffer,
+    /// Forwarded requests and their responses, while they wait for admission.
+    Forwarded,
     /// Calls that may last without a limit, and their watches.
     Stream,
     /// Other calls.
@@ -78,7 +80,9 @@ impl Ledger {
     pub fn admit(&self, purpose: Purpose, is_within_share: impl FnOnce() -> bool) -> Option<Grant> {
         let reserve = self.budget / RESERVE_SHARE;
         let is_reserve = self.is_exhausted() && self.by_purpose[purpose as usize] >= reserve;
-        let is_admitted = !is_reserve || self.reserve_used < reserve && is_within_share();
+        // A response leaves the reserve when the connection takes it, but it stays in memory.
+        let is_overdrawn = purpose == Purpose::Response && self.used / 2 >= self.budget;
+        let is_admitted = !is_reserve || self.reserve_used < reserve && !is_overdrawn && is_within_share();
         is_admitted.then_some(Grant { purpose, is_reserve })
     }
 

@@ -14,6 +14,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Response};
 
 use super::accountant::{Account, Permit};
+use super::admission::RESPONSE_WINDOW_BYTES;
 use super::client::Count;
 use super::ledger::Purpose;
 
@@ -75,7 +76,8 @@ impl OpenCall {
 
     /// Reserves the memory for serving the call, unless it has some. Errors: see [`Account::acquire`].
     pub async fn admit(&self, is_endless: bool, until: Instant) -> Result<(), Status> {
-        if self.0.admitted.get().is_none() {
+        // The health checks of other members never wait.
+        if self.0.admitted.get().is_none() && !self.account().id.is_member() {
             let (purpose, bytes) = if is_endless {
                 (Purpose::Stream, STREAM_BYTES)
             } else {
@@ -116,10 +118,14 @@ impl HttpBody for ResponseBody {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Chunk>, Status>>> {
         let this = self.get_mut();
         if let Some(OpenCall(call)) = &this.call {
-            // While memory is short, each response has only one chunk.
-            let is_short = call.account.accountant().is_exhausted();
-            let is_full =
-                || call.unsent.load(Ordering::Acquire) > if is_short { 0 } else { UNSENT_BYTES_MAX };
+            // While memory is short, each response has only one chunk. A forwarded response that exceeds its
+            // window delays its trailers, so that a cut-off can still reset it.
+            let bytes_max = match call.account.id.member {
+                _ if call.account.accountant().is_exhausted() => 0,
+                0 => UNSENT_BYTES_MAX,
+                _ => RESPONSE_WINDOW_BYTES.into(),
+            };
+            let is_full = || call.unsent.load(Ordering::Acquire) > bytes_max;
             if is_full() {
                 call.sender.register(cx.waker());
                 if is_full() {

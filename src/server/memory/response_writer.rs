@@ -4,6 +4,7 @@
 //! tonic's encoder would copy each complete message into a buffer of the stream, and keep this buffer.
 
 use bytes::{BufMut, Bytes};
+use futures::StreamExt;
 use http_body::Frame;
 use http_body_util::StreamBody;
 use tokio::sync::mpsc;
@@ -12,37 +13,53 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::HeaderMap;
 
+use super::UNCOUNTED_BYTES_MAX;
+use super::accountant::{Account, Permit};
 use super::admission::PREFIX_BYTES;
+use super::ledger::Purpose;
 
 /// Maximum size of a message in bytes. etcd's Go client accepts no larger one.
 pub const RESPONSE_BYTES_MAX: usize = (2 << 30) - 1;
 /// Size at which a chunk is passed to the connection.
 const CHUNK_BYTES: usize = 32 << 10;
+/// While the budget is exhausted, a chunk of this size takes no further message.
+const SMALL_CHUNK_BYTES: usize = 1 << 10;
+
+/// A frame, and the permit that counts it until the connection takes it.
+type CountedFrame = (Result<Frame<Bytes>, Status>, Option<Permit>);
 
 /// The body of a gRPC response, while it is written. Writes wait for the client, and fail if it has
 /// disconnected.
 pub struct ResponseWriter {
-    chunks: mpsc::Sender<Result<Frame<Bytes>, Status>>,
+    account: Account,
+    chunks: mpsc::Sender<CountedFrame>,
     chunk: Vec<u8>,
+    /// Counts `chunk`, unless it is small.
+    permit: Option<Permit>,
     /// Bytes of the current message that were not written yet.
     unwritten_bytes: usize,
 }
 
 impl ResponseWriter {
-    /// Also returns the body that the connection reads.
-    pub fn new() -> (Self, Body) {
+    /// Creates a writer whose chunks count for `account`, and the body that the connection reads.
+    pub fn new(account: Account) -> (Self, Body) {
         let (chunks, receiver) = mpsc::channel(1);
         let writer = Self {
+            account,
             chunks,
+            permit: None,
             chunk: Vec::new(),
             unwritten_bytes: 0,
         };
-        (writer, Body::new(StreamBody::new(ReceiverStream::new(receiver))))
+        let frames = ReceiverStream::new(receiver).map(|(frame, _permit)| frame);
+        (writer, Body::new(StreamBody::new(frames)))
     }
 
     /// Starts a message of `len` bytes, at most [`RESPONSE_BYTES_MAX`].
     pub async fn start(&mut self, len: usize) -> Result<(), Status> {
-        self.flush_if_full().await?;
+        let is_short = self.account.accountant().is_exhausted();
+        self.flush_if_at_least(if is_short { SMALL_CHUNK_BYTES } else { CHUNK_BYTES })
+            .await?;
         self.chunk.reserve(CHUNK_BYTES.min(PREFIX_BYTES + len));
         self.chunk.put_u8(0);
         self.chunk.put_u32(len as u32);
@@ -54,6 +71,11 @@ impl ResponseWriter {
     pub fn write_with(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
         let before = self.chunk.len();
         encode(&mut self.chunk);
+        let bytes = self.chunk.capacity() as u64;
+        if bytes > UNCOUNTED_BYTES_MAX {
+            let charge = || self.account.charge(Purpose::Response, bytes);
+            self.permit.get_or_insert_with(charge).cover(bytes);
+        }
         self.unwritten_bytes = (self.unwritten_bytes + before)
             .checked_sub(self.chunk.len())
             .expect("the message length must equal its prefix");
@@ -63,14 +85,14 @@ impl ResponseWriter {
     /// in memory.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Status> {
         for bytes in bytes.chunks(CHUNK_BYTES) {
-            self.flush_if_full().await?;
+            self.flush_if_at_least(CHUNK_BYTES).await?;
             self.write_with(|chunk| chunk.extend_from_slice(bytes));
         }
         Ok(())
     }
 
-    async fn flush_if_full(&mut self) -> Result<(), Status> {
-        if self.chunk.len() >= CHUNK_BYTES {
+    async fn flush_if_at_least(&mut self, bytes: usize) -> Result<(), Status> {
+        if self.chunk.len() >= bytes {
             self.flush().await?;
         }
         Ok(())
@@ -80,15 +102,19 @@ impl ResponseWriter {
     pub async fn flush(&mut self) -> Result<(), Status> {
         if !self.chunk.is_empty() {
             let slot = self.chunks.reserve().await.map_err(|_| disconnected())?;
-            slot.send(Ok(Frame::data(std::mem::take(&mut self.chunk).into())));
+            let frame = Frame::data(std::mem::take(&mut self.chunk).into());
+            slot.send((Ok(frame), self.permit.take()));
         }
         Ok(())
     }
 
     /// Waits until the client has disconnected.
-    pub async fn closed(&self) -> Status {
-        self.chunks.closed().await;
-        disconnected()
+    pub fn closed(&self) -> impl Future<Output = Status> + use<> {
+        let chunks = self.chunks.clone();
+        async move {
+            chunks.closed().await;
+            disconnected()
+        }
     }
 
     /// Whether the current message is incomplete.
@@ -106,10 +132,27 @@ impl ResponseWriter {
         } else {
             Err(Status::unavailable(status.message()))
         };
-        let _ = self.chunks.send(end).await;
+        let _ = self.chunks.send((end, None)).await;
     }
 }
 
 fn disconnected() -> Status {
     Status::cancelled("the client has disconnected")
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::server::memory::Count;
+
+    #[tokio::test]
+    async fn the_chunks_of_a_stalled_response_are_counted() {
+        let account = Account::internal();
+        let (mut writer, _body) = ResponseWriter::new(account.clone());
+        writer.start(1 << 20).await.unwrap();
+        assert!(writer.write(&vec![0; 1 << 20]).now_or_never().is_none());
+        assert!(account.get(Count::Memory) >= 2 * CHUNK_BYTES as u64);
+    }
 }

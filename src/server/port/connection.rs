@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::error::Error;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::TryFutureExt;
@@ -11,16 +12,16 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::body::Body;
 use tonic::codegen::http::{Extensions, Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 
 use super::connection_limit::Activity;
 use super::limits::PortLimits;
-use super::socket::Socket;
-use crate::server::memory::Account;
+use super::socket::{Socket, SocketState};
 use crate::server::memory::response_body::{OpenCall, ResponseBody};
+use crate::server::memory::{Account, Count};
 
 /// Maximum size of the headers of a request.
 pub const HEADER_BYTES_MAX: u32 = 16 << 10;
@@ -28,6 +29,8 @@ pub const HEADER_BYTES_MAX: u32 = 16 << 10;
 pub const CLOSE_WAIT: Duration = Duration::from_millis(200);
 /// Maximum time to receive the headers of an HTTP/1.1 request, and lifetime of an idle HTTP/1.1 connection.
 const HTTP1_HEADER_WAIT: Duration = Duration::from_secs(75);
+/// An HTTP/1.1 call that waits this long, such as a watch or a lock, is the last one of its connection.
+const HTTP1_LONG_CALL: Duration = Duration::from_secs(5);
 
 /// Serves the requests of a port. It is always ready.
 pub trait PortService:
@@ -77,7 +80,11 @@ impl<S: PortService> ServedConnection<S> {
     }
 
     /// Serves HTTP/1.1 until the client closes `socket`, the port has stopped, or the client is cut off.
-    pub async fn serve_http1(&self, socket: &mut Socket) -> Result<(), Box<dyn Error + Send + Sync>> {
+    pub async fn serve_http1(
+        &self,
+        socket: &mut Socket,
+        state: &SocketState,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let service = service_fn(|request: Request<Incoming>| {
             let call = Some(OpenCall::new(&self.account, request.headers()));
             let mut request = request.map(Body::new);
@@ -95,17 +102,34 @@ impl<S: PortService> ServedConnection<S> {
                 .serve_connection(TokioIo::new(socket), service)
         );
         let mut stop = self.stop.clone();
-        let is_cut_off = tokio::select! {
+        tokio::select! {
             biased;
             result = &mut connection => return Ok(result?),
-            _ = self.account.cut_off.wait() => true,
-            _ = stop.wait_for(|stop| *stop) => false,
-        };
-        connection.as_mut().graceful_shutdown();
-        if is_cut_off {
-            // The gateway responds with the reason, unless the response has started.
-            return Ok(timeout(CLOSE_WAIT, connection).await??);
+            _ = self.account.cut_off.wait() => {}
+            _ = stop.wait_for(|stop| *stop) => {}
+            // hyper stops reading when it has bytes of a further request, and would miss a disconnect.
+            () = self.long_call() => state.discards_input.store(true, Ordering::Relaxed),
         }
-        Ok(connection.await?)
+        connection.as_mut().graceful_shutdown();
+        tokio::select! {
+            biased;
+            result = &mut connection => Ok(result?),
+            // The gateway responds with the reason, unless the response has started.
+            _ = self.account.cut_off.wait() => Ok(timeout(CLOSE_WAIT, connection).await??),
+        }
+    }
+
+    /// Waits until a call has received its request, and has then sent nothing for [`HTTP1_LONG_CALL`].
+    async fn long_call(&self) {
+        let get = |count| self.account.get(count);
+        let progress = || [Count::Calls, Count::ReceivedBytes, Count::SentBytes].map(get);
+        let is_waiting = || [Count::OpenCalls, Count::Unfinished].map(get) == [1, 0];
+        loop {
+            let before = progress();
+            sleep(HTTP1_LONG_CALL).await;
+            if is_waiting() && progress() == before {
+                return;
+            }
+        }
     }
 }

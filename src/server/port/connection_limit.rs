@@ -33,12 +33,12 @@ impl Activity {
         *self.last_call.lock() = Some(Instant::now());
     }
 
-    fn is_idle(&self, now: Instant) -> bool {
-        let has_calls = self
-            .client
-            .get()
-            .is_some_and(|client| client.get(Count::OpenCalls) > 0);
-        !has_calls && self.last_call.lock().is_none_or(|last| now >= last + IDLE_AFTER)
+    fn get(&self, count: Count) -> u64 {
+        self.client.get().map_or(0, |client| client.get(count))
+    }
+
+    fn has_recent_call(&self, now: Instant) -> bool {
+        self.last_call.lock().is_some_and(|last| now < last + IDLE_AFTER)
     }
 }
 
@@ -111,15 +111,28 @@ impl Connections {
             *by_address.entry(connection.from.ip()).or_default() += 1;
         }
         let is_new = |connection: &Connection| now < connection.accepted + IDLE_AFTER;
-        let is_flood = open.values().filter(|connection| is_new(connection)).count() > self.max / 4;
+        // A flood of connections with one call each spares new ones with several calls, and vice versa.
+        let kind = |connection: &Connection| usize::from(connection.activity.get(Count::Calls) > 1);
+        let mut new_by_kind = [0; 2];
+        for connection in open.values().filter(|connection| is_new(connection)) {
+            new_by_kind[kind(connection)] += 1;
+        }
+        // Leaked connections either make calls or only wait, and they are the majority.
+        let busy = open
+            .values()
+            .filter(|connection| connection.activity.has_recent_call(now));
+        let are_most_busy = busy.count() > self.max / 2;
         let (number, _) = open.iter().max_by_key(|(number, connection)| {
             let (activity, number) = (&connection.activity, number.cast_signed());
             let rank = if is_new(connection) {
-                (if is_flood { 2 } else { 0 }, -number)
-            } else if activity.is_idle(now) {
-                (3, -number)
+                let is_flood = new_by_kind[kind(connection)] > self.max / 4;
+                (if is_flood { 3 } else { 0 }, -number)
+            } else if activity.has_recent_call(now) {
+                (if are_most_busy { 2 } else { 1 }, number)
+            } else if activity.get(Count::OpenCalls) > 0 {
+                (if are_most_busy { 1 } else { 2 }, number)
             } else {
-                (1, number)
+                (4, -number)
             };
             let is_stranger = !activity.is_member.load(Ordering::Relaxed);
             (is_stranger, by_address[&connection.from.ip()], rank)
@@ -140,6 +153,7 @@ impl Connections {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::server::memory::Account;
 
     /// Adds a connection from 10.0.0.`host`, and returns the numbers of the open ones.
     async fn add(connections: &mut Connections, host: u8, act: impl FnOnce(&Activity)) -> Vec<u64> {
@@ -148,6 +162,21 @@ mod tests {
         let from = SocketAddr::from(([10, 0, 0, host], 1));
         connections.add(from, activity, std::future::pending()).await;
         connections.open.lock().keys().copied().collect()
+    }
+
+    /// Regression: next to leaked connections with a watch each, a busy client lost each new connection.
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_that_only_waits_is_replaced_before_a_busy_one() {
+        let (mut all, leaked) = (Connections::new(2), Account::internal());
+        let _watch = leaked.count(Count::OpenCalls, 1);
+        add(&mut all, 1, |activity| {
+            activity.client.set(Arc::clone(&leaked)).unwrap()
+        })
+        .await;
+        add(&mut all, 1, |_| {}).await;
+        tokio::time::sleep(IDLE_AFTER).await;
+        all.open.lock()[&2].activity.call_arrived();
+        assert_eq!(add(&mut all, 1, |_| {}).await, [2, 3]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -37,6 +37,9 @@ const READ_QUOTA_BYTES: usize = 256 << 10;
 /// Maximum number of calls that a client resets before they are accepted. It exceeds the calls in one read
 /// quota, so that no client reaches it.
 const RESET_CALLS_MAX: usize = 1 << 16;
+/// Number of rejected calls whose late frames the library ignores, for a second. It counts other late frames
+/// as errors, and closes the connection after 1024 of them.
+const REJECTED_CALLS_MAX: usize = 1 << 12;
 /// Number of calls that are accepted before other tasks run.
 const ACCEPTED_MAX: usize = 64;
 /// Memory of a call that has ended, while its last frame waits for the socket, in bytes.
@@ -61,6 +64,7 @@ pub async fn serve<S: PortService>(
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(limits.frame_bytes_max)
         .max_header_list_size(HEADER_BYTES_MAX)
+        .max_concurrent_reset_streams(REJECTED_CALLS_MAX)
         .max_pending_accept_reset_streams(RESET_CALLS_MAX);
     let mut server = Server {
         connection: builder.handshake(&mut *socket).await?,
@@ -192,6 +196,10 @@ impl<S: PortService> Server<'_, S> {
             .served
             .service
             .call(Request::from_parts(parts, Body::new(body)));
+        // The router has rejected a call with a false sender. `count_ended_calls` counts its response.
+        if is_of_member && !self.served.activity.is_member.load(Ordering::Relaxed) {
+            self.served.account.add(Count::Calls, 1);
+        }
         tokio::spawn(async move {
             let mut responding = pin!(respond(response, reply, call));
             poll_fn(|cx| {
@@ -221,7 +229,8 @@ async fn respond<E>(
         })
         .await?
     };
-    let is_counted = call.is_some() || response.extensions().get::<OpenCall>().is_some();
+    let forwarded = response.extensions().get::<OpenCall>().cloned();
+    let is_counted = call.is_some() || forwarded.is_some();
     let (head, mut body) = ResponseBody::wrap(response, call).into_parts();
     let is_empty = body.is_end_stream();
     let mut stream = reply
@@ -230,9 +239,17 @@ async fn respond<E>(
     if is_empty {
         return None;
     }
-    poll_fn(|cx| poll_send(cx, &mut body, &mut stream, is_counted))
-        .await
-        .ok()
+    let sent = poll_fn(|cx| poll_send(cx, &mut body, &mut stream, is_counted));
+    let Some(forwarded) = forwarded else {
+        return sent.await.ok();
+    };
+    // The connection of the member stays open after a cut-off, so only a reset frees the response.
+    tokio::select! {
+        biased;
+        sent = sent => return sent.ok(),
+        _ = forwarded.account().cut_off.wait() => stream.send_reset(Reason::ENHANCE_YOUR_CALM),
+    }
+    None
 }
 
 /// Passes the frames of `body` to the library. If they are counted, the body pauses for a slow client.

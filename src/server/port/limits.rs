@@ -2,9 +2,8 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::server::gate::leader_connection::PEER_STREAMS_MAX;
 use crate::server::memory::SHARE_BYTES_MIN;
-use crate::server::memory::admission::WINDOW_BYTES;
+use crate::server::memory::admission::{FORWARDED_WINDOW_BYTES, WINDOW_BYTES};
 
 /// File descriptors that are reserved for log segments, index and calls to other members.
 const FILES_RESERVED: u64 = 1024;
@@ -34,13 +33,13 @@ pub const CLIENT_PORT: PortLimits = PortLimits {
     frame_bytes_max: 64 << 10,
 };
 
-/// Limits of the peer port: few connections, each with the values of many clients. The unread bytes of
-/// forwarded calls are limited by the admission of the member that forwards them.
+/// Limits of the peer port: few connections, each with the calls of many clients. Their number is unlimited,
+/// because a few clients could otherwise block the others.
 pub const PEER_PORT: PortLimits = PortLimits {
     port: "peer",
     connections_max: 256,
-    streams_max: PEER_STREAMS_MAX,
-    stream_window_bytes: 4 << 20,
+    streams_max: CLIENT_PORT.streams_max,
+    stream_window_bytes: FORWARDED_WINDOW_BYTES,
     frame_bytes_max: 256 << 10,
 };
 

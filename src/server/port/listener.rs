@@ -90,19 +90,18 @@ impl<S: PortService> PortServer<S> {
             activity,
             stop,
         };
-        let result = match &state {
-            Some(state) => http2::serve(served, &mut socket, state.clone())
+        let result = if state.is_http2 {
+            http2::serve(served, &mut socket, state.clone())
                 .await
-                .map_err(Into::into),
-            None => served.serve_http1(&mut socket).await,
+                .map_err(Into::into)
+        } else {
+            served.serve_http1(&mut socket, &state).await
         };
         if let Err(error) = result {
             tracing::debug!(%from, error, "connection failed");
         }
         if account.cut_off.initialized() {
-            if let Some(state) = state {
-                state.read_quota.store(LINGER_BYTES_MAX, Ordering::Relaxed);
-            }
+            state.read_quota.store(LINGER_BYTES_MAX, Ordering::Relaxed);
             // Closing a socket with unread bytes resets it, and the client may lose the reason.
             let linger = async {
                 socket.shutdown().await?;

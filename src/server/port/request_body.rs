@@ -14,7 +14,7 @@ use http_body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::server::memory::{Account, Count, Counted, Permit, Purpose};
+use crate::server::memory::{Account, Counted, Permit, Purpose};
 
 /// The side of the handler.
 pub struct RequestBody(Arc<Mutex<Input>>);
@@ -80,9 +80,8 @@ impl Input {
         if len > self.unread.capacity() {
             let bytes = len.next_power_of_two();
             self.counted = None;
-            account.check_input(bytes as u64)?;
-            let permit = account.charge(Purpose::Buffer, bytes as u64);
-            self.counted = Some((permit, account.count(Count::Input, bytes as u64)));
+            let input = account.count_input(bytes as u64)?;
+            self.counted = Some((account.charge(Purpose::Buffer, bytes as u64), input));
             self.unread.reserve_exact(bytes - self.unread.len());
         }
         self.unread.extend_from_slice(data);

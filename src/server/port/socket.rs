@@ -21,25 +21,28 @@ const PREFACE_START: [u8; 4] = *b"PRI ";
 /// A connection that ends if it makes no progress.
 pub type Socket = ProgressTimeout<Throttled, Traffic>;
 
-/// Lets the HTTP/2 server limit the reads of the library, and see whether its writes wait.
+/// Lets the server limit the reads of the library, and see whether its writes wait.
 #[derive(Default)]
 pub struct SocketState {
-    /// Bytes that may still be read. At 0, reads are pending, and no task is woken.
+    pub is_http2: bool,
+    /// Whether each flush discards the received bytes, and fails at their end.
+    pub discards_input: AtomicBool,
+    /// Bytes of HTTP/2 that may still be read. At 0, reads are pending, and no task is woken.
     pub read_quota: AtomicUsize,
     pub is_write_blocked: AtomicBool,
 }
 
-/// Waits for the first bytes of a connection. Also returns the state if it uses HTTP/2.
-pub async fn open(
-    mut stream: Box<dyn Io>,
-    is_client: bool,
-) -> io::Result<(Socket, Option<Arc<SocketState>>)> {
+/// Waits for the first bytes of a connection.
+pub async fn open(mut stream: Box<dyn Io>, is_client: bool) -> io::Result<(Socket, Arc<SocketState>)> {
     let mut start = [0; PREFACE_START.len()];
     stream.read_exact(&mut start).await?;
-    let state = (start == PREFACE_START).then(Arc::<SocketState>::default);
+    let state = Arc::new(SocketState {
+        is_http2: start == PREFACE_START,
+        ..SocketState::default()
+    });
     let traffic = Traffic {
         is_client,
-        is_http2: state.is_some(),
+        is_http2: state.is_http2,
         authority: AuthorityFilter::new(PREFACE_BYTES),
     };
     let throttled = Throttled {
@@ -55,16 +58,14 @@ pub struct Throttled {
     stream: Box<dyn Io>,
     /// The first bytes, until they are read again.
     start: Vec<u8>,
-    state: Option<Arc<SocketState>>,
+    state: Arc<SocketState>,
 }
 
 impl Throttled {
     fn record<T>(&self, written: Poll<T>) -> Poll<T> {
-        if let Some(state) = &self.state {
-            state
-                .is_write_blocked
-                .store(written.is_pending(), Ordering::Relaxed);
-        }
+        self.state
+            .is_write_blocked
+            .store(written.is_pending(), Ordering::Relaxed);
         written
     }
 }
@@ -77,9 +78,10 @@ impl AsyncRead for Throttled {
             buf.put_slice(this.start.drain(..count).as_slice());
             return Poll::Ready(Ok(()));
         }
-        let Some(state) = &this.state else {
+        let state = &this.state;
+        if !state.is_http2 {
             return Pin::new(&mut this.stream).poll_read(cx, buf);
-        };
+        }
         let (quota, before) = (state.read_quota.load(Ordering::Relaxed), buf.filled().len());
         if quota == 0 {
             return Poll::Pending;
@@ -111,6 +113,19 @@ impl AsyncWrite for Throttled {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.state.discards_input.load(Ordering::Relaxed) {
+            let mut bytes = [0; 4 << 10];
+            let mut unused = ReadBuf::new(&mut bytes);
+            if Pin::new(&mut self.stream)
+                .poll_read(cx, &mut unused)?
+                .is_pending()
+            {
+                break;
+            }
+            if unused.filled().is_empty() {
+                return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+            }
+        }
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
         self.record(flushed)
     }

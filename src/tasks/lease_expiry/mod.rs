@@ -28,6 +28,7 @@ use crate::raft::{RaftHandle, ReadError};
 use nezha_store::system::Lease;
 use nezha_store::txn::Refusal;
 use nezha_store::{Store, command};
+pub use timers::LeaseOwner;
 use timers::{Timers, seconds_to_duration};
 
 planted!(mod "../../../jepsen/planted/lease.rs");
@@ -254,7 +255,7 @@ impl Lessor {
     }
 
     /// Starts the timer of a lease that was just granted.
-    pub fn granted(&self, id: i64, ttl: i64, grant_index: u64, owner: Arc<()>) {
+    pub fn granted(&self, id: i64, ttl: i64, grant_index: u64, owner: LeaseOwner) {
         let lease = Lease {
             ttl,
             grant_index,

@@ -8,11 +8,24 @@ use tokio::time::Instant;
 
 use nezha_store::system::Lease;
 
+/// The leases of a connection or a host beyond this number expire in another queue.
+const MANY_LEASES: usize = 1000;
+/// Number of queues. They take turns, so that many expired leases of one client do not delay those of others.
+const QUEUES: u8 = 3;
+
+/// Counters of references for the connection and for the host that have requested a lease.
+#[derive(Clone, Default)]
+pub struct LeaseOwner {
+    pub connection: Arc<()>,
+    pub host: Arc<()>,
+}
+
 /// Expiry of each lease.
 #[derive(Default)]
 pub(super) struct Timers {
     by_id: HashMap<i64, Timer>,
-    by_expiry: BTreeSet<(Instant, i64)>,
+    /// Queue, expiry and id. The expiry is `None` only in the lower bound of a search.
+    by_expiry: BTreeSet<(u8, Option<Instant>, i64)>,
     /// Number of keep-alives in progress by lease.
     renewals: HashMap<i64, u32>,
 }
@@ -25,8 +38,15 @@ struct Timer {
     revoke_pending: bool,
     /// A checkpoint of its remaining time is proposed.
     checkpoint_pending: bool,
-    /// Counts the lease for the connection that has granted it.
-    _owner: Option<Arc<()>>,
+    /// See [`QUEUES`].
+    queue: u8,
+    _owner: Option<LeaseOwner>,
+}
+
+impl Timer {
+    fn position(&self, id: i64) -> (u8, Option<Instant>, i64) {
+        (self.queue, Some(self.expires), id)
+    }
 }
 
 /// Remaining time of a lease.
@@ -44,24 +64,29 @@ impl Timers {
             if timer.grant_index >= lease.grant_index {
                 return;
             }
-            self.by_expiry.remove(&(timer.expires, id));
+            self.by_expiry.remove(&timer.position(id));
         }
-        self.by_expiry.insert((expires, id));
         let timer = Timer {
             grant_index: lease.grant_index,
             ttl: seconds_to_duration(lease.ttl),
             expires,
             revoke_pending: false,
             checkpoint_pending: false,
+            queue: 1,
             _owner: None,
         };
+        self.by_expiry.insert(timer.position(id));
         self.by_id.insert(id, timer);
     }
 
     /// Keeps `owner` until the lease ends.
-    pub(super) fn set_owner(&mut self, id: i64, owner: Arc<()>) {
+    pub(super) fn set_owner(&mut self, id: i64, owner: LeaseOwner) {
         if let Some(timer) = self.by_id.get_mut(&id) {
+            let is_queued = self.by_expiry.remove(&timer.position(id));
+            let has_many = |counter| u8::from(Arc::strong_count(counter) > MANY_LEASES);
+            timer.queue = has_many(&owner.connection) + has_many(&owner.host);
             timer._owner = Some(owner);
+            self.by_expiry.extend(is_queued.then(|| timer.position(id)));
         }
     }
 
@@ -77,24 +102,32 @@ impl Timers {
         else {
             return false;
         };
-        self.by_expiry.remove(&(timer.expires, id));
+        self.by_expiry.remove(&timer.position(id));
         timer.expires = now + timer.ttl;
-        self.by_expiry.insert((timer.expires, id));
+        self.by_expiry.insert(timer.position(id));
         true
     }
 
     /// Returns id and log index of the grant of up to `max` expired leases. Their revocation must be
     /// proposed.
     pub(super) fn take_expired(&mut self, now: Instant, max: usize) -> Vec<(i64, u64)> {
-        let expired = self.by_expiry.iter().take_while(|(expires, _)| *expires <= now);
-        let is_renewing = |id: &i64| self.renewals.contains_key(id);
-        let ids = expired.map(|(_, id)| *id).filter(|id| !is_renewing(id));
-        let ids: Vec<i64> = ids.take(max).collect();
+        let expired = |queue| {
+            let expired = self
+                .by_expiry
+                .range((queue, None, 0)..=(queue, Some(now), i64::MAX));
+            let ids = expired.map(|(_, _, id)| *id);
+            ids.filter(|id| !self.renewals.contains_key(id))
+                .take(max)
+                .enumerate()
+        };
+        let mut ids = Vec::from_iter((0..QUEUES).flat_map(expired));
+        ids.sort_by_key(|(turn, _)| *turn);
+        ids.truncate(max);
         let mut taken = Vec::with_capacity(ids.len());
-        for id in ids {
+        for (_, id) in ids {
             if let Some(timer) = self.by_id.get_mut(&id) {
                 timer.revoke_pending = true;
-                self.by_expiry.remove(&(timer.expires, id));
+                self.by_expiry.remove(&timer.position(id));
                 taken.push((id, timer.grant_index));
             }
         }
@@ -111,11 +144,11 @@ impl Timers {
             return;
         };
         if succeeded {
-            self.by_expiry.remove(&(timer.expires, id));
+            self.by_expiry.remove(&timer.position(id));
             self.by_id.remove(&id);
         } else {
             timer.revoke_pending = false;
-            self.by_expiry.insert((timer.expires, id));
+            self.by_expiry.insert(timer.position(id));
         }
     }
 
@@ -125,7 +158,7 @@ impl Timers {
         for (id, timer) in &mut self.by_id {
             timer.expires += by;
             if !timer.revoke_pending {
-                self.by_expiry.insert((timer.expires, *id));
+                self.by_expiry.insert(timer.position(*id));
             }
         }
     }
@@ -158,7 +191,7 @@ impl Timers {
         if let Some(timer) = self.by_id.get(&id)
             && timer.grant_index < revoke_index
         {
-            self.by_expiry.remove(&(timer.expires, id));
+            self.by_expiry.remove(&timer.position(id));
             self.by_id.remove(&id);
         }
     }
@@ -212,6 +245,24 @@ mod tests {
             keys: 0,
             key_bytes: 0,
         }
+    }
+
+    /// Regression: a lease, and its lock, stayed until all leases of another client were revoked.
+    #[tokio::test]
+    async fn many_expired_leases_of_one_client_do_not_delay_those_of_others() {
+        let (start, mut timers, owner) = (Instant::now(), Timers::default(), LeaseOwner::default());
+        for id in 1..5000 {
+            timers.insert(id, &lease(2, 7), start);
+            timers.set_owner(id, owner.clone());
+        }
+        timers.insert(5000, &lease(2, 7), start + SECOND);
+        timers.set_owner(5000, LeaseOwner::default());
+        assert!(
+            timers
+                .take_expired(start + SECOND, 2 * MANY_LEASES)
+                .contains(&(5000, 7))
+        );
+        assert_eq!(timers.take_expired(start + SECOND, 5000).len(), 3000);
     }
 
     #[tokio::test]

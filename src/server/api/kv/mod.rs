@@ -30,7 +30,6 @@ use nezha_store::{PendingWrite, WriteKind};
 
 use index_lookups::IndexLookups;
 pub use read::{KeyRead, TryRead};
-pub use scan::SCANS_MAX;
 pub use write::{delete_response, put_response};
 
 /// Maximum number of threads that read value files and scan the index; further reads wait in order.

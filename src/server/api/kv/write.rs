@@ -88,7 +88,7 @@ impl KvHandler {
     pub async fn propose(
         self: Arc<Self>,
         command: Command,
-        mut call: CallContext,
+        call: CallContext,
         done: impl FnOnce(Result<ApplyResult, Status>) + Send + 'static,
     ) {
         let disk_space = match self.space_for(&command, &call).await {
@@ -99,8 +99,9 @@ impl KvHandler {
             Ok(window) => window,
             Err(status) => return done(Err(status)),
         };
-        let permits = (call.permit.take(), call.copies.take(), disk_space, window);
         let (raft, arrived) = (self.raft.clone(), call.arrived);
+        // Also keeps the account of a forwarded call open, so that canceled calls count toward its limits.
+        let permits = (call, disk_space, window);
         PROPOSALS_PENDING.inc();
         let respond = move |result: Result<ApplyResult, WriteError>| {
             drop(permits);

@@ -18,8 +18,7 @@ impl MaintenanceHandler {
             .account
             .acquire(Purpose::Response, bytes, call.deadline)
             .await?;
-        // Number 0 has the calls of another member itself.
-        let connections = clients.iter().filter(|client| client.id.number > 0);
+        let connections = clients.iter().filter(|client| !client.id.is_member());
         let connections = connections.map(|client| ClientConnection {
             number: client.id.number,
             forwarded_by: client.id.member,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nezha_api::errors;
 use nezha_api::v1::{Agreement, HashRequest, HashResponse, ScanRequest};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -17,36 +17,23 @@ use crate::server::gate::call_context::CallContext;
 use nezha_store::Store;
 use nezha_store::{HashError, HashOptions};
 
-/// Maximum number of concurrent hashes. Each uses a SuperVersion, a thread and a value.
-const HASHES_MAX: usize = 2;
-/// Retry delay for clients above this limit.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
-
-/// Hashes key ranges of this node. Clones share the slots.
+/// Hashes key ranges of this node.
 #[derive(Clone)]
 pub struct Hasher {
     store: Arc<Store>,
     node: Arc<NodeState>,
-    slots: Arc<Semaphore>,
-    /// Maximum wait for a slot.
-    admission_timeout: Duration,
 }
 
 impl Hasher {
     /// Creates the hasher of `node`.
-    pub fn new(node: Arc<NodeState>, admission_timeout: Duration, store: Arc<Store>) -> Self {
-        Self {
-            node,
-            slots: Arc::new(Semaphore::new(HASHES_MAX)),
-            admission_timeout,
-            store,
-        }
+    pub fn new(node: Arc<NodeState>, store: Arc<Store>) -> Self {
+        Self { store, node }
     }
 
     /// Hashes a key range of this node.
     ///
     /// Stops at the deadline or when the client disconnects, because the SuperVersion keeps obsolete files.
-    /// Errors: OVERLOADED if too many hashes are running; INVALID_STATE if the requested log index has
+    /// Errors: OVERLOADED without memory for its thread; INVALID_STATE if the requested log index has
     /// passed; TIMED_OUT if it is not reached, or the range not read, in time; DATA_CORRUPT.
     pub async fn hash(&self, request: HashRequest, call: &CallContext) -> Result<HashResponse, Status> {
         let node = &self.node;
@@ -55,16 +42,14 @@ impl Hasher {
         if asked == 0 {
             node.wait_known_revision(call.deadline).await;
         }
-        let wait = call.deadline.min(Instant::now() + self.admission_timeout);
-        let slot = tokio::time::timeout_at(wait, self.slots.clone().acquire_owned()).await;
-        let Ok(Ok(slot)) = slot else {
-            let what = format!("{HASHES_MAX} hashes are running");
-            return Err(errors::overloaded(&node.name, &what, RETRY_AFTER));
-        };
+        let slot = tokio::time::timeout_at(call.deadline, call.account.hashes.clone().acquire_owned()).await;
+        let slot =
+            slot.map_err(|_| errors::timed_out(&node.name, "the earlier hashes of this connection"))?;
+        let thread = call.account.acquire_thread(call.deadline).await?;
         let (sender, hashed) = oneshot::channel();
         let (store, deadline) = (self.store.clone(), call.deadline);
         self.store.executor().spawn_detached(move || {
-            let _slot = slot;
+            let _permits = (slot, thread);
             let result = store.hash(&hash_options, &mut || {
                 !sender.is_closed() && Instant::now() < deadline
             });

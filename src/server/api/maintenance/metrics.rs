@@ -71,15 +71,19 @@ impl From<bool> for Number {
 }
 
 impl MaintenanceHandler {
-    /// Returns all metrics in Prometheus's text format. Errors: files or disk space cannot be read.
-    pub async fn metrics(&self) -> Result<String, String> {
+    /// Returns all metrics in Prometheus's text format. Its thread holds `slot`, also if the caller stops
+    /// waiting. Errors: files or disk space cannot be read.
+    pub async fn metrics(&self, slot: impl Send + 'static) -> Result<String, String> {
         let this = self.clone();
-        let gathered = self.store.executor().spawn_blocking(move || this.gather());
-        let metrics = gathered.await.map_err(|error| error.to_string())?;
-        let mut families = prometheus::gather();
-        families.extend(metrics.map_err(|error| error.to_string())?.0);
-        let encoded = TextEncoder::new().encode_to_string(&families);
-        encoded.map_err(|error| error.to_string())
+        let encoded = self.store.executor().spawn_blocking(move || {
+            let _slot = slot;
+            let metrics = this.gather().map_err(|error| error.to_string())?;
+            let mut families = prometheus::gather();
+            families.extend(metrics.0);
+            let encoded = TextEncoder::new().encode_to_string(&families);
+            encoded.map_err(|error| error.to_string())
+        });
+        encoded.await.map_err(|error| error.to_string())?
     }
 
     fn gather(&self) -> Result<NodeMetrics, StoreError> {

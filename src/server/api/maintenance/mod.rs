@@ -17,6 +17,8 @@ use nezha_api::v1::{
     HashResponse, LogLevelRequest, LogLevelResponse, PurgeRequest, PurgeResponse, Role, StatusRequest,
     StatusResponse,
 };
+use parking_lot::Mutex;
+use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
 use crate::logging;
@@ -27,7 +29,7 @@ use crate::server::api::kv::KvHandler;
 use crate::server::gate::Gate;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::CHECK_LEADER;
-use crate::server::memory::{Accountant, Admitted, Reply};
+use crate::server::memory::{Account, Accountant, Admitted, Reply};
 use crate::space::{Space, WriteStalls};
 use crate::tasks::certificate_expiry::Certificates;
 use crate::tasks::gc::GcWorker;
@@ -56,6 +58,8 @@ pub struct MaintenanceHandler {
     gate: Arc<Gate>,
     accountant: Arc<Accountant>,
     pub hasher: Hasher,
+    /// Receives the result of the health check that is running.
+    running_check: Arc<Mutex<Option<Arc<SetOnce<StatusResponse>>>>>,
     /// Version of the program.
     version: Arc<str>,
     started: StdInstant,
@@ -80,6 +84,7 @@ impl MaintenanceHandler {
             gc: tasks.gc.clone(),
             certificates: tasks.certificates.clone(),
             hasher,
+            running_check: Arc::default(),
             gate,
             version: version.into(),
             started: StdInstant::now(),
@@ -88,7 +93,7 @@ impl MaintenanceHandler {
 
     /// Checks whether this member serves requests. Takes at most two seconds.
     pub async fn checks(&self) -> Vec<HealthCheck> {
-        let service = self.check_service(Instant::now() + SERVICE_WAIT).await;
+        let service = self.shared_check().wait().await.clone();
         let mut checks = self.local_checks();
         checks.retain(|check| check.affects != Affects::Writes);
         checks.extend([
@@ -97,6 +102,24 @@ impl MaintenanceHandler {
             HealthCheck::new("commit", Affects::Latency, service.slow_commit),
         ]);
         checks
+    }
+
+    /// Starts [`MaintenanceHandler::check_service`] unless it is running, so that any number of probes causes
+    /// one call to the leader at a time.
+    fn shared_check(&self) -> Arc<SetOnce<StatusResponse>> {
+        let mut running = self.running_check.lock();
+        if running.is_none() {
+            let this = self.clone();
+            tokio::spawn(async move {
+                let status = this
+                    .check_service(Instant::now() + SERVICE_WAIT, Account::internal())
+                    .await;
+                if let Some(result) = this.running_check.lock().take() {
+                    let _ = result.set(status);
+                }
+            });
+        }
+        running.get_or_insert_default().clone()
     }
 
     /// Checks this member without the others. Does not wait.
@@ -141,8 +164,9 @@ impl MaintenanceHandler {
 
     /// Checks whether a linearizable read and a write through this member would succeed now. Returns at the
     /// latest at `deadline`. Sets only `read_error`, `write_error` and `slow_commit`.
-    async fn check_service(&self, deadline: Instant) -> StatusResponse {
-        let call = CallContext::internal(Duration::ZERO);
+    async fn check_service(&self, deadline: Instant, account: Account) -> StatusResponse {
+        let mut call = CallContext::internal(Duration::ZERO);
+        call.account = account;
         let handler = |request, call| self.check_leader(request, call);
         let checked = self
             .gate
@@ -312,7 +336,7 @@ impl MaintenanceHandler {
         let deadline = call.deadline.min(Instant::now() + SERVICE_WAIT);
         node.wait_known_revision(call.deadline).await;
         let service = if request.check_service {
-            self.check_service(deadline).await
+            self.check_service(deadline, call.account.clone()).await
         } else {
             StatusResponse {
                 slow_commit: self.slow_commit(),
@@ -324,9 +348,8 @@ impl MaintenanceHandler {
         let (state, cache) = (index.state(), index.cache_stats());
         let store = self.store.clone();
         let sizes = self
-            .store
-            .executor()
-            .spawn_blocking(move || (store.disk_bytes(), store.disk_space()));
+            .kv
+            .on_reader(&call, move || (store.disk_bytes(), store.disk_space()));
         let unmeasured = |e: &dyn std::fmt::Display| {
             errors::internal(
                 &node.name,
@@ -334,7 +357,7 @@ impl MaintenanceHandler {
                 false,
             )
         };
-        let (used, free) = sizes.await.map_err(|e| unmeasured(&e))?;
+        let (used, free) = sizes.await?;
         let disk_bytes = used.map_err(|e| unmeasured(&e))?;
         let disk_free_bytes = free.map_err(|e| unmeasured(&e))?.free;
         let unreachable = self.raft.unreachable_members().into_iter();
@@ -404,11 +427,10 @@ impl MaintenanceHandler {
         }))
     }
 
-    pub async fn gc_status(&self, _: GcStatusRequest, _: CallContext) -> Reply<GcStatusResponse> {
+    pub async fn gc_status(&self, _: GcStatusRequest, call: CallContext) -> Reply<GcStatusResponse> {
         let node = &self.node;
         let gc = self.gc.clone();
-        let asked = self.store.executor().spawn_blocking(move || gc.status()).await;
-        let asked = asked.map_err(|e| errors::internal(&node.name, &e.to_string(), false))?;
+        let asked = self.kv.on_reader(&call, move || gc.status()).await?;
         let status = asked.map_err(|error| node.local_store_error(&error))?;
         Ok(Admitted::from(gc_response(node, status)))
     }

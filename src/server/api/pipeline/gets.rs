@@ -14,6 +14,8 @@ use crate::server::memory::Admitted;
 
 /// Maximum number of gets that share a read index.
 const ROUND_MAX: usize = 256;
+/// A batch yields its thread after this many bytes of values, because Raft needs the thread too.
+const YIELD_BYTES: usize = 1 << 20;
 /// Values of all sizes are counted, because a stream has many operations in flight.
 const UNCOUNTED_BYTES_MAX: u64 = 0;
 
@@ -64,17 +66,24 @@ async fn serve(
         let call = latest.expect("a batch is not empty").call.clone();
         if is_stale {
             // The waits of several batches for a revision must not add up.
-            tokio::spawn(async move { read(&kv, &responses, gets, kv.node.read_point(true, &call).await) });
+            tokio::spawn(
+                async move { read(&kv, &responses, gets, kv.node.read_point(true, &call).await).await },
+            );
         } else {
             let revision = kv.node.read_point(false, &call).await;
             // In a separate task, so that the next batch can already request its read index.
-            tokio::spawn(async move { read(&kv, &responses, gets, revision) });
+            tokio::spawn(async move { read(&kv, &responses, gets, revision).await });
         }
     }
 }
 
 /// Reads values that are in memory directly, and others in separate tasks.
-fn read(kv: &Arc<KvHandler>, responses: &ResponseSender, gets: Vec<Get>, revision: Result<u64, Status>) {
+async fn read(
+    kv: &Arc<KvHandler>,
+    responses: &ResponseSender,
+    gets: Vec<Get>,
+    revision: Result<u64, Status>,
+) {
     let revision = match revision {
         Ok(revision) => revision,
         Err(status) => {
@@ -84,7 +93,15 @@ fn read(kv: &Arc<KvHandler>, responses: &ResponseSender, gets: Vec<Get>, revisio
     };
     let confirmed = Instant::now();
     let super_version = kv.super_version();
+    let mut bytes = 0;
     for get in gets {
+        if bytes >= YIELD_BYTES {
+            bytes = 0;
+            tokio::task::yield_now().await;
+        }
+        if responses.is_closed() {
+            return;
+        }
         match kv.try_read(
             &super_version,
             &get.request,
@@ -93,18 +110,19 @@ fn read(kv: &Arc<KvHandler>, responses: &ResponseSender, gets: Vec<Get>, revisio
             &get.call.account,
         ) {
             Ok(TryRead::Done(admitted)) => {
+                bytes += admitted.response.value.len();
                 kv.node.log_slow_read(get.call.arrived, confirmed);
                 responses.send(get_response(get.slot, Ok(admitted)));
             }
             Err(status) => responses.send(get_response(get.slot, Err(status))),
             Ok(TryRead::Blocked(entry)) => {
                 let found = entry.map(|entry| (super_version.clone(), entry));
-                let (kv, responses) = (kv.clone(), responses.clone());
-                tokio::spawn(async move {
+                let (kv, account) = (kv.clone(), get.call.account.clone());
+                responses.spawn(&account, async move {
                     let read = kv.read_blocked(found, get.request, revision, UNCOUNTED_BYTES_MAX, &get.call);
                     let read = read.await;
                     kv.node.log_slow_read(get.call.arrived, confirmed);
-                    responses.send(get_response(get.slot, read));
+                    get_response(get.slot, read)
                 });
             }
         }

@@ -99,9 +99,12 @@ struct Reader {
 impl Reader {
     /// Runs until the client ends the stream or violates the protocol.
     async fn run(self, requests: Streaming<PipelineRequest>) {
-        let Err(status) = self.receive(requests).await else {
-            return;
+        let received = tokio::select! {
+            biased;
+            () = self.responses.closed() => return,
+            received = self.receive(requests) => received,
         };
+        let Err(status) = received else { return };
         // Releases the memory of the message that has not arrived completely.
         while self.permits.take().is_some() {}
         // The client repeats the operations without a response, so all that have arrived need theirs first.
@@ -157,10 +160,9 @@ impl Reader {
                 }
             }
             operation => {
-                let (services, responses) = (self.services.clone(), self.responses.clone());
-                tokio::spawn(async move {
-                    let reply = serve_unary(&services, operation, call).await;
-                    responses.send(QueuedResponse::new(slot, reply));
+                let services = self.services.clone();
+                self.responses.spawn(&self.call.account, async move {
+                    QueuedResponse::new(slot, serve_unary(&services, operation, call).await)
                 });
             }
         }

@@ -11,10 +11,12 @@ use tonic::{Code, Status};
 
 use crate::metrics::calls::CallMetrics;
 use crate::server::api::kv::KvHandler;
-use crate::server::memory::{Admitted, Permit, Reply};
+use crate::server::memory::{Account, Admitted, Permit, Purpose, Reply};
 
 /// Maximum value size on a pipeline: larger values would delay the operations after them.
 pub const VALUE_BYTES_MAX: u64 = 1 << 20;
+/// Memory of a waiting task without its future, in bytes.
+const TASK_BYTES: u64 = 2 << 10;
 
 /// Slot of an operation in flight, and its call.
 pub struct OperationSlot {
@@ -79,6 +81,32 @@ impl ResponseSender {
     pub fn send(&self, response: QueuedResponse) {
         // The client may have disconnected.
         let _ = self.0.send(Ok(response));
+    }
+
+    /// Runs an operation that must wait in a task, and queues its response. The task counts for `account`,
+    /// and ends if the client disconnects.
+    pub fn spawn(&self, account: &Account, response: impl Future<Output = QueuedResponse> + Send + 'static) {
+        let permit = account.charge(Purpose::Request, TASK_BYTES + size_of_val(&response) as u64);
+        // Boxed, because the task would otherwise have space for two copies.
+        let (this, response) = (self.clone(), Box::pin(response));
+        tokio::spawn(async move {
+            let _permit = permit;
+            tokio::select! {
+                biased;
+                () = this.closed() => {}
+                response = response => this.send(response),
+            }
+        });
+    }
+
+    /// Waits until the client has disconnected.
+    pub async fn closed(&self) {
+        self.0.closed().await;
+    }
+
+    /// Whether the client has disconnected.
+    pub fn is_closed(&self) -> bool {
+        self.0.is_closed()
     }
 
     /// Ends the stream with an error after the queued responses.

@@ -19,6 +19,7 @@ use nezha_api::etcd::{
     TxnResponse,
 };
 use nezha_vlog::format::BODY_LEN_MAX;
+use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::kv::KvHandler;
@@ -110,6 +111,17 @@ fn returned_ranges(txn: &TxnRequest) -> Vec<RangeRequest> {
     ranges
 }
 
+/// Whether a transaction compares or deletes a range of keys, in any branch.
+fn scans_in_apply(txn: &TxnRequest) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    txn.compare.iter().any(|compare| !compare.range_end.is_empty())
+        || operations.any(|operation| match &operation.request {
+            Some(TxnOperation::RequestDeleteRange(delete)) => !delete.range_end.is_empty(),
+            Some(TxnOperation::RequestTxn(nested)) => scans_in_apply(nested),
+            _ => false,
+        })
+}
+
 /// Why a transaction has failed.
 enum Failure {
     Refused(Refusal),
@@ -183,7 +195,12 @@ impl TxnHandler {
     }
 
     /// Runs a transaction that writes, and whose structure is valid.
-    async fn write(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
+    async fn write(self: &Arc<Self>, request: TxnRequest, mut call: CallContext) -> Reply<TxnResponse> {
+        if scans_in_apply(&request) {
+            let slot = timeout_at(call.deadline, call.account.range_writes.clone().acquire_owned()).await;
+            let timed_out = |_| errors::timed_out(&self.node.name, "the earlier writes of this connection");
+            call.range_write = slot.map_err(timed_out)?.ok().map(Arc::new);
+        }
         validate::sizes(&request, self.kv.value_bytes_max())?;
         let permit = self.admit_ranges(&request, &call).await?;
         let result = self.write_txn(request, &call).await?;

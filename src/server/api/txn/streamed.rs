@@ -4,6 +4,7 @@
 //! If a response that has started cannot be finished, its stream is reset, and clients repeat the read.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::codec::field_len;
@@ -20,7 +21,7 @@ use super::response::inner_header;
 use crate::server::api::etcd;
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
-use crate::server::memory::{Cause, Count, Permit, Purpose};
+use crate::server::memory::{Cause, Permit, Purpose};
 use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, RangeResult, pair_bytes};
 use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
 
@@ -29,6 +30,8 @@ const PIECE_BYTES: usize = 256 << 10;
 /// Memory of a response besides its keys and two copies of its largest value: a piece, and the batches of its
 /// [`ValueReader`].
 const RESPONSE_OVERHEAD_BYTES: u64 = 1 << 20;
+/// A read counts as the retry of an expired one if it arrives within this time after the reset.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 // Numbers of fields: `kvs` of `RangeResponse`, `responses` of `TxnResponse`, and `response_range` of
 // `ResponseOp`.
@@ -82,7 +85,7 @@ impl TxnHandler {
         // The Rust client waits beyond its stated deadline while bytes arrive. Other clients cancel the call
         // at their deadline.
         call.deadline = expiry;
-        let (writer, body) = ResponseWriter::new();
+        let (writer, body) = ResponseWriter::new(call.account.clone());
         tokio::spawn(self.clone().send(layout, writer, [keys, values], call));
         Ok(body)
     }
@@ -106,10 +109,15 @@ impl TxnHandler {
             Err(_) => {
                 let address = &call.account.address;
                 tracing::warn!(address, bytes, "streamed response timed out (--scan-lifetime)");
-                call.account.add(Count::ExpiredResponses, 1);
+                let first_expiry = {
+                    let mut first = call.account.first_expiry.lock();
+                    first.take_if(|at| call.arrived > *at + RETRY_DELAY_MAX);
+                    *first.get_or_insert(Instant::now())
+                };
+                let is_retry = call.arrived >= first_expiry;
                 // Go's client repeats a call after a reset only once, and then reports a truncated message.
                 // After the end of its connection, it reports the cause.
-                if call.account.get(Count::ExpiredResponses) > 1 {
+                if is_retry {
                     call.account.accountant().cut_off(&call.account, Cause::Expired);
                     writer.closed().await;
                 }

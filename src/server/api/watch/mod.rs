@@ -25,7 +25,7 @@ use crate::watch::Watcher;
 use nezha_store::Store;
 use stream::{StreamContext, WatchStream};
 
-pub use stream::read_error;
+pub use stream::{EventMemory, read_error};
 
 /// Memory of a watcher with the task of its call, in bytes.
 const WATCHER_BYTES: u64 = 4 << 10;
@@ -66,10 +66,11 @@ impl WatchHandler {
         call: CallContext,
     ) -> Result<Body, Status> {
         self.gate.admit(&WATCH, &WatchRequest::default(), &call)?;
-        let (watcher, permit) = self.open(&call).await?;
-        let (mut writer, body) = ResponseWriter::new();
+        let (watcher, permit) = self.open(&call, 0).await?;
+        let (mut writer, body) = ResponseWriter::new(call.account.clone());
         tokio::spawn(async move {
             let _counted = call.account.count(Count::WatchStreams, 1);
+            let closed = writer.closed();
             let stream = WatchStream::new(&self.context, &call.account, watcher, &mut writer);
             let requests = requests.map(|request| {
                 let request = request?;
@@ -82,6 +83,7 @@ impl WatchHandler {
             let status = tokio::select! {
                 biased;
                 Some(status) = interrupted.next() => status,
+                status = closed => status,
                 Err(status) = stream.run(requests) => status,
             };
             let status = if call.is_etcd {
@@ -96,13 +98,14 @@ impl WatchHandler {
         Ok(body)
     }
 
-    /// Creates the watcher of a call that waits for changes. The call keeps the permit until it ends.
+    /// Creates the watcher of a call that waits for changes. The call keeps the permit until it ends. The
+    /// permit includes `key_bytes`.
     ///
     /// Errors: OVERLOADED.
-    pub async fn open(&self, call: &CallContext) -> Result<(Watcher, Permit), Status> {
+    pub async fn open(&self, call: &CallContext, key_bytes: usize) -> Result<(Watcher, Permit), Status> {
         let permit = call
             .account
-            .acquire(Purpose::Stream, WATCHER_BYTES, call.deadline)
+            .acquire(Purpose::Stream, WATCHER_BYTES + key_bytes as u64, call.deadline)
             .await?;
         let group = call.account.id.number;
         Ok((Watcher::new(self.raft.watch_hub().clone(), group).await, permit))

@@ -28,8 +28,8 @@ const NO_WATCH: WatchId = -1;
 const EVENTS_BYTES_MAX: usize = RESPONSE_BYTES_MAX + 1 - (1 << 10);
 /// Size from which the events of a revision are sent in fragments, if the watch allows that.
 const FRAGMENTED_BYTES_MIN: usize = 1 << 20;
-/// Memory of the chunks of a response on their way to the connection, in bytes.
-const CHUNKS_BYTES: u64 = 96 << 10;
+/// Events from the cache count at most this many bytes for a stream that sends them quickly.
+const SHARED_BYTES: u64 = 96 << 10;
 /// Events from the cache count for a stream if it needs longer to send them, because the cache may drop them.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 /// Maximum wait for the memory of a new watch. Other connections are cut off within this time.
@@ -58,6 +58,7 @@ impl StreamContext {
 
     /// Runs while a stream sends a cached revision of `bytes`. The slow streams each count an equal part.
     async fn count_if_slow(&self, revision: u64, bytes: u64, permit: &Permit) -> Infallible {
+        let own_bytes = permit.bytes();
         sleep(SLOW_AFTER).await;
         let streams = {
             let mut all = self.slow_streams.lock();
@@ -69,7 +70,7 @@ impl StreamContext {
             streams
         };
         loop {
-            permit.resize(CHUNKS_BYTES + bytes / Arc::strong_count(&streams) as u64);
+            permit.resize(own_bytes + bytes / Arc::strong_count(&streams) as u64);
             sleep(SLOW_AFTER).await;
         }
     }
@@ -82,6 +83,30 @@ pub fn read_error(node: &NodeState, error: ReadError) -> Status {
         // Clients watch again after this error.
         ReadError::Moved => errors::timed_out(&node.name, "the client to read a large response"),
         ReadError::Thread(_) => errors::stopping(&node.name),
+    }
+}
+
+/// Counts the events that a watcher has loaded.
+#[derive(Default)]
+pub struct EventMemory(Option<Permit>);
+
+impl EventMemory {
+    /// Counts the next events as `bytes`, and releases the previous ones. Returns `None` if the memory is not
+    /// free. The caller then rewinds its watcher and calls [`EventMemory::wait`], so it waits without events.
+    pub fn try_admit(&mut self, account: &Account, bytes: u64) -> Option<Permit> {
+        // Reuses the permit for up to twice its size, because the events may be larger after a wait.
+        self.0.take_if(|permit| bytes > 2 * permit.bytes());
+        match &self.0 {
+            Some(permit) => permit.resize(bytes),
+            None => self.0 = account.try_acquire(Purpose::Response, bytes),
+        }
+        self.0.clone()
+    }
+
+    /// Reserves `bytes` for the next events. Errors: OVERLOADED if the connection is cut off.
+    pub async fn wait(&mut self, account: &Account, bytes: u64) -> Result<(), Status> {
+        self.0 = Some(account.acquire_until(Purpose::Response, bytes, None).await?);
+        Ok(())
     }
 }
 
@@ -143,7 +168,7 @@ impl<'a> WatchStream<'a> {
         }
     }
 
-    /// Runs until the client disconnects. As in etcd, the watches continue after the end of `requests`.
+    /// Runs until an error. As in etcd, the watches continue after the end of `requests`.
     pub(super) async fn run(
         mut self,
         requests: impl futures::Stream<Item = Result<WatchRequest, Status>> + Unpin,
@@ -163,7 +188,6 @@ impl<'a> WatchStream<'a> {
                     self.periodic = self.periodic.or(Some(self.due_progress()));
                 }
                 () = async { sleep(PROGRESS_RETRY_INTERVAL).await }, if is_progress_due => {}
-                status = self.writer.closed() => return Err(status),
             }
             self.send_events().await?;
             self.notify_progress().await?;
@@ -298,7 +322,7 @@ impl<'a> WatchStream<'a> {
 
     /// Runs one round of the watcher.
     async fn send_events(&mut self) -> Result<(), Status> {
-        let context = self.context;
+        let (context, mut memory) = (self.context, EventMemory::default());
         self.watcher.start_round();
         while let Some((id, update)) = self
             .watcher
@@ -312,21 +336,28 @@ impl<'a> WatchStream<'a> {
                     self.send(id, events).await?
                 }
                 // Boxed, so that an idle stream stays small.
-                Update::Events(events) => Box::pin(self.send_large(id, events)).await?,
+                Update::Events(events) => Box::pin(self.send_large(id, events, &mut memory)).await?,
             }
         }
         Ok(())
     }
 
-    /// Sends `events` when there is memory for them.
-    async fn send_large(&mut self, id: WatchId, events: EventReader) -> Result<(), Status> {
+    /// Sends `events` if there is memory for them, or else waits for it.
+    async fn send_large(
+        &mut self,
+        id: WatchId,
+        events: EventReader,
+        memory: &mut EventMemory,
+    ) -> Result<(), Status> {
         let (context, bytes, revision) = (self.context, events.memory_bytes as u64, events.revision);
-        let is_shared = events.is_cached && bytes > CHUNKS_BYTES;
-        let own_bytes = if is_shared { CHUNKS_BYTES } else { bytes };
-        let permit = self
-            .account
-            .acquire_until(Purpose::Response, own_bytes, None)
-            .await?;
+        let is_shared = events.is_cached && bytes > SHARED_BYTES;
+        let own_bytes = events.list_bytes() as u64 + if is_shared { SHARED_BYTES } else { bytes };
+        let Some(permit) = memory.try_admit(self.account, own_bytes) else {
+            self.watcher.rewind(id, events);
+            // Otherwise the stream could wait for the memory of its own chunk.
+            self.writer.flush().await?;
+            return memory.wait(self.account, own_bytes).await;
+        };
         tokio::select! {
             biased;
             result = self.send(id, events) => result,

@@ -6,6 +6,7 @@ use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::codec::check_submessages;
 use prost::Message;
 use prost_reflect::{DynamicMessage, MethodDescriptor};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version, header};
@@ -25,6 +26,11 @@ const SMALL_BODY_BYTES: u64 = 256 << 10;
 const CHUNKED_BODY_BYTES: u64 = 3 << 20;
 /// Maximum length of the request to calls with values. Base64 has four characters for three bytes.
 const LARGE_BODY_BYTES: u64 = MESSAGE_BYTES_MAX as u64 / 3 * 4;
+/// A request with more bytes or messages is parsed on a blocking thread, so that it does not delay Raft.
+const INLINE_BYTES_MAX: usize = 1 << 20;
+const INLINE_MESSAGES_MAX: usize = 100;
+/// Slots of these threads.
+static PARSERS: Semaphore = Semaphore::const_new(4);
 /// Prefix of headers that contain the metadata of the call.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
@@ -49,7 +55,7 @@ pub async fn to_grpc(
     let until = admission_deadline(request.headers(), Instant::now());
     let (account, is_stream) = (call.account(), method.is_server_streaming());
     call.admit(is_stream, until).await.map_err(convert)?;
-    let upload = Upload::start(account, limit).await.map_err(convert)?;
+    let mut upload = Upload::start(account, limit).await.map_err(convert)?;
     // At most two forms of the request are in memory at a time: the text and the parsed message, then two
     // copies of the message.
     let permit = account
@@ -58,18 +64,20 @@ pub async fn to_grpc(
         .map_err(convert)?;
     let (parts, body) = request.into_parts();
     let text = collect(body, limit, account).await?;
-    drop(upload);
+    upload.finish();
     permit.resize(2 * text.len() as u64);
-    // Base64 has no braces.
-    check_submessages(text.iter().filter(|byte| **byte == b'{').count()).map_err(convert)?;
-    // As in etcd, unknown fields are ignored, but not unknown names of enumerations.
-    let messages = match parse(method, &text, true) {
-        Err(error) if !error.to_string().contains("unrecognized enum value") => parse(method, &text, false),
-        result => result,
+    let messages = if text.len() <= INLINE_BYTES_MAX && count_messages(&text) <= INLINE_MESSAGES_MAX {
+        transcode(method, text)?
+    } else {
+        let _own_slot = account.readers.acquire().await;
+        // The thread holds the permits, because it continues if the client disconnects.
+        let (method, permits) = (method.clone(), (permit.clone(), upload, PARSERS.acquire().await));
+        let transcoded = tokio::task::spawn_blocking(move || (transcode(&method, text), permits)).await;
+        transcoded
+            .map_err(|error| Status::internal(error.to_string()))?
+            .0?
     };
-    let messages = messages.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    drop(text);
-    let mut grpc = Request::new(Body::new(Full::new(encode(messages))));
+    let mut grpc = Request::new(Body::new(Full::new(messages)));
     *grpc.version_mut() = Version::HTTP_2;
     *grpc.method_mut() = Method::POST;
     *grpc.uri_mut() = grpc_path(method)
@@ -79,6 +87,25 @@ pub async fn to_grpc(
     grpc.extensions_mut().insert(permit);
     grpc.extensions_mut().insert(call.clone());
     Ok(grpc)
+}
+
+/// Returns an upper bound of the number of messages and submessages. Base64 has no braces.
+fn count_messages(text: &[u8]) -> usize {
+    text.iter().filter(|byte| **byte == b'{').count()
+}
+
+/// Converts the messages in `text` to gRPC.
+fn transcode(method: &MethodDescriptor, text: Bytes) -> Result<Bytes, Status> {
+    check_submessages(count_messages(&text)).map_err(convert)?;
+    // As in etcd, unknown fields are ignored, but not unknown names of enumerations.
+    let messages = match parse(method, &text, true) {
+        Err(error) if !error.to_string().contains("unrecognized enum value") => parse(method, &text, false),
+        result => result,
+    };
+    drop(text);
+    messages
+        .map(encode)
+        .map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 /// Returns the gRPC path of `method`.

@@ -78,6 +78,7 @@ impl JsonBody {
             tokio::task::yield_now().await;
             current
         } else {
+            tokio::task::consume_budget().await;
             let Some(len) = self.messages.start().await? else {
                 return Ok(None);
             };

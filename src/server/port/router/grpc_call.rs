@@ -216,9 +216,10 @@ impl GrpcCall {
             slot.fill(permit);
             limit.kind = BodyKind::Converted;
         }
-        let body = Body::new(AdmittedBody::new(body, limit, self.account, slot.clone(), until));
+        let mut body = AdmittedBody::new(body, limit, self.account, slot.clone(), until);
+        body.unadmitted = parts.extensions.remove();
         Box::pin(respond(
-            service(Request::from_parts(parts, body)),
+            service(Request::from_parts(parts, Body::new(body))),
             self.metrics,
             slot,
         ))

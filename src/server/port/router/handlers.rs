@@ -120,14 +120,12 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
     all.add_lock(&methods::LEADER, LockCall::leader);
     all.add_lock(&methods::RESIGN, LockCall::resign);
     all.add(&methods::OBSERVE, |services, call| {
-        call.server_streaming(move |request, mut call| {
-            let services = services.clone();
-            async move {
-                services.gate.admit(&methods::OBSERVE, &request, &call)?;
-                // An endless call must not keep its permit.
-                call.permit = None;
-                LockCall::new(services, call).observe(request).await
-            }
+        call.unary(|request, mut call| async move {
+            services.gate.admit(&methods::OBSERVE, &request, &call)?;
+            // An endless call must not keep its permit.
+            call.permit = None;
+            let responses = LockCall::new(services, call).observe(request).await;
+            responses.map(TxnReply::<()>::Streamed)
         })
     });
 

@@ -15,8 +15,9 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::{ResponseFuture, Router, is_grpc, reject};
-use crate::server::gate::call_context::{CLIENT, LEADER_REVISION, Origin};
+use crate::server::gate::call_context::{CLIENT, CUT_OFF, LEADER_REVISION, Origin, REQUEST_BYTES};
 use crate::server::gate::methods::{RAFT_SERVICE, Row};
+use crate::server::memory::admission::{FORWARDED_WINDOW_BYTES, UnadmittedBytes};
 use crate::server::memory::response_body::OpenCall;
 use crate::server::memory::{Account, Accountant, ClientId};
 use crate::server::port::connection_limit::Activity;
@@ -101,6 +102,12 @@ impl Service<Request<Body>> for PeerRouter {
         parts.headers = metadata.into_headers();
         let call = OpenCall::new(&self.forwarded_account(&parts.headers), &parts.headers);
         parts.extensions.insert(call.clone());
+        if let bytes @ 1.. = header_number(&parts.headers, REQUEST_BYTES) {
+            match UnadmittedBytes::count(call.account(), bytes, FORWARDED_WINDOW_BYTES) {
+                Ok(unadmitted) => parts.extensions.insert(unadmitted),
+                Err(status) => return reject(status),
+            };
+        }
         let request = Request::from_parts(parts, body);
         let Some(services) = self.clients.open.get().map(|open| open.services.clone()) else {
             return self.clients.route(request, Origin::Member);
@@ -119,6 +126,9 @@ impl Service<Request<Body>> for PeerRouter {
                     errors::outcome_unknown(&services.node.name, why).into_http()
                 }
             };
+            if call.account().cut_off.initialized() {
+                response.headers_mut().insert(CUT_OFF, 1.into());
+            }
             response.extensions_mut().insert(call);
             let revision = services.node.store.index().revision();
             response.headers_mut().insert(LEADER_REVISION, revision.into());

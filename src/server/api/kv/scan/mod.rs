@@ -39,12 +39,6 @@ const ROW_OVERHEAD_BYTES: u64 = 64;
 /// Capacity of the queue of chunks.
 const QUEUE_CHUNKS: usize = 1;
 
-/// Memory of a scan, in bytes.
-const SCAN_BYTES: u64 = 8 << 20;
-/// Number of threads that are enough for all scans. Each counts at least as the fraction 2/n of the memory
-/// for clients.
-pub const SCANS_MAX: usize = 512;
-
 /// A chunk with the permits for its large values.
 struct ScanChunk {
     message: ScanResponse,
@@ -74,8 +68,7 @@ impl KvHandler {
         let is_stale = validate::is_stale(request.consistency)?;
         self.node.read_point(is_stale, &call).await?;
         self.node.check_applied(request.revision)?;
-        let bytes = SCAN_BYTES.max(call.account.accountant().budget / SCANS_MAX as u64 * 2);
-        let slot = call.account.acquire(Purpose::Keys, bytes, call.deadline).await?;
+        let slot = call.account.acquire_thread(call.deadline).await?;
         let expiry = Instant::now() + self.limits.scan_lifetime;
         let deadline = if call.deadline_stated {
             expiry.min(call.deadline)

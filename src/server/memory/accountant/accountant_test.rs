@@ -7,6 +7,7 @@ use nezha_api::errors::{ApiError, Reason};
 use tokio::time::sleep;
 
 use super::*;
+use crate::server::memory::Cause;
 
 const MIB: u64 = 1 << 20;
 const BUDGET: u64 = 64 * MIB;
@@ -82,7 +83,7 @@ async fn the_slowest_connection_above_its_share_is_cut_off_within_two_seconds() 
             .cut_off
             .get()
             .unwrap()
-            .contains("its share is 13421772 bytes")
+            .contains("its share is 17476266 bytes")
     );
 }
 
@@ -98,13 +99,22 @@ async fn stalled_connections_follow_but_slow_and_idle_ones_stay() {
     assert_eq!(cut_off(all), [0]);
 }
 
-/// With many idle connections, a busy client is always above its share.
+/// Regression: empty connections lowered the share, and idle watches were cut off as the slowest connection.
+#[tokio::test(start_paused = true)]
+async fn connections_that_hold_little_leave_their_share_to_the_others() {
+    let all = accounts::<1000>();
+    hold(&all[0], 62 * MIB, MIB);
+    hold(&all[1], 2 * MIB, 0);
+    acquire(&all[2], MIB).await.unwrap();
+    assert_eq!(cut_off(&all), [0]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_connection_above_its_share_waits_only_until_a_larger_one_is_cut_off() {
     let all = accounts::<100>();
-    hold(&all[0], 60 * MIB, 0);
-    hold(&all[1], 2 * MIB, 0);
-    hold(&all[2], 2 * MIB, 0);
+    hold(&all[0], 24 * MIB, 0);
+    hold(&all[1], 20 * MIB, 0);
+    hold(&all[2], 20 * MIB, 0);
     acquire(&all[2], MIB).await.unwrap();
     assert_eq!(cut_off(&all), [0]);
 }
@@ -144,9 +154,24 @@ async fn each_purpose_and_the_small_connections_have_a_reserve() {
     let _watches = large.charge(Purpose::Stream, BUDGET);
     assert!(large.try_acquire(Purpose::Stream, 1).is_none());
     let stages = [Purpose::Call, Purpose::Request, Purpose::Keys, Purpose::Response];
-    let _call = stages.map(|purpose| large.try_acquire(purpose, BUDGET).unwrap());
+    let _call = stages.map(|purpose| large.try_acquire(purpose, BUDGET / 8).unwrap());
     assert!(large.try_acquire(Purpose::Response, 1).is_none());
     assert!(small.try_acquire(Purpose::Response, MIB).is_some());
+}
+
+/// Regression: each new connection filled its share with unread responses, and none had to wait.
+#[tokio::test(start_paused = true)]
+async fn unread_responses_cannot_use_the_reserve_again_and_again() {
+    let (accountant, mut unread) = (Accountant::new("n1", BUDGET, WAIT), Vec::new());
+    for _ in 0..60 {
+        let account = accountant.open(String::new(), String::new());
+        while account.try_acquire(Purpose::Response, MIB).is_some() {
+            unread.push(account.charge(Purpose::Response, MIB));
+        }
+    }
+    assert_eq!(accountant.refresh(), 2 * BUDGET);
+    let small = accountant.open(String::new(), String::new());
+    assert!(small.try_acquire(Purpose::Response, SHARE_BYTES_MIN).is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,6 +188,21 @@ async fn the_connection_with_the_least_memory_is_served_first() {
     drop(first.await.unwrap());
     let _permit = third.await.unwrap();
     assert!(second.now_or_never().is_none());
+}
+
+/// Regression: a small read failed, because the large reads of new connections always came first.
+#[tokio::test(start_paused = true)]
+async fn a_small_request_precedes_a_large_one_also_with_many_connections() {
+    let all = accounts::<1000>();
+    let (held, _watch) = (
+        all[0].charge(Purpose::Response, BUDGET),
+        all[2].charge(Purpose::Stream, 1000),
+    );
+    let mut large = Box::pin(acquire(&all[1], MIB));
+    let mut small = Box::pin(acquire(&all[2], MIB / 5));
+    assert!((&mut large).now_or_never().is_none() && (&mut small).now_or_never().is_none());
+    held.resize(BUDGET - 2000);
+    assert!(small.now_or_never().is_some());
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,27 +1,33 @@
 //! The budget of memory for clients, their accounts, and the queue of tasks that wait for memory.
 
+mod shares;
+
 use std::collections::BTreeMap;
 use std::ops::Deref;
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use nezha_api::errors;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
-use super::client::{Client, ClientId, Count};
-use super::fair_share::{Cause, Demand, Rounds, Shortage, flooding};
-use super::ledger::{Grant, Ledger, PURPOSES, Purpose};
-use crate::metrics::CLIENT_CUTOFFS;
+use super::client::{Client, ClientId, Count, Counted};
+use super::fair_share::{Demand, Rounds};
+use super::ledger::{Grant, Ledger, PURPOSES, Purpose, RESERVE_SHARE};
 
 /// Memory of a connection without calls, in bytes.
 pub const CONNECTION_BYTES: u64 = 32 << 10;
-/// Minimum share of a connection, in bytes. It fits an idle connection with a watch.
-pub const SHARE_BYTES_MIN: u64 = 64 << 10;
+/// Minimum share of a connection, in bytes. A connection never waits for it. It fits three streams and a
+/// small call.
+pub const SHARE_BYTES_MIN: u64 = 128 << 10;
+/// Number of threads that are enough for all scans and hashes. Each reserves at least 1/256 of the budget.
+pub const SCAN_THREADS_MAX: usize = 512;
+/// Memory of such a thread with its buffers, in bytes.
+const THREAD_BYTES: u64 = 8 << 20;
 /// Maximum of [`Count::Input`].
 const INPUT_BYTES_MAX: u64 = 44 << 20;
 /// A connection may have one new call that waits for each such part of its share, in bytes.
@@ -46,6 +52,8 @@ pub struct Accountant {
     last_number: AtomicU64,
     accounts: Mutex<BTreeMap<ClientId, Weak<OpenAccount>>>,
     rounds: Mutex<Rounds>,
+    /// The last result of [`Accountant::share`], and its time.
+    last_share: Mutex<Option<(u64, Instant)>>,
     lease_bytes: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
 }
 
@@ -69,16 +77,6 @@ struct Waiter {
     permit: oneshot::Sender<Permit>,
 }
 
-impl Waiter {
-    fn demand(&self) -> Demand {
-        Demand {
-            held: self.account.get(Count::Memory),
-            wanted: self.bytes,
-            client: self.account.id,
-        }
-    }
-}
-
 impl Accountant {
     /// Creates an accountant with `budget` bytes for the node called `node`. Calls wait at most `wait`.
     pub fn new(node: &str, budget: u64, wait: Duration) -> Arc<Self> {
@@ -96,6 +94,7 @@ impl Accountant {
             last_number: AtomicU64::new(0),
             accounts: Mutex::default(),
             rounds: Mutex::default(),
+            last_share: Mutex::default(),
             lease_bytes: OnceLock::new(),
         })
     }
@@ -136,14 +135,6 @@ impl Accountant {
         clients.filter(|client| !client.cut_off.initialized()).collect()
     }
 
-    /// Returns the bytes that each connection may keep if others wait.
-    pub fn share(&self) -> u64 {
-        let budget = self
-            .budget
-            .saturating_sub(self.counted_lease_bytes.load(Ordering::Relaxed));
-        (budget / self.account_count.load(Ordering::Relaxed).max(1)).max(SHARE_BYTES_MIN)
-    }
-
     /// Whether the budget is used up.
     pub fn is_exhausted(&self) -> bool {
         self.is_exhausted.load(Ordering::Relaxed)
@@ -171,8 +162,11 @@ impl Accountant {
     }
 
     fn admit(&self, state: &State, client: &Client, purpose: Purpose, bytes: u64) -> Option<Grant> {
-        let is_within_share = || client.get(Count::Memory) + bytes <= self.share();
-        state.ledger.admit(purpose, is_within_share)
+        let total = client.get(Count::Memory) + bytes;
+        if total <= SHARE_BYTES_MIN {
+            return Some(Grant::of(purpose));
+        }
+        state.ledger.admit(purpose, || total <= self.equal_share())
     }
 
     /// Enters the new size of a permit.
@@ -211,51 +205,6 @@ impl Accountant {
         drop(state);
         for (permit, sender) in served {
             let _ = sender.send(permit);
-        }
-    }
-
-    /// Runs a round of `fair_share` if it is due.
-    fn enforce_shares(&self, now: Instant) {
-        let Some(mut rounds) = self.rounds.try_lock().filter(|rounds| rounds.is_due(now)) else {
-            return;
-        };
-        let excess = self.refresh().saturating_sub(self.budget);
-        let mut state = self.state.lock();
-        let served = state.served.take();
-        let waiters = state.queues.iter().flat_map(BTreeMap::values);
-        let waiters = waiters.map(Waiter::demand);
-        let shortage = Shortage {
-            share: self.share(),
-            excess,
-            budget: self.budget,
-            waiters: waiters.chain(served).collect(),
-            is_moving: served.is_some(),
-        };
-        drop(state);
-        for (client, cause) in rounds.run(now, self.clients(), &shortage) {
-            self.cut_off(&client, cause);
-        }
-    }
-
-    /// If the buffers exceed the budget, cuts off the connections with the most until the others have half.
-    fn limit_buffers(&self, state: MutexGuard<'_, State>) {
-        let is_flooded = state.ledger.by_purpose[Purpose::Buffer as usize] > self.budget;
-        drop(state);
-        let Some(_rounds) = is_flooded.then(|| self.rounds.try_lock()).flatten() else {
-            return;
-        };
-        for client in flooding(self.clients(), self.budget / 2) {
-            self.cut_off(&client, Cause::Flooding);
-        }
-    }
-
-    /// Ends the connection of `client`, with a log line and a metric.
-    pub fn cut_off(&self, client: &Client, cause: Cause) {
-        let (held_bytes, share_bytes, reason) = (client.get(Count::Memory), self.share(), cause.label());
-        if client.cut_off.set(cause.explain(held_bytes, share_bytes)).is_ok() {
-            CLIENT_CUTOFFS.with_label_values(&[reason]).inc();
-            let (address, name) = (&client.address, &client.name);
-            tracing::warn!(address, name, reason, held_bytes, share_bytes, "client cut off");
         }
     }
 }
@@ -350,31 +299,40 @@ impl Account {
         }
     }
 
+    /// Reserves a thread that a call may keep for a long time. Errors: see [`Account::acquire`].
+    pub async fn acquire_thread(&self, until: Instant) -> Result<Permit, Status> {
+        // Clients must not block the check of the replicas.
+        if self.id.is_member() {
+            return Ok(self.charge(Purpose::Keys, 0));
+        }
+        let bytes = THREAD_BYTES.max(self.accountant().budget / SCAN_THREADS_MAX as u64 * 2);
+        self.acquire(Purpose::Keys, bytes, until).await
+    }
+
     async fn wait(&self, purpose: Purpose, bytes: u64, until: Option<Instant>) -> Result<Permit, Status> {
         let accountant = self.accountant();
         let is_new = matches!(purpose, Purpose::Call | Purpose::Stream);
-        if is_new && self.get(Count::Waiters) >= accountant.share() / WAITER_BYTES {
+        let is_late = until.is_some_and(|until| Instant::now() >= until);
+        if is_late || is_new && self.get(Count::Waiters) >= accountant.share() / WAITER_BYTES {
             return Err(self.overloaded(bytes));
         }
-        let _counted = (
-            self.count(Count::Waiters, 1),
-            self.count(Count::WantedBytes, bytes),
-        );
-        let (_queued, mut permit) = self.enqueue(purpose, bytes);
-        let mut cut_off = pin!(self.cut_off_error());
-        loop {
-            let now = Instant::now();
-            if until.is_some_and(|until| now >= until) {
-                return Err(self.overloaded(bytes));
+        let _waiter = self.count(Count::Waiters, 1);
+        let served = async {
+            let _slot = self.queued[purpose as usize].acquire().await;
+            let _wanted = self.count(Count::WantedBytes, bytes);
+            let (_queued, mut permit) = self.enqueue(purpose, bytes);
+            loop {
+                accountant.enforce_shares(Instant::now());
+                if let Ok(permit) = timeout(CHECK_INTERVAL, &mut permit).await {
+                    return permit;
+                }
             }
-            accountant.enforce_shares(now);
-            let check = now + CHECK_INTERVAL;
-            tokio::select! {
-                biased;
-                error = &mut cut_off => return Err(error),
-                permit = &mut permit => return permit.map_err(|_| self.overloaded(bytes)),
-                () = sleep_until(check.min(until.unwrap_or(check))) => {}
-            }
+        };
+        tokio::select! {
+            biased;
+            error = self.cut_off_error() => Err(error),
+            permit = served => permit.map_err(|_| self.overloaded(bytes)),
+            Some(()) = OptionFuture::from(until.map(sleep_until)) => Err(self.overloaded(bytes)),
         }
     }
 
@@ -388,21 +346,25 @@ impl Account {
         };
         let mut state = accountant.state.lock();
         state.arrivals += 1;
-        // A large request counts only with the share, so that smaller ones cannot starve it.
+        // The size of a large request counts only in part, so that smaller ones cannot starve it.
+        let counted_max = accountant.equal_share().max(accountant.budget / RESERVE_SHARE);
         let earlier = self.get(Count::Memory) + self.get(Count::WantedBytes) - bytes;
-        let position = (earlier + bytes.min(accountant.share()), state.arrivals);
+        let position = (
+            earlier.max(SHARE_BYTES_MIN) + bytes.min(counted_max),
+            state.arrivals,
+        );
         state.queues[purpose as usize].insert(position, waiter);
         // Memory may have been released since the first attempt.
         accountant.serve_waiters(state);
         (Queued(accountant, purpose, position), receiver)
     }
 
-    /// Checks that this connection may have `bytes` more of [`Count::Input`]. Errors: OVERLOADED.
-    pub fn check_input(&self, bytes: u64) -> Result<(), Status> {
+    /// Adds `bytes` to [`Count::Input`], if this connection may have them. Errors: OVERLOADED.
+    pub fn count_input(&self, bytes: u64) -> Result<Counted, Status> {
         let (accountant, input) = (self.accountant(), self.get(Count::Input));
         let is_above_share = accountant.is_exhausted() && input > accountant.share() / 2;
         if input + bytes <= INPUT_BYTES_MAX && !is_above_share {
-            return Ok(());
+            return Ok(self.count(Count::Input, bytes));
         }
         let what = format!("{input} bytes of requests of this connection are not processed yet");
         Err(errors::overloaded(&accountant.node, &what, RETRY_AFTER))
@@ -511,5 +473,4 @@ impl Drop for Reservation {
 }
 
 #[cfg(test)]
-#[path = "accountant_test.rs"]
-mod tests;
+mod accountant_test;
