@@ -23,6 +23,8 @@ use super::http2::{GRPC, Http2Connection, Window};
 const TICK: Duration = Duration::from_millis(50);
 /// Maximum number of calls that an HTTP/2 connection starts in one tick.
 const CALLS_PER_TICK: usize = 500;
+/// Number of HTTP/1.1 connections that start in one tick, so that the first calls do not wait for all.
+const CONNECTIONS_PER_TICK: usize = 200;
 
 /// What a neighbour has done.
 #[derive(Clone, Debug, Default)]
@@ -108,7 +110,8 @@ impl Attacker {
     async fn run(&self) {
         let is_http1 = self.attack.protocol == Protocol::JsonHttp1;
         let connections = if is_http1 { self.calls_max() } else { 1 };
-        let reconnect = async |_| {
+        let reconnect = async |number: usize| {
+            sleep(TICK * (number / CONNECTIONS_PER_TICK) as u32).await;
             loop {
                 let ended = if is_http1 {
                     self.misbehave_in_http1().await

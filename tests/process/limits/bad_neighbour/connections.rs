@@ -18,20 +18,20 @@ use crate::harness::block_on;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::operations::monitoring::http;
 
-const TICK: Duration = Duration::from_millis(20);
+pub const TICK: Duration = Duration::from_millis(20);
 
-async fn connect(address: &str, window: Window) -> Http2Connection {
+pub async fn connect(address: &str, window: Window) -> Http2Connection {
     Http2Connection::open(address, None, window).await.unwrap()
 }
 
 /// Starts a call with one message, and returns its id. With `ends`, no further message follows.
-fn call(connection: &mut Http2Connection, path: &str, message: &impl Message, ends: bool) -> u32 {
+pub fn call(connection: &mut Http2Connection, path: &str, message: &impl Message, ends: bool) -> u32 {
     let id = connection.start(path, GRPC);
     connection.send(id, grpc_message(&message.encode_to_vec()), ends);
     id
 }
 
-fn start_get(connection: &mut Http2Connection) -> u32 {
+pub fn start_get(connection: &mut Http2Connection) -> u32 {
     let request = RangeRequest {
         key: "key".into(),
         ..RangeRequest::default()

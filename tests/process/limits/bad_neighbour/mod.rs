@@ -4,28 +4,37 @@
 //!
 //! A *case* is a request, a path, a protocol, a way to misbehave, and the role of the member. The seed draws
 //! some cases, and `NEZHA_TEST_ALL` selects all. `NEZHA_NEIGHBOUR` selects those whose names have all of its
-//! words, such as `NEZHA_NEIGHBOUR="zero-window grpc leader"`.
+//! words, such as `NEZHA_NEIGHBOUR="zero-window grpc leader"`. Commas separate several such lists.
 
 mod connections;
+mod shared_resources;
 mod stage;
 mod victim;
 
 use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use nezha::internals::{Ports, ROWS};
 use nezha_jepsen::neighbour::{Attack, Protocol, REQUESTS, Request, Way};
+use parking_lot::Mutex;
 use rand::seq::IndexedRandom;
 
 use crate::harness::{block_on, random};
 use stage::Stage;
 
-/// Cases that each run includes, because they once stopped the calls of all other clients.
-const REGRESSIONS: [&str; 3] = [
+/// Cases that each run includes, because they once stopped the calls of other clients or leaked memory.
+const REGRESSIONS: [&str; 5] = [
+    "unread-socket json-http1 /v3/watch idle follower",
+    "zero-window grpc /nezha.v1.PipelineService/Pipeline get follower",
     "zero-window grpc /etcdserverpb.KV/Range value leader",
     "zero-window grpc /etcdserverpb.KV/Range range leader",
     "stalled-large grpc /etcdserverpb.KV/Txn put leader",
 ];
+
+/// Many cases are divided among clusters that run at the same time.
+const CASES_PER_CLUSTER_MIN: usize = 30;
+const CLUSTERS_MAX: usize = 4;
 
 /// An attack on one member.
 #[derive(Clone, Copy)]
@@ -102,31 +111,41 @@ fn draw(seed: u64) -> Vec<Case> {
 fn a_bad_neighbour_hurts_no_other_client() {
     let seed = random::seed("a_bad_neighbour_hurts_no_other_client", 14056544091213886540);
     let cases = match std::env::var("NEZHA_NEIGHBOUR") {
-        Ok(words) => named(&words),
+        Ok(lists) => lists.split(',').flat_map(named).collect(),
         Err(_) if std::env::var_os("NEZHA_TEST_ALL").is_some() => all_cases(),
         Err(_) => draw(seed),
     };
-    let mut failures = Vec::new();
-    block_on(async {
+    let (next, failures) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let check_cases = async || {
         let mut reusable = None;
-        for (case, number) in cases.iter().zip(1..) {
+        while let number = next.fetch_add(1, Ordering::Relaxed)
+            && let Some(case) = cases.get(number)
+        {
             let mut stage = match reusable.take() {
                 Some(stage) => stage,
                 None => Stage::start().await,
             };
-            print!("{number}/{} {case}: ", cases.len());
+            let name = format!("{}/{} {case}", number + 1, cases.len());
             match stage.check(case).await {
                 Ok(summary) => {
-                    println!("{summary}");
+                    println!("{name}: {summary}");
                     reusable = Some(stage);
                 }
                 Err(error) => {
-                    println!("FAILED: {error:#}\n{}", stage.log_tails());
-                    failures.push(format!("NEZHA_NEIGHBOUR=\"{case}\": {error:#}"));
+                    println!("{name}: FAILED: {error:#}\n{}", stage.log_tails());
+                    failures
+                        .lock()
+                        .push(format!("NEZHA_NEIGHBOUR=\"{case}\": {error:#}"));
                 }
             }
         }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..(cases.len() / CASES_PER_CLUSTER_MIN).clamp(1, CLUSTERS_MAX) {
+            scope.spawn(|| block_on(check_cases()));
+        }
     });
+    let failures = failures.into_inner();
     assert!(failures.is_empty(), "failed cases:\n{}", failures.join("\n"));
 }
 

@@ -22,8 +22,12 @@ const CLIENT_MEMORY_OPTION: &str = "--client-memory-bytes";
 /// Size of each cache.
 const CACHE_BYTES: u64 = 4 * MIB;
 const CACHE_OPTIONS: [&str; 3] = ["--log-cache-bytes", "--watch-cache-bytes", "--index-cache-bytes"];
-/// The stated memory: how much the anonymous memory of a member may grow.
-const GROWTH_BYTES_MAX: u64 = 2 * CLIENT_MEMORY_BYTES + 128 * MIB + CACHE_OPTIONS.len() as u64 * CACHE_BYTES;
+/// How much the anonymous memory of a member may grow in one case.
+pub const GROWTH_BYTES_MAX: u64 =
+    2 * CLIENT_MEMORY_BYTES + 128 * MIB + CACHE_OPTIONS.len() as u64 * CACHE_BYTES;
+/// The same in all cases together, with the factor that docs/limits.md states. The allocator and the
+/// memtables keep memory of earlier cases.
+const TOTAL_GROWTH_BYTES_MAX: u64 = GROWTH_BYTES_MAX + 3 * CLIENT_MEMORY_BYTES;
 /// Upper bounds of the counted bytes of the victims, and of one lease.
 const IDLE_BYTES_MAX: u64 = MIB;
 const LEASE_BYTES_MAX: u64 = 1 << 10;
@@ -153,17 +157,19 @@ impl Stage {
             }
         }));
         let mut calls = std::pin::pin!(calls);
-        let (mut peak, mut steps) = (0, vec![0; idle_bytes.len()]);
+        let (mut peak, mut steps) = (0, vec![(0, None); idle_bytes.len()]);
         loop {
-            for ((node, idle), step) in cluster.nodes.iter_mut().zip(&*idle_bytes).zip(&mut steps) {
+            for ((node, idle), (step, limit)) in cluster.nodes.iter_mut().zip(&*idle_bytes).zip(&mut steps) {
                 let bytes = node.process().anonymous_bytes();
                 let bytes = bytes.with_context(|| format!("{} has ended", node.name))?;
                 let growth = bytes.saturating_sub(*idle);
-                let (name, limit) = (&node.name, GROWTH_BYTES_MAX / MIB);
+                let limit = *limit.get_or_insert(TOTAL_GROWTH_BYTES_MAX.min(growth + GROWTH_BYTES_MAX));
                 ensure!(
-                    growth <= GROWTH_BYTES_MAX,
-                    "{name} has grown by {} MiB, limit {limit}",
-                    growth / MIB
+                    growth <= limit,
+                    "{} has grown by {} MiB, limit {}",
+                    node.name,
+                    growth / MIB,
+                    limit / MIB
                 );
                 peak = peak.max(growth);
                 if growth > *step + GROWTH_STEP_BYTES {
