@@ -17,6 +17,7 @@ impl Config {
         (self.client_tls, self.peer_tls) = self.tls_options.clone().check()?;
         self.history = self.history_options.check()?;
         self.bootstrap = self.choose_bootstrap()?;
+        self.check_read_replica()?;
         self.check_cluster_size()?;
         self.check_addresses()?;
         self.check_sizes()?;
@@ -45,6 +46,22 @@ impl Config {
         } else {
             Bootstrap::Join(addrs)
         })
+    }
+
+    fn check_read_replica(&self) -> Result<(), ConfigError> {
+        if !self.read_replica {
+            return Ok(());
+        }
+        let reason = match &self.bootstrap {
+            Bootstrap::InitialCluster(members) if members.iter().any(|m| m.name == self.name) => {
+                "the members of --initial-cluster are voters; use another --name, and --join"
+            }
+            _ if self.cluster_size_from.is_some() => {
+                "the cluster size counts only voters; omit --cluster-size-from on a read replica"
+            }
+            _ => return Ok(()),
+        };
+        Err(ConfigError::invalid("read-replica", true, reason))
     }
 
     fn check_cluster_size(&self) -> Result<(), ConfigError> {

@@ -183,6 +183,21 @@ fn nodes_of_one_machine_share_the_memory_for_the_index() {
 }
 
 #[test]
+fn a_read_replica_is_no_initial_member_and_has_no_cluster_size() {
+    let common = [
+        "--data-dir=d",
+        "--initial-cluster=db-0=h:1",
+        "--auto-membership",
+        "--read-replica",
+    ];
+    let resolve = |args: &[&str]| resolve_with(&[&common[..], args].concat(), &[]);
+    assert!(resolve(&["--name=r-0"]).unwrap().read_replica);
+    assert!(resolve(&["--name=db-0"]).unwrap_err().contains("are voters"));
+    let error = resolve(&["--name=r-0", "--cluster-size-from=file:f"]).unwrap_err();
+    assert!(error.contains("omit --cluster-size-from"), "{error}");
+}
+
+#[test]
 fn the_cluster_size_needs_automatic_membership_and_an_ordinal() {
     let resolve = |args: &[&str]| resolve_with(&[&["--data-dir=d"], args].concat(), &[]);
     let (list, auto) = ("--initial-cluster=db-0=h:1", "--auto-membership");

@@ -178,6 +178,11 @@ pub struct Config {
     /// TOML file with any of these options, named without the leading dashes
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Join as a read replica: a member that serves reads and watches, and never votes. Needs
+    /// --auto-membership, or `kvctl member add --read-replica`. A member with data keeps its role
+    #[arg(long, value_name = "BOOL", default_value = "false")]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub read_replica: bool,
     /// Add, promote and replace members automatically; set it on all members. A node with an empty data
     /// directory joins with a new id, and replaces the member with its name. A removed member deletes its
     /// data and joins again

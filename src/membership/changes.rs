@@ -38,6 +38,7 @@ pub fn check_node<'m>(
             name,
             peer_addr,
             client_addr,
+            ..
         } = &member.node;
         let clash = [
             ("name", name, &new.name),
@@ -134,7 +135,7 @@ impl MemberChanges {
             raft.add_learner(id, added).await
         })
         .await?;
-        tracing::info!(id, member = %node, "member added as learner");
+        tracing::info!(id, member = %node, read_replica = node.read_replica, "member added as learner");
         Ok(MemberInfo {
             id,
             node,
@@ -177,6 +178,7 @@ pub mod tests {
             name: format!("n{id}"),
             peer_addr: format!("h{id}:7380"),
             client_addr: format!("h{id}:7379"),
+            read_replica: false,
         };
         MemberInfo {
             id,
@@ -197,6 +199,7 @@ pub mod tests {
             name: name.into(),
             peer_addr: peer.into(),
             client_addr: client.into(),
+            read_replica: false,
         };
         assert!(check_node(&members, &new("n4", "h4:7380", "h4:7379")).is_ok());
         for clash in [

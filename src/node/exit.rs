@@ -124,9 +124,11 @@ impl NodeError {
             Self::Bootstrap(BootstrapError::DataDir(error)) | Self::Store(StoreError::DataDir(error)) => {
                 data_dir_exit(error)
             }
-            Self::Bootstrap(BootstrapError::NoCluster { .. } | BootstrapError::AddressMismatch { .. }) => {
-                USAGE
-            }
+            Self::Bootstrap(
+                BootstrapError::NoCluster { .. }
+                | BootstrapError::AddressMismatch { .. }
+                | BootstrapError::RoleMismatch { .. },
+            ) => USAGE,
             Self::Tls(_) | Self::Kubernetes(_) => USAGE,
             Self::Bootstrap(_) => WRONG_DIRECTORY,
             Self::Store(error) if error.is_no_space() => NO_SPACE,

@@ -4,6 +4,8 @@
 //!
 //! A member that does not respond is never removed for that reason. It is replaced only if a node without
 //! data responds at its address, and removed only if it is surplus.
+//!
+//! A read replica is never promoted and never surplus, and no change waits for it.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -79,6 +81,7 @@ impl AutoMembership {
             name: request.name.clone(),
             peer_addr: request.peer_addr.clone(),
             client_addr: request.client_addr.clone(),
+            read_replica: request.read_replica,
         };
         let refused = |reason: String| errors::invalid_state(&node.name, &reason, None);
         self.check_cluster(&request).map_err(refused)?;
@@ -94,6 +97,8 @@ impl AutoMembership {
         let members = self.changes.agreed_members(deadline).await?;
         let (lost, others): (Vec<_>, Vec<_>) = members.iter().partition(|m| m.node.name == node.name);
         check_node(others.iter().copied(), &node)?;
+        self.check_read_replica_name(&node)?;
+        let others: Vec<&MemberInfo> = others.into_iter().filter(|m| !m.node.read_replica).collect();
         // After `kvd recover`, the leader must first record its own addresses.
         if others.iter().any(|other| other.node.peer_addr.is_empty()) {
             return Err(errors::not_ready(&self.node.name, "recording its addresses"));
@@ -105,6 +110,7 @@ impl AutoMembership {
         }
         if let Some(lost) = lost.first() {
             check_address(lost, &node).map_err(refused)?;
+            check_role(lost, &node).map_err(refused)?;
             // No majority depends on a learner. If it had to wait for a lost voter, each would block the
             // other.
             if lost.voter && !planted!("replace-two-at-once") {
@@ -123,6 +129,19 @@ impl AutoMembership {
             node_id: added.id,
             other_peer_addrs: others.iter().map(|other| other.node.peer_addr.clone()).collect(),
         })
+    }
+
+    /// Checks that a new read replica does not take a name that scaling needs for a voter.
+    pub fn check_read_replica_name(&self, node: &MemberAddrs) -> Result<(), Status> {
+        let ordinal = self
+            .size
+            .as_ref()
+            .and_then(|size| size.scalable_ordinal(&node.name));
+        if node.read_replica && ordinal.is_some() {
+            let reason = "--cluster-size-from reserves this name for a voter. Next: use another prefix";
+            return Err(errors::invalid_state(&node.name, reason, None));
+        }
+        Ok(())
     }
 
     async fn lock(&self, deadline: Instant) -> Result<MutexGuard<'_, ()>, Status> {
@@ -283,7 +302,11 @@ impl AutoMembership {
             return self.changes.change(deadline, "cluster", complete).await;
         }
         // Promotions come first: the size may be unknown, and a removal may need the new voter.
-        for learner in metrics.members.iter().filter(|member| !member.voter) {
+        for learner in metrics
+            .members
+            .iter()
+            .filter(|m| !m.voter && !m.node.read_replica)
+        {
             if metrics.has_caught_up(learner)
                 && self
                     .status(learner)
@@ -317,7 +340,7 @@ impl AutoMembership {
         };
         let mut scalable: Vec<&MemberInfo> = members
             .iter()
-            .filter(|m| size.scalable_ordinal(&m.node.name).is_some())
+            .filter(|m| !m.node.read_replica && size.scalable_ordinal(&m.node.name).is_some())
             .collect();
         scalable.sort_by_key(|member| size.scalable_ordinal(&member.node.name));
         planted!("remove-restarting-member" => if let Some(m) = self.down(&scalable).await { return Ok(m) });
@@ -380,6 +403,19 @@ fn check_address(lost: &MemberInfo, node: &MemberAddrs) -> Result<(), String> {
     Err(format!(
         "a member with this name has the peer address {peer_addr}. Next: if it is lost, run `kvctl member \
          remove {name}`"
+    ))
+}
+
+/// Checks that `node` has the role of `lost`, so that a wrong option does not change the number of voters.
+fn check_role(lost: &MemberInfo, node: &MemberAddrs) -> Result<(), String> {
+    if lost.node.read_replica == node.read_replica {
+        return Ok(());
+    }
+    let added = if lost.node.read_replica { "with" } else { "without" };
+    Err(format!(
+        "a member with this name was added {added} --read-replica. Next: start this node {added} this \
+         option; to change the role, run `kvctl member remove {}`",
+        node.name
     ))
 }
 

@@ -82,6 +82,7 @@ mod membership {
     mod interrupted_removal;
     mod members;
     mod partition;
+    mod read_replicas;
     mod snapshots;
     mod upgrade;
 }

@@ -54,6 +54,7 @@ impl Announcer {
             name: config.name.clone(),
             peer_addr: config.advertise_peer.clone(),
             client_addr: config.advertise_client.clone(),
+            read_replica: config.read_replica,
         };
         Self {
             dialer,
@@ -96,7 +97,7 @@ impl Announcer {
     /// Announces the start to members that were down or were added later, and sends the addresses of this
     /// member to the leader. `others`: peer addresses to use until Raft knows the members. Returns the reason
     /// when this member must stop.
-    pub async fn run(self, raft: RaftHandle, others: Vec<String>) -> BootstrapError {
+    pub async fn run(mut self, raft: RaftHandle, others: Vec<String>) -> BootstrapError {
         let mut attempts = JoinSet::new();
         let mut in_flight = BTreeSet::new();
         let mut extra_calls = JoinSet::new();
@@ -117,6 +118,15 @@ impl Announcer {
             let metrics = raft.metrics();
             let me = self.identity.node_id;
             let own = metrics.members.iter().find(|member| member.id == me);
+            if let Some(own) = own.filter(|own| own.node.read_replica != self.me.read_replica) {
+                // Not fatal: after `kvd recover`, a former read replica is the only voter.
+                tracing::warn!(
+                    is_read_replica = own.node.read_replica,
+                    "--read-replica differs from the membership, keeping the role; correct the option, or \
+                     remove this member and add it again"
+                );
+                self.me.read_replica = own.node.read_replica;
+            }
             is_recorded |= own.is_some_and(|own| own.node == self.me);
             if own.is_some() && !is_recorded {
                 self.identity
@@ -321,6 +331,7 @@ impl Announcer {
                 name: node.name.clone(),
                 peer_addr,
                 client_addr,
+                read_replica: node.read_replica,
             };
             match timeout(UPDATE_TIMEOUT, raft.update_member(id, node.clone())).await {
                 Ok(Ok(())) => {

@@ -89,6 +89,7 @@ pub async fn establish(
         name: config.name.clone(),
         peer_addr: config.advertise_peer.clone(),
         client_addr: config.advertise_client.clone(),
+        read_replica: config.read_replica,
     };
     let mut logged: Option<Instant> = None;
     let joined = loop {
@@ -141,7 +142,11 @@ pub async fn establish(
         );
     }
     data.reset(&identity, configured_hash(config))?;
-    tracing::info!(id = identity.node_id, "joined the cluster as a learner");
+    tracing::info!(
+        id = identity.node_id,
+        read_replica = config.read_replica,
+        "joined the cluster as a learner"
+    );
     Ok(Established {
         identity,
         others: joined.other_peer_addrs,

@@ -149,6 +149,11 @@ pub(super) async fn find_member(
                             .join(", "),
                         peer: config.advertise_peer.clone(),
                         client: config.advertise_client.clone(),
+                        options: if config.read_replica {
+                            " --read-replica"
+                        } else {
+                            ""
+                        },
                     });
                 }
                 Err(reason) => problem = format!("{endpoint}: {reason}"),

@@ -82,7 +82,7 @@ pub enum BootstrapError {
     /// The cluster to join has no member with this name.
     #[error(
         "{name} is not a member of the cluster; members: {known}. Next: `kvctl member add {name} \
-         --peer-addr {peer} --client-addr {client}`, then start this node again"
+         --peer-addr {peer} --client-addr {client}{options}`, then start this node again"
     )]
     NotAdded {
         /// Name of this node.
@@ -93,6 +93,8 @@ pub enum BootstrapError {
         peer: String,
         /// Client address of this node.
         client: String,
+        /// Further options of `kvctl member add`, each after a space.
+        options: &'static str,
     },
     /// This node was added with another address.
     #[error(
@@ -110,6 +112,17 @@ pub enum BootstrapError {
         stated: String,
         /// Option that sets the address.
         option: &'static str,
+    },
+    /// Only one of `kvctl member add` and this node has `--read-replica`.
+    #[error(
+        "{name} was added {added} --read-replica. Next: start it {added} this option, or run `kvctl member \
+         remove {name}` and add it again"
+    )]
+    RoleMismatch {
+        /// Name of this node.
+        name: String,
+        /// "with" or "without".
+        added: &'static str,
     },
     /// The node that creates the cluster has lost its log.
     #[error(

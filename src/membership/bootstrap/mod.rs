@@ -39,7 +39,7 @@ use formation::{Formation, Obstacle, config_hash};
 pub struct Established {
     /// Identity of this node.
     pub identity: Identity,
-    /// Peer addresses of the other members.
+    /// Peer addresses of the other members, without read replicas.
     pub others: Vec<String>,
 }
 
@@ -120,7 +120,7 @@ pub async fn others(dialer: &Dialer, config: &Config) -> Result<Vec<String>, Boo
         Bootstrap::InitialCluster(members) => Ok(stated_others(config, members)),
         Bootstrap::Join(endpoints) => {
             let (_, me, members) = find_member(dialer, config, endpoints).await?;
-            Ok(all_but(&me, members))
+            Ok(join_peer_addrs(&me, members))
         }
         Bootstrap::None => Err(no_cluster(config)),
     }
@@ -143,8 +143,14 @@ fn stated_others(config: &Config, members: &[InitialMember]) -> Vec<String> {
         .collect()
 }
 
-fn all_but(me: &Member, members: Vec<Member>) -> Vec<String> {
-    let others = members.into_iter().filter(|member| member.id != me.id);
+/// Returns whether `member` counts for [`responses_needed`] and [`records_needed`] of the new member `me`.
+/// Read replicas do not count, so that they cannot block a join while they are down.
+fn is_join_peer(me: &Member, member: &Member) -> bool {
+    member.id != me.id && !member.read_replica
+}
+
+fn join_peer_addrs(me: &Member, members: Vec<Member>) -> Vec<String> {
+    let others = members.into_iter().filter(|member| is_join_peer(me, member));
     others.map(|member| member.peer_endpoint).collect()
 }
 
@@ -225,19 +231,25 @@ async fn join(
             dir: config.data_dir.display().to_string(),
         });
     }
+    if me.read_replica != config.read_replica {
+        return Err(BootstrapError::RoleMismatch {
+            name: config.name.clone(),
+            added: if me.read_replica { "with" } else { "without" },
+        });
+    }
     let identity = Identity {
         cluster_id,
         node_id: me.id,
         incarnation,
         name: config.name.clone(),
     };
-    let others = members.iter().filter(|member| member.id != me.id);
+    let others = members.iter().filter(|member| is_join_peer(&me, member));
+    let needed = responses_needed(others.clone().count());
     let others = others.map(|member| (member.name.as_str(), member.peer_endpoint.as_str()));
-    let needed = responses_needed(members.len() - 1);
     for identified in identify_all(dialer, others, &request(&identity), needed).await {
         check(&identity, &identified)?;
     }
-    Ok((identity, all_but(&me, members)))
+    Ok((identity, join_peer_addrs(&me, members)))
 }
 
 /// Returns the first members if this node must create the cluster; this is the member with the lowest id.
@@ -280,6 +292,7 @@ pub async fn initial_members(
             name: member.name.clone(),
             peer_addr: member.peer_addr.clone(),
             client_addr: member.client_addr.clone().unwrap_or(learned),
+            read_replica: false,
         }
     };
     Ok(Some((1..).zip(members.iter().map(node)).collect()))

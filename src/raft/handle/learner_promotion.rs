@@ -24,11 +24,19 @@ impl RaftStatus {
 
 impl RaftHandle {
     /// Makes a learner a voter. Errors: `Refused` with the lag if the learner was never reached or lags by
-    /// more than 1,000 entries.
+    /// more than 1,000 entries; `Refused` for a read replica.
     pub async fn promote(&self, id: NodeId) -> Result<(), AdminError> {
         let metrics = self.complete_change().await?;
         // For a member that is already a voter, this only waits until the change is committed.
         let learner = metrics.members.iter().find(|m| m.id == id && !m.voter);
+        if let Some(replica) = learner.filter(|m| m.node.read_replica) {
+            let reason = format!(
+                "a read replica is never promoted. Next: stop it, run `kvctl member remove {}`, and add it \
+                 again with an empty data directory and without --read-replica",
+                replica.node.name
+            );
+            return Err(AdminError::Refused { reason, lag: None });
+        }
         if let Some(matched) = learner
             .filter(|m| !metrics.has_caught_up(m))
             .and_then(|m| m.matched)

@@ -130,6 +130,9 @@ impl RaftHandle {
         }
         Err(match target {
             _ if !problems.is_empty() => problems.join(". "),
+            Some(id) if metrics.is_read_replica(id) => {
+                format!("member {id} is a read replica; choose a voter")
+            }
             Some(id) => format!("member {id} is not a voter; promote it first"),
             None => "the cluster has no other voter".to_owned(),
         })

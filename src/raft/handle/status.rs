@@ -63,6 +63,11 @@ impl RaftStatus {
     pub fn is_leader(&self) -> bool {
         self.role == ServerState::Leader && self.leader.is_some()
     }
+
+    /// Whether member `id` is a read replica.
+    pub fn is_read_replica(&self, id: NodeId) -> bool {
+        self.members.iter().any(|m| m.id == id && m.node.read_replica)
+    }
 }
 
 /// The disk of a member. Both sizes are `u64::MAX` if the member has not reported them.
@@ -123,7 +128,8 @@ impl RaftHandle {
         self.to_metrics(self.raft.metrics().borrow_watched().clone())
     }
 
-    /// Returns the disks of all members, and requests them from the others.
+    /// Returns the disks of the members, and requests them from the others. Omits read replicas, whose
+    /// disks must not shorten the history of the voters.
     pub async fn member_disks(&self) -> Vec<MemberDisk> {
         let disk = async |member: MemberInfo| {
             let is_local = member.id == *self.raft.node_id();
@@ -141,7 +147,9 @@ impl RaftHandle {
                 available_bytes: reported(available),
             }
         };
-        futures::future::join_all(self.metrics().members.into_iter().map(disk)).await
+        let mut members = self.metrics().members;
+        members.retain(|member| !member.node.read_replica);
+        futures::future::join_all(members.into_iter().map(disk)).await
     }
 
     /// Requests the free disk space of the other voters. Returns the name of the fullest one that a majority

@@ -118,6 +118,7 @@ pub(crate) fn encode_membership(membership: &Membership) -> Bytes {
                 name: node.name.clone(),
                 peer_addr: node.peer_addr.clone(),
                 client_addr: node.client_addr.clone(),
+                read_replica: node.read_replica,
             })
             .collect(),
     };
@@ -142,6 +143,7 @@ pub(crate) fn decode_membership(bytes: &Bytes) -> io::Result<Membership> {
                     name: n.name,
                     peer_addr: n.peer_addr,
                     client_addr: n.client_addr,
+                    read_replica: n.read_replica,
                 },
             )
         })

@@ -18,7 +18,7 @@ use nezha_store::ApplyResult;
 /// Id of a member. Ids are never reused, not even after the member was removed.
 pub type NodeId = u64;
 
-/// Name and addresses of a member, as in the membership.
+/// Name, addresses and role of a member, as in the membership.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MemberAddrs {
     /// Name; unique within the cluster.
@@ -27,6 +27,8 @@ pub struct MemberAddrs {
     pub peer_addr: String,
     /// Address for clients, `host:port`.
     pub client_addr: String,
+    /// Whether the member is a read replica: a learner that is never promoted.
+    pub read_replica: bool,
 }
 
 impl fmt::Display for MemberAddrs {

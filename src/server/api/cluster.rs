@@ -37,6 +37,7 @@ fn to_proto(member: &MemberInfo, leader: Option<NodeId>) -> Member {
         voter: member.voter,
         leader: leader == Some(member.id),
         matched_index: member.matched.unwrap_or(0),
+        read_replica: member.node.read_replica,
     }
 }
 
@@ -107,7 +108,9 @@ impl ClusterHandler {
             name: request.name,
             peer_addr: request.peer_endpoint,
             client_addr: request.client_endpoint,
+            read_replica: request.read_replica,
         };
+        self.auto_membership.check_read_replica_name(&node)?;
         let added = self.changes.add(node, call.deadline).await?;
         Ok(Admitted::from(MemberAddResponse {
             header: self.header(),

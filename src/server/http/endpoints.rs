@@ -82,8 +82,10 @@ async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -
         "/readyz" => {
             let mut checks = checks(member, is_local).await;
             // An orchestrator that counts a learner as ready would stop a voter that the majority still
-            // needs.
-            checks.extend(member.is_some().then(|| non_learner(member)));
+            // needs. A read replica replaces no voter.
+            if member.is_some_and(|member| !member.is_read_replica()) {
+                checks.push(non_learner(member));
+            }
             checks.retain(|check| check.affects != Affects::Writes && is_included(check.name));
             readiness(&checks, query.contains("verbose"))
         }

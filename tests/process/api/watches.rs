@@ -52,7 +52,7 @@ impl WatchStream {
         Ok(stream)
     }
 
-    async fn plain(conn: &Conn) -> Self {
+    pub async fn plain(conn: &Conn) -> Self {
         Self::open(conn, WatchCreateRequest::default(), false)
             .await
             .unwrap()
@@ -66,7 +66,7 @@ impl WatchStream {
             .expect("the stream has ended"))
     }
 
-    async fn next_value(&mut self) -> Bytes {
+    pub async fn next_value(&mut self) -> Bytes {
         self.next().await.unwrap().events.remove(0).kv.unwrap().value
     }
 }

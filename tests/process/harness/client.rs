@@ -222,6 +222,7 @@ impl Conn {
             name: name.into(),
             peer_endpoint: peer.into(),
             client_endpoint: client.into(),
+            read_replica: false,
         });
         let answer = self.bounded(self.cluster().member_add(request)).await?;
         Ok(answer.member.expect("the response describes the added member"))

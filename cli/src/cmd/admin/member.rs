@@ -3,7 +3,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use nezha_api::client::MemberRef;
-use nezha_api::v1::{Member, ResponseHeader};
+use nezha_api::v1::{Member, MemberAddRequest, ResponseHeader};
 use serde::Serialize;
 
 use crate::args::Format;
@@ -17,7 +17,7 @@ pub enum MemberCommand {
     /// List the members
     #[command(after_help = LIST_EXAMPLES)]
     List,
-    /// Add a learner, and wait until it has caught up
+    /// Add a learner or a read replica, and wait until it has caught up
     Add(AddArgs),
     /// Promote a learner to a voter
     #[command(after_help = "Example:\n  kvctl member promote n4")]
@@ -40,13 +40,14 @@ Examples:
   kvctl member list
   kvctl member list -w jsonl
 
-JSON keys of a member: id, name, role (leader, voter, learner), peer_endpoint, client_endpoint, \
-matched_index.";
+JSON keys of a member: id, name, role (leader, voter, learner, read-replica), peer_endpoint,
+client_endpoint, matched_index.";
 
 const ADD_EXAMPLES: &str = "\
 Examples:
   kvctl member add n4 --peer-addr 10.0.0.4:7380 --client-addr 10.0.0.4:7379
   kvctl member add n4 --peer-addr 10.0.0.4:7380 --client-addr 10.0.0.4:7379 --no-wait
+  kvctl member add r1 --peer-addr 10.0.0.5:7380 --client-addr 10.0.0.5:7379 --read-replica
 
 Prints the command that starts the new member. An interrupt or --timeout ends the wait; the member stays
 added.
@@ -67,6 +68,9 @@ pub struct AddArgs {
     /// Do not wait until the member has caught up
     #[arg(long)]
     no_wait: bool,
+    /// Add a member that serves reads and watches, and is never promoted
+    #[arg(long)]
+    read_replica: bool,
 }
 
 const UPDATE_EXAMPLES: &str = "\
@@ -181,13 +185,27 @@ async fn list(context: &Context) -> Result<(), CliError> {
 
 async fn add(context: &Context, args: AddArgs) -> Result<(), CliError> {
     let (_, others) = context.client.member_list().await?;
-    let others: Vec<&str> = others.iter().map(|other| other.peer_endpoint.as_str()).collect();
+    let others: Vec<&str> = others
+        .iter()
+        .filter(|other| !other.read_replica)
+        .map(|other| other.peer_endpoint.as_str())
+        .collect();
     let member = context
         .client
-        .member_add(&args.name, &args.peer_addr, &args.client_addr)
+        .member_add_with(MemberAddRequest {
+            name: args.name.clone(),
+            peer_endpoint: args.peer_addr.clone(),
+            client_endpoint: args.client_addr.clone(),
+            read_replica: args.read_replica,
+        })
         .await?;
+    let (kind, option) = if member.read_replica {
+        ("read replica", " --read-replica")
+    } else {
+        ("learner", "")
+    };
     let start_command = format!(
-        "kvd --name {} --join {} --data-dir DIR --listen-client {} --listen-peer {}",
+        "kvd --name {} --join {} --data-dir DIR --listen-client {} --listen-peer {}{option}",
         args.name,
         others.join(","),
         args.client_addr,
@@ -200,29 +218,27 @@ async fn add(context: &Context, args: AddArgs) -> Result<(), CliError> {
         print_json(format, &json)?;
     } else {
         print_line(&format!(
-            "{} is added as a learner with id {}; start it with:",
+            "{} is added as a {kind} with id {}; start it with:",
             member.name, member.id
         ))?;
         print_line(&format!("  {start_command}"))?;
     }
+    let Member { name, id, .. } = &member;
+    let promotion = (!member.read_replica).then(|| format!("promote it with: kvctl member promote {name}"));
+    let next_step = |separator| {
+        promotion
+            .as_ref()
+            .map_or(String::new(), |step| format!("{separator}{step}"))
+    };
     if !args.no_wait {
         context.progress.set(format!(
-            "{name} is added with id {}, but has not caught up; start it, and then promote it with: kvctl \
-             member promote {name}",
-            member.id,
-            name = member.name
+            "{name} is added with id {id}, but has not caught up; start it{}",
+            next_step(", and then ")
         ));
         wait_until_caught_up(context, &member).await?;
-        nezha_api::errln!(
-            "{} has caught up; promote it with: kvctl member promote {}",
-            member.name,
-            member.name
-        );
-    } else {
-        nezha_api::errln!(
-            "after it has caught up, promote it with: kvctl member promote {}",
-            member.name
-        );
+        nezha_api::errln!("{name} has caught up{}", next_step("; "));
+    } else if let Some(promotion) = &promotion {
+        nezha_api::errln!("after it has caught up, {promotion}");
     }
     Ok(())
 }
@@ -311,6 +327,7 @@ fn role(member: &Member) -> &'static str {
     match (member.leader, member.voter) {
         (true, _) => "leader",
         (false, true) => "voter",
+        (false, false) if member.read_replica => "read-replica",
         (false, false) => "learner",
     }
 }

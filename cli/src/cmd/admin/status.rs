@@ -306,7 +306,11 @@ impl MemberReport {
                 let warnings = std::mem::take(&mut status.warnings);
                 MemberReport {
                     id: header.node_id,
-                    role: role_name(status.role()),
+                    role: if member.is_some_and(|member| member.read_replica) {
+                        "read-replica"
+                    } else {
+                        role_name(status.role())
+                    },
                     name: status.name,
                     endpoint,
                     reachable: true,

@@ -184,6 +184,7 @@ impl Fake {
                 voter: true,
                 leader: id == 1,
                 matched_index: 100,
+                read_replica: false,
             })
             .collect();
         listeners

@@ -61,11 +61,19 @@ impl Client {
         peer_endpoint: &str,
         client_endpoint: &str,
     ) -> Result<v1::Member, ClientError> {
-        let request = v1::MemberAddRequest {
+        self.member_add_with(v1::MemberAddRequest {
             name: name.to_owned(),
             peer_endpoint: peer_endpoint.to_owned(),
             client_endpoint: client_endpoint.to_owned(),
-        };
+            read_replica: false,
+        })
+        .await
+    }
+
+    /// Adds a learner or a read replica with a new id.
+    ///
+    /// Errors: as [`Client::member_add`].
+    pub async fn member_add_with(&self, request: v1::MemberAddRequest) -> Result<v1::Member, ClientError> {
         let (_, response) = self
             .call(CallKind::Write, 0, |connection, timeout| {
                 let request = rpc::with_timeout(request.clone(), timeout);

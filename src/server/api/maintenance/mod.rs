@@ -157,6 +157,11 @@ impl MaintenanceHandler {
         }
     }
 
+    /// Whether this member is a read replica.
+    pub fn is_read_replica(&self) -> bool {
+        self.raft.metrics().is_read_replica(self.node.node_id)
+    }
+
     /// Whether this member is a learner.
     pub fn is_learner(&self) -> bool {
         self.raft.metrics().role == ServerState::Learner
