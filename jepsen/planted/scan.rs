@@ -23,7 +23,7 @@ impl RunningScan {
                 match item {
                     ScanItem::Applied(state) if first => self.header = self.kv.node.header(state.revision),
                     ScanItem::Applied(_) => {}
-                    ScanItem::Row { key, entry } => stop = self.visit(&super_version, key, entry).err(),
+                    ScanItem::Row { key, entry } => stop = self.visit(key, entry).err(),
                 }
                 sent = self.sent_key != sent_before;
                 if stop.is_some() || sent {

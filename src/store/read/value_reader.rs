@@ -8,7 +8,8 @@
 //!
 //! Memory: the index entries of up to [`BATCHES_AHEAD`] + 2 batches, and the records of one. A batch has up
 //! to [`BATCH_ROWS`] rows and [`BATCH_BYTES`] of records and keys. The gaps between its records add at most
-//! half of that. Longer records are read one at a time. Rows share the memory of the read that returned them.
+//! half of that. A longer record is prefetched into the page cache, and read when it is popped. Rows share
+//! the memory of the read that returned them.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -26,7 +27,8 @@ use crate::index::{IndexEntry, ValueLocation};
 const BATCH_BYTES: u64 = 256 << 10;
 /// Maximum rows in a batch.
 const BATCH_ROWS: usize = 1024;
-/// Batches to prefetch before the reader waits for the first of them.
+/// Batches to prefetch before the reader waits for the first of them. A record above [`BATCH_BYTES`] counts
+/// as several batches.
 const BATCHES_AHEAD: usize = 16;
 /// Longest gap between two records that are read together, in bytes.
 const GAP_BYTES: u64 = 4 << 10;
@@ -127,14 +129,21 @@ impl ValueReader {
     /// Errors: as [`SuperVersion::read`]; the next call continues after the failed row.
     /// Blocking: at most one read.
     pub fn pop(&mut self) -> Result<Option<ValueRow>, StoreError> {
-        self.drop_popped_batch();
-        let enough = self.draining || self.submitted.len() > BATCHES_AHEAD;
-        match self.submitted.front_mut() {
-            Some(batch) if enough || batch.pending_reads == 0 => {
-                batch.pop(&self.super_version, self.is_local)
-            }
-            _ => Ok(None),
+        if self.peek().is_none() {
+            return Ok(None);
         }
+        self.submitted[0].pop(&self.super_version, self.is_local)
+    }
+
+    /// Returns the index entry of the row that `pop` would return, so that the caller can reserve memory for
+    /// a long value first.
+    pub fn peek(&mut self) -> Option<&IndexEntry> {
+        self.drop_popped_batch();
+        let first = self.submitted.front()?;
+        let is_read = first.pending_reads == 0 && first.long_bytes == 0;
+        let later = self.submitted.iter().skip(1);
+        let ahead = later.map(|batch| (batch.long_bytes / BATCH_BYTES).max(1) as usize);
+        (is_read || self.draining || ahead.sum::<usize>() >= BATCHES_AHEAD).then(|| &first.slots[0].entry)
     }
 
     /// Returns the next of `rows` with its verified value, and pushes as many as the read-ahead needs; `None`
@@ -202,6 +211,8 @@ struct ReadBatch {
     reads: Vec<CoalescedRead>,
     /// Number of reads that were not executed yet.
     pending_reads: usize,
+    /// Length of its only record if that exceeds [`BATCH_BYTES`], and otherwise 0.
+    long_bytes: u64,
 }
 
 /// Adjacent records that one read returns.
@@ -218,13 +229,11 @@ struct CoalescedRead {
 impl ReadBatch {
     /// Plans the reads. Reads the records that are in memory if `may_read`, and prefetches the others.
     fn submit(super_version: &SuperVersion, slots: Vec<PendingRow>, may_read: bool) -> ReadBatch {
-        let mut order: Vec<usize> = (0..slots.len())
-            .filter(|&i| {
-                slots[i]
-                    .span()
-                    .is_some_and(|(_, span)| span.end - span.start <= BATCH_BYTES)
-            })
-            .collect();
+        let long = slots[0]
+            .span()
+            .filter(|(_, span)| span.end - span.start > BATCH_BYTES);
+        let mut order =
+            Vec::from_iter((0..slots.len()).filter(|&i| long.is_none() && slots[i].span().is_some()));
         let span = |i: usize| slots[i].span().expect("filtered above");
         order.sort_by_key(|&i| {
             let (segment, span) = span(i);
@@ -237,8 +246,15 @@ impl ReadBatch {
             order,
             pending_reads: reads.len(),
             reads,
+            long_bytes: long.as_ref().map_or(0, |(_, span)| span.end - span.start),
         };
         let mut file = OpenSegment::default();
+        // The first record is read next anyway, possibly from the cache of the log.
+        if let Some((segment, span)) = long.filter(|_| !may_read)
+            && let Some(bytes) = file.open(super_version, segment)
+        {
+            bytes.prefetch(span);
+        }
         for number in 0..batch.reads.len() {
             let CoalescedRead { segment, span, .. } = batch.reads[number].clone();
             let bytes = file.open(super_version, segment);

@@ -405,6 +405,24 @@ fn long_cold_scan_prefetches_with_bounded_memory() {
     assert_eq!(popped + pop_available(&mut reader), 3000);
 }
 
+/// Regression: the disk was idle while a scan sent a value of 256 KiB or more.
+#[test]
+fn long_records_are_prefetched_but_read_only_when_they_are_popped() {
+    const MIB: u64 = 1 << 20;
+    let Setup { counts, node, .. } = scattered(12, MIB as usize);
+    counts.reset(true);
+    let mut popped = 0;
+    let mut reader = push_first(&node, 12, |reader| {
+        assert!(Counts::get(&counts.read_bytes) / MIB <= popped);
+        popped += pop_available(reader) as u64;
+        if popped > 0 {
+            // The first record is not prefetched.
+            assert_eq!(1 + Counts::get(&counts.prefetch_bytes) / MIB - popped, 4);
+        }
+    });
+    assert_eq!((popped, pop_available(&mut reader)), (7, 5));
+}
+
 #[test]
 fn scan_of_keys_reads_no_value_file() {
     let Setup { counts, node, .. } = scattered(300, 1000);

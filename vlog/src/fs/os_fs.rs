@@ -163,9 +163,12 @@ impl File for OsFile {
     }
 
     fn prefetch(&self, offset: u64, len: u64) {
-        // A length of zero would mean the rest of the file. If the hint fails, the read is only slower.
-        if let Some(len) = NonZeroU64::new(len) {
-            let _ = fadvise(&self.file, offset, Some(len), Advice::WillNeed);
+        // Linux truncates a hint to the largest request of the disk. Smaller hints slow down a scan.
+        const HINT_BYTES_MAX: u64 = 512 << 10;
+        for start in (0..len).step_by(HINT_BYTES_MAX as usize) {
+            let len = NonZeroU64::new(HINT_BYTES_MAX.min(len - start));
+            // If the hint fails, the read is only slower.
+            let _ = fadvise(&self.file, offset + start, len, Advice::WillNeed);
         }
     }
 

@@ -27,14 +27,12 @@ impl SegmentBytes {
     ///
     /// Blocking: one positioned read.
     pub fn read(&self, range: Range<u64>) -> Option<Bytes> {
-        let mut bytes = zeroed(&range)?;
-        self.file.read_exact_at(&mut bytes, range.start).ok()?;
-        Some(bytes.freeze())
+        Some(self.file.read_vec_at(len(&range)?, range.start).ok()?.into())
     }
 
     /// Reads as `read`, but only from memory. Returns `None` instead of waiting for the disk.
     pub fn try_read(&self, range: Range<u64>) -> Option<Bytes> {
-        let mut bytes = zeroed(&range)?;
+        let mut bytes = BytesMut::zeroed(len(&range)?);
         let read = self.file.try_read_at(&mut bytes, range.start).ok()?;
         (read == Some(bytes.len())).then(|| bytes.freeze())
     }
@@ -46,9 +44,8 @@ impl SegmentBytes {
     }
 }
 
-fn zeroed(range: &Range<u64>) -> Option<BytesMut> {
-    let len = range.end.checked_sub(range.start)?;
-    Some(BytesMut::zeroed(usize::try_from(len).ok()?))
+fn len(range: &Range<u64>) -> Option<usize> {
+    range.end.checked_sub(range.start)?.try_into().ok()
 }
 
 #[cfg(test)]

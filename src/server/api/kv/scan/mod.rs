@@ -5,8 +5,8 @@
 //!
 //! Memory of one scan: the reader (index entries of about 4 MiB of rows, and records of 256 KiB), the current
 //! chunk, [`QUEUE_CHUNKS`] queued chunks, and one that is being sent. A chunk has about the size in
-//! [`super::KvLimits`], and up to half as much again that was read with it. A larger value has its own chunk,
-//! has its own permit, and is never read ahead.
+//! [`super::KvLimits`], and up to half as much again that was read with it. A larger value has its own chunk
+//! and its own permit.
 
 use std::ops::ControlFlow;
 use std::pin::Pin;
@@ -30,7 +30,7 @@ use crate::server::memory::{Account, Permit, Purpose, StreamReply};
 use nezha_store::history::HistoryReader;
 use nezha_store::index::{IndexEntry, IndexError, ScanRange};
 use nezha_store::txn::check_revision;
-use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
+use nezha_store::{StoreError, SuperVersion, ValueReader};
 
 planted!(mod "../../../../../jepsen/planted/scan.rs");
 
@@ -201,7 +201,7 @@ impl RunningScan {
             HistoryReader::new(view)
                 .cancelable(&is_canceled)
                 .scan(range, revision, &mut |key, entry| {
-                    stop = self.visit(super_version, key, entry).err();
+                    stop = self.visit(key, entry).err();
                     if stop.is_some() {
                         ControlFlow::Break(())
                     } else {
@@ -212,7 +212,7 @@ impl RunningScan {
         (visited.flatten(), stop)
     }
 
-    fn visit(&mut self, super_version: &SuperVersion, key: Bytes, entry: IndexEntry) -> Result<(), Stop> {
+    fn visit(&mut self, key: Bytes, entry: IndexEntry) -> Result<(), Stop> {
         if self.rows_left == 0 || self.bytes_left == 0 {
             return Err(Stop::More);
         }
@@ -223,17 +223,6 @@ impl RunningScan {
         };
         self.rows_left -= 1;
         self.bytes_left = self.bytes_left.saturating_sub(key.len() as u64 + value_bytes);
-        if value_bytes > self.kv.limits.scan_chunk_bytes {
-            // Send the previous rows first, because the permit belongs to the chunk of this value.
-            self.add_remaining_rows()?;
-            self.send_if_full(key.len() as u64 + value_bytes)?;
-            let permit = self.acquire(value_bytes)?;
-            self.permits.push(permit);
-            let value = super_version
-                .read(&entry, &key)
-                .map_err(|error| self.failed(&error))?;
-            return self.row(key, &entry, value);
-        }
         match &mut self.reader {
             Some(reader) => reader.push(key, entry),
             None => return self.row(key, &entry, Bytes::new()),
@@ -243,15 +232,18 @@ impl RunningScan {
 
     /// Adds the rows whose values have been read.
     fn add_read_rows(&mut self) -> Result<(), Stop> {
-        while let Some(reader) = &mut self.reader {
-            match reader.pop() {
-                Ok(Some(row)) => {
-                    let value = row.value();
-                    let ValueRow { key, entry, .. } = row;
-                    self.row(key, &entry, value)?;
-                }
-                Ok(None) => break,
-                Err(error) => return Err(self.failed(&error)),
+        while let Some(next) = self.reader.as_mut().and_then(ValueReader::peek) {
+            let value_bytes = next.value_len() as u64;
+            if value_bytes > self.kv.limits.scan_chunk_bytes {
+                // Send the previous rows first, because the permit belongs to the chunk of this value.
+                self.send_if_full(value_bytes)?;
+                let permit = self.acquire(value_bytes)?;
+                self.permits.push(permit);
+            }
+            let popped = self.reader.as_mut().map_or(Ok(None), ValueReader::pop);
+            if let Some(row) = popped.map_err(|error| self.failed(&error))? {
+                let value = row.value();
+                self.row(row.key, &row.entry, value)?;
             }
         }
         Ok(())
