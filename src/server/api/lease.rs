@@ -92,6 +92,13 @@ impl LeaseHandler {
             let text = format!("is {} s, limit {TTL_MAX} s", request.ttl);
             return Err(errors::invalid_request("TTL", &text));
         }
+        if !self.quota.has_few_leases(&call.account) {
+            // A new leader must first count the existing leases.
+            let loaded = tokio::time::timeout_at(call.deadline, self.lessor.wait_loaded()).await;
+            if loaded != Ok(true) {
+                return Err(self.node.not_leader());
+            }
+        }
         let is_chosen = request.id != 0;
         let ttl = request.ttl.max(TTL_MIN);
         loop {
@@ -103,8 +110,11 @@ impl LeaseHandler {
             let grant = command::request(LogRequest::LeaseGrant(LeaseGrant { id, ttl }));
             call.account.accountant().refresh();
             let lessor = self.lessor.clone();
-            let owner = self.quota.admit(&call.account, lessor.lease_count())?;
-            let done = move |result: &CommandResult| lessor.granted(id, ttl, result.log_index, owner);
+            let (owner, pending) = self.quota.admit(&call.account, ttl, lessor.lease_count())?;
+            let done = move |result: &CommandResult| {
+                lessor.granted(id, ttl, result.log_index, owner);
+                drop(pending);
+            };
             let revision = match self.kv.write_then(grant, call.clone(), done).await? {
                 Ok(result) => result.revision,
                 Err(Refusal::LeaseExists) if !is_chosen => continue,

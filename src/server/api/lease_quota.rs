@@ -11,9 +11,45 @@ use tonic::Status;
 use crate::server::memory::Client;
 use crate::tasks::lease_expiry::LeaseOwner;
 
-/// A connection, and a host, may have at most this many leases for each one that can still be granted.
-const CONNECTION_LEASES_PER_FREE: u64 = 7;
-const HOST_LEASES_PER_FREE: u64 = 15;
+/// A connection leaves 1/n of the leases that are available to it to other connections.
+const CONNECTION_DIVISOR: u64 = 8;
+/// A connection with fewer leases may use a part of the reserves.
+const FEW_LEASES: u64 = 8;
+/// Maximum TTL of a session, in seconds: the default of etcd's sessions and locks.
+const SESSION_TTL_MAX: i64 = 60;
+
+/// The leases that a grant must leave free. Each host reserve exceeds each total reserve, so that one host
+/// cannot block another one.
+struct Reserve {
+    /// The host leaves 1/n of the leases that are available to it.
+    host_divisor: u64,
+    /// 1/n of all leases stay free. A new leader does not know the owners, and applies only this reserve to
+    /// the existing leases.
+    total_divisor: u64,
+}
+
+impl Reserve {
+    /// Returns a smaller reserve for a connection with few leases, and the smallest one for its sessions.
+    /// Leaked leases with a long TTL therefore never block a lock, even on the same host.
+    fn of(has_few_leases: bool, ttl: i64) -> Self {
+        let (host_divisor, total_divisor) = match (has_few_leases, ttl) {
+            (false, _) => (16, 64),
+            (true, ..=SESSION_TTL_MAX) => (32, u64::MAX),
+            (true, _) => (24, 128),
+        };
+        Self {
+            host_divisor,
+            total_divisor,
+        }
+    }
+}
+
+/// Counts a grant until the lessor counts its lease.
+pub type PendingGrant = Arc<()>;
+
+fn references(counter: &Arc<()>) -> u64 {
+    Arc::strong_count(counter) as u64 - 1
+}
 
 /// Counts the leases that this leader has granted to each connection and each host.
 pub struct LeaseQuota {
@@ -21,38 +57,56 @@ pub struct LeaseQuota {
     /// Counters of references, by address with and without the port. Each lease, and each grant in flight,
     /// holds one.
     counters: Mutex<BTreeMap<String, Arc<()>>>,
+    pending: PendingGrant,
 }
 
 impl LeaseQuota {
     pub fn new(leases_max: u64) -> Self {
-        let counters = Mutex::default();
-        Self { leases_max, counters }
+        Self {
+            leases_max,
+            counters: Mutex::default(),
+            pending: Arc::default(),
+        }
     }
 
-    /// Admits a lease of `client`, in addition to `count` leases. Errors: LIMIT_EXCEEDED.
-    pub fn admit(&self, client: &Client, count: usize) -> Result<LeaseOwner, Status> {
+    /// Whether this leader has granted fewer than [`FEW_LEASES`] of the current leases to `client`.
+    pub fn has_few_leases(&self, client: &Client) -> bool {
+        self.counters.lock().get(&client.address).map_or(0, references) < FEW_LEASES
+    }
+
+    /// Admits a lease of `client` for `ttl` seconds, in addition to `count` leases. Errors: LIMIT_EXCEEDED.
+    pub fn admit(
+        &self,
+        client: &Client,
+        ttl: i64,
+        count: usize,
+    ) -> Result<(LeaseOwner, PendingGrant), Status> {
+        let reserve = Reserve::of(self.has_few_leases(client), ttl);
         let mut counters = self.counters.lock();
         if counters.len() > 3 * count + 1024 {
-            counters.retain(|_, counter| Arc::strong_count(counter) > 1);
+            counters.retain(|_, counter| references(counter) > 0);
         }
-        let mut admit = |address: &str, name: &str, per_free: u64| {
+        let (count, limit) = (count as u64 + references(&self.pending), self.leases_max);
+        let free = limit.saturating_sub(count);
+        let mut admit = |address: &str, name: &str, divisor: u64| {
             let counter = counters.entry(address.to_owned()).or_default();
-            let (owned, limit) = (Arc::strong_count(counter) as u64 - 1, self.leases_max);
-            // Only `owned` includes the grants in flight.
-            if owned < per_free * limit.saturating_sub(owned.max(count as u64)) {
+            let owned = references(counter);
+            if free > limit / reserve.total_divisor && free * divisor > owned + free {
                 return Ok(counter.clone());
             }
             let text = format!(
                 "too many leases: {count}, of which {name} has requested {owned}; limit {limit} \
-                 (--client-memory-bytes); attach several keys to one lease"
+                 (--client-memory-bytes), and the rest is reserved for other clients; attach several keys to \
+                 one lease"
             );
             Err(errors::refused(Reason::LimitExceeded, &text))
         };
         let host = client.address.rsplit_once(':').unwrap_or_default().0;
-        Ok(LeaseOwner {
-            connection: admit(&client.address, "this connection", CONNECTION_LEASES_PER_FREE)?,
-            host: admit(host, host, HOST_LEASES_PER_FREE)?,
-        })
+        let owner = LeaseOwner {
+            connection: admit(&client.address, "this connection", CONNECTION_DIVISOR)?,
+            host: admit(host, host, reserve.host_divisor)?,
+        };
+        Ok((owner, self.pending.clone()))
     }
 }
 
@@ -63,24 +117,57 @@ mod tests {
     use super::*;
     use crate::server::memory::Accountant;
 
+    const LONG_TTL: i64 = 3600;
+
+    /// Grants leases to a new connection until one is refused. Returns their number.
+    fn grant_all(quota: &LeaseQuota, leases: &mut Vec<LeaseOwner>, address: &str, ttl: i64) -> usize {
+        let account = Accountant::new("", 0, Duration::ZERO).open(address.to_owned(), String::new());
+        let before = leases.len();
+        while let Ok((owner, _)) = quota.admit(&account, ttl, leases.len()) {
+            leases.push(owner);
+        }
+        leases.len() - before
+    }
+
     /// Regression: a client that connected again after each refusal took all leases.
     #[test]
     fn neither_a_connection_nor_a_host_takes_all_leases() {
-        let (quota, accountant) = (LeaseQuota::new(1600), Accountant::new("", 0, Duration::ZERO));
-        let mut leases = Vec::new();
-        let counts = ["a:1", "a:2", "a:3", "b:1"].map(|address| {
-            let account = accountant.open(address.to_owned(), String::new());
-            while let Ok(owner) = quota.admit(&account, leases.len()) {
-                leases.push(owner);
-            }
-            leases.len()
-        });
-        assert_eq!(counts, [1400, 1500, 1500, 1588]);
+        let (quota, mut leases) = (LeaseQuota::new(1600), Vec::new());
+        let counts = ["a:1", "a:2", "a:3", "b:1"].map(|from| grant_all(&quota, &mut leases, from, LONG_TTL));
+        assert_eq!(counts, [1400, 100, 8, 67]);
         leases.clear();
-        assert!(
-            quota
-                .admit(&accountant.open("a:4".into(), String::new()), 0)
-                .is_ok()
-        );
+        assert_eq!(grant_all(&quota, &mut leases, "a:4", LONG_TTL), 1400);
+    }
+
+    #[test]
+    fn a_host_that_uses_all_its_reserves_does_not_block_another_host() {
+        let (quota, mut leases) = (LeaseQuota::new(1600), Vec::new());
+        for port in 1..1000 {
+            grant_all(&quota, &mut leases, &format!("a:{port}"), SESSION_TTL_MAX);
+        }
+        assert_eq!(grant_all(&quota, &mut leases, "b:1", LONG_TTL), 25);
+    }
+
+    /// Regression: concurrent grants exceeded the limit if other clients had most of the leases.
+    #[test]
+    fn grants_in_flight_count() {
+        let quota = LeaseQuota::new(1600);
+        let account = Accountant::new("", 0, Duration::ZERO).open("a:1".to_owned(), String::new());
+        let pending = Vec::from_iter(std::iter::from_fn(|| quota.admit(&account, LONG_TTL, 1500).ok()));
+        assert_eq!(pending.len(), 75);
+    }
+
+    /// Regression: a client that leaked leases blocked its host at once, and all hosts after a few elections.
+    #[test]
+    fn leaked_leases_do_not_block_the_sessions_of_the_same_host() {
+        let mut leases = Vec::new();
+        for _term in 0..10 {
+            let quota = LeaseQuota::new(1600);
+            for port in 1..1000 {
+                grant_all(&quota, &mut leases, &format!("a:{port}"), LONG_TTL);
+            }
+            assert_eq!(grant_all(&quota, &mut leases, "a:0", SESSION_TTL_MAX), 8);
+            leases.truncate(leases.len() - 8);
+        }
     }
 }
