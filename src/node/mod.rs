@@ -55,6 +55,9 @@ const PEER_PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Blocking threads for work other than scans and hashes: apply, log reads, point reads, administration.
 const BLOCKING_THREADS_SPARE: usize = 512;
+/// Time after which an idle blocking thread ends. The allocator keeps megabytes for each thread. Idle threads
+/// receive work in turn, so with tokio's 10 s, a few calls per second would keep all threads of a past burst.
+const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(20);
 /// Memory for the callers of a metrics port, and for those of the peer port that are not members, in bytes.
 /// It is separate, so that clients cannot exclude probes and new members.
 const OTHER_PORT_BYTES: u64 = 16 << 20;
@@ -71,6 +74,7 @@ pub fn run(config: Config, parts: NodeParts) -> Result<(), NodeError> {
         .thread_name("kvd")
         // Each open scan occupies a thread, and must not delay apply and reads.
         .max_blocking_threads(server::SCAN_THREADS_MAX + BLOCKING_THREADS_SPARE)
+        .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build()
         .map_err(|source| NodeError::System {
             what: "starting threads failed".to_owned(),

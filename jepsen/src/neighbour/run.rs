@@ -4,6 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -43,13 +45,16 @@ pub struct Activity {
 pub struct Neighbour {
     stop: oneshot::Sender<Infallible>,
     thread: JoinHandle<Activity>,
+    is_holding: Arc<AtomicBool>,
 }
 
 impl Neighbour {
     /// Starts an attack on `address`, in the network namespace of the calling thread. The neighbour has its
     /// own thread, so that it delays no other client of this process.
     pub fn start(attack: Attack, address: &str, tls: Option<TlsConnector>) -> Result<Neighbour> {
+        let is_holding = Arc::<AtomicBool>::default();
         let attacker = Attacker {
+            is_holding: is_holding.clone(),
             attack,
             address: address.to_owned(),
             tls,
@@ -68,7 +73,17 @@ impl Neighbour {
             });
             attacker.activity.take()
         });
-        Ok(Neighbour { stop, thread })
+        Ok(Neighbour {
+            stop,
+            thread,
+            is_holding,
+        })
+    }
+
+    /// Stops replacing the calls that end on an HTTP/2 connection, so that the neighbour only holds
+    /// resources. After a cut-off, it takes them again.
+    pub fn hold(&self) {
+        self.is_holding.store(true, Ordering::Relaxed);
     }
 
     /// Closes all connections.
@@ -84,6 +99,7 @@ struct Attacker {
     tls: Option<TlsConnector>,
     bodies: Vec<Body>,
     activity: RefCell<Activity>,
+    is_holding: Arc<AtomicBool>,
 }
 
 impl Attacker {
@@ -143,8 +159,15 @@ impl Attacker {
         let ends = !is_endless && !way.is_stalled();
         // The open calls, with the data that they send in later ticks.
         let mut calls: BTreeMap<u32, Bytes> = BTreeMap::new();
+        let first_call = self.activity.borrow().calls;
         loop {
             let calls_max = self.calls_max().min(connection.calls_max());
+            let started = self.activity.borrow().calls - first_call;
+            if started >= calls_max && self.is_holding.load(Ordering::Relaxed) {
+                connection.ping();
+                connection.exchange(TICK).await?;
+                continue;
+            }
             for _ in 0..CALLS_PER_TICK.min(calls_max.saturating_sub(calls.len())) {
                 let (number, Body { announced, data }) = self.next_call();
                 let length = [("content-length", &*announced.to_string())];

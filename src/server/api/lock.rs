@@ -44,6 +44,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of copies of its name that a waiting call keeps, in keys, ranges and watches.
 const NAME_COPIES: usize = 10;
+/// Memory of the task of a waiter, in bytes. It needs its own permit, because it outlives a canceled call.
+const TASK_BYTES: usize = 16 << 10;
 
 /// One call of a lock or an election.
 #[derive(Clone)]
@@ -171,8 +173,8 @@ impl LockCall {
     /// Waits until the lease of the request is the leader. If the caller disconnects earlier, deletes its
     /// key.
     pub async fn campaign(mut self, request: CampaignRequest) -> Reply<CampaignResponse> {
-        let key_bytes = NAME_COPIES * request.name.len();
-        let (mut watcher, slot) = self.services.watches.open(&self.call, key_bytes).await?;
+        let bytes = TASK_BYTES + NAME_COPIES * request.name.len();
+        let (mut watcher, slot) = self.services.watches.open(&self.call, bytes).await?;
         let (mut respond, response) = oneshot::channel();
         let stopping = errors::stopping(&self.services.node.name);
         // The task outlives the call, so that it can delete the key.

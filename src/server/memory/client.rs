@@ -97,8 +97,8 @@ pub struct Client {
     pub forwarded: Semaphore,
     /// Has [`RANGE_WRITES_MAX`] permits.
     pub range_writes: Arc<Semaphore>,
-    /// When the first of its recent streamed responses expired unread.
-    pub first_expiry: Mutex<Option<Instant>>,
+    /// The hash of each read whose streamed response has expired recently, and the time of the expiry.
+    pub expired_reads: Mutex<Vec<(u64, Instant)>>,
     /// Slots in the queues of the accountant.
     pub(super) queued: [Semaphore; PURPOSES],
     counts: [AtomicU64; Count::Watches as usize + 1],
@@ -118,7 +118,7 @@ impl Client {
             forwarded_bytes: Semaphore::new(FORWARDED_BYTES_MAX),
             forwarded: Semaphore::new(FORWARDED_MAX),
             range_writes: Arc::new(Semaphore::new(RANGE_WRITES_MAX)),
-            first_expiry: Mutex::default(),
+            expired_reads: Mutex::default(),
             queued: std::array::from_fn(|_| Semaphore::new(QUEUED_MAX)),
             counts: Default::default(),
         }

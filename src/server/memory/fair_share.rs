@@ -30,8 +30,6 @@ pub enum Cause {
     Stalled,
     /// The memory that arrives without admission has reached its limit.
     Flooding,
-    /// A large response has expired, and so has its retry.
-    Expired,
     /// The leader has cut off its forwarded calls.
     Forwarded,
 }
@@ -43,7 +41,6 @@ impl Cause {
             Cause::AboveShare => "above_share",
             Cause::Stalled => "stalled",
             Cause::Flooding => "flooding",
-            Cause::Expired => "expired",
             Cause::Forwarded => "forwarded",
         }
     }
@@ -51,11 +48,6 @@ impl Cause {
     /// Returns the error text for a connection that holds `held` bytes.
     pub fn explain(self, held: u64, share: u64) -> String {
         let why = match self {
-            Cause::Expired => {
-                let text =
-                    "client cut off: large responses were not read within --scan-lifetime; use `limit`";
-                return text.to_owned();
-            }
             Cause::AboveShare => format!("while other clients wait, and its share is {share} bytes"),
             Cause::Stalled => "while other clients wait, and a message makes no progress".to_owned(),
             Cause::Forwarded => "here, and more on the leader, where other clients wait".to_owned(),

@@ -25,6 +25,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use crate::api::followers::slow_down;
+use crate::api::watches::WatchStream;
 use crate::harness::block_on;
 use crate::harness::client::Conn;
 use crate::harness::cluster::Cluster;
@@ -52,7 +53,7 @@ fn all_keys() -> RangeRequest {
     }
 }
 
-fn txn_of(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
+pub fn txn_of(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
     let operations = operations.into_iter().map(Some);
     TxnRequest {
         success: operations.map(|request| RequestOp { request }).collect(),
@@ -371,6 +372,7 @@ fn a_follower_with_a_corrupt_file_serves_large_ranges() {
     });
 }
 
+/// Regression: the second expiry closed the connection, with its watches.
 #[test]
 fn a_response_is_reset_after_its_lifetime() {
     const KEYS: usize = 400;
@@ -382,14 +384,24 @@ fn a_response_is_reset_after_its_lifetime() {
     block_on(async {
         let conn = cluster.nodes[0].conn();
         fill(&conn, KEYS, |_| VALUE_BYTES).await;
-        let unread = OpenResponse::start(&conn, "Range", all_keys()).await;
-        tokio::time::sleep(Duration::from_secs(4)).await;
-        let (status, missing) = unread.finish(|_| {}).await;
-        assert!(
-            status.code() == Code::Unavailable
-                && format!("{status:?}").contains("REFUSED_STREAM")
-                && missing > 0,
-            "{status}, {missing}"
-        );
+        let mut watch = WatchStream::plain(&conn).await;
+        for _ in 0..2 {
+            let unread = OpenResponse::start(&conn, "Range", all_keys()).await;
+            tokio::time::sleep(Duration::from_secs(4)).await;
+            let (status, missing) = unread.finish(|_| {}).await;
+            assert!(
+                status.code() == Code::Unavailable
+                    && format!("{status:?}").contains("REFUSED_STREAM")
+                    && missing > 0,
+                "{status}, {missing}"
+            );
+            let retry = client(&conn).range(all_keys()).await.map(drop).unwrap_err();
+            assert!(
+                retry.code() == Code::Unavailable && retry.message().contains("--scan-lifetime"),
+                "{retry}"
+            );
+        }
+        conn.put_surely("k", "new").await;
+        assert_eq!(watch.next_value().await, "new");
     });
 }

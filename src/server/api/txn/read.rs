@@ -1,5 +1,6 @@
 //! Serves ranges and transactions that only read, on the member that was called.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::response::ResponseSize;
-use super::streamed::ResponseType;
+use super::streamed::{ResponseType, reject_first_retry};
 use super::{ATTEMPTS_MAX, Failure, TxnHandler, unconditional_txn, validate};
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::{Account, Admitted, Permit, Purpose, UNCOUNTED_BYTES_MAX};
@@ -22,7 +23,7 @@ const FIRST_BYTES: u64 = 16 << 10;
 /// Maximum step by which it grows, in bytes.
 const STEP_BYTES_MAX: u64 = 1 << 20;
 /// A response whose keys and values exceed this size is streamed, in bytes.
-const WHOLE_BYTES_MAX: u64 = 2 << 20;
+pub(super) const WHOLE_BYTES_MAX: u64 = 2 << 20;
 
 /// The response to a range or a transaction.
 pub enum TxnReply<A> {
@@ -47,6 +48,13 @@ fn reads(txn: &TxnRequest) -> impl Iterator<Item = &RangeRequest> {
     })
 }
 
+/// Returns a hash of the reads of a transaction.
+fn hash_reads(txn: &TxnRequest) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    reads(txn).for_each(|range| range.hash(&mut hasher));
+    hasher.finish()
+}
+
 /// Whether a transaction needs no read index. As in etcd, a transaction without operations is linearizable.
 pub(super) fn is_stale(txn: &TxnRequest) -> bool {
     reads(txn).next().is_some() && reads(txn).all(|range| range.serializable)
@@ -68,10 +76,12 @@ impl TxnHandler {
         request.revision = request.revision.max(0);
         let is_range = !request.range_end.is_empty();
         let txn = unconditional_txn([TxnOperation::RequestRange(request)]);
+        let hash = hash_reads(&txn);
+        reject_first_retry(&call, hash)?;
         let (result, keys) = self.read_keys(txn, &call).await?;
         if is_range && is_large(&result, &keys) {
             return Ok(TxnReply::Streamed(
-                self.stream(result, keys, ResponseType::Range, call).await?,
+                self.stream(result, keys, ResponseType::Range, hash, call).await?,
             ));
         }
         let Admitted(mut txn, permit) = self.txn_response(result, Some(keys), &call).await?;
@@ -93,9 +103,11 @@ impl TxnHandler {
     ) -> Result<TxnReply<TxnResponse>, Status> {
         validate::txn(&request, self.max_txn_ops)?;
         self.node.read_point(is_stale(&request), &call).await?;
+        let hash = hash_reads(&request);
+        reject_first_retry(&call, hash)?;
         let (result, keys) = self.read_keys(request, &call).await?;
         Ok(if is_large(&result, &keys) {
-            TxnReply::Streamed(self.stream(result, keys, ResponseType::Txn, call).await?)
+            TxnReply::Streamed(self.stream(result, keys, ResponseType::Txn, hash, call).await?)
         } else {
             TxnReply::Whole(self.txn_response(result, Some(keys), &call).await?)
         })

@@ -10,6 +10,7 @@ use nezha_api::etcd::{
 };
 use tonic::Status;
 
+use super::read::WHOLE_BYTES_MAX;
 use super::{Failure, TxnHandler};
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::{Admitted, Permit, Purpose, Reply};
@@ -82,10 +83,13 @@ impl TxnHandler {
                 );
                 return Err(errors::refused(Reason::LimitExceeded, &text));
             }
+            // The encoded message is a second copy. If it is large, it cannot reuse the memory of other
+            // values.
+            let copies = if bytes > WHOLE_BYTES_MAX { 2 } else { 1 };
             // Until the deadline, because the transaction may already have written.
             let permit = call
                 .account
-                .acquire_until(Purpose::Response, size.total(), Some(call.deadline))
+                .acquire_until(Purpose::Response, copies * size.total(), Some(call.deadline))
                 .await?;
             drop(key_permit);
             let this = self.clone();

@@ -21,7 +21,7 @@ use super::response::inner_header;
 use crate::server::api::etcd;
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
-use crate::server::memory::{Cause, Permit, Purpose};
+use crate::server::memory::{Permit, Purpose};
 use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, RangeResult, pair_bytes};
 use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
 
@@ -48,8 +48,24 @@ pub(super) enum ResponseType {
     Txn,
 }
 
+/// Rejects the first retry of an expired read. Go's gRPC library repeats a call after a reset only once, and
+/// reports a second reset as a truncated message. After this error, etcd's client logs the cause and starts a
+/// new call.
+pub(super) fn reject_first_retry(call: &CallContext, read_hash: u64) -> Result<(), Status> {
+    let mut expired = call.account.expired_reads.lock();
+    expired.retain(|(_, at)| at.elapsed() < RETRY_DELAY_MAX);
+    let Some(position) = expired.iter().position(|(hash, _)| *hash == read_hash) else {
+        return Ok(());
+    };
+    expired.swap_remove(position);
+    Err(Status::unavailable(
+        "the previous response to this read was not received within --scan-lifetime; retry, or use `limit`",
+    ))
+}
+
 impl TxnHandler {
     /// Starts to send the values of `result`, and returns the body of the response. `keys` counts its keys.
+    /// `read_hash` identifies a retry of the request.
     ///
     /// Errors: OVERLOADED; LIMIT_EXCEEDED above 2 GiB. If a value is corrupt or the client is too slow, the
     /// stream is reset.
@@ -58,6 +74,7 @@ impl TxnHandler {
         result: CommandResult,
         keys: Permit,
         response_type: ResponseType,
+        read_hash: u64,
         mut call: CallContext,
     ) -> Result<Body, Status> {
         // The response keeps gc from deleting files, like a scan.
@@ -86,7 +103,7 @@ impl TxnHandler {
         // at their deadline.
         call.deadline = expiry;
         let (writer, body) = ResponseWriter::new(call.account.clone());
-        tokio::spawn(self.clone().send(layout, writer, [keys, values], call));
+        tokio::spawn(self.clone().send(layout, writer, [keys, values], read_hash, call));
         Ok(body)
     }
 
@@ -96,6 +113,7 @@ impl TxnHandler {
         layout: Layout,
         mut writer: ResponseWriter,
         permits: [Permit; 2],
+        read_hash: u64,
         call: CallContext,
     ) {
         let bytes = layout.len;
@@ -109,17 +127,11 @@ impl TxnHandler {
             Err(_) => {
                 let address = &call.account.address;
                 tracing::warn!(address, bytes, "streamed response timed out (--scan-lifetime)");
-                let first_expiry = {
-                    let mut first = call.account.first_expiry.lock();
-                    first.take_if(|at| call.arrived > *at + RETRY_DELAY_MAX);
-                    *first.get_or_insert(Instant::now())
-                };
-                let is_retry = call.arrived >= first_expiry;
-                // Go's client repeats a call after a reset only once, and then reports a truncated message.
-                // After the end of its connection, it reports the cause.
-                if is_retry {
-                    call.account.accountant().cut_off(&call.account, Cause::Expired);
-                    writer.closed().await;
+                if call.is_etcd {
+                    call.account
+                        .expired_reads
+                        .lock()
+                        .push((read_hash, Instant::now()));
                 }
                 errors::timed_out(&self.node.name, "a large response to be sent")
             }

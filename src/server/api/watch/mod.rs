@@ -99,13 +99,13 @@ impl WatchHandler {
     }
 
     /// Creates the watcher of a call that waits for changes. The call keeps the permit until it ends. The
-    /// permit includes `key_bytes`.
+    /// permit includes `extra_bytes`.
     ///
     /// Errors: OVERLOADED.
-    pub async fn open(&self, call: &CallContext, key_bytes: usize) -> Result<(Watcher, Permit), Status> {
+    pub async fn open(&self, call: &CallContext, extra_bytes: usize) -> Result<(Watcher, Permit), Status> {
         let permit = call
             .account
-            .acquire(Purpose::Stream, WATCHER_BYTES + key_bytes as u64, call.deadline)
+            .acquire(Purpose::Stream, WATCHER_BYTES + extra_bytes as u64, call.deadline)
             .await?;
         let group = call.account.id.number;
         Ok((Watcher::new(self.raft.watch_hub().clone(), group).await, permit))

@@ -24,7 +24,8 @@ use crate::harness::{block_on, random};
 use stage::Stage;
 
 /// Cases that each run includes, because they once stopped the calls of other clients or leaked memory.
-const REGRESSIONS: [&str; 5] = [
+const REGRESSIONS: [&str; 6] = [
+    "cancels grpc /v3lockpb.Lock/Lock waiter follower",
     "unread-socket json-http1 /v3/watch idle follower",
     "zero-window grpc /nezha.v1.PipelineService/Pipeline get follower",
     "zero-window grpc /etcdserverpb.KV/Range value leader",
@@ -32,8 +33,10 @@ const REGRESSIONS: [&str; 5] = [
     "stalled-large grpc /etcdserverpb.KV/Txn put leader",
 ];
 
-/// Many cases are divided among clusters that run at the same time.
-const CASES_PER_CLUSTER_MIN: usize = 30;
+/// Number of cases after which a new cluster starts. The bound on the memory has no room for the memtables
+/// that hundreds of cases would fill.
+const CASES_PER_CLUSTER: usize = 30;
+/// Number of clusters that run at the same time.
 const CLUSTERS_MAX: usize = 4;
 
 /// An attack on one member.
@@ -121,15 +124,15 @@ fn a_bad_neighbour_hurts_no_other_client() {
         while let number = next.fetch_add(1, Ordering::Relaxed)
             && let Some(case) = cases.get(number)
         {
-            let mut stage = match reusable.take() {
-                Some(stage) => stage,
-                None => Stage::start().await,
+            let (mut stage, used) = match reusable.take() {
+                Some(reused) => reused,
+                None => (Stage::start().await, 1),
             };
             let name = format!("{}/{} {case}", number + 1, cases.len());
             match stage.check(case).await {
                 Ok(summary) => {
                     println!("{name}: {summary}");
-                    reusable = Some(stage);
+                    reusable = (used < CASES_PER_CLUSTER).then_some((stage, used + 1));
                 }
                 Err(error) => {
                     println!("{name}: FAILED: {error:#}\n{}", stage.log_tails());
@@ -141,7 +144,7 @@ fn a_bad_neighbour_hurts_no_other_client() {
         }
     };
     std::thread::scope(|scope| {
-        for _ in 0..(cases.len() / CASES_PER_CLUSTER_MIN).clamp(1, CLUSTERS_MAX) {
+        for _ in 0..(cases.len() / CASES_PER_CLUSTER).clamp(1, CLUSTERS_MAX) {
             scope.spawn(|| block_on(check_cases()));
         }
     });
@@ -149,13 +152,14 @@ fn a_bad_neighbour_hurts_no_other_client() {
     assert!(failures.is_empty(), "failed cases:\n{}", failures.join("\n"));
 }
 
-/// Prints the 99th percentile of the victims' calls, without and with each neighbour that only holds
-/// resources.
+/// Prints the 99th percentile of the victims' calls: alone, next to a neighbour that replaces each refused
+/// call, and next to one that only holds its resources.
 #[test]
 #[ignore = "a measurement, which needs an idle machine"]
 fn latency_next_to_a_bad_neighbour() {
     const PERIOD: Duration = Duration::from_secs(5);
-    let mut cases = named(&std::env::var("NEZHA_NEIGHBOUR").unwrap_or("grpc leader".into()));
+    let lists = std::env::var("NEZHA_NEIGHBOUR").unwrap_or("grpc leader".into());
+    let mut cases = Vec::from_iter(lists.split(',').flat_map(named));
     cases.retain(|Case { attack, .. }| {
         let holds = matches!(
             attack.way,
@@ -168,13 +172,19 @@ fn latency_next_to_a_bad_neighbour() {
         for case in cases {
             let alone = stage.p99(PERIOD).await.unwrap();
             let neighbour = stage.start_neighbour(&case).await.unwrap();
-            // The neighbour first takes its resources.
+            let calling = stage.p99(PERIOD).await.unwrap();
+            neighbour.hold();
+            // The calls that wait for admission time out first.
             stage.p99(PERIOD).await.unwrap();
-            let disturbed = stage.p99(PERIOD).await.unwrap();
-            neighbour.stop().unwrap();
+            let holding = stage.p99(PERIOD).await.unwrap();
+            let held = stage.counted_mib().await;
+            let activity = neighbour.stop().unwrap();
             stage.wait_for_release().await.unwrap();
-            let ratio = disturbed.div_duration_f64(alone);
-            println!("{ratio:5.1} times: {disturbed:.1?} instead of {alone:.1?}: {case}");
+            let [calling, holding] = [calling, holding].map(|p99| p99.div_duration_f64(alone));
+            println!(
+                "{case}: alone {alone:.1?}; calling {calling:.1} times; holding {held} MiB {holding:.1} \
+                 times; {activity:?}"
+            );
         }
     });
 }

@@ -7,32 +7,23 @@ use std::time::Instant;
 use nezha_api::etcd::kv_client::KvClient;
 use nezha_api::etcd::request_op::Request as Operation;
 use nezha_api::etcd::watch_request::RequestUnion;
-use nezha_api::etcd::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
-};
-use nezha_api::v1::HashRequest;
+use nezha_api::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
+use nezha_api::v1::{HashRequest, ScanRequest};
 use nezha_jepsen::neighbour::Window;
 use rustix::process::Signal;
 
 use super::connections::{TICK, call, connect};
 use super::stage::{GROWTH_BYTES_MAX, metric, small_cluster};
 use crate::harness::block_on;
-use crate::harness::cluster::SERVING_PATIENCE;
+use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
+use crate::limits::large_ranges::txn_of;
 
 fn put(key: String) -> Operation {
     Operation::RequestPut(PutRequest {
         key: key.into(),
         ..PutRequest::default()
     })
-}
-
-fn txn(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
-    let operations = operations.into_iter().map(Some);
-    TxnRequest {
-        success: operations.map(|request| RequestOp { request }).collect(),
-        ..TxnRequest::default()
-    }
 }
 
 fn delete_all() -> DeleteRangeRequest {
@@ -52,7 +43,7 @@ fn watches_that_wait_for_memory_hold_no_events() {
     block_on(async {
         let mut kv = KvClient::new(node.conn().channel());
         for batch in 0..40 {
-            kv.txn(txn((0..128).map(|n| put(format!("{batch}/{n:01500}")))))
+            kv.txn(txn_of((0..128).map(|n| put(format!("{batch}/{n:01500}")))))
                 .await
                 .unwrap();
         }
@@ -98,7 +89,7 @@ fn a_cut_off_at_the_leader_closes_the_connection_at_the_follower() {
             key: "key".into(),
             ..RangeRequest::default()
         });
-        let request = txn([put("other".into()), get]);
+        let request = txn_of([put("other".into()), get]);
         let mut neighbour = connect(&follower.client, Window::Zero).await;
         for _ in 0..200 {
             call(&mut neighbour, "/etcdserverpb.KV/Txn", &request, true);
@@ -167,5 +158,49 @@ fn hashes_that_wait_for_a_log_index_do_not_block_other_hashes() {
         neighbour.exchange(25 * TICK).await.unwrap();
         let mut victim = MaintenanceServiceClient::new(node.conn().channel());
         victim.hash(HashRequest::default()).await.unwrap();
+    });
+}
+
+/// Regression: the few reads of other clients kept all threads of a burst alive, and with them 130 MiB.
+#[test]
+fn the_threads_of_a_burst_end_although_other_clients_read() {
+    const EXTRA_THREADS_MAX: usize = 8;
+    let mut cluster = Cluster::new(1).plaintext().start_and_serve();
+    let node = &mut cluster.nodes[0];
+    let tasks = format!("/proc/{}/task", node.process().pid());
+    let threads = || std::fs::read_dir(&tasks).unwrap().count();
+    block_on(async {
+        let conn = node.conn();
+        for n in 0..5 {
+            conn.put_surely(format!("large/{n}"), vec![7; 1 << 20]).await;
+        }
+        let (threads_max, started) = (threads() + EXTRA_THREADS_MAX, Instant::now());
+        let mut neighbour = connect(&node.client, Window::Zero).await;
+        // Each unread scan occupies a thread.
+        while threads() < threads_max + EXTRA_THREADS_MAX {
+            assert!(started.elapsed() < SERVING_PATIENCE, "the scans do not start");
+            call(
+                &mut neighbour,
+                "/nezha.v1.KvService/Scan",
+                &ScanRequest::default(),
+                true,
+            );
+            neighbour.exchange(TICK).await.unwrap();
+        }
+        drop(neighbour);
+        let empty = RangeRequest {
+            key: "a".into(),
+            range_end: "b".into(),
+            ..RangeRequest::default()
+        };
+        while threads() > threads_max {
+            assert!(
+                started.elapsed() < SERVING_PATIENCE,
+                "{} threads remain",
+                threads()
+            );
+            KvClient::new(conn.channel()).range(empty.clone()).await.unwrap();
+            tokio::time::sleep(TICK).await;
+        }
     });
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use nezha_api::etcd::LeaseLeasesRequest;
 use nezha_api::etcd::lease_client::LeaseClient;
 use nezha_jepsen::neighbour::{Neighbour, Protocol};
@@ -22,12 +22,9 @@ const CLIENT_MEMORY_OPTION: &str = "--client-memory-bytes";
 /// Size of each cache.
 const CACHE_BYTES: u64 = 4 * MIB;
 const CACHE_OPTIONS: [&str; 3] = ["--log-cache-bytes", "--watch-cache-bytes", "--index-cache-bytes"];
-/// How much the anonymous memory of a member may grow in one case.
+/// How much the anonymous memory of a member may grow from its start.
 pub const GROWTH_BYTES_MAX: u64 =
     2 * CLIENT_MEMORY_BYTES + 128 * MIB + CACHE_OPTIONS.len() as u64 * CACHE_BYTES;
-/// The same in all cases together, with the factor that docs/limits.md states. The allocator and the
-/// memtables keep memory of earlier cases.
-const TOTAL_GROWTH_BYTES_MAX: u64 = GROWTH_BYTES_MAX + 3 * CLIENT_MEMORY_BYTES;
 /// Upper bounds of the counted bytes of the victims, and of one lease.
 const IDLE_BYTES_MAX: u64 = MIB;
 const LEASE_BYTES_MAX: u64 = 1 << 10;
@@ -157,19 +154,18 @@ impl Stage {
             }
         }));
         let mut calls = std::pin::pin!(calls);
-        let (mut peak, mut steps) = (0, vec![(0, None); idle_bytes.len()]);
+        let (mut peak, mut steps) = (0, vec![0; idle_bytes.len()]);
         loop {
-            for ((node, idle), (step, limit)) in cluster.nodes.iter_mut().zip(&*idle_bytes).zip(&mut steps) {
+            for ((node, idle), step) in cluster.nodes.iter_mut().zip(&*idle_bytes).zip(&mut steps) {
                 let bytes = node.process().anonymous_bytes();
                 let bytes = bytes.with_context(|| format!("{} has ended", node.name))?;
                 let growth = bytes.saturating_sub(*idle);
-                let limit = *limit.get_or_insert(TOTAL_GROWTH_BYTES_MAX.min(growth + GROWTH_BYTES_MAX));
                 ensure!(
-                    growth <= limit,
+                    growth <= GROWTH_BYTES_MAX,
                     "{} has grown by {} MiB, limit {}",
                     node.name,
                     growth / MIB,
-                    limit / MIB
+                    GROWTH_BYTES_MAX / MIB
                 );
                 peak = peak.max(growth);
                 if growth > *step + GROWTH_STEP_BYTES {
@@ -181,6 +177,13 @@ impl Stage {
                 return Ok((durations?.concat(), peak));
             }
         }
+    }
+
+    /// Returns the largest memory that a member counts for its clients, in MiB.
+    pub async fn counted_mib(&self) -> u64 {
+        let nodes = self.cluster.nodes.iter();
+        let counted = join_all(nodes.map(|node| metric(node, "nezha_client_memory_bytes"))).await;
+        counted.into_iter().flatten().max().unwrap() / MIB
     }
 
     /// Waits until the members count only the memory of victims and leases.
