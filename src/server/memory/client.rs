@@ -69,7 +69,6 @@ pub enum Count {
     Waiters,
     /// Bytes for which its tasks in the queues wait.
     WantedBytes,
-    WatchStreams,
     Watches,
 }
 

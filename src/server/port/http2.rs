@@ -1,6 +1,7 @@
 //! Serves one HTTP/2 connection. It uses h2 without hyper, which can neither count unread frames nor tell a
 //! client why its connection ends.
 
+use std::error::Error;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use super::limits::PEER_PORT;
 use super::peer_port::UNCHECKED_PATHS;
 use super::request_body::RequestBody;
 use super::socket::{Socket, SocketState};
+use super::write_buffer::WriteBuffer;
 use crate::server::memory::response_body::{Chunk, OpenCall, ResponseBody};
 use crate::server::memory::{Count, Permit, Purpose};
 
@@ -49,12 +51,14 @@ const RESPONSE_BYTES_MIN: u64 = 16;
 /// Type of the frame GOAWAY (RFC 9113, section 6.8).
 const GOAWAY: u8 = 0x7;
 
+type Failure = Box<dyn Error + Send + Sync>;
+
 /// Serves `socket` until the client closes it, the port has stopped, or the client is cut off.
 pub async fn serve<S: PortService>(
     served: ServedConnection<S>,
     socket: &mut Socket,
     state: Arc<SocketState>,
-) -> Result<(), h2::Error> {
+) -> Result<(), Failure> {
     let (limits, account, mut stop) = (served.limits, served.account.clone(), served.stop.clone());
     state.read_quota.store(READ_QUOTA_BYTES, Ordering::Relaxed);
     let mut builder = Builder::new();
@@ -66,8 +70,10 @@ pub async fn serve<S: PortService>(
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_concurrent_reset_streams(REJECTED_CALLS_MAX)
         .max_pending_accept_reset_streams(RESET_CALLS_MAX);
+    let buffer = WriteBuffer::new(&mut *socket, account.clone());
     let mut server = Server {
-        connection: builder.handshake(&mut *socket).await?,
+        connection: builder.handshake(&buffer).await?,
+        buffer: &buffer,
         served,
         state,
         has_yielded: false,
@@ -117,8 +123,9 @@ fn goaway(last_stream: u32, why: &str) -> Vec<u8> {
     frame
 }
 
-struct Server<'a, S> {
-    connection: Connection<&'a mut Socket, Chunk>,
+struct Server<'a, 's, S> {
+    connection: Connection<&'a WriteBuffer<&'s mut Socket>, Chunk>,
+    buffer: &'a WriteBuffer<&'s mut Socket>,
     served: ServedConnection<S>,
     state: Arc<SocketState>,
     has_yielded: bool,
@@ -128,17 +135,18 @@ struct Server<'a, S> {
     blocked_since: Option<(i64, Permit)>,
 }
 
-impl<S: PortService> Server<'_, S> {
+impl<S: PortService> Server<'_, '_, S> {
     /// Reads, accepts calls, and writes. Ready when the connection has ended.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
-        // tokio runs a task right after the one that has woken it, so each watch stream would cause its own
-        // system call. The hub wakes the streams of a connection one after another, and they run first.
-        self.has_yielded = !self.has_yielded && self.served.account.get(Count::WatchStreams) > 1;
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Failure>> {
+        // tokio runs a task right after the one that has woken it, so each response would cause its own
+        // system call. Apply, read rounds and the hub wake many calls at once, and these run first.
+        self.has_yielded = !self.has_yielded && self.served.account.get(Count::OpenCalls) > 1;
         for _ in 0..if self.has_yielded { 0 } else { ACCEPTED_MAX } {
             match self.connection.poll_accept(cx)? {
                 Poll::Ready(Some((request, reply))) => self.start(request, reply),
                 Poll::Ready(None) => return Poll::Ready(Ok(())),
                 Poll::Pending => {
+                    let _ = self.buffer.poll_drain(cx)?;
                     self.count_ended_calls();
                     if self.state.read_quota.swap(READ_QUOTA_BYTES, Ordering::Relaxed) > 0 {
                         return Poll::Pending;
@@ -175,8 +183,7 @@ impl<S: PortService> Server<'_, S> {
         self.state.read_quota.store(0, Ordering::Relaxed);
         match self.connection.poll_closed(cx) {
             Poll::Ready(_) => Poll::Ready(false),
-            Poll::Pending if self.state.is_write_blocked.load(Ordering::Relaxed) => Poll::Pending,
-            Poll::Pending => Poll::Ready(true),
+            Poll::Pending => self.buffer.poll_drain(cx).map(|sent| sent.is_ok()),
         }
     }
 

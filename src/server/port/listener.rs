@@ -91,9 +91,7 @@ impl<S: PortService> PortServer<S> {
             stop,
         };
         let result = if state.is_http2 {
-            http2::serve(served, &mut socket, state.clone())
-                .await
-                .map_err(Into::into)
+            http2::serve(served, &mut socket, state.clone()).await
         } else {
             served.serve_http1(&mut socket, &state).await
         };

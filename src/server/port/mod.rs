@@ -10,3 +10,4 @@ pub mod peer_port;
 mod request_body;
 pub mod router;
 mod socket;
+mod write_buffer;

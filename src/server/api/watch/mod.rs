@@ -20,7 +20,7 @@ use crate::server::gate::Gate;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::WATCH;
 use crate::server::memory::response_writer::ResponseWriter;
-use crate::server::memory::{Count, Permit, Purpose};
+use crate::server::memory::{Permit, Purpose};
 use crate::watch::Watcher;
 use nezha_store::Store;
 use stream::{StreamContext, WatchStream};
@@ -69,7 +69,6 @@ impl WatchHandler {
         let (watcher, permit) = self.open(&call, 0).await?;
         let (mut writer, body) = ResponseWriter::new(call.account.clone());
         tokio::spawn(async move {
-            let _counted = call.account.count(Count::WatchStreams, 1);
             let closed = writer.closed();
             let stream = WatchStream::new(&self.context, &call.account, watcher, &mut writer);
             let requests = requests.map(|request| {
