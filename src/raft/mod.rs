@@ -25,7 +25,7 @@ pub use handle::{Purgeable, RaftHandle};
 pub use log::conflict::EXIT_CONFLICT;
 pub use log::force_new_cluster::force_new_cluster;
 pub use log::writer::EXIT_LOG_FAILED;
-pub use network::{EXIT_REFUSED, PeerIdentity, PeerServer};
+pub use network::{EXIT_REFUSED, PeerIdentity, PeerServer, call_stream};
 pub use openraft::ServerState;
 pub use settings::RaftSettings;
 pub use types::errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};

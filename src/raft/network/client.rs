@@ -26,6 +26,7 @@ use super::connections::{ConnectionClass, Connections};
 use super::failures::PeerFailures;
 use super::identity::PeerIdentity;
 use super::inflights::Inflights;
+use super::read_calls::ReadCalls;
 use crate::metrics::{PEER_ROUND_TRIP_SECONDS, PEER_SEND_FAILURES};
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::log::purge_limit::PurgeLimit;
@@ -65,6 +66,7 @@ pub struct NetworkFactory {
     contact: LeaderContact,
     failures: PeerFailures,
     connections: Connections,
+    pub(super) read_calls: Arc<ReadCalls>,
 }
 
 impl NetworkFactory {
@@ -78,8 +80,10 @@ impl NetworkFactory {
         purge_limit: PurgeLimit,
         contact: LeaderContact,
     ) -> Self {
+        let connections = Connections::new(dialer, identity.cluster_id);
         Self {
-            connections: Connections::new(dialer, identity.cluster_id),
+            read_calls: Arc::new(ReadCalls::new(identity.clone(), connections.clone())),
+            connections,
             identity,
             message_bytes_max,
             transfer_limits,
@@ -95,7 +99,7 @@ impl NetworkFactory {
     }
 
     /// Identity of this member.
-    pub(in crate::raft) fn identity(&self) -> &PeerIdentity {
+    pub(in crate::raft) fn identity(&self) -> &Arc<PeerIdentity> {
         &self.identity
     }
 
@@ -134,21 +138,6 @@ impl NetworkFactory {
         let mut rpc = client.rpc(client.class).ok()?;
         let response = rpc.read_record(client.request(request)).await.ok()?;
         Some(response.into_inner().record)
-    }
-
-    /// Requests a read index from the leader `target`, without a timeout.
-    pub(in crate::raft) async fn read_index(
-        &self,
-        target: NodeId,
-        node: &MemberAddrs,
-    ) -> Result<u64, Status> {
-        let client = self.client(target, node, ConnectionClass::Control);
-        let mut rpc = client
-            .rpc(client.class)
-            .map_err(|e| Status::unavailable(e.to_string()))?;
-        let response = rpc.read_index(client.request(peer::ReadIndexRequest {})).await?;
-        self.identity.verify(response.metadata(), target)?;
-        Ok(response.into_inner().log_index)
     }
 
     async fn identify(&self, target: NodeId, addr: &str) -> Option<peer::IdentifyResponse> {
@@ -251,6 +240,7 @@ impl PeerClient {
     /// (`Network`).
     fn to_rpc_error(&self, status: Status) -> RPCError<TypeConfig> {
         self.network.identity.stop_if_refused(&status);
+        self.network.read_calls.round_trips.lock().remove(&self.target);
         PEER_SEND_FAILURES
             .with_label_values(&[self.target.to_string()])
             .inc();
@@ -441,6 +431,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if is_heartbeat {
             let round_trip = PEER_ROUND_TRIP_SECONDS.with_label_values(&[self.target.to_string()]);
             round_trip.observe(sent.elapsed().as_secs_f64());
+            let round_trips = &self.network.read_calls.round_trips;
+            round_trips.lock().insert(self.target, sent.elapsed());
         }
         Ok(
             match append_result(response).map_err(|e| self.network_error(e))? {

@@ -15,8 +15,8 @@ use crate::raft::types::codec::{log_id_to_vlog, vote_to_vlog};
 
 /// Confirms the leader before openraft has processed its heartbeat.
 ///
-/// openraft responds to a heartbeat only after all earlier entries are durable. A linearizable read needs the
-/// responses of a majority, so it would wait for the writes of other clients.
+/// openraft responds to a heartbeat only after all earlier entries are durable. A linearizable read may
+/// need these responses, and would then wait for the writes of other clients.
 #[derive(Clone)]
 pub(super) struct LeaderConfirmation {
     raft: Raft,

@@ -1,13 +1,16 @@
 //! Messages between members. `client` sends requests, `server` and `heartbeat` handle them, and `identity`
 //! verifies the other member.
 
+pub mod call_stream;
 mod client;
 mod connections;
 mod failures;
 mod heartbeat;
 mod identity;
 mod inflights;
+mod read_calls;
 pub mod read_index;
+mod read_quorum;
 mod server;
 
 pub(in crate::raft) use client::NetworkFactory;

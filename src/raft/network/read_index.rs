@@ -2,7 +2,8 @@
 //!
 //! A round obtains one read index for all reads that waited when it started, and waits until this member has
 //! applied it. In a round of the leader, a quorum confirms the leadership. In a round of a follower or a
-//! learner, the member requests the read index from the leader, which treats the request like a read.
+//! learner, the member requests the read index from the leader. `read_quorum` selects the members that
+//! confirm the leadership.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,13 +15,14 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
-use tonic::Code;
 
 use super::NetworkFactory;
+use super::read_quorum::LeaderState;
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::state_machine::Raft;
-use crate::raft::types::NodeId;
+use crate::raft::types::codec::vote_from_vlog;
 use crate::raft::types::errors::ReadError;
+use crate::raft::types::{NodeId, Vote};
 
 planted!(mod "../../../jepsen/planted/read_index.rs");
 
@@ -50,8 +52,7 @@ type Waiter = oneshot::Sender<RoundResult>;
 /// The rounds of this member in both roles. Cheap to clone.
 #[derive(Clone)]
 pub struct ReadIndex {
-    node_id: NodeId,
-    contact: LeaderContact,
+    member: Arc<Member>,
     as_leader: Rounds,
     as_follower: Rounds,
 }
@@ -59,28 +60,24 @@ pub struct ReadIndex {
 impl ReadIndex {
     /// Starts the tasks that run the rounds. They end when the last clone is dropped.
     pub fn spawn(raft: Raft, store: Arc<Store>, network: NetworkFactory, contact: LeaderContact) -> Self {
-        let node_id = *raft.node_id();
-        let as_leader = Rounds::of_leader(raft.clone(), contact.clone());
-        let follower = Arc::new(Follower {
+        let member = Arc::new(Member {
             raft,
             store,
             network,
-            contact: contact.clone(),
-            as_leader: as_leader.clone(),
+            contact,
             overdue: AtomicU64::new(0),
         });
         Self {
-            node_id,
-            contact,
-            as_leader,
-            as_follower: Rounds::of_follower(follower),
+            as_leader: Rounds::of_leader(member.clone()),
+            as_follower: Rounds::of_follower(member.clone()),
+            member,
         }
     }
 
     /// Waits until this member has applied every entry that was committed before the call.
     pub async fn barrier(&self) -> RoundResult {
-        match self.contact.current_leader() {
-            Some(leader) if leader == self.node_id => self.as_leader.join().await,
+        match self.member.contact.current_leader() {
+            Some(leader) if leader == *self.member.raft.node_id() => self.as_leader.join().await,
             Some(_) => self.as_follower.join().await,
             None => Err(ReadError::NotLeader),
         }
@@ -89,6 +86,15 @@ impl ReadIndex {
     /// Like [`ReadIndex::barrier`], but succeeds only if a quorum confirms that this member is the leader.
     pub async fn confirm_leader(&self) -> RoundResult {
         self.as_leader.join().await
+    }
+
+    /// Returns a read index for the member `caller`, which has stated `vote`. This member may not have
+    /// applied it yet.
+    pub async fn for_member(&self, caller: NodeId, vote: Vote) -> RoundResult {
+        match LeaderState::read(&self.member.raft).await {
+            Some(leader) if leader.is_confirmed_by(caller, vote) => Ok(leader.committed),
+            _ => self.confirm_leader().await,
+        }
     }
 }
 
@@ -99,14 +105,14 @@ struct Rounds {
 }
 
 impl Rounds {
-    fn of_leader(raft: Raft, contact: LeaderContact) -> Self {
-        let start = move || confirm(raft.clone(), contact.clone());
+    fn of_leader(member: Arc<Member>) -> Self {
+        let start = move || member.clone().leader_round();
         planted!("read-index-reused" => return bugs::reuse_last_round(Self::spawn(start)));
         Self::spawn(start)
     }
 
-    fn of_follower(follower: Arc<Follower>) -> Self {
-        let start = move || follower.clone().round();
+    fn of_follower(member: Arc<Member>) -> Self {
+        let start = move || member.clone().follower_round();
         planted!("follower-reuses-read-index" => return bugs::reuse_last_round(Self::spawn(start)));
         Self::spawn(start)
     }
@@ -148,20 +154,40 @@ impl Rounds {
     }
 }
 
-/// Runs the rounds of a follower or a learner.
-struct Follower {
+/// Runs the rounds of this member.
+struct Member {
     raft: Raft,
     store: Arc<Store>,
     network: NetworkFactory,
     contact: LeaderContact,
-    as_leader: Rounds,
     /// The highest read index that was not applied in time. Until it is, reads fail without a wait, so that
     /// clients that spread their calls over all members are delayed only once.
     overdue: AtomicU64,
 }
 
-impl Follower {
-    async fn round(self: Arc<Self>) -> RoundResult {
+impl Member {
+    async fn leader_round(self: Arc<Self>) -> RoundResult {
+        let raft = &self.raft;
+        planted!("stale-read-deposed" => if let Some(at) = bugs::unconfirmed(raft).await? { return Ok(at) });
+        let by_nearest = async {
+            let leader = LeaderState::read(raft).await?;
+            leader
+                .confirm(&self.network.read_calls)
+                .await
+                .then_some(leader.committed)
+        };
+        let read_index = tokio::select! {
+            biased;
+            read_index = by_nearest => read_index,
+            error = wait_quorum_lost(&self.contact) => return Err(error),
+        };
+        match read_index {
+            Some(index) => wait_applied(raft, &self.store, index).await.map(|()| index),
+            None => confirm_by_heartbeats(raft, &self.contact).await,
+        }
+    }
+
+    async fn follower_round(self: Arc<Self>) -> RoundResult {
         if self.store.applied_index() < self.overdue.load(Ordering::Relaxed) {
             return Err(ReadError::Lagging);
         }
@@ -179,31 +205,34 @@ impl Follower {
         Err(ReadError::Lagging)
     }
 
-    async fn request_read_index(&self) -> Result<u64, ReadError> {
+    async fn request_read_index(self: &Arc<Self>) -> Result<u64, ReadError> {
         let leader = self.contact.current_leader().ok_or(ReadError::NotLeader)?;
         if leader == *self.raft.node_id() {
             // This member was elected while the reads waited for their round.
-            return self.as_leader.join().await;
+            return Box::pin(self.clone().leader_round()).await;
         }
         let membership = self.raft.metrics().borrow_watched().membership_config.clone();
         let addrs = membership
             .membership()
             .get_node(&leader)
             .ok_or(ReadError::NotLeader)?;
+        self.network.identity().set_member_addr(leader, &addrs.peer_addr);
+        let vote = vote_from_vlog(self.store.log().vote().ok_or(ReadError::NotLeader)?);
         let response = tokio::select! {
             biased;
-            response = self.network.read_index(leader, addrs) => response,
+            response = self.network.read_calls.read_index(leader, vote) => response,
             // A leader that hangs or is cut off keeps its connections open.
             () = self.contact.wait_replaced(leader) => return Err(ReadError::NotLeader),
         };
-        response.map_err(|status| {
+        let response = response.map_err(|status| {
             tracing::debug!(leader, %status, "requesting a read index failed");
-            // This response may overtake the announcement of the transfer.
-            if status.code() == Code::Aborted {
-                self.contact.expect_successor();
-            }
             ReadError::NotLeader
-        })
+        })?;
+        // This response may overtake the announcement of the transfer.
+        if response.is_leader_changing {
+            self.contact.expect_successor();
+        }
+        response.log_index.ok_or(ReadError::NotLeader)
     }
 }
 
@@ -230,20 +259,19 @@ async fn wait_quorum_lost(contact: &LeaderContact) -> ReadError {
     }
 }
 
-/// Runs a round of the leader.
-async fn confirm(raft: Raft, contact: LeaderContact) -> RoundResult {
-    planted!("stale-read-deposed" => if let Some(at) = bugs::unconfirmed(&raft).await? { return Ok(at) });
+/// Runs a round of the leader in openraft, which sends a heartbeat to all members.
+async fn confirm_by_heartbeats(raft: &Raft, contact: &LeaderContact) -> RoundResult {
     let mut attempt = 1;
     loop {
         let confirmed = tokio::select! {
             biased;
             confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex) => confirmed,
-            error = wait_quorum_lost(&contact) => return Err(error),
+            error = wait_quorum_lost(contact) => return Err(error),
         };
         match confirmed {
             Ok(linearizer) => {
                 let state = linearizer
-                    .await_ready(&raft)
+                    .await_ready(raft)
                     .await
                     .map_err(|e| ReadError::Stopped {
                         reason: e.to_string(),

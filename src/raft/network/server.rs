@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
-use futures::{Stream, StreamExt, stream};
+use futures::{FutureExt, Stream, StreamExt, stream};
 use nezha_api::peer;
 use nezha_api::peer::peer_service_server::PeerService;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -16,6 +16,7 @@ use openraft::raft::{
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::call_stream;
 use super::failures::PeerFailures;
 use super::heartbeat::LeaderConfirmation;
 use super::identity::PeerIdentity;
@@ -28,9 +29,10 @@ use crate::raft::snapshot::Snapshot;
 use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
 use crate::raft::state_machine::{Raft, was_removed};
 use crate::raft::types::codec::{
-    check_sequence, entry_from_peer, log_id_from_peer, log_id_to_peer, vote_from_peer, vote_to_peer,
+    check_sequence, entry_from_peer, log_id_from_peer, log_id_to_peer, vote_from_peer, vote_from_vlog,
+    vote_to_peer,
 };
-use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
+use crate::raft::types::{Entry, LogId, NodeId, TypeConfig, Vote};
 use nezha_store::Store;
 use nezha_store::data_dir::RecordError;
 use nezha_store::index::feature_level;
@@ -159,6 +161,17 @@ fn append_response(result: StreamAppendResult<TypeConfig>) -> peer::AppendRespon
     peer::AppendResponse { result: Some(result) }
 }
 
+async fn read_index(running: Arc<Running>, from: NodeId, vote: peer::Vote) -> peer::ReadIndexResponse {
+    let log_index = match vote_from_peer(Some(vote)) {
+        Ok(vote) => running.reads.for_member(from, vote).await.ok(),
+        Err(_) => None,
+    };
+    peer::ReadIndexResponse {
+        log_index,
+        is_leader_changing: log_index.is_none() && running.contact.is_changing(),
+    }
+}
+
 fn vote_request(message: peer::VoteRequest) -> io::Result<VoteRequest<TypeConfig>> {
     let mut request = VoteRequest::new(
         vote_from_peer(message.vote)?,
@@ -195,6 +208,8 @@ type Appends = Pin<Box<dyn Stream<Item = Result<peer::AppendResponse, Status>> +
 #[tonic::async_trait]
 impl PeerService for PeerServer {
     type AppendStreamStream = Appends;
+    type ReadIndexesStream = call_stream::Responses;
+    type CurrentVotesStream = call_stream::Responses;
     type InstallSnapshotStream = SnapshotResponses;
 
     async fn identify(
@@ -343,17 +358,25 @@ impl PeerService for PeerServer {
         Ok(self.identity.respond(from, append_response(result)))
     }
 
-    async fn read_index(
+    async fn read_indexes(
         &self,
-        request: Request<peer::ReadIndexRequest>,
-    ) -> Result<Response<peer::ReadIndexResponse>, Status> {
-        let from = self.identity.check(request.metadata())?;
-        let running = self.running()?;
-        match running.reads.confirm_leader().await {
-            Ok(log_index) => Ok(self.identity.respond(from, peer::ReadIndexResponse { log_index })),
-            Err(error) if running.contact.is_changing() => Err(Status::aborted(error.to_string())),
-            Err(error) => Err(Status::unavailable(error.to_string())),
-        }
+        request: Request<Streaming<peer::CallMessage>>,
+    ) -> Result<Response<call_stream::Responses>, Status> {
+        let running = Arc::new(self.running()?.clone());
+        call_stream::serve(&self.identity, request, move |from, vote| {
+            read_index(running.clone(), from, vote).map(|response| (response, ()))
+        })
+    }
+
+    async fn current_votes(
+        &self,
+        request: Request<Streaming<peer::CallMessage>>,
+    ) -> Result<Response<call_stream::Responses>, Status> {
+        let log = self.running()?.store.log().clone();
+        call_stream::serve(&self.identity, request, move |_, ()| {
+            let vote = log.vote().map(|vote| vote_to_peer(&vote_from_vlog(vote)));
+            std::future::ready((vote.unwrap_or_default(), ()))
+        })
     }
 
     async fn vote(

@@ -20,6 +20,7 @@ use tonic::codegen::{BoxFuture, Service};
 use super::connection_limit::Activity;
 use super::limits::PortLimits;
 use super::socket::{Socket, SocketState};
+use crate::raft::call_stream::PortStop;
 use crate::server::memory::response_body::{OpenCall, ResponseBody};
 use crate::server::memory::{Account, Count};
 
@@ -70,12 +71,16 @@ pub struct ServedConnection<S> {
 }
 
 impl<S: PortService> ServedConnection<S> {
-    /// Adds the call to the extensions of its request. The call of a member has the [`Activity`] instead.
+    /// Adds the call to the extensions of its request. The call of a member has the [`Activity`] and the
+    /// [`PortStop`] instead.
     pub fn prepare(&self, extensions: &mut Extensions, call: Option<OpenCall>) {
         self.activity.call_arrived();
         match call {
             Some(call) => drop(extensions.insert(call)),
-            None => drop(extensions.insert(self.activity.clone())),
+            None => {
+                extensions.insert(self.activity.clone());
+                extensions.insert(PortStop(self.stop.clone()));
+            }
         }
     }
 

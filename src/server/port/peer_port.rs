@@ -17,7 +17,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::addr_problem;
-use crate::raft::PeerServer;
+use crate::raft::{PeerServer, call_stream};
 
 /// The methods that a node calls before this member has recorded its start.
 pub const UNCHECKED_PATHS: [&str; 2] = [
@@ -147,6 +147,8 @@ impl PeerPort {
 #[tonic::async_trait]
 impl PeerService for PeerPort {
     type AppendStreamStream = <PeerServer as PeerService>::AppendStreamStream;
+    type ReadIndexesStream = call_stream::Responses;
+    type CurrentVotesStream = call_stream::Responses;
     type InstallSnapshotStream = <PeerServer as PeerService>::InstallSnapshotStream;
 
     async fn identify(
@@ -189,11 +191,18 @@ impl PeerService for PeerPort {
         self.server()?.append(request).await
     }
 
-    async fn read_index(
+    async fn read_indexes(
         &self,
-        request: Request<peer::ReadIndexRequest>,
-    ) -> Result<Response<peer::ReadIndexResponse>, Status> {
-        self.server()?.read_index(request).await
+        request: Request<Streaming<peer::CallMessage>>,
+    ) -> Result<Response<call_stream::Responses>, Status> {
+        self.server()?.read_indexes(request).await
+    }
+
+    async fn current_votes(
+        &self,
+        request: Request<Streaming<peer::CallMessage>>,
+    ) -> Result<Response<call_stream::Responses>, Status> {
+        self.server()?.current_votes(request).await
     }
 
     async fn vote(
@@ -300,7 +309,15 @@ mod tests {
             (&open, Some((3, 30)), Code::Unavailable, false),
             (&open, Some((2, 21)), Code::FailedPrecondition, true),
         ] {
-            for method in ["Append", "AppendStream", "Vote", "InstallSnapshot", "ReadRecord"] {
+            for method in [
+                "Append",
+                "AppendStream",
+                "Vote",
+                "InstallSnapshot",
+                "ReadRecord",
+                "ReadIndexes",
+                "CurrentVotes",
+            ] {
                 let (status, read) = flood(port, method, sender).await;
                 assert_eq!(
                     (status.code(), read),

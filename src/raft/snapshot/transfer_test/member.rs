@@ -225,6 +225,8 @@ fn unimplemented<T>() -> Result<Response<T>, Status> {
 
 #[tonic::async_trait]
 impl PeerService for SnapshotOnlyService {
+    type ReadIndexesStream = crate::raft::call_stream::Responses;
+    type CurrentVotesStream = crate::raft::call_stream::Responses;
     type AppendStreamStream = stream::Pending<Result<peer::AppendResponse, Status>>;
     type InstallSnapshotStream = SnapshotResponses;
 
@@ -271,10 +273,17 @@ impl PeerService for SnapshotOnlyService {
         unimplemented()
     }
 
-    async fn read_index(
+    async fn read_indexes(
         &self,
-        _: Request<peer::ReadIndexRequest>,
-    ) -> Result<Response<peer::ReadIndexResponse>, Status> {
+        _: Request<Streaming<peer::CallMessage>>,
+    ) -> Result<Response<Self::ReadIndexesStream>, Status> {
+        unimplemented()
+    }
+
+    async fn current_votes(
+        &self,
+        _: Request<Streaming<peer::CallMessage>>,
+    ) -> Result<Response<Self::CurrentVotesStream>, Status> {
         unimplemented()
     }
 

@@ -1,0 +1,148 @@
+//! Confirms the leadership for a read with as few messages as possible.
+//!
+//! A commit index of the leader's term is a read index if a quorum still had the leader's vote at some time
+//! after the read arrived: no later leader was elected before the read. A member saves a vote in its log
+//! before it grants the vote, so the vote in its log is the proof. No clock is involved.
+//!
+//! openraft sends a heartbeat to all members for each round, also to learners. This module asks only the
+//! nearest voters. A follower that requests a read index states its own vote, so with three voters the leader
+//! asks no other member.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use openraft::ServerState;
+use tokio::time::timeout;
+
+use super::read_calls::ReadCalls;
+use crate::raft::state_machine::Raft;
+use crate::raft::types::{NodeId, StoredMembership, Vote};
+
+/// The leader waits for a voter for twice its round-trip time, plus this time.
+const EXTRA_WAIT: Duration = Duration::from_millis(10);
+
+/// The state of a leader that has committed an entry in its term.
+pub(super) struct LeaderState {
+    vote: Vote,
+    /// The commit index.
+    pub(super) committed: u64,
+    membership: Arc<StoredMembership>,
+}
+
+impl LeaderState {
+    /// Returns the current state; `None` if this member is not the leader, or has no such entry yet.
+    pub(super) async fn read(raft: &Raft) -> Option<Self> {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        // Unlike `with_raft_state`, this logs no error if the read is canceled.
+        let request = raft.external_request(|state| {
+            let vote = *state.vote_ref();
+            if state.server_state == ServerState::Leader
+                && let Some(committed) = state.local_committed()
+                && committed.leader_id == vote.leader_id
+            {
+                let _ = sender.send(Self {
+                    vote,
+                    committed: committed.index,
+                    membership: state.membership_state.effective().clone(),
+                });
+            }
+        });
+        request.await.ok()?;
+        receiver.await.ok()
+    }
+
+    /// Whether the leader and `member`, which has stated `vote`, are a quorum for this leader.
+    pub(super) fn is_confirmed_by(&self, member: NodeId, vote: Vote) -> bool {
+        vote == self.vote && self.is_quorum_with(&[member])
+    }
+
+    /// Requests the votes of the nearest quorum. Returns whether all have confirmed this leader in time.
+    pub(super) async fn confirm(&self, calls: &ReadCalls) -> bool {
+        let Some((voters, round_trip)) = self.nearest_quorum(|id| calls.round_trips.lock().get(&id).copied())
+        else {
+            return false;
+        };
+        let confirmations = voters.into_iter().map(|id| async move {
+            let vote = timeout(2 * round_trip + EXTRA_WAIT, calls.current_vote(id)).await;
+            if matches!(vote, Ok(Ok(vote)) if vote == self.vote) {
+                return Ok(());
+            }
+            // Later rounds avoid this voter until it responds to a heartbeat.
+            calls.round_trips.lock().remove(&id);
+            Err(())
+        });
+        try_join_all(confirmations).await.is_ok()
+    }
+
+    /// Returns the nearest voters that are a quorum with the leader, and their longest round-trip time.
+    fn nearest_quorum(
+        &self,
+        round_trip: impl Fn(NodeId) -> Option<Duration>,
+    ) -> Option<(Vec<NodeId>, Duration)> {
+        let others = self
+            .membership
+            .voter_ids()
+            .filter(|id| *id != self.vote.leader_id.node_id);
+        let mut by_distance = BTreeSet::from_iter(others.filter_map(|id| Some((round_trip(id)?, id))));
+        let (mut voters, mut longest) = (Vec::new(), Duration::ZERO);
+        while !self.is_quorum_with(&voters) {
+            let (round_trip, id) = by_distance.pop_first()?;
+            longest = round_trip;
+            voters.push(id);
+        }
+        Some((voters, longest))
+    }
+
+    /// Whether the leader and `others` are a majority; during a change, of both the old and the new voters.
+    fn is_quorum_with(&self, others: &[NodeId]) -> bool {
+        let confirms = |id: &&NodeId| **id == self.vote.leader_id.node_id || others.contains(id);
+        let mut configs = self.membership.get_joint_config().iter();
+        configs.all(|voters| 2 * voters.iter().filter(confirms).count() > voters.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::Membership;
+
+    use super::*;
+
+    /// Returns member 1 as the leader of term 7. The members up to 9 that are not in `configs` are learners.
+    fn leader(configs: &[&[NodeId]]) -> LeaderState {
+        let configs = configs.iter().map(|voters| voters.iter().copied().collect());
+        let membership = Membership::new_with_defaults(configs.collect(), 1..=9);
+        LeaderState {
+            vote: Vote::new_committed(7, 1),
+            committed: 1,
+            membership: Arc::new(StoredMembership::new(None, membership)),
+        }
+    }
+
+    #[test]
+    fn the_caller_confirms_the_leader_only_with_its_vote_and_as_part_of_a_quorum() {
+        let (three, vote) = (leader(&[&[1, 2, 3]]), Vote::new_committed(7, 1));
+        assert!(three.is_confirmed_by(2, vote));
+        for other in [Vote::new(8, 3), Vote::new_committed(6, 1)] {
+            assert!(!three.is_confirmed_by(2, other));
+        }
+        assert!(!three.is_confirmed_by(9, vote), "a learner");
+        assert!(!three.is_confirmed_by(1, vote), "the leader counts once");
+        for configs in [&[&[1, 2, 3, 4][..]][..], &[&[1, 2, 3], &[1, 3, 4]], &[&[2, 3]]] {
+            assert!(!leader(configs).is_confirmed_by(2, vote), "{configs:?}");
+        }
+    }
+
+    #[test]
+    fn the_leader_asks_the_nearest_voters_that_respond() {
+        // Higher ids are nearer, and member 5 does not respond.
+        let round_trip = |id| (id != 5).then(|| Duration::from_millis(10 - id));
+        let asked = |configs: &[&[NodeId]]| Some(leader(configs).nearest_quorum(round_trip)?.0);
+        assert_eq!(asked(&[&[1]]), Some(vec![]));
+        assert_eq!(asked(&[&[1, 2, 3]]), Some(vec![3]));
+        assert_eq!(asked(&[&[1, 2, 3, 4, 5]]), Some(vec![4, 3]));
+        assert_eq!(asked(&[&[1, 2, 3], &[1, 2]]), Some(vec![3, 2]));
+        assert_eq!(asked(&[&[1, 5]]), None);
+    }
+}
