@@ -22,7 +22,7 @@ pub async fn connect(
         .map_err(|_| format!("no connection to {}", member.node.peer_addr))?;
     let (raft, id) = (raft.clone(), member.id);
     let sign = move |mut request: Request<()>| {
-        raft.sign(request.metadata_mut(), id);
+        raft.identity().sign(request.metadata_mut(), id);
         Ok(request)
     };
     Ok(MaintenanceServiceClient::with_interceptor(channel, sign))

@@ -21,7 +21,6 @@ use openraft::{RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
-use tonic::metadata::MetadataMap;
 
 use super::clock::LogClock;
 use super::handle::pending_commit::OldestUncommitted;
@@ -33,7 +32,7 @@ use super::log::storage::LogStore;
 use super::log::write_stages::{GroupTimes, StageTimes, WriteStages};
 use super::log::writer::LogWriter;
 use super::network::read_index::ReadIndex;
-use super::network::{NetworkFactory, PeerServer};
+use super::network::{NetworkFactory, PeerIdentity, PeerServer};
 use super::settings::RaftSettings;
 use super::snapshot::{TransferLimits, TransferTimeouts};
 use super::state_machine::{Raft, StateMachine};
@@ -258,9 +257,9 @@ impl RaftHandle {
         self.reads.confirm_leader().await.map(drop)
     }
 
-    /// Adds the identity of this member to a request for the peer port of member `to`.
-    pub fn sign(&self, metadata: &mut MetadataMap, to: NodeId) {
-        self.network.identity().sign(metadata, to);
+    /// Returns the identity of this member, which requests for the peer ports of others need.
+    pub fn identity(&self) -> &Arc<PeerIdentity> {
+        self.network.identity()
     }
 
     /// Durations of the log's groups on this member.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::OptionFuture;
-use nezha_api::client::{Dialer, MemberChannel};
+use nezha_api::client::Dialer;
 use nezha_api::codec::SizedCodec;
 use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
 use prost::Message;
@@ -17,12 +17,13 @@ use tower::util::MapResponse;
 
 use super::call_context::{CUT_OFF, CallContext, LEADER_REVISION, Origin, REQUEST_BYTES};
 use super::leader_connection::{LARGE_MESSAGE_BYTES, LeaderConnection};
-use super::methods::{Access, Method, Row};
+use super::methods::{Access, Method};
+use super::write_stream;
 use crate::node_state::NodeState;
 use crate::server::memory::admission::{
     AdmittedBody, BodyKind, FORWARDED_WINDOW_BYTES, MessageLimit, PermitSlot,
 };
-use crate::server::memory::{Admitted, Cause, Reply, UNCOUNTED_BYTES_MAX};
+use crate::server::memory::{Account, Admitted, Cause, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 
 /// The responses of the leader are counted, because a slow client keeps them in the memory of this member.
 const RESPONSE_LIMIT: MessageLimit = MessageLimit {
@@ -42,7 +43,7 @@ impl Forwarder {
     /// Creates the forwarder of `node`. `dialer` connects to the leader.
     pub fn new(node: Arc<NodeState>, dialer: Dialer) -> Self {
         Self {
-            connection: LeaderConnection::new(dialer, node.local_header().cluster_id),
+            connection: LeaderConnection::new(dialer, node.raft.identity().clone()),
             node,
         }
     }
@@ -78,41 +79,33 @@ impl Forwarder {
                 "the earlier calls of this connection",
             ));
         };
-        let (channel, request, path) = self.prepare(leader, &method.row, message, call)?;
-        let (slot, has_responded) = (PermitSlot::default(), Arc::new(AtomicBool::new(false)));
-        let admit = {
-            let (slot, account, until) = (slot.clone(), call.account.clone(), call.deadline);
-            let has_responded = has_responded.clone();
-            move |response: http::Response<Body>| {
-                if response.headers().contains_key(CUT_OFF) {
-                    account.accountant().cut_off(&account, Cause::Forwarded);
-                }
-                has_responded.store(
-                    !response.headers().contains_key(Status::GRPC_STATUS),
-                    Ordering::Relaxed,
-                );
-                response.map(|body| Body::new(AdmittedBody::new(body, RESPONSE_LIMIT, account, slot, until)))
-            }
+        let info = self.node.leader_info();
+        let addr = info
+            .leader_peer_addr
+            .as_deref()
+            .filter(|_| info.leader.as_ref() == Some(leader));
+        let bytes = message.encoded_len();
+        let is_shared = bytes <= write_stream::MESSAGE_BYTES_MAX && (method.shares_stream)(&message);
+        let attempt = Attempt {
+            forwarder: self,
+            leader,
+            addr: addr.ok_or_else(|| self.node.not_leader())?,
+            path: method.row.path(call.is_etcd),
+            call,
         };
-        let channel = MapResponse::new(channel, admit);
+        let (mut request, slot) = (call.forwarded(message), PermitSlot::default());
+        if bytes as u64 > UNCOUNTED_BYTES_MAX {
+            request.metadata_mut().insert(REQUEST_BYTES, bytes.into());
+        }
         let sending = async {
-            let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
-            grpc.ready()
-                .await
-                .map_err(|error| Status::from_error(error.into()))?;
-            let response = grpc.unary(request, path, SizedCodec::<Q, A>::default()).await;
-            response.map_err(|status| {
-                let has_responded = has_responded.load(Ordering::Relaxed);
-                // After the headers, the leader reports a cut-off with the reset ENHANCE_YOUR_CALM.
-                if has_responded && status.code() == Code::ResourceExhausted && status.details().is_empty() {
-                    call.account.accountant().cut_off(&call.account, Cause::Forwarded);
-                }
-                // Without memory for the response, the error would say that nothing was changed.
-                if access == Access::LeaderWrite && has_responded {
-                    return errors::response_failed(&self.node.name, &status);
-                }
-                status
-            })
+            if is_shared
+                && let Ok(_bytes) = call.account.shared_stream_bytes.try_acquire_many(bytes as u32)
+                && let Some(response) = attempt.send_shared::<A>(&request, &slot).await?
+            {
+                return Ok(response);
+            }
+            // Boxed, so that the future of a small write stays small.
+            Box::pin(attempt.send_alone(request, access, slot.clone())).await
         };
         let sent = Instant::now();
         let mut response = self.wait_response(leader, access, call, sending).await?;
@@ -125,36 +118,6 @@ impl Forwarder {
             response.merge(&header[..]).expect("each response has a header");
         }
         Ok(Admitted(response, slot.take()))
-    }
-
-    /// Returns connection, request and path of a forwarded call.
-    fn prepare<Q: Message>(
-        &self,
-        leader: &LeaderHint,
-        row: &Row,
-        message: Q,
-        call: &CallContext,
-    ) -> Result<(MemberChannel, Request<Q>, PathAndQuery), Status> {
-        let info = self.node.leader_info();
-        let Some(addr) = info
-            .leader_peer_addr
-            .as_ref()
-            .filter(|_| info.leader.as_ref() == Some(leader))
-        else {
-            return Err(self.node.not_leader());
-        };
-        let bytes = message.encoded_len();
-        let channel = self.connection.channel(leader.id, addr, bytes)?;
-        let mut request = call.forwarded(message);
-        if bytes as u64 > UNCOUNTED_BYTES_MAX {
-            request.metadata_mut().insert(REQUEST_BYTES, bytes.into());
-        }
-        self.node.raft.sign(request.metadata_mut(), leader.id);
-        Ok((
-            channel,
-            request,
-            PathAndQuery::from_static(row.path(call.is_etcd)),
-        ))
     }
 
     async fn wait_response<A>(
@@ -209,6 +172,111 @@ impl Forwarder {
             &status,
         )
     }
+}
+
+/// One attempt to forward a call.
+struct Attempt<'a> {
+    forwarder: &'a Forwarder,
+    leader: &'a LeaderHint,
+    /// Peer address of the leader.
+    addr: &'a str,
+    path: &'static str,
+    call: &'a CallContext,
+}
+
+impl Attempt<'_> {
+    /// Sends the call on the shared stream. Returns `None` if it has changed nothing and must be sent alone.
+    async fn send_shared<A: Message + Default>(
+        &self,
+        request: &Request<impl Message>,
+        slot: &PermitSlot,
+    ) -> Result<Option<Response<A>>, Status> {
+        let stream = self
+            .forwarder
+            .connection
+            .write_stream(self.leader.id, self.addr)?;
+        let response = match stream.call(write_stream::encode_call(self.path, request)).await {
+            Ok(response) if response.is_too_large => return Ok(None),
+            Ok(response) => {
+                let bytes = response.body.len() as u64;
+                // Such a response has values, so the call has not written.
+                if bytes > UNCOUNTED_BYTES_MAX {
+                    let Some(permit) = self.call.account.try_acquire(Purpose::Response, bytes) else {
+                        return Ok(None);
+                    };
+                    slot.fill(permit);
+                }
+                write_stream::decode_response(response)
+            }
+            // Only the text, because the error of the stream must not state that this call has not run.
+            Err(error) if error.may_have_run => Err(Status::unavailable(error.status.message())),
+            Err(error) if errors::is_safe_to_retry(&error.status) => Err(error.status),
+            // The leader has refused or closed the stream. A separate call receives a specific error.
+            Err(_) => return Ok(None),
+        };
+        if response
+            .as_ref()
+            .map_or_else(Status::metadata, Response::metadata)
+            .contains_key(CUT_OFF)
+        {
+            cut_off(&self.call.account);
+        }
+        response.map(Some)
+    }
+
+    /// Sends the call on its own HTTP/2 stream. `slot` receives the permit of a large response.
+    async fn send_alone<Q, A>(
+        &self,
+        mut request: Request<Q>,
+        access: Access,
+        slot: PermitSlot,
+    ) -> Result<Response<A>, Status>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let (Forwarder { node, connection }, call) = (self.forwarder, self.call);
+        let channel = connection.channel(self.leader.id, self.addr, request.get_ref().encoded_len())?;
+        node.raft.identity().sign(request.metadata_mut(), self.leader.id);
+        let has_responded = Arc::new(AtomicBool::new(false));
+        let admit = {
+            let (account, until, has_responded) =
+                (call.account.clone(), call.deadline, has_responded.clone());
+            move |response: http::Response<Body>| {
+                if response.headers().contains_key(CUT_OFF) {
+                    cut_off(&account);
+                }
+                has_responded.store(
+                    !response.headers().contains_key(Status::GRPC_STATUS),
+                    Ordering::Relaxed,
+                );
+                response.map(|body| Body::new(AdmittedBody::new(body, RESPONSE_LIMIT, account, slot, until)))
+            }
+        };
+        let mut grpc = Grpc::new(MapResponse::new(channel, admit)).max_decoding_message_size(usize::MAX);
+        grpc.ready()
+            .await
+            .map_err(|error| Status::from_error(error.into()))?;
+        let path = PathAndQuery::from_static(self.path);
+        let response = grpc.unary(request, path, SizedCodec::<Q, A>::default()).await;
+        response.map_err(|status| {
+            let has_responded = has_responded.load(Ordering::Relaxed);
+            // After the headers, the leader reports a cut-off with the reset ENHANCE_YOUR_CALM.
+            if has_responded && status.code() == Code::ResourceExhausted && status.details().is_empty() {
+                cut_off(&call.account);
+            }
+            // Without memory for the response, the error would say that nothing was changed.
+            if access == Access::LeaderWrite && has_responded {
+                return errors::response_failed(&node.name, &status);
+            }
+            status
+        })
+    }
+}
+
+/// Closes the connection of a client that the leader has cut off.
+fn cut_off(account: &Account) {
+    account.accountant().cut_off(account, Cause::Forwarded);
 }
 
 /// Returns the error for a call to which `leader` has not responded in time.

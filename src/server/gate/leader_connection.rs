@@ -1,13 +1,16 @@
 //! The connections to the leader, over which this node forwards calls.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_api::client::{Dialer, MemberChannel};
 use nezha_api::errors;
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tonic::Status;
 use tonic::transport::Endpoint;
 
+use super::write_stream::{self, WriteStream};
+use crate::raft::PeerIdentity;
 use crate::server::memory::admission::RESPONSE_WINDOW_BYTES;
 
 /// Timeout of connecting to the leader.
@@ -26,14 +29,15 @@ pub(super) const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 /// another node.
 pub struct LeaderConnection {
     dialer: Dialer,
-    cluster_id: u64,
+    identity: Arc<PeerIdentity>,
     current: Mutex<Option<(String, Channels)>>,
 }
 
-#[derive(Clone)]
 struct Channels {
     small: MemberChannel,
     large: MemberChannel,
+    /// Uses `small`. With the id of the leader for which it was opened.
+    writes: Option<(u64, Arc<WriteStream>)>,
 }
 
 impl Channels {
@@ -43,30 +47,39 @@ impl Channels {
 }
 
 impl LeaderConnection {
-    pub fn new(dialer: Dialer, cluster_id: u64) -> Self {
+    pub fn new(dialer: Dialer, identity: Arc<PeerIdentity>) -> Self {
         Self {
             dialer,
-            cluster_id,
+            identity,
             current: Mutex::default(),
         }
     }
 
     /// Returns a channel to the leader `id` with the peer address `endpoint`, for a message of `bytes` bytes.
     pub fn channel(&self, id: u64, endpoint: &str, bytes: usize) -> Result<MemberChannel, Status> {
-        let mut current = self.current.lock();
-        let channels = match &*current {
-            Some((at, channels)) if at == endpoint && !channels.is_misdirected(id) => channels.clone(),
-            _ => {
-                let channels = self.connect(endpoint)?;
-                *current = Some((endpoint.to_owned(), channels.clone()));
-                channels
-            }
-        };
+        let channels = self.channels(id, endpoint)?;
         Ok(if bytes > LARGE_MESSAGE_BYTES {
-            channels.large
+            channels.large.clone()
         } else {
-            channels.small
+            channels.small.clone()
         })
+    }
+
+    /// Returns the stream of small writes to the leader `id`, and opens it if necessary.
+    pub(super) fn write_stream(&self, id: u64, endpoint: &str) -> Result<Arc<WriteStream>, Status> {
+        let Channels { small, writes, .. } = &mut *self.channels(id, endpoint)?;
+        writes.take_if(|(leader, stream)| *leader != id || stream.has_ended());
+        let open = || WriteStream::to_member(self.identity.clone(), id, small.clone(), write_stream::PATH);
+        Ok(writes.get_or_insert_with(|| (id, Arc::new(open()))).1.clone())
+    }
+
+    fn channels(&self, id: u64, endpoint: &str) -> Result<MappedMutexGuard<'_, Channels>, Status> {
+        let mut current = self.current.lock();
+        let valid = match current.take() {
+            Some((at, channels)) if at == endpoint && !channels.is_misdirected(id) => (at, channels),
+            _ => (endpoint.to_owned(), self.connect(endpoint)?),
+        };
+        Ok(MutexGuard::map(current, |current| &mut current.insert(valid).1))
     }
 
     fn connect(&self, endpoint: &str) -> Result<Channels, Status> {
@@ -76,8 +89,9 @@ impl LeaderConnection {
             .initial_stream_window_size(RESPONSE_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         Ok(Channels {
-            small: MemberChannel::new(self.dialer.lazy(to.clone()), self.cluster_id),
-            large: MemberChannel::new(self.dialer.lazy(to), self.cluster_id),
+            small: MemberChannel::new(self.dialer.lazy(to.clone()), self.identity.cluster_id),
+            large: MemberChannel::new(self.dialer.lazy(to), self.identity.cluster_id),
+            writes: None,
         })
     }
 }

@@ -14,10 +14,17 @@ use Size::{Pipeline, Small, SmallStream, Txn, Value, WatchStream};
 /// sender.
 pub const RAFT_SERVICE: &str = "/nezha.peer.v1.PeerService/";
 
+/// Expands to its first argument.
+macro_rules! first {
+    ($first:expr $(, $default:expr)?) => {
+        $first
+    };
+}
+
 /// Defines a [`Method`] for each row, and [`ROWS`].
 macro_rules! methods {
     ($($name:ident($request:ty): [$($path:literal),+] $(json [$($json:literal),+])?,
-        $ports:ident, $size:ident, $permission:ident, $access:expr;)*) => {
+        $ports:ident, $size:ident, $permission:ident, $access:expr $(, shared if $shared:expr)?;)*) => {
         $(pub static $name: Method<$request> = Method {
             row: Row {
                 paths: &[$($path),+],
@@ -27,6 +34,7 @@ macro_rules! methods {
                 permission: $permission,
             },
             access: $access,
+            shares_stream: first!($($shared,)? |_| false),
         };)*
 
         /// The rows of all methods.
@@ -36,11 +44,11 @@ macro_rules! methods {
 
 methods! {
     // NAME(request): [gRPC paths] json [paths below /v3/],
-    //     ports, size limit, permission, where it runs;
+    //     ports, size limit, permission, where it runs, whether it is forwarded on the shared stream;
     PUT(v1::PutRequest): ["/nezha.v1.KvService/Put"],
-        Both, Value, Write, |_| LeaderWrite;
+        Both, Value, Write, |_| LeaderWrite, shared if |_| true;
     DELETE(v1::DeleteRequest): ["/nezha.v1.KvService/Delete"],
-        Both, Value, Write, |_| LeaderWrite;
+        Both, Value, Write, |_| LeaderWrite, shared if |_| true;
     GET(v1::GetRequest): ["/nezha.v1.KvService/Get"],
         Client, Small, Read, |_| Local;
     SCAN(v1::ScanRequest): ["/nezha.v1.KvService/Scan"],
@@ -50,14 +58,14 @@ methods! {
         Client, Pipeline, User, |_| Local;
 
     ETCD_PUT(etcd::PutRequest): ["/etcdserverpb.KV/Put"] json ["kv/put"],
-        Both, Value, Write, |_| LeaderWrite;
+        Both, Value, Write, |_| LeaderWrite, shared if |put| !put.prev_kv;
     RANGE(etcd::RangeRequest): ["/etcdserverpb.KV/Range", "/nezha.v1.TxnService/Range"] json ["kv/range"],
         Client, Small, Read, |_| Local;
     DELETE_RANGE(etcd::DeleteRangeRequest):
         ["/etcdserverpb.KV/DeleteRange", "/nezha.v1.TxnService/DeleteRange"] json ["kv/deleterange"],
-        Both, Small, Write, |_| LeaderWrite;
+        Both, Small, Write, |_| LeaderWrite, shared if |delete| !delete.prev_kv;
     TXN(etcd::TxnRequest): ["/etcdserverpb.KV/Txn", "/nezha.v1.TxnService/Txn"] json ["kv/txn"],
-        Both, Txn, Write, txn_access;
+        Both, Txn, Write, txn_access, shared if txn_shares_stream;
     WATCH(etcd::WatchRequest): ["/etcdserverpb.Watch/Watch", "/nezha.v1.WatchService/Watch"] json ["watch"],
         Client, WatchStream, Read, |_| Watch;
 
@@ -73,11 +81,11 @@ methods! {
 
     LEASE_GRANT(etcd::LeaseGrantRequest):
         ["/etcdserverpb.Lease/LeaseGrant", "/nezha.v1.LeaseService/Grant"] json ["lease/grant"],
-        Both, Small, User, |_| LeaderWrite;
+        Both, Small, User, |_| LeaderWrite, shared if |_| true;
     LEASE_REVOKE(etcd::LeaseRevokeRequest):
         ["/etcdserverpb.Lease/LeaseRevoke", "/nezha.v1.LeaseService/Revoke"]
         json ["lease/revoke", "kv/lease/revoke"],
-        Both, Small, Write, |_| LeaderWrite;
+        Both, Small, Write, |_| LeaderWrite, shared if |_| true;
     LEASE_TIME_TO_LIVE(etcd::LeaseTimeToLiveRequest):
         ["/etcdserverpb.Lease/LeaseTimeToLive", "/nezha.v1.LeaseService/TimeToLive"]
         json ["lease/timetolive", "kv/lease/timetolive"],
@@ -177,12 +185,34 @@ methods! {
 
 /// As in etcd, a nested transaction counts as a write.
 fn txn_access(txn: &etcd::TxnRequest) -> Access {
-    let mut operations = txn.success.iter().chain(&txn.failure);
-    if operations.all(|operation| matches!(operation.request, Some(TxnOperation::RequestRange(_)))) {
+    if txn.success.iter().chain(&txn.failure).all(is_range) {
         Local
     } else {
         LeaderWrite
     }
+}
+
+fn is_range(operation: &etcd::RequestOp) -> bool {
+    matches!(operation.request, Some(TxnOperation::RequestRange(_)))
+}
+
+/// Whether each branch only reads single keys, or returns no keys. The writes of Kubernetes have this form.
+fn txn_shares_stream(txn: &etcd::TxnRequest) -> bool {
+    /// Limits the time for decoding the request, and keeps a response without keys below 4 KiB.
+    const OPERATIONS_MAX: usize = 128;
+    let only_writes = |operation: &etcd::RequestOp| match &operation.request {
+        Some(TxnOperation::RequestPut(put)) => !put.prev_kv,
+        Some(TxnOperation::RequestDeleteRange(delete)) => !delete.prev_kv,
+        _ => false,
+    };
+    let is_get = |operation: &etcd::RequestOp| match &operation.request {
+        Some(TxnOperation::RequestRange(range)) => range.range_end.is_empty(),
+        _ => false,
+    };
+    txn.compare.len() <= OPERATIONS_MAX
+        && [&txn.success, &txn.failure].iter().all(|branch| {
+            branch.len() <= OPERATIONS_MAX && (branch.iter().all(is_get) || branch.iter().all(only_writes))
+        })
 }
 
 /// A method whose requests have the type `Q`.
@@ -191,6 +221,9 @@ pub struct Method<Q> {
     pub row: Row,
     /// Returns where a request runs.
     pub access: fn(&Q) -> Access,
+    /// Returns whether a small request may be forwarded on the shared stream (`write_stream.rs`). Its
+    /// response must have no keys or values if it has written, because a large response is discarded.
+    pub shares_stream: fn(&Q) -> bool,
 }
 
 /// The rules for one method.

@@ -9,6 +9,7 @@ pub mod forward;
 pub mod leader_connection;
 pub mod methods;
 pub mod read_point;
+pub mod write_stream;
 
 use std::sync::Arc;
 

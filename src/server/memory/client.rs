@@ -17,6 +17,9 @@ pub const READERS_MAX: usize = 48;
 const FORWARDED_MAX: usize = 256;
 /// Maximum number of bytes that the large ones of these calls send before the leader admits them.
 const FORWARDED_BYTES_MAX: usize = 32 << 20;
+/// Maximum number of bytes that these calls have on the stream that all connections share. Further calls use
+/// their own streams, so that the writes of other clients do not wait behind them.
+const SHARED_STREAM_BYTES_MAX: usize = 512 << 10;
 /// Maximum number of proposals of one connection for which apply reads key ranges. Their cost does not depend
 /// on their size, and the writes of all other clients wait for them.
 const RANGE_WRITES_MAX: usize = 8;
@@ -92,6 +95,8 @@ pub struct Client {
     pub hashes: Arc<Semaphore>,
     /// Has [`FORWARDED_BYTES_MAX`] permits.
     pub forwarded_bytes: Semaphore,
+    /// Has [`SHARED_STREAM_BYTES_MAX`] permits.
+    pub shared_stream_bytes: Semaphore,
     /// Slots of forwarded calls.
     pub forwarded: Semaphore,
     /// Has [`RANGE_WRITES_MAX`] permits.
@@ -115,6 +120,7 @@ impl Client {
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             hashes: Arc::new(Semaphore::new(HASHES_MAX)),
             forwarded_bytes: Semaphore::new(FORWARDED_BYTES_MAX),
+            shared_stream_bytes: Semaphore::new(SHARED_STREAM_BYTES_MAX),
             forwarded: Semaphore::new(FORWARDED_MAX),
             range_writes: Arc::new(Semaphore::new(RANGE_WRITES_MAX)),
             expired_reads: Mutex::default(),

@@ -7,16 +7,22 @@ use std::task::{Context as TaskContext, Poll};
 
 use http_body_util::BodyExt;
 use nezha_api::client::{FROM_HEADER, header_number};
+use nezha_api::codec::SizedCodec;
 use nezha_api::errors;
+use nezha_api::peer::CallMessage;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Status};
+use tonic::server::Grpc;
+use tonic::{Code, Status, Streaming};
+use tower::service_fn;
 
 use super::{ResponseFuture, Router, is_grpc, reject};
+use crate::raft::call_stream;
 use crate::server::gate::call_context::{CLIENT, CUT_OFF, LEADER_REVISION, Origin, REQUEST_BYTES};
 use crate::server::gate::methods::{RAFT_SERVICE, Row};
+use crate::server::gate::write_stream;
 use crate::server::memory::admission::{FORWARDED_WINDOW_BYTES, UnadmittedBytes};
 use crate::server::memory::response_body::OpenCall;
 use crate::server::memory::{Account, Accountant, ClientId};
@@ -41,14 +47,80 @@ impl PeerRouter {
         }
     }
 
+    /// Serves the stream on which a member forwards small writes.
+    fn serve_write_stream(&self, request: Request<Body>) -> ResponseFuture {
+        let Some(open) = self.clients.open.get() else {
+            return reject(self.clients.starting());
+        };
+        let (router, identity) = (self.clone(), open.services.node.raft.identity().clone());
+        let service = service_fn(move |request: tonic::Request<Streaming<CallMessage>>| {
+            let mut router = router.clone();
+            let responses = call_stream::serve(&identity, request, move |member, call| {
+                let response = write_stream::decode_call(call)
+                    .map_or_else(reject, |request| router.serve_forwarded(member, request));
+                async move {
+                    let Ok(response) = response.await;
+                    write_stream::encode_response(response).await
+                }
+            });
+            std::future::ready(responses)
+        });
+        Box::pin(async move { Ok(Grpc::new(SizedCodec::default()).streaming(service, request).await) })
+    }
+
+    /// Serves a call that `member` has forwarded.
+    fn serve_forwarded(&mut self, member: u64, request: Request<Body>) -> ResponseFuture {
+        let (mut parts, body) = request.into_parts();
+        let call = OpenCall::new(&self.forwarded_account(member, &parts.headers), &parts.headers);
+        parts.extensions.insert(call.clone());
+        if let bytes @ 1.. = header_number(&parts.headers, REQUEST_BYTES) {
+            match UnadmittedBytes::count(call.account(), bytes, FORWARDED_WINDOW_BYTES) {
+                Ok(unadmitted) => parts.extensions.insert(unadmitted),
+                Err(status) => return reject(status),
+            };
+        }
+        let request = Request::from_parts(parts, body);
+        let Some(services) = self.clients.open.get().map(|open| open.services.clone()) else {
+            return self.clients.route(request, Origin::Member);
+        };
+        let in_flight = services.forwarded_calls.subscribe();
+        // Before admission, in which the call would wait until this member has finished all others.
+        if let Err(status) = services.node.check_not_stopping() {
+            return reject(status);
+        }
+        let response = self.clients.route(request, Origin::Member);
+        Box::pin(async move {
+            let mut response = tokio::select! {
+                biased;
+                response = response => response?,
+                why = call.account().cut_off.wait() => {
+                    errors::outcome_unknown(&services.node.name, why).into_http()
+                }
+            };
+            if call.account().cut_off.initialized() {
+                response.headers_mut().insert(CUT_OFF, 1.into());
+            }
+            response.extensions_mut().insert(call);
+            let revision = services.node.store.index().revision();
+            response.headers_mut().insert(LEADER_REVISION, revision.into());
+            // The stream of writes keeps the extensions instead of the body.
+            response.extensions_mut().insert(in_flight.clone());
+            let keep_in_flight = move |frame| {
+                let _in_flight = &in_flight;
+                frame
+            };
+            Ok(response.map(|body| Body::new(body.map_frame(keep_in_flight))))
+        })
+    }
+
     /// Returns the account of the client whose call a member has forwarded, or else that of the member.
-    fn forwarded_account(&self, headers: &HeaderMap) -> Account {
+    fn forwarded_account(&self, member: u64, headers: &HeaderMap) -> Account {
         let client = headers
             .get(CLIENT)
             .and_then(|client| client.to_str().ok()?.split_once(' '));
         let (number, address) = client.unwrap_or_default();
         let id = ClientId {
-            member: header_number(headers, FROM_HEADER),
+            member,
             number: number.parse().unwrap_or(0),
         };
         self.accountant
@@ -100,43 +172,11 @@ impl Service<Request<Body>> for PeerRouter {
             });
         }
         parts.headers = metadata.into_headers();
-        let call = OpenCall::new(&self.forwarded_account(&parts.headers), &parts.headers);
-        parts.extensions.insert(call.clone());
-        if let bytes @ 1.. = header_number(&parts.headers, REQUEST_BYTES) {
-            match UnadmittedBytes::count(call.account(), bytes, FORWARDED_WINDOW_BYTES) {
-                Ok(unadmitted) => parts.extensions.insert(unadmitted),
-                Err(status) => return reject(status),
-            };
-        }
+        let member = header_number(&parts.headers, FROM_HEADER);
         let request = Request::from_parts(parts, body);
-        let Some(services) = self.clients.open.get().map(|open| open.services.clone()) else {
-            return self.clients.route(request, Origin::Member);
-        };
-        let in_flight = services.forwarded_calls.subscribe();
-        // Before admission, in which the call would wait until this member has finished all others.
-        if let Err(status) = services.node.check_not_stopping() {
-            return reject(status);
+        if request.uri().path() == write_stream::PATH {
+            return self.serve_write_stream(request);
         }
-        let response = self.clients.route(request, Origin::Member);
-        Box::pin(async move {
-            let mut response = tokio::select! {
-                biased;
-                response = response => response?,
-                why = call.account().cut_off.wait() => {
-                    errors::outcome_unknown(&services.node.name, why).into_http()
-                }
-            };
-            if call.account().cut_off.initialized() {
-                response.headers_mut().insert(CUT_OFF, 1.into());
-            }
-            response.extensions_mut().insert(call);
-            let revision = services.node.store.index().revision();
-            response.headers_mut().insert(LEADER_REVISION, revision.into());
-            let keep_in_flight = move |frame| {
-                let _in_flight = &in_flight;
-                frame
-            };
-            Ok(response.map(|body| Body::new(body.map_frame(keep_in_flight))))
-        })
+        self.serve_forwarded(member, request)
     }
 }

@@ -1,0 +1,108 @@
+//! The stream on which a member forwards the small writes of all its clients to the leader.
+//!
+//! A call on it has the path, metadata and message of a gRPC call. The leader passes it to its router, so the
+//! same rules and limits apply. A message with a large value is not sent here, because it needs its own flow
+//! control: it could otherwise not wait for memory without blocking other clients.
+
+use bytes::{BufMut, Bytes};
+use http_body_util::{BodyExt, Full};
+use nezha_api::peer::{ForwardedCall, ForwardedResponse, Header};
+use prost::Message;
+use tonic::body::Body;
+use tonic::codegen::http::header::CONTENT_TYPE;
+use tonic::codegen::http::{self, HeaderMap, HeaderName, HeaderValue, Uri, Version};
+use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
+use tonic::{Extensions, Request, Response, Status};
+
+use crate::raft::call_stream::CallStream;
+use crate::server::memory::Permit;
+use crate::server::memory::admission::PREFIX_BYTES;
+
+/// The gRPC path of the stream.
+pub const PATH: &str = "/nezha.peer.v1.ForwardService/Writes";
+/// Maximum size of a request on the stream, and of the keys and values in its response, in bytes.
+pub(super) const MESSAGE_BYTES_MAX: usize = 32 << 10;
+
+/// The side of the member that forwards.
+pub(super) type WriteStream = CallStream<ForwardedCall, ForwardedResponse>;
+
+/// Encodes a call of the method `path`.
+pub(super) fn encode_call(path: &'static str, request: &Request<impl Message>) -> ForwardedCall {
+    let len = request.get_ref().encoded_len();
+    let mut body = Vec::with_capacity(PREFIX_BYTES + len);
+    body.put_u8(0);
+    body.put_u32(len as u32);
+    request.get_ref().encode_raw(&mut body);
+    ForwardedCall {
+        path: path.into(),
+        headers: encode_headers(request.metadata().as_ref()),
+        body: body.into(),
+    }
+}
+
+/// Converts a call to a request for the router. Errors: a path or a header is malformed.
+pub fn decode_call(call: ForwardedCall) -> Result<http::Request<Body>, Status> {
+    let mut request = http::Request::new(Body::new(Full::new(call.body)));
+    *request.version_mut() = Version::HTTP_2;
+    *request.uri_mut() = Uri::from_maybe_shared(call.path).map_err(malformed)?;
+    *request.headers_mut() = decode_headers(call.headers)?;
+    request.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    Ok(request)
+}
+
+/// Encodes the response of the router to a unary call. Also returns its extensions, which count its memory.
+pub async fn encode_response(response: http::Response<Body>) -> (ForwardedResponse, Extensions) {
+    let ((head, body), mut encoded) = (response.into_parts(), ForwardedResponse::default());
+    // Only a response with keys or values has a permit.
+    encoded.is_too_large = head.extensions.get().map_or(0, Permit::bytes) > MESSAGE_BYTES_MAX as u64;
+    if !encoded.is_too_large {
+        encoded.headers = encode_headers(&head.headers);
+        // Without a message, the caller reports an unknown outcome.
+        encoded.body = body.collect().await.unwrap_or_default().to_bytes();
+    }
+    (encoded, head.extensions)
+}
+
+/// Decodes a response that is not too large. Errors: from the leader, with its metadata.
+pub(super) fn decode_response<A: Message + Default>(
+    response: ForwardedResponse,
+) -> Result<Response<A>, Status> {
+    let headers = decode_headers(response.headers)?;
+    if let Some(status) = Status::from_header_map(&headers) {
+        return Err(status);
+    }
+    let message = response
+        .body
+        .get(PREFIX_BYTES..)
+        .ok_or_else(|| malformed("no message"))?;
+    let (metadata, message) = (
+        MetadataMap::from_headers(headers),
+        A::decode(message).map_err(malformed)?,
+    );
+    Ok(Response::from_parts(metadata, message, Extensions::new()))
+}
+
+fn encode_headers(headers: &HeaderMap) -> Vec<Header> {
+    let headers = headers.iter().filter(|(name, _)| **name != CONTENT_TYPE);
+    let encoded = headers.map(|(name, value)| Header {
+        name: Bytes::copy_from_slice(name.as_ref()),
+        value: Bytes::copy_from_slice(value.as_ref()),
+    });
+    encoded.collect()
+}
+
+fn decode_headers(headers: Vec<Header>) -> Result<HeaderMap, Status> {
+    let mut map = HeaderMap::new();
+    for Header { name, value } in headers {
+        let name = HeaderName::from_bytes(&name).map_err(malformed)?;
+        let value = HeaderValue::from_maybe_shared(value).map_err(malformed)?;
+        map.try_append(name, value).map_err(malformed)?;
+    }
+    Ok(map)
+}
+
+fn malformed(error: impl std::fmt::Display) -> Status {
+    Status::internal(format!(
+        "malformed message on the stream of forwarded writes: {error}"
+    ))
+}
