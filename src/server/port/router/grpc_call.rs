@@ -119,25 +119,6 @@ impl GrpcCall {
         self.serve(|request| Box::pin(async move { Ok(grpc.unary(service, request).await) }))
     }
 
-    /// Serves a method with a stream of responses.
-    pub(super) fn server_streaming<Q, A, S, F>(
-        self,
-        handler: impl Fn(Q, CallContext) -> F + Send + 'static,
-    ) -> ResponseFuture
-    where
-        Q: Message + Default + 'static,
-        A: Message + 'static,
-        S: Stream<Item = Result<A, Status>> + Send + 'static,
-        F: Future<Output = Result<S, Status>> + Send + 'static,
-    {
-        let service = service_fn(move |request: tonic::Request<Q>| {
-            let call = CallContext::of(&request);
-            handler(request.into_inner(), call).map_ok(tonic::Response::new)
-        });
-        let mut grpc = self.codec();
-        self.serve(|request| Box::pin(async move { Ok(grpc.server_streaming(service, request).await) }))
-    }
-
     /// Serves a method with a stream in each direction.
     pub(super) fn streaming<Q, A, S, F>(
         self,

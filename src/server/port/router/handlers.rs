@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use nezha_api::etcd::{AlarmRequest, AlarmResponse, TxnRequest, TxnResponse};
 use nezha_api::v1::pipeline_service_server::PipelineServiceServer;
-use nezha_api::v1::{ScanRequest, ScanResponse};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
@@ -21,8 +20,8 @@ use crate::server::api::pipeline::PipelineHandler;
 use crate::server::api::txn::{TxnReply, admit_lists};
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{self, Access, Method, Row};
+use crate::server::memory::Reply;
 use crate::server::memory::admission::{BodyKind, MessageLimit};
-use crate::server::memory::{Reply, StreamReply};
 
 /// The handler of one method.
 pub(super) struct Handler {
@@ -104,7 +103,14 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
     });
 
     all.add(&methods::SCAN, |services, call| {
-        call.server_streaming(move |request, call| scan(services.clone(), request, call))
+        call.unary(|request, call| async move {
+            services.gate.admit(&methods::SCAN, &request, &call)?;
+            services
+                .kv
+                .scan(request, call)
+                .await
+                .map(TxnReply::<()>::Streamed)
+        })
     });
     all.add(&methods::KEEP_ALIVE_STREAM, |services, call| {
         call.streaming(move |requests, call| keep_alive::serve(services.clone(), requests, call))
@@ -227,11 +233,6 @@ async fn txn(
     let handler = |request, call| txn.txn(request, call);
     let reply = gate.serve(&methods::TXN, request, call, handler).await;
     reply.map(TxnReply::Whole)
-}
-
-async fn scan(services: Arc<Services>, request: ScanRequest, call: CallContext) -> StreamReply<ScanResponse> {
-    services.gate.admit(&methods::SCAN, &request, &call)?;
-    services.kv.scan(request, call).await
 }
 
 /// Returns the services that all gRPC servers have: `grpc.health.v1` and `grpc.reflection`.

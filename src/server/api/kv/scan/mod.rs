@@ -8,25 +8,30 @@
 //! [`super::KvLimits`], and up to half as much again that was read with it. A larger value has its own chunk
 //! and its own permit.
 
+mod encoder;
+
 use std::ops::ControlFlow;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Poll, ready};
 
 use bytes::Bytes;
+use futures::{StreamExt, stream};
+use http_body::Frame;
+use http_body_util::StreamBody;
 use nezha_api::errors;
 use nezha_api::v1::{ResponseHeader, Row, ScanRequest, ScanResponse};
-use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use tokio_stream::{Stream, wrappers::ReceiverStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::HeaderMap;
 
 use super::read::metadata;
 use super::{KvHandler, validate};
 use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Account, Permit, Purpose, StreamReply};
+use crate::server::memory::{Account, Permit, Purpose};
+use encoder::RowEncoder;
 use nezha_store::history::HistoryReader;
 use nezha_store::index::{IndexEntry, IndexError, ScanRange};
 use nezha_store::txn::check_revision;
@@ -39,10 +44,17 @@ const ROW_OVERHEAD_BYTES: u64 = 64;
 /// Capacity of the queue of chunks.
 const QUEUE_CHUNKS: usize = 1;
 
-/// A chunk with the permits for its large values.
-struct ScanChunk {
-    message: ScanResponse,
-    permits: Vec<Permit>,
+/// A part of an encoded message. The permit counts the whole message until its last part is sent, also after
+/// the thread has ended.
+struct Part {
+    bytes: Bytes,
+    _permit: Permit,
+}
+
+impl AsRef<[u8]> for Part {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 /// Reason for the end of a scan before the end of its range.
@@ -56,14 +68,10 @@ enum Stop {
 }
 
 impl KvHandler {
-    /// Starts a scan.
+    /// Starts a scan, and returns the body of its response.
     ///
     /// Errors: OVERLOADED if there is no memory for it.
-    pub async fn scan(
-        self: &Arc<Self>,
-        request: ScanRequest,
-        call: CallContext,
-    ) -> StreamReply<ScanResponse> {
+    pub async fn scan(self: &Arc<Self>, request: ScanRequest, call: CallContext) -> Result<Body, Status> {
         let range = validate::range(&request)?;
         let is_stale = validate::is_stale(request.consistency)?;
         self.node.read_point(is_stale, &call).await?;
@@ -76,7 +84,7 @@ impl KvHandler {
             expiry
         };
         let (queue, chunks) = mpsc::channel(QUEUE_CHUNKS);
-        let end = Arc::new(Mutex::new(None));
+        let (ended, end) = oneshot::channel();
         let super_version = self.store.super_version();
         let scan = RunningScan {
             kv: self.clone(),
@@ -90,15 +98,16 @@ impl KvHandler {
             header: ResponseHeader::default(),
             last_key: request.resume_key.clone(),
             sent_key: request.resume_key.clone(),
-            rows: Vec::new(),
+            rows: RowEncoder::default(),
             row_bytes: 0,
             permits: Vec::new(),
         };
-        let failed = end.clone();
-        self.store
-            .executor()
-            .spawn_detached(move || scan.run(&super_version, &range, slot, &failed));
-        Ok(Box::pin(rows(ReceiverStream::new(chunks), end)))
+        self.store.executor().spawn_detached(move || {
+            let status = scan.run(&super_version, &range);
+            drop((super_version, slot));
+            let _ = ended.send(status);
+        });
+        Ok(response_body(chunks, end))
     }
 }
 
@@ -107,33 +116,20 @@ fn limit(stated: u64) -> u64 {
     if stated == 0 { u64::MAX } else { stated }
 }
 
-/// Returns the stream of chunks for the client, followed by the error, if any.
-///
-/// The permits of a chunk are held until the connection polls for the next one, which it does after sending
-/// the last byte.
-fn rows(
-    mut chunks: ReceiverStream<ScanChunk>,
-    end: Arc<Mutex<Option<Status>>>,
-) -> impl Stream<Item = Result<ScanResponse, Status>> {
-    let mut sending: Vec<Permit> = Vec::new();
-    let mut over = false;
-    futures::stream::poll_fn(move |cx| {
-        if over {
-            return Poll::Ready(None);
-        }
-        sending.clear();
-        match ready!(Pin::new(&mut chunks).poll_next(cx)) {
-            Some(chunk) => {
-                sending = chunk.permits;
-                Poll::Ready(Some(Ok(chunk.message)))
-            }
-            None => {
-                over = true;
-                let status = end.lock().take();
-                Poll::Ready(status.map(Err))
-            }
-        }
-    })
+/// Returns a body with the chunks, followed by the status.
+fn response_body(chunks: mpsc::Receiver<Vec<Part>>, end: oneshot::Receiver<Status>) -> Body {
+    let parts = ReceiverStream::new(chunks).flat_map(stream::iter);
+    let frames = parts.map(|part| Ok(Frame::data(Bytes::from_owner(part))));
+    let trailers = async {
+        let status = end
+            .await
+            .unwrap_or_else(|_| Status::internal("the thread of the scan failed"));
+        let mut trailers = HeaderMap::new();
+        status
+            .add_header(&mut trailers)
+            .map(|()| Frame::trailers(trailers))
+    };
+    Body::new(StreamBody::new(frames.chain(stream::once(trailers))))
 }
 
 /// State of a scan on its thread.
@@ -142,7 +138,7 @@ struct RunningScan {
     account: Account,
     /// Reads the values; `None` for a scan of keys.
     reader: Option<ValueReader>,
-    queue: mpsc::Sender<ScanChunk>,
+    queue: mpsc::Sender<Vec<Part>>,
     deadline: Instant,
     /// As in the request.
     revision: u64,
@@ -152,20 +148,14 @@ struct RunningScan {
     /// Last collected key and last sent key; initially the resume key of the request.
     last_key: Bytes,
     sent_key: Bytes,
-    rows: Vec<Row>,
+    rows: RowEncoder,
     row_bytes: u64,
     permits: Vec<Permit>,
 }
 
 impl RunningScan {
     /// Reads the range and sends it. Blocks while the client reads.
-    fn run(
-        mut self,
-        super_version: &SuperVersion,
-        range: &ScanRange,
-        slot: Permit,
-        failed: &Mutex<Option<Status>>,
-    ) {
+    fn run(mut self, super_version: &SuperVersion, range: &ScanRange) -> Status {
         let end = match self.visit_all(super_version, range) {
             (Err(IndexError::Canceled), _) => Err(self.expired()),
             (Err(error), _) => Err(self.failed(&error.into())),
@@ -173,10 +163,10 @@ impl RunningScan {
             (Ok(()), None) => self.send_rest(false),
             (Ok(()), Some(why)) => Err(why),
         };
-        if let Err(Stop::Failed(status)) = end {
-            *failed.lock() = Some(*status);
+        match end {
+            Err(Stop::Failed(status)) => *status,
+            _ => Status::ok(""),
         }
-        drop(slot);
     }
 
     /// Reads the range from one SuperVersion, until its end or a reason to stop.
@@ -273,7 +263,7 @@ impl RunningScan {
     /// Sends the current chunk if a row of `bytes` does not fit.
     fn send_if_full(&mut self, bytes: u64) -> Result<(), Stop> {
         let grown = self.row_bytes + bytes + ROW_OVERHEAD_BYTES;
-        if !self.rows.is_empty() && grown > self.kv.limits.scan_chunk_bytes {
+        if self.row_bytes > 0 && grown > self.kv.limits.scan_chunk_bytes {
             self.send(false, false)
         } else {
             Ok(())
@@ -307,15 +297,20 @@ impl RunningScan {
     fn send(&mut self, done: bool, more: bool) -> Result<(), Stop> {
         let message = ScanResponse {
             header: Some(self.header.clone()),
-            rows: std::mem::take(&mut self.rows),
+            rows: Vec::new(),
             done,
             more,
             resume_key: self.last_key.clone(),
         };
-        let chunk = ScanChunk {
-            message,
-            permits: std::mem::take(&mut self.permits),
-        };
+        let shared_bytes = self.rows.shared_bytes;
+        let parts = std::mem::take(&mut self.rows).finish(&message);
+        let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
+        let permit = self.account.charge(Purpose::Response, bytes + shared_bytes);
+        let chunk = Vec::from_iter(parts.into_iter().map(move |bytes| Part {
+            bytes,
+            _permit: permit.clone(),
+        }));
+        self.permits.clear();
         self.row_bytes = 0;
         let (queue, deadline) = (self.queue.clone(), self.deadline);
         let sent = self.wait(async move { tokio::time::timeout_at(deadline, queue.send(chunk)).await });
