@@ -412,6 +412,7 @@ fn open_super_version(
         ValueSegments::open(data.fs(), &values_dir).map_err(|e| StoreError::values(&values_dir, e))?;
     let index = engine.open(&data.index_dir(number))?;
     Ok(SuperVersion {
+        scanned_bytes: Arc::default(),
         number,
         index,
         values: Arc::new(values),

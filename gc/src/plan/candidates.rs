@@ -300,19 +300,22 @@ impl<'k, 'a> Candidates<'k, 'a> {
     }
 
     /// Merges segments of L2 that overlap each other.
+    ///
+    /// An interrupted full job can leave more of them than one job may copy. Then the oldest one, an input of
+    /// that job, moves to L1.
     fn merge_overlapping_l2(&self) -> Option<JobBuilder<'a>> {
-        let groups = self
-            .levels
-            .l2
-            .iter()
-            .filter(|group| group.segments.len() > 1 && group.segments.iter().all(|stat| stat.eligible));
-        groups
-            .map(|group| {
-                let mut job = self.job(LEVEL_BOTTOM);
-                group.segments.iter().for_each(|stat| job.push(stat));
-                job
-            })
-            .find(|job| job.copy_bytes <= self.small_job_bytes_max)
+        let mut groups = self.levels.l2.iter().filter(|group| group.segments.len() > 1);
+        groups.find_map(|group| {
+            let mut job = self.job(LEVEL_BOTTOM);
+            group.segments.iter().for_each(|stat| job.push(stat));
+            let eligible = group.segments.iter().filter(|stat| stat.eligible);
+            if job.copy_bytes <= self.copy_bytes_max {
+                return (eligible.count() == job.len()).then_some(job);
+            }
+            let mut job = self.job(LEVEL_RUNS);
+            job.push(eligible.min_by_key(|stat| stat.id)?);
+            Some(job)
+        })
     }
 
     /// Merges segments of L1 that cover one key within L1, because L2 has too many bytes or an ineligible

@@ -33,6 +33,7 @@ fn any_statistics_give_a_valid_job() {
             job_per_mille: rng.random_range(0..600),
             job_bytes_max: *[0, 5000, u64::MAX].get(rng.random_range(0..3usize)).unwrap(),
             segment_bytes: *[0, SEGMENT, u64::MAX].get(rng.random_range(0..3usize)).unwrap(),
+            scanned_per_mille: rng.random_range(0..1000),
             history_headroom_bytes: 0,
             unsorted_history_per_mille: 500,
         };
@@ -78,6 +79,7 @@ fn random_stat(rng: &mut StdRng, number: u64) -> SegmentStat {
         },
         overhead_bytes: rng.random_range(0..200),
         mean_record_bytes: rng.random_range(0..100),
+        scanned_bytes: rng.random_range(0..=bytes),
         history_value_bytes: 0,
         keys: (level > LEVEL_LOG).then(|| KeyRange {
             first: key(one),

@@ -24,7 +24,7 @@ pub fn debt(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Debt {
 
 impl Debt {
     pub(super) fn of(levels: &Levels<'_>, live_bytes: u64, limits: &Limits) -> Debt {
-        // Long values that stay in the log must not raise the limit for short ones.
+        // Values that stay in the log must not raise the limit for the others.
         let unsorted = levels.l0.iter().filter(|stat| !limits.should_sort(stat));
         let live_bytes = live_bytes.saturating_sub(unsorted.map(|stat| stat.live_bytes).sum());
         let to_sort = levels.l0.iter().filter(|stat| limits.should_sort(stat));

@@ -20,6 +20,8 @@ pub enum GcReason {
     L0Debt,
     /// More value segments than [`super::Limits::overlap_max`] cover one key.
     Overlap,
+    /// A manual run sorts the whole store: see [`super::plan_full`].
+    Full,
 }
 
 impl fmt::Display for GcReason {
@@ -30,6 +32,7 @@ impl fmt::Display for GcReason {
             GcReason::Garbage => "garbage",
             GcReason::L0Debt => "L0 debt",
             GcReason::Overlap => "overlap",
+            GcReason::Full => "full",
         })
     }
 }

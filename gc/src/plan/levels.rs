@@ -15,7 +15,7 @@ pub(super) struct L1Segment<'a> {
 }
 
 /// Segments that overlap each other. Groups never overlap each other. A group of L2 has several segments only
-/// after a crash interrupted a job.
+/// after a job was interrupted.
 pub(super) struct SegmentGroup<'a> {
     pub(super) keys: KeyRange,
     pub(super) segments: Vec<&'a SegmentStat>,

@@ -6,7 +6,7 @@ use super::segment_stat::{SegmentStat, to_per_mille};
 ///
 /// The defaults come from simulations, see the table in `plan/sim_test.rs`. A data set that is overwritten 5
 /// times, uniform and zipfian, in stores of 32 to 1024 segments, takes less than 1.9 times its live bytes.
-/// Its write amplification is 1.8 to 2.25, the log included.
+/// Its write amplification is 1.8 to 2.25, the log included, if scans read all of it, and less without scans.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
     /// Gc collects a segment with at least this much garbage per 1000 bytes. Default 700, range 50 to 1000.
@@ -15,7 +15,7 @@ pub struct Limits {
     /// even a small job costs syncs and a flush of the index. Default 30.
     pub garbage_batch_per_mille: u32,
     /// Gc sorts log segments with short records when the eligible ones exceed this many bytes per 1000 live
-    /// bytes. See also `unsorted_record_bytes_min`. Default 500.
+    /// bytes. See also `unsorted_record_bytes_min` and `scanned_per_mille`. Default 500.
     pub l0_debt_per_mille: u32,
     /// The log segments must also exceed this many bytes. Default 512 MiB.
     pub l0_debt_bytes_min: u64,
@@ -23,6 +23,9 @@ pub struct Limits {
     /// such records at full speed in any order. Their bytes do not count for `l0_debt_per_mille`, neither as
     /// debt nor as live bytes. Default 32 KiB.
     pub unsorted_record_bytes_min: u64,
+    /// Gc sorts a log segment only after scans have read this many bytes from it per 1000 live bytes. Until
+    /// then, it counts like a segment with long records. Default 500.
+    pub scanned_per_mille: u32,
     /// Gc does not sort a log segment in which the history exceeds this share of the live bytes: it expires
     /// without a copy. Default 500.
     pub unsorted_history_per_mille: u32,
@@ -54,6 +57,7 @@ impl Default for Limits {
             l0_debt_per_mille: 500,
             l0_debt_bytes_min: 512 << 20,
             unsorted_record_bytes_min: 32 << 10,
+            scanned_per_mille: 500,
             unsorted_history_per_mille: 500,
             history_headroom_bytes: 0,
             overlap_max: 12,
@@ -67,9 +71,10 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Whether gc should sort the log segment: its records are short, and most of them are current.
+    /// Whether gc should sort the log segment: scans read it, and its records are short and mostly current.
     pub(super) fn should_sort(&self, stat: &SegmentStat) -> bool {
         stat.mean_record_bytes < self.unsorted_record_bytes_min
+            && to_per_mille(stat.scanned_bytes, stat.live_bytes) >= self.scanned_per_mille.into()
             && to_per_mille(stat.history_value_bytes, stat.live_bytes)
                 <= self.unsorted_history_per_mille.into()
     }
@@ -98,6 +103,7 @@ impl Limits {
             l0_debt_per_mille: 0,
             l0_debt_bytes_min: 0,
             unsorted_record_bytes_min: u64::MAX,
+            scanned_per_mille: 0,
             unsorted_history_per_mille: 1000,
             overlap_max: 1,
             // Larger jobs rewrite fewer segments of L2 twice.

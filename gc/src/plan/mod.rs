@@ -11,11 +11,13 @@
 //! [`plan`] tries these reasons in order:
 //! 1. `Empty`: segments without live bytes can be deleted without copying.
 //! 2. `SpaceBound`: close to the limit on space amplification, the job that frees most per copied byte.
-//! 3. `L0Debt` and `Overlap`. The larger excess goes first. A batch of the oldest log segments with short
-//!    records becomes a run of L1; where too many segments cover one key, they are merged into L2 with all
+//! 3. `L0Debt` and `Overlap`. The larger excess goes first. A batch of the oldest log segments that scans
+//!    read becomes a run of L1; where too many segments cover one key, they are merged into L2 with all
 //!    segments of L2 that they overlap.
 //! 4. `Garbage`: segments with more garbage than the limit. Log segments are collected in batches. Segments
 //!    of L1 and L2 are rewritten in their level or merged into L2, whichever frees more per copied byte.
+//!
+//! A manual run tries [`plan_full`] first, which merges L0, L1 and L2 in one job.
 //!
 //! Most limits are relative to the live bytes, so that write amplification does not grow with the store:
 //! merging a batch of fixed size into the bottom run costs more per byte the larger the run is.
@@ -26,6 +28,7 @@
 
 mod candidates;
 mod debt;
+mod full_job;
 mod job;
 mod job_builder;
 mod levels;
@@ -45,6 +48,7 @@ mod sim_test;
 use nezha_vlog::SegmentId;
 
 pub use debt::{Debt, debt};
+pub use full_job::{ExtraSpace, plan_full};
 pub use job::{GcJob, GcReason};
 pub use limits::Limits;
 pub use segment_stat::{KeyRange, LEVEL_BOTTOM, LEVEL_HISTORY, LEVEL_LOG, LEVEL_RUNS, SegmentStat, Usage};

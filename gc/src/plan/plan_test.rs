@@ -25,6 +25,7 @@ fn limits() -> Limits {
         job_per_mille: 125,
         job_bytes_max: 100 * SEGMENT,
         segment_bytes: SEGMENT,
+        scanned_per_mille: 0,
         history_headroom_bytes: 0,
         unsorted_history_per_mille: 500,
     }
@@ -38,6 +39,7 @@ fn log(number: u64, live_bytes: u64) -> SegmentStat {
         live_bytes,
         overhead_bytes: 0,
         mean_record_bytes: 0,
+        scanned_bytes: 0,
         history_value_bytes: 0,
         keys: None,
         eligible: true,
@@ -52,6 +54,7 @@ fn sorted(level: u8, number: u64, keys: (&'static str, &'static str), live_bytes
         live_bytes,
         overhead_bytes: 0,
         mean_record_bytes: 0,
+        scanned_bytes: 0,
         history_value_bytes: 0,
         keys: Some(range(keys)),
         eligible: true,
@@ -223,6 +226,22 @@ fn log_segments_with_long_records_stay_unsorted() {
         ..limits
     };
     assert_eq!(planned(&stats, &relative).map(|job| job.inputs.len()), Some(2));
+}
+
+#[test]
+fn only_scanned_log_segments_are_sorted() {
+    let limits = Limits {
+        l0_debt_bytes_min: 0,
+        scanned_per_mille: 500,
+        ..limits()
+    };
+    let mut stats = [log(1, 900), log(2, 900), log(3, 900)];
+    stats[0].scanned_bytes = 449;
+    assert_eq!(planned(&stats, &limits), None);
+    assert_eq!(summarize(planned(&stats, &limits.manual())).2, [-1, -2, -3]);
+    stats[1].scanned_bytes = 450;
+    assert_eq!(summarize(planned(&stats, &limits)).2, [-2]);
+    assert_eq!(debt(&stats, usage(&stats), &limits).l0_bytes, SEGMENT);
 }
 
 #[test]

@@ -6,6 +6,7 @@
 
 mod check;
 mod collector;
+mod full_job_test;
 mod metrics;
 mod segment;
 pub(super) mod workload;
@@ -17,7 +18,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::segment_stat::to_per_mille;
-use super::{LEVEL_LOG, LEVEL_RUNS, Limits, Pressure, SegmentStat, Usage, pressure};
+use super::{ExtraSpace, LEVEL_LOG, LEVEL_RUNS, Limits, Pressure, SegmentStat, Usage, pressure};
 
 pub(super) use check::check_job;
 pub(super) use metrics::Metrics;
@@ -48,6 +49,7 @@ pub(super) struct Sim {
     segments: BTreeMap<SegmentId, Segment>,
     active: SegmentId,
     running: Option<RunningJob>,
+    extra_space: ExtraSpace,
     revision: u64,
     value_segments: u64,
     live_bytes: u64,
@@ -72,6 +74,7 @@ impl Sim {
             segments: BTreeMap::new(),
             active: SegmentId::new(0),
             running: None,
+            extra_space: ExtraSpace::default(),
             revision: 0,
             value_segments: 0,
             live_bytes: 0,
@@ -84,7 +87,7 @@ impl Sim {
         sim
     }
 
-    /// The default limits, scaled to the size of the simulated segments.
+    /// The default limits, scaled to the size of the simulated segments. All segments count as scanned.
     pub(super) fn limits() -> Limits {
         let scale = |bytes: u64| bytes / (Limits::default().segment_bytes / SEGMENT_BYTES);
         let limits = Limits::default();
@@ -93,6 +96,7 @@ impl Sim {
             space_floor_bytes: scale(limits.space_floor_bytes),
             job_bytes_max: scale(limits.job_bytes_max),
             segment_bytes: SEGMENT_BYTES,
+            scanned_per_mille: 0,
             ..limits
         }
     }
@@ -180,6 +184,7 @@ impl Sim {
             live_bytes: segment.live,
             overhead_bytes: if id.is_log() { 0 } else { OVERHEAD_BYTES },
             mean_record_bytes: 0,
+            scanned_bytes: 0,
             history_value_bytes: 0,
             keys: (!id.is_log()).then(|| segment.keys()),
             eligible: !(segment.pinned || busy(id) || id.is_log() && needed(id)),
@@ -194,8 +199,10 @@ impl Sim {
         }
     }
 
-    fn pressure(&self) -> Pressure {
-        pressure(&[], self.usage(), &self.limits)
+    fn pressure(&mut self) -> Pressure {
+        let normal = pressure(&[], self.usage(), &self.limits);
+        self.extra_space
+            .update(normal, self.running.as_ref().map(|running| &running.job))
     }
 
     fn sample(&mut self) {

@@ -9,7 +9,7 @@
 //! per written byte, and twice as many when it has priority. "written" is the write amplification: log and
 //! copies of gc per logical byte. "space" is the size of the files per live byte. "slowed" is the number of
 //! delayed writes per 1000; none was rejected. Below S 20, `space_floor_bytes` replaces the limit on space
-//! amplification.
+//! amplification. All log segments count as scanned; a store without scans behaves like "long records".
 //!
 //! ```text
 //!                         load     overwrites
@@ -146,6 +146,27 @@ fn overwrites_keep_the_space_limit_with_low_write_amplification() {
                 assert!(metrics.files_max <= 6 * segments + 50, "{case}");
             }
         }
+    }
+}
+
+#[test]
+fn a_store_without_scans_copies_only_for_garbage() {
+    for segments in [38, 200] {
+        let [scanned, unscanned] = [0, Limits::default().scanned_per_mille].map(|scanned_per_mille| {
+            let mut sim = Sim::new(
+                1,
+                Limits {
+                    scanned_per_mille,
+                    ..Sim::limits()
+                },
+            );
+            let loaded = load(&mut sim, segments);
+            overwrite(&mut sim, &Keys::Uniform(keys_of(segments)), 2 * keys_of(segments));
+            sim.run_gc();
+            (loaded.write_amplification(), sim.metrics.write_amplification())
+        });
+        println!("{segments} segments: with scans {scanned:.2?}, without {unscanned:.2?}");
+        assert!(unscanned.0 < 1.02 && unscanned.1 < 1.5, "{unscanned:?}");
     }
 }
 

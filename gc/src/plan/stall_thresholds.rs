@@ -226,6 +226,7 @@ mod tests {
             live_bytes: 0,
             overhead_bytes: 0,
             mean_record_bytes: 0,
+            scanned_bytes: 0,
             history_value_bytes: 0,
             keys: None,
             eligible: false,

@@ -47,6 +47,11 @@ impl Store {
         let history = super_version.history_value_bytes();
         // The two numbers may be from different commits.
         let history_of = |id: &SegmentId| history.get(id).map_or(0, |bytes| live_of(id).min(*bytes));
+        let scanned = {
+            let mut scanned = super_version.scanned_bytes.lock();
+            scanned.retain(|id, _| live.contains_key(id));
+            scanned.clone()
+        };
         let obsolete = self.obsolete_files().segments();
         let corrupt = self.marks().quarantined();
         let is_eligible =
@@ -65,6 +70,7 @@ impl Store {
                 live_bytes: live_of(&segment.id),
                 overhead_bytes: 0,
                 mean_record_bytes: segment.bytes / u64::from(segment.record_count.max(1)),
+                scanned_bytes: scanned.get(&segment.id).copied().unwrap_or(0),
                 history_value_bytes: history_of(&segment.id),
                 keys: None,
                 eligible: last <= purgeable && is_eligible(&segment.id),
@@ -92,6 +98,7 @@ impl Store {
                 live_bytes: live_of(&summary.id),
                 overhead_bytes: summary.file_bytes - summary.record_bytes,
                 mean_record_bytes: 0,
+                scanned_bytes: 0,
                 history_value_bytes: history_of(&summary.id),
                 keys: (summary.level != LEVEL_HISTORY).then_some(keys),
                 eligible: readable && is_eligible(&summary.id),

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use nezha_gc::plan::KeyRange;
 use nezha_gc::{ValueSegment, ValueSegments};
 use nezha_vlog::{Log, SegmentBytes, SegmentId, encode_record};
+use parking_lot::Mutex;
 
 use crate::error::StoreError;
 use crate::history::HistoryReader;
@@ -33,6 +34,8 @@ pub struct SuperVersion {
     /// Reads mark corrupt files here.
     pub(crate) marks: Arc<Marks>,
     pub(crate) remote_records: RemoteRecords,
+    /// Bytes that scans have read from each log segment. Gc sorts only segments that scans read.
+    pub(crate) scanned_bytes: Arc<Mutex<BTreeMap<SegmentId, u64>>>,
 }
 
 impl SuperVersion {

@@ -48,7 +48,7 @@ pub struct ValueReader {
     submitted: VecDeque<ReadBatch>,
     /// `pop` returns all rows, without waiting for more batches.
     draining: bool,
-    /// Corrupt records fail, and are not read from other members.
+    /// Corrupt records fail, and are not read from other members. The reads do not count as scans.
     is_local: bool,
 }
 
@@ -179,6 +179,10 @@ impl ValueReader {
             // Behind other batches, a copy of records that are in memory already would only take more memory.
             let may_read = self.submitted.is_empty();
             let batch = ReadBatch::submit(&self.super_version, std::mem::take(&mut self.current), may_read);
+            // Sorting does not speed up the read of a single row.
+            if !self.is_local && batch.slots.len() > 1 {
+                batch.count_scanned(&self.super_version);
+            }
             self.current_bytes = 0;
             self.submitted.push_back(batch);
         }
@@ -274,6 +278,17 @@ impl ReadBatch {
             }
         }
         batch
+    }
+
+    /// Adds the records in log segments to the scanned bytes of these segments.
+    fn count_scanned(&self, super_version: &SuperVersion) {
+        for reads in self.reads.chunk_by(|a, b| a.segment == b.segment) {
+            let segment = reads[0].segment;
+            if segment.is_log() {
+                let bytes: u64 = reads.iter().map(|read| read.useful).sum();
+                *super_version.scanned_bytes.lock().entry(segment).or_default() += bytes;
+            }
+        }
     }
 
     /// Assigns the bytes of a coalesced read to its rows.

@@ -182,7 +182,14 @@ impl GcWorker {
                 admitted_bytes,
             })
         });
-        measured.await?
+        let mut space = measured.await??;
+        let mut guard = self.state();
+        let state = &mut *guard;
+        let running = state.running.as_ref().map(|progress| &progress.job);
+        space.pressure = space
+            .pressure
+            .map(|normal| state.extra_space.update(normal, running));
+        Ok(space)
     }
 
     /// Logs changes that affect writes, and wakes the worker when space becomes short.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use nezha_gc::plan::{GcJob, Limits, plan};
+use nezha_gc::plan::{ExtraSpace, GcJob, GcReason, Limits, plan, plan_full};
 use nezha_vlog::SegmentId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
@@ -80,6 +80,7 @@ pub(super) struct WorkerState {
     pub(super) paused: bool,
     pub(super) requested: bool,
     pub(super) running: Option<Progress>,
+    pub(super) extra_space: ExtraSpace,
     pub(super) jobs_finished: u64,
     pub(super) bytes_copied: u64,
     pub(super) files_deleted: u64,
@@ -205,16 +206,22 @@ impl GcWorker {
     /// Plans and runs one job. Returns false if no limit is exceeded.
     async fn run_next_job(self: &Arc<Self>, adapt: fn(&Limits) -> Limits) -> Result<bool, JobError> {
         let limits = self.settings.limits.clone();
+        let disk = self.write_controller.space().disk;
+        let may_be_full = self.state().requested && !disk.is_short();
         let purgeable = self.purgeable().index;
         let store = self.store.clone();
         let executor = store.executor().clone();
         let planned = executor.spawn_blocking(move || -> Result<Option<(GcJob, u64)>, StoreError> {
             let stats = store.segment_stats(purgeable)?;
-            let job = plan(
-                &stats.segments,
-                stats.usage,
-                &adapt(&stats.reserve_history(&limits)),
-            );
+            let limits = adapt(&stats.reserve_history(&limits));
+            // Not `disk.available_bytes()`, which is unlimited before the first measurement.
+            let (_, available_bytes) = *store.measured_disk.lock();
+            // The leader shortens a history whose limit exceeds a quarter of the free space.
+            let available_bytes = available_bytes.saturating_sub(stats.history_bytes_max.saturating_mul(4));
+            let full = may_be_full.then(|| plan_full(&stats.segments, stats.usage, &limits, available_bytes));
+            let job = full
+                .flatten()
+                .or_else(|| plan(&stats.segments, stats.usage, &limits));
             Ok(job.map(|job| (job, stats.store)))
         });
         let Some((job, store_number)) = planned.await?? else {
@@ -225,6 +232,8 @@ impl GcWorker {
             bytes_copied: 0,
             started: Instant::now(),
         });
+        // After `running` is set: otherwise a measurement could lower the limit again.
+        self.state().extra_space.start_job(&job);
         let result = self.run_job(job, store_number).await;
         let progress = self.state().running.take();
         let stats = result?;
@@ -285,6 +294,10 @@ impl GcWorker {
             let sleep = |time| self.store.executor().sleep(time);
             self.store.executor().yield_now();
             rate_limiter.acquire(bytes, rate, || self.state().paused, sleep);
+            // A full job frees nothing before its end, and must not use up the disk reserve.
+            if job.reason == GcReason::Full && self.write_controller.space().disk.is_short() {
+                return ControlFlow::Break(());
+            }
             self.record_copied(copied)
         })
     }
@@ -326,7 +339,7 @@ impl GcWorker {
     /// Purges the Raft log if it is longer than the log that is kept for a lagging member. A new member then
     /// receives a snapshot, and not all writes since the first one.
     ///
-    /// Jobs also purge the log, but gc does not sort long values, and so may not need a job for a long time.
+    /// Jobs also purge the log, but a store without scans and garbage needs no job.
     async fn purge_long_log(&self) -> Result<(), AdminError> {
         if !self.settings.automatic || self.state().paused {
             return Ok(());

@@ -234,3 +234,41 @@ fn an_open_scan_keeps_its_files_and_gives_them_back() {
     });
     cluster.kill_and_check();
 }
+
+#[test]
+fn new_keys_are_sorted_only_after_a_scan_or_on_request() {
+    let options = ["--history=off", "--space-floor-bytes=8MiB"];
+    let mut cluster = with_small_segments(Cluster::new(1), &options);
+    cluster.start_all();
+    block_on(async {
+        cluster.wait_serving().await;
+        let conn = cluster.nodes[0].conn();
+        let load = async |numbers: std::ops::Range<u64>| {
+            for n in numbers {
+                conn.put_surely(&format!("{}/{n}", n % 10), vec![7u8; 16 << 10])
+                    .await;
+            }
+        };
+        load(0..1000).await;
+        let status = conn.gc_status().await.unwrap();
+        assert_eq!((status.bytes_copied, status.debt.unwrap().l0_bytes), (0, 0));
+
+        let status = collect(&cluster, 0).await;
+        assert!(
+            status.levels[2].files > 0 && status.bytes_copied <= status.live_bytes,
+            "{status:?}"
+        );
+
+        load(1000..3000).await;
+        let (rows, _) = conn.scan(ScanRequest::default()).await.unwrap();
+        assert_eq!(rows.len(), 3000);
+        eventually("a sorted run", SERVING_PATIENCE, || async {
+            match conn.gc_status().await.unwrap().levels[1].files {
+                0 => Err("level 1 is empty".to_string()),
+                _ => Ok(()),
+            }
+        })
+        .await;
+    });
+    cluster.kill_and_check();
+}

@@ -116,6 +116,8 @@ fn overwrites_stay_below_the_bound() {
         let conn = cluster.nodes[leader].conn();
         for round in 1..=6 {
             write_round(&conn, seed, round).await;
+            // Gc then also sorts, which needs space.
+            conn.scan(Default::default()).await.unwrap();
         }
         stop.store(true, Ordering::Relaxed);
         for (i, watch) in watches.into_iter().enumerate() {

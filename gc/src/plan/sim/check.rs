@@ -37,7 +37,8 @@ pub(in crate::plan) fn check_job(job: &GcJob, stats: &[SegmentStat], usage: Usag
             .any(|split| keys.first < *split && *split <= keys.last)
     };
     let split = job.key_ranges.iter().flatten().any(is_split);
-    let helps = job.freed_bytes > 0 || inputs.len() > 1 || from_log || split;
+    let leaves_l2 = job.output_level == LEVEL_RUNS && by_id[&job.inputs[0]].level == LEVEL_BOTTOM;
+    let helps = leaves_l2 || job.freed_bytes > 0 || inputs.len() > 1 || from_log || split;
     assert!(helps, "neither frees, merges, sorts nor splits: {job:?}");
     assert_eq!(job.key_ranges.is_none(), from_log);
     if job.output_level == LEVEL_BOTTOM {
@@ -83,7 +84,7 @@ pub(in crate::plan) fn check_job(job: &GcJob, stats: &[SegmentStat], usage: Usag
     let most = from_per_mille(allowed, u64::from(limits.job_per_mille))
         .min(limits.job_bytes_max)
         .max(limits.segment_bytes.saturating_mul(4));
-    // The smallest job collects one segment, or the inputs and outputs of a job that a crash interrupted.
+    // The smallest job collects one segment, or merges it with its neighbours in L2.
     let largest = inputs.iter().map(|id| by_id[id].live_bytes).max().unwrap_or(0);
     assert!(
         job.copy_bytes <= most.max(4 * largest),

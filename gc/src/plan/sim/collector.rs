@@ -40,7 +40,7 @@ impl Sim {
     }
 
     /// Spends the copy budget on the running job and the next ones.
-    fn collect(&mut self) {
+    pub(super) fn collect(&mut self) {
         loop {
             if self.running.is_none() {
                 if !self.changed {
@@ -82,7 +82,8 @@ impl Sim {
         }
     }
 
-    fn start(&mut self, job: GcJob) {
+    pub(super) fn start(&mut self, job: GcJob) {
+        self.extra_space.start_job(&job);
         *self.metrics.jobs.entry(job.reason).or_default() += 1;
         let mut rest = Vec::new();
         for id in &job.inputs {

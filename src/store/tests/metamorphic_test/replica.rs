@@ -347,6 +347,7 @@ impl<'a> Replica<'a> {
             GcReason::Garbage => "job: garbage",
             GcReason::L0Debt => "job: L0 debt",
             GcReason::Overlap => "job: overlap",
+            GcReason::Full => unreachable!("only `plan_full` returns it"),
         });
         let store = Arc::clone(&self.store);
         let done = rewrite(&store, &job, found.store, &mut |_| self.on_step())?;
@@ -385,6 +386,7 @@ impl<'a> Replica<'a> {
             l0_debt_bytes_min: self.rng.random_range(0..16 << 10),
             unsorted_record_bytes_min: self.rng.random_range(0..4 << 10),
             unsorted_history_per_mille: self.rng.random_range(0..=1000),
+            scanned_per_mille: 0,
             history_headroom_bytes: 0,
             overlap_max: self.rng.random_range(1..4),
             space_amplification_max_per_mille: self.rng.random_range(1100..3000),

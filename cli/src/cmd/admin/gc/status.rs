@@ -23,6 +23,7 @@ is the space that gc of a whole level would free.
 Gc cannot delete pinned files. Reasons: an open scan (read), a snapshot that is being sent
 (snapshot), entries that Raft or a lagging follower may need (log), a corrupt live value
 (corruption, see `kvctl status`).
+Unsorted: log segments that gc will sort because scans have read them.
 Space: normal; urgent: gc has priority over clients; delayed, stopped: writes are delayed or rejected
 until gc has freed space (write stall).
 Exits with 0 if all endpoints responded, otherwise with 3, 4 or 5 for the first error.
