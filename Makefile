@@ -31,7 +31,7 @@ TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(STRICT),--strict)
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
 .PHONY: help run up down check test test-all verify fix build tools jepsen jepsen-bugs sim sim-bugs fuzz bench paper scale report \
-    deps-build deps-lint deps-test deps-bench
+    deps-build deps-lint deps-test deps-bench deps-paper
 
 help:
 	@echo "make run          build and run a three-node cluster on 127.0.0.1 (DATA_DIR, CLIENT_PORT, PEER_PORT)"
@@ -47,8 +47,8 @@ help:
 	@echo "make sim          simulate clusters with SEEDS=n (10000) random seeds; each run is reproducible"
 	@echo "make sim-bugs     count the seeds that the simulation needs to find each planted bug"
 	@echo "make fuzz         fuzz each parser of untrusted bytes for MINUTES=n (10); TARGET=log selects one"
-	@echo "make bench        compare with etcd and with RocksDB behind the same Raft, and create a report (15 minutes)"
-	@echo "make paper        run the paper's comparison with all baselines, and create a report (three hours, resumable)"
+	@echo "make bench        compare with etcd through etcd's client and through Nezha's, and create a report (20 minutes)"
+	@echo "make paper        run the paper's comparison with its baselines, and create a report (one hour, resumable)"
 	@echo "make scale        measure gets and puts with up to 50 million keys on one node, and plot them (about an hour, resumable)"
 	@echo "make report       create the reports again from the existing results of the benchmarks"
 
@@ -115,6 +115,8 @@ bench paper scale: deps-bench
 	benches/suite/run.py $@ --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
 	deploy/setup/python.sh benches/suite/run.py report "$(BENCH_OUTPUT)"
 
+paper: deps-paper
+
 report: deps-bench
 	for results in "$(BENCH_DIR)"/{bench,paper,scale,watch}.jsonl; do \
 	    if [ -e "$$results" ]; then deploy/setup/python.sh benches/suite/run.py report "$$results"; fi; \
@@ -131,3 +133,6 @@ deps-test:
 
 deps-bench:
 	deploy/setup/deps.sh build cache protoc bench
+
+deps-paper: deps-bench
+	deploy/setup/deps.sh h2load

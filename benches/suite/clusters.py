@@ -120,11 +120,21 @@ def proc_value(pid, name, field):
     return None
 
 
+def stat_fields(pid):
+    """Returns the fields of /proc/PID/stat from the third one, the state."""
+    # The second field, the name, may contain spaces and brackets.
+    return pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+
+
 def cpu_seconds(pid):
     """User and system time of a process so far."""
-    # The second field, the name, may contain spaces and brackets.
-    fields = pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    fields = stat_fields(pid)
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def waits_for_disk(pid):
+    """Whether a thread of a process is in uninterruptible sleep, as during an fsync."""
+    return any(stat_fields(f"{pid}/task/{thread}")[0] == "D" for thread in os.listdir(f"/proc/{pid}/task"))
 
 
 # The nodes are idle if they use less than this share of a core in total, over this number of seconds.
@@ -139,8 +149,8 @@ class Cluster:
 
     # Name of the store in messages and results.
     store = ""
-    # Driver of the load generator; only benchmarks set it.
-    driver = None
+    # Driver of the load generator, and the members that it calls; only benchmarks set them.
+    driver = members = None
     # Called in each child process before exec.
     join = staticmethod(lambda: None)
 

@@ -1,5 +1,6 @@
 """Limits the memory of processes, including the page cache, with a memory control group (cgroup v2 or v1)."""
 
+import contextlib
 import os
 import pathlib
 import time
@@ -33,7 +34,8 @@ class MemoryLimit:
         reasons = "; ".join(tried) or f"no memory controller below {self.root}"
         raise Failed(
             f"cannot limit memory with a control group ({reasons}). Run as root where cgroup v2 has the "
-            "memory controller or v1 has a memory hierarchy, or skip this part with --memory-systems none"
+            "memory controller or v1 has a memory hierarchy, or skip these parts with "
+            "--scan-systems none --memory-systems none"
         )
 
     def join(self):
@@ -49,6 +51,15 @@ class MemoryLimit:
             except OSError:
                 time.sleep(0.1)
         raise Failed(f"cannot remove {self.path}: it still contains a process")
+
+
+def drop_page_cache(directory):
+    """Removes the files below `directory` from the page cache."""
+    for path in filter(pathlib.Path.is_file, directory.rglob("*")):
+        with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
+            # The kernel does not drop dirty pages.
+            os.fdatasync(file)
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def candidates(root, own):

@@ -1,10 +1,11 @@
 """The paper's comparison (mode `paper`), and a shorter one with etcd (mode `bench`).
 
-Every system runs as three processes on loopback, with the same load generator. Each turn starts a new cluster
+Every system runs on loopback, with the same load generator. Each turn starts a new cluster
 of one system, and the systems alternate within each repetition.
 """
 
 import contextlib
+import functools
 import itertools
 import os
 import shutil
@@ -14,13 +15,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import plan
-from clusters import NODES, Failed, Nezha, say
-from memory_limit import MemoryLimit
-from plan import KILLS, OVER_TIME, PHASES, RAW, scan_clients_of, turn_of
+from clusters import NODES, Failed, Nezha, say, wait_for, waits_for_disk
+from memory_limit import MemoryLimit, drop_page_cache
+from plan import KILLS, OVER_TIME, PARTS, PHASES, RAW, SCANS, scan_clients_of, turn_of
 from report.figures import Figures
 from report.tables import tables
 from stage import Stage, add_load_options, figures_of
-from units import median, parse_size, size_name, words
+from units import MIB, median, parse_size, size_name, words
 
 METHOD = """\
 Each system runs as three server processes on the loopback interface of one machine, and shares the cores with
@@ -33,10 +34,11 @@ same server, network, Raft and log with another storage engine. etcd is version 
 settings `paper` are RocksDB's defaults without block cache and filters, as in the paper's prototype. The
 settings `tuned` suit production.
 
-After the load, the script waits for at most a minute until the nodes are idle, so that flushes and
-compactions have finished. Nezha then runs gc once. Clients are closed loops, so that latencies are those
-under full load. Scans return 100 rows, and use fewer clients if more than 128 MiB of rows would be in flight.
-The load generator verifies every value that it reads.
+After the load, the script waits until flushes, compactions and automatic gc have finished. Nezha then runs a
+manual gc, except in the table for etcd's client. Clients are closed loops, so that latencies are those under
+full load. Short scans return 100 rows, and use fewer clients if more than 128 MiB of rows would be in flight.
+The load generator verifies every value that it reads. The paper's scan uses one node, and its client h2load
+only counts bytes.
 
 Written bytes are write_bytes in /proc, which counts whole pages. CPU time is the user and system time of the
 servers. For the raw disk, three writers append and sync records. Each record has the size of the largest
@@ -46,39 +48,43 @@ Each ratio compares results of one repetition. Tables show the median and, in br
 # Options that must be the same for all turns in one file.
 FIXED = (
     "volume keys_min keys_max memtables clients load_clients scan_clients scan_length warmup memory_limit "
-    "members"
+    "members history scan_volume scan_memory_limit"
 ).split()
 # Approximate size of the response to a put.
 ANSWER_BYTES = 16
+# Time limit for compactions and gc after a load, in seconds.
+BACKGROUND_LIMIT = 300
 # YCSB tables: one with the keys to read, and one for the keys that the measured puts add.
 READ_KEYS, NEW_KEYS = "r", "w"
 
 ENGINES = ["nezha-nogc", "original", "original-synced", "pasv", "dwisckey"]
-BASELINES = ",".join(f"{engine}:{settings}" for engine in ENGINES for settings in ("paper", "tuned"))
+BASELINES = "nezha-nogc:paper,original:paper,original:tuned,pasv:paper,dwisckey:paper"
 MODES = {
     "paper": {
-        "help": "the paper's comparison: all baselines, seven value sizes, YCSB Load and A-F; three hours",
+        "help": "the paper's comparison: puts, gets, scans of 1 GB, YCSB Load and A-F; one hour",
+        # The baselines have no history.
+        "history": "off",
         "systems": f"nezha,nezha:paper,{BASELINES}",
-        "ycsb_systems": f"nezha,nezha:paper,{BASELINES}",
-        "memory_systems": "nezha,original:paper,original:tuned,dwisckey:tuned",
+        "ycsb_systems": f"nezha,{BASELINES}",
+        "scan_systems": "nezha,original:paper,original:tuned,dwisckey:paper",
+        "etcd_sizes": "none",
         "time_systems": "nezha,original:tuned",
         "failover_systems": "nezha",
-        "sizes": "64,256,1KiB,4KiB,16KiB,64KiB,256KiB",
+        "sizes": "1KiB,4KiB,16KiB,64KiB,256KiB",
         "volume": "256MiB",
         "keys_min": 500,
         "keys_max": 500_000,
         "memtables": "130MiB",
         "load_clients": 512,
-        "minutes": 180.0,
-        "repetitions": 3,
-        "warmup": 1,
-        "settle": 2,
+        "minutes": 60.0,
     },
     "bench": {
-        "help": "nezha with pipelines and with unary calls, etcd, and original; 15 minutes",
-        "systems": "nezha,nezha-unary,etcd,original:paper,original:tuned",
+        "help": "Nezha with its defaults and etcd, through etcd's client and through Nezha's; 20 minutes",
+        "history": "default",
+        "systems": "nezha,nezha-unary,etcd",
         "ycsb_systems": "none",
-        "memory_systems": "none",
+        "scan_systems": "none",
+        "etcd_sizes": "256,4KiB,64KiB",
         "time_systems": "nezha",
         "failover_systems": "nezha,etcd",
         "sizes": "256,1KiB,4KiB,16KiB,64KiB,256KiB",
@@ -87,10 +93,7 @@ MODES = {
         "keys_max": 100_000,
         "memtables": "0",
         "load_clients": 128,
-        "minutes": 15.0,
-        "repetitions": 2,
-        "warmup": 0.5,
-        "settle": 1,
+        "minutes": 20.0,
     },
 }
 
@@ -103,13 +106,18 @@ class Suite(Stage):
         if turn.system == RAW:
             return self.raw(turn)
         parts = {"ycsb": self.workloads, "time": self.over_time, "failover": self.failover}
+        parts["etcd"] = self.etcd_client
         with contextlib.ExitStack() as stack:
-            cluster = self.cluster(turn.system)
-            if cluster.driver.startswith("nezha"):
-                # The baselines have no history. Clients of the etcd API need one.
+            # One node serves a scan. Two more would only make the load slower.
+            cluster = self.cluster(turn.system, 1 if turn.part == "scan" else NODES)
+            # Clients of the etcd API need the history.
+            if self.options.history == "off" and cluster.driver.startswith("nezha"):
                 cluster.options.insert(0, "--history=off")
             if turn.part == "memory":
                 cluster.join = stack.enter_context(MemoryLimit(self.options.memory_limit)).join
+            if turn.part == "scan":
+                limit = stack.enter_context(MemoryLimit(self.options.scan_memory_limit))
+                parts["scan"] = functools.partial(self.full_scans, limit)
             stack.enter_context(cluster)
             try:
                 return parts.get(turn.part, self.reads_and_puts)(cluster, turn, seconds)
@@ -120,8 +128,7 @@ class Suite(Stage):
     def reads_and_puts(self, cluster, turn, seconds):
         """Loads the same keys into every system, measures reads, and then measures puts of new keys."""
         keys = plan.keys_of(self.options, turn)
-        measured = self.loaded(cluster, turn.size, keys)
-        self.collect(cluster)
+        measured = self.loaded(cluster, turn.size, keys, manual_gc=True)
         known = {"keys": keys, "table": READ_KEYS}
         length = min(self.options.scan_length, keys)
         scans = known | {"minscanlength": length, "maxscanlength": length}
@@ -136,31 +143,86 @@ class Suite(Stage):
             measured["ops"][name] = figures_of(result)
         return measured
 
-    def loaded(self, cluster, size, keys):
+    def etcd_client(self, cluster, turn, seconds):
+        """Measures gets and puts of many clients on all members, and of one client at the leader."""
+        keys = plan.keys_of(self.options, turn)
+        measured = self.loaded(cluster, turn.size, keys)
+        for name in PHASES["etcd"]:
+            op, _, one = name.partition("-")
+            # With `all`, one client would call the first member, which is the leader only in some turns.
+            clients, cluster.members = (1, "leader") if one else (self.options.clients, "all")
+            # Each phase of puts has its own table, so that all its keys are new.
+            properties = {"keys": keys, "table": READ_KEYS} if op == "get" else {"table": NEW_KEYS + one}
+            result = self.load(cluster, op, turn.size, clients, seconds, **properties)
+            measured["ops"][name] = figures_of(result)
+        return measured
+
+    def full_scans(self, limit, cluster, turn, _seconds):
+        """Measures the paper's scan: first from the page cache, then from the disk with a memory limit."""
+        keys = plan.keys_of(self.options, turn)
+        measured = self.loaded(cluster, turn.size, keys, manual_gc=True)
+
+        def median_scan(cold):
+            scans = []
+            for _ in range(SCANS):
+                if cold:
+                    drop_page_cache(cluster.directory)
+                scans.append(self.scan_all(cluster, keys * turn.size))
+            return sorted(scans, key=lambda scan: scan["rate"])[SCANS // 2]
+
+        measured["ops"]["scan-cached"] = median_scan(cold=False)
+        # The limit starts only now, because the memtables of the tuned baselines exceed it during a load.
+        cluster.signal(0, signal.SIGTERM)
+        cluster.join = limit.join
+        cluster.execute(0)
+        cluster.wait_ready()
+        self.wait_for_background(cluster)
+        measured["ops"]["scan"] = median_scan(cold=True)
+        return measured
+
+    def loaded(self, cluster, size, keys, manual_gc=False):
         """Writes the keys for the reads, and measures the bytes that each node writes to disk."""
         before = cluster.written()
         result = self.fill(cluster, size, 0, keys, table=READ_KEYS)
-        # Count the flushes and compactions after the last put too, and keep them out of the reads.
-        rest = cluster.wait_idle(self.options.settle)
+        rest = self.wait_for_background(cluster)
         logical = result["bytes_put"]
-        return {
+        measured = {
             "keys": keys,
             "rest": rest,
-            "written": [(b - a) / logical for a, b in zip(before, cluster.written())],
+            "written": written_since(cluster, before, logical),
             "stored": [held / logical for held in cluster.stored()],
             "ops": {"load": figures_of(result)},
         }
-
-    def collect(self, cluster):
-        """Runs a complete gc on every node, if the system has Nezha's gc."""
-        if isinstance(cluster, Nezha) and cluster.store.partition(":")[0] not in ENGINES:
+        if manual_gc and has_gc(cluster):
             self.run("kvctl", ["gc", "run", "--wait"], cluster)
+            self.wait_for_background(cluster)
+            measured["written_with_manual_gc"] = written_since(cluster, before, logical)
+        return measured
+
+    def wait_for_background(self, cluster):
+        """Waits until flushes, compactions and gc have finished. Returns the seconds.
+
+        Low CPU use is not enough: gc limits its rate, and a compaction may wait for the disk.
+        """
+
+        def finished():
+            before = sum(cluster.written())
+            cluster.wait_idle(self.options.settle)
+            if sum(cluster.written()) - before > MIB or any(map(waits_for_disk, cluster.pids())):
+                return False
+            return not (has_gc(cluster) and any(node.get("job") for node in self.gc_status(cluster)))
+
+        began = time.monotonic()
+        wait_for("the end of compactions and gc", finished, BACKGROUND_LIMIT, interval=0)
+        return round(time.monotonic() - began, 1)
+
+    def gc_status(self, cluster):
+        return self.json("kvctl", ["gc", "status", "-w", "json"], cluster)
 
     def workloads(self, cluster, turn, seconds):
         """Runs the load, and then the workloads in the order that YCSB recommends."""
         records = plan.keys_of(self.options, turn)
-        measured = self.loaded(cluster, turn.size, records)
-        self.collect(cluster)
+        measured = self.loaded(cluster, turn.size, records, manual_gc=True)
         properties = {"recordcount": records, "fieldcount": 1, "fieldlength": turn.size, "table": READ_KEYS}
         properties |= {"writeallfields": "true", "operationcount": 0, "maxexecutiontime": seconds}
         for name in PHASES["ycsb"]:
@@ -174,13 +236,12 @@ class Suite(Stage):
         measured = self.loaded(cluster, turn.size, keys)
         before = cluster.written()
         seconds, clients = seconds * OVER_TIME, self.options.clients
-        sampler = sampling(lambda: self.json("kvctl", ["gc", "status", "-w", "json"], cluster))
+        sampler = sampling(lambda: self.gc_status(cluster))
         with sampler if isinstance(cluster, Nezha) else contextlib.nullcontext([]) as samples:
             result = self.load(cluster, "overwrite", turn.size, clients, seconds, keys, table=READ_KEYS)
-        time.sleep(self.options.settle)
-        logical = result["bytes_put_with_warmup"]
+        self.wait_for_background(cluster)
         measured["ops"]["overwrite"] = figures_of(result)
-        measured["rewritten"] = [(b - a) / logical for a, b in zip(before, cluster.written())]
+        measured["rewritten"] = written_since(cluster, before, result["bytes_put_with_warmup"])
         # Ignore the last second, which is incomplete.
         rates = [round(second["ops_per_second"]) for second in result["series"][:-1]]
         gc = gc_series(samples, result["began_unix_us"] / 1e6)
@@ -225,6 +286,15 @@ class Suite(Stage):
 
     def probe(self, *arguments):
         return self.json("kvctl", ["bench", *arguments, "--seconds", self.options.raw_seconds, "--json"])
+
+
+def has_gc(cluster):
+    return isinstance(cluster, Nezha) and cluster.store.partition(":")[0] not in ENGINES
+
+
+def written_since(cluster, before, logical):
+    """Returns the bytes that each node has written since `before`, per logical byte."""
+    return [(b - a) / logical for a, b in zip(before, cluster.written())]
 
 
 def first_put(cluster, nodes, wait=60):
@@ -283,23 +353,29 @@ def gc_series(samples, began):
 def measure(options, results, fixed):
     """Runs the missing turns within the budget."""
     suite = Suite(options)
-    turns = plan.turns_of(options)
+    turns = [turn for turn in plan.turns_of(options) if turn.part in options.only]
+    parts = {turn.part for turn in turns}
+    if not turns:
+        raise Failed(f"no turns in mode {options.mode}: choose systems and sizes for the parts of --only")
     # Fail now if a program is missing, or if the memory cannot be limited.
     for name in ("kvctl", "ycsb"):
         suite.program(name)
     for system in {turn.system for turn in turns} - {RAW}:
         suite.cluster(system)
-    if options.memory_systems:
+    if "scan" in parts:
+        suite.program("h2load")
+    if parts & {"memory", "scan"}:
         with MemoryLimit(options.memory_limit):
             pass
-    run_turns(suite, results, fixed)
+    run_turns(suite, results, fixed, turns)
 
 
-def run_turns(suite, results, fixed):
-    options, turns = suite.options, plan.turns_of(suite.options)
+def run_turns(suite, results, fixed, turns):
+    options = suite.options
     budget = options.minutes * 60
     if options.seconds is None:
-        seconds, repetitions = plan.divide(turns, plan.Lengths(options), budget)
+        # Divide the budget among all parts, so that --only does not change the length of a phase.
+        seconds, repetitions = plan.divide(plan.turns_of(options), plan.Lengths(options), budget)
     else:
         seconds, repetitions = options.seconds, options.repetitions
     # A resumed run uses the durations of the first one.
@@ -343,6 +419,8 @@ def summary(measured):
         return f"median {median(measured['failovers']):.2f} s"
     if "disk_mb" in measured:
         return f"{measured['disk_mb']:,.0f} MB/s"
+    if "scan-cached" in measured["ops"]:
+        return ", ".join(f"{name} {op['mb']:,.0f} MB/s" for name, op in measured["ops"].items())
     return ", ".join(f"{name} {op['rate']:,.0f}/s" for name, op in measured["ops"].items())
 
 
@@ -356,11 +434,18 @@ def sizes(text):
 
 def add_options(add, mode):
     default = MODES[mode]
+    add("--only", PARTS, "parts to run", type=str, nargs="+", choices=PARTS, metavar="PART")
+    add("--history", default["history"], "history of Nezha with its own clients", choices=["default", "off"])
     add("--systems", default["systems"], "systems for puts, gets and scans", type=words)
     add("--sizes", default["sizes"], "their value sizes, or none", type=sizes)
+    add("--etcd-sizes", default["etcd_sizes"], "value sizes for etcd's client, or none", type=sizes)
+    add("--scan-systems", default["scan_systems"], "systems for the paper's scan, or none", type=words)
+    add("--scan-sizes", "1KiB,16KiB,256KiB", "value sizes for the paper's scan", type=sizes)
+    add("--scan-volume", "960MiB", "bytes of values in the paper's scan", type=parse_size)
+    add("--scan-memory-limit", "512MiB", "memory of its node, with the page cache", type=parse_size)
     add("--ycsb-systems", default["ycsb_systems"], "systems for YCSB Load and A-F, or none", type=words)
     add("--ycsb-size", "16KiB", "value size for YCSB and for overwrites", type=parse_size)
-    add("--memory-systems", default["memory_systems"], "systems for the memory limit, or none", type=words)
+    add("--memory-systems", "none", "systems for the memory limit, or none", type=words)
     add("--memory-size", "16KiB", "value size with the memory limit", type=parse_size)
     add("--memory-limit", "1536MiB", "memory of all three processes and their page cache", type=parse_size)
     add("--time-systems", default["time_systems"], "systems for overwrites over time, or none", type=words)
@@ -369,10 +454,10 @@ def add_options(add, mode):
     add("--keys-min", default["keys_min"], "minimum number of keys to load")
     add("--keys-max", default["keys_max"], "maximum number of keys to load")
     add("--memtables", default["memtables"], "bytes to load even beyond --keys-max", type=parse_size)
-    add("--scan-clients", 32, "maximum clients for scans; at most 128 MiB of rows are in flight")
-    add("--scan-length", 100, "rows in each scan")
-    add("--repetitions", default["repetitions"], "maximum number of repetitions")
+    add("--scan-clients", 32, "maximum clients for short scans; at most 128 MiB of rows are in flight")
+    add("--scan-length", 100, "rows in each short scan")
+    add("--repetitions", 3, "maximum number of repetitions")
     add("--minutes", default["minutes"], "time budget for all turns in --output")
     add("--seconds", None, "measured time of each phase (default: derived from --minutes)", type=float)
     add("--raw-seconds", 1.0, "measured time of each disk and loopback test")
-    add_load_options(add, default["warmup"], default["settle"], default["load_clients"])
+    add_load_options(add, warmup=0.5, settle=1, load_clients=default["load_clients"])

@@ -19,11 +19,12 @@ import run
 import stage
 from clusters import Failed
 from plan import Turn
-from report import figures, tables
+from report import claims, figures, tables
 from results import Results
 
 RECORDED = pathlib.Path(__file__).parent / "report/testdata/bench.jsonl"
-ONLY_SIZES = ("--time-systems", "none", "--failover-systems", "none")
+ONLY_SIZES = "--time-systems none --failover-systems none --etcd-sizes none --repetitions 2".split()
+LATENCY = {"latency_us": {"p99": 1}}
 HAS_PLOTS = all(map(importlib.util.find_spec, ("jinja2", "matplotlib")))
 
 
@@ -50,7 +51,7 @@ class Turns(unittest.TestCase):
 
     def test_every_part_has_its_turns(self):
         turns = plan.turns_of(options("paper"))
-        self.assertEqual({turn.part for turn in turns}, {"sizes", "memory", "ycsb", "time", "failover"})
+        self.assertEqual({turn.part for turn in turns}, {"sizes", "scan", "ycsb", "time", "failover"})
         self.assertEqual(len(turns), len(set(turns)))
         self.assertEqual({turn.repetition for turn in turns if turn.part == "time"}, {0})
 
@@ -77,7 +78,7 @@ class Turns(unittest.TestCase):
 
 class Budget(unittest.TestCase):
     def test_phases_get_shorter_before_repetitions_are_dropped(self):
-        chosen = options("bench")
+        chosen = options("bench", "--repetitions", "2")
         turns, lengths = plan.turns_of(chosen), plan.Lengths(chosen)
         at_most = lengths.total(turns, plan.LONGEST)
         at_least = lengths.total(turns, plan.SHORTEST)
@@ -90,7 +91,7 @@ class Budget(unittest.TestCase):
         self.assertEqual(plan.divide(turns, lengths, 1), (plan.SHORTEST, 1))
 
     def test_the_defaults_fit_with_all_repetitions(self):
-        for mode, longest in [("paper", 180), ("bench", 15)]:
+        for mode, longest in [("paper", 60), ("bench", 20)]:
             chosen = options(mode)
             turns, lengths = plan.turns_of(chosen), plan.Lengths(chosen)
             seconds, repetitions = plan.divide(turns, lengths, chosen.minutes * 60)
@@ -164,6 +165,18 @@ class Resumption(unittest.TestCase):
         chosen = self.chosen("--systems", "nezha,etcd")
         self.assertEqual(len(self.go(chosen)), 6)
         self.assertEqual([turn.system for turn in self.go(chosen)], ["etcd", "etcd"])
+
+    def test_one_part_runs_alone_and_the_others_can_follow(self):
+        chosen = options("bench", "--output", str(self.path), "--only", "etcd")
+        ran = self.go(chosen)
+        self.assertEqual([turn.part for turn in ran], ["etcd"] * 18)
+        seconds = Results(self.path).of_kind("plan")[0]["seconds"]
+        self.assertLess(plan.Lengths(chosen).total(ran, seconds), 5 * 60)
+        later = self.go(options("bench", "--output", str(self.path), "--only", "etcd", "sizes"))
+        self.assertNotIn(ran[0], later)
+        self.assertEqual(later[-1].part, "sizes")
+        with self.assertRaisesRegex(Failed, "no turns"):
+            self.go(options("bench", "--output", str(self.path), "--only", "scan"))
 
     def test_other_settings_are_refused(self):
         self.go(self.chosen())
@@ -291,6 +304,78 @@ class Measured(unittest.TestCase):
                     pass
 
 
+class Parts(unittest.TestCase):
+    """Runs turns with a fake cluster and fake programs."""
+
+    def setUp(self):
+        self.folder = self.enterContext(tempfile.TemporaryDirectory())
+        self.cluster = mock.MagicMock(paper.Nezha, store="nezha", driver="nezha", members="leader")
+        self.cluster.directory = pathlib.Path(self.folder)
+        self.cluster.pids.return_value = ["self"]
+        self.cluster.written.return_value = [0]
+        self.cluster.cpu_seconds.return_value = 0
+        self.limit = self.enterContext(mock.patch.object(paper, "MemoryLimit"))().__enter__()
+        self.loads, self.limited, self.jobs, self.scanned = [], [], [], 1 << 30
+
+    def program(self, name, arguments, *_, **__):
+        if name == "h2load":
+            self.limited.append(self.cluster.join is self.limit.join)
+            return f"traffic: 2GB ({2 << 30}) total, 9B (9) headers, 1GB ({self.scanned}) data"
+        if name == "kvctl":
+            if "run" in arguments:
+                self.cluster.written.return_value = [200]
+            return json.dumps([{"job": self.jobs and self.jobs.pop()}])
+        self.loads.append(tuple(arguments[arguments.index(flag) + 1] for flag in ("--threads", "--members")))
+        self.cluster.written.return_value = [100]
+        result = dict.fromkeys("ops_per_second seconds bytes_put bytes_read client_cpu_seconds".split(), 100)
+        result |= {"ops": 1 << 30, "errors": {}, "processes": [{"cpu_us_per_op": 7, "rss_peak_bytes": 1}]}
+        return json.dumps(result | {"operations": dict.fromkeys(("INSERT", "READ", "SCAN"), LATENCY)})
+
+    def suite(self, mode):
+        suite = paper.Suite(options(mode, "--work-dir", self.folder))
+        suite.run, suite.check_disk, suite.cluster = self.program, mock.Mock(), lambda *_: self.cluster
+        return suite
+
+    def turn(self, mode, part, system="nezha"):
+        self.cluster.store, self.cluster.options, self.cluster.written.return_value = system, [], [0]
+        turn = Turn(part, system, 1024, 0)
+        return line(turn, **self.suite(mode).turn(turn, 1))
+
+    def test_the_history_is_off_only_next_to_the_baselines(self):
+        for mode, expected in {"paper": ["--history=off"], "bench": []}.items():
+            self.turn(mode, "sizes")
+            self.assertEqual(self.cluster.options, expected)
+
+    def test_the_first_table_has_the_client_of_etcd(self):
+        ours, theirs = (self.turn("bench", "etcd", system) for system in plan.ETCD_SYSTEMS)
+        self.assertEqual(self.loads[1:5], [(128, "all"), (1, "leader"), (1, "leader"), (128, "all")])
+        self.assertNotIn("written_with_manual_gc", ours)
+        theirs["ops"]["put-one"] |= {"rate": 50, "cpu_us": 9}
+        rows = tables.tables(figures.Figures([ours, theirs]))[0].rows
+        self.assertEqual(rows[2], ["Puts", "etcd-client, one client at the leader", "2.00 (7 / 9 us)"])
+
+    def test_the_claim_for_scans_uses_the_full_scan_with_the_memory_limit(self):
+        ours, theirs = (self.turn("paper", "scan", system) for system in ("nezha", "original:paper"))
+        self.assertEqual(self.limited[:6], [False] * 3 + [True] * 3)
+        ours["ops"]["scan"]["rate"] = 3 * theirs["ops"]["scan"]["rate"]
+        found = figures.Figures([ours, theirs])
+        self.assertAlmostEqual(claims.mean_ratios(found, "scan")[1].middle, 3)
+        written = tables.tables(found)[-1]
+        self.assertEqual(written.rows, [["nezha", "1.00 (2.00)"], ["original:paper", "1.00"]])
+
+    def test_an_incomplete_scan_fails(self):
+        self.scanned = 1000
+        with self.assertRaisesRegex(Failed, "incomplete scan"):
+            self.turn("paper", "scan")
+
+    def test_writes_syncs_and_gc_jobs_each_extend_the_wait(self):
+        self.cluster.written.side_effect = [[0]] + [[1 << 30]] * 7
+        self.jobs = [{"reason": "sort"}]
+        with mock.patch.object(paper, "waits_for_disk", side_effect=[True, False, False]):
+            self.suite("paper").wait_for_background(self.cluster)
+        self.assertEqual(self.cluster.wait_idle.call_count, 4)
+
+
 class Tables(unittest.TestCase):
     def test_all_tables_come_from_a_recorded_file(self):
         made = {table.title: table for table in tables.tables(figures.Figures(Results(RECORDED).lines))}
@@ -312,12 +397,13 @@ class Page(unittest.TestCase):
                 run.report(options("report", str(RECORDED), "--output", folder))
             page = (pathlib.Path(folder) / "index.html").read_text()
             plots = list(pathlib.Path(folder).glob("*.svg"))
-            self.assertEqual((len(plots), page.count("data:image/svg+xml;base64,")), (6, 6))
+            self.assertEqual((len(plots), page.count("data:image/svg+xml;base64,")), (7, 7))
             for path in plots:
                 self.assertIn("<svg", path.read_text())
                 self.assertTrue(path.with_suffix(".png").read_bytes().startswith(b"\x89PNG"))
         for part in ["<h2>Overwrites</h2>", "nezha over original", "fdatasync", "kernel"]:
             self.assertIn(part, page)
+        self.assertRegex(page.split("<img")[1], '^ alt="The paper.*s three results"')
         for outside in ["http://", "https://", "<script", "src=\"/", "@import"]:
             self.assertNotIn(outside, page)
 

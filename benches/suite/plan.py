@@ -13,12 +13,18 @@ PHASES = {
     "memory": ("get", "scan", "put"),
     "ycsb": ("a", "b", "c", "f", "d", "e"),
     "time": ("overwrite",),
-    # Its length does not depend on the budget.
+    # etcd's client on both stores. Phases with the suffix `-one` have one client.
+    "etcd": ("get", "get-one", "put-one", "put"),
+    # The lengths of the paper's scan and of failovers do not depend on the budget.
+    "scan": (),
     "failover": (),
     "raw": ("disk", "echo", "echo"),
 }
 # Name of the pseudo-system for measurements of the raw disk and network.
 RAW = "raw"
+PARTS = [part for part in PHASES if part != RAW]
+# Systems of the part `etcd`, and the maximum number of keys, which etcd loads in about two seconds.
+ETCD_SYSTEMS, ETCD_KEYS_MAX = ("nezha-etcd", "etcd"), 10_000
 # Minimum and maximum length of a measured phase in seconds. Lengths are multiples of 0.1 s.
 SHORTEST, LONGEST = 1.0, 10.0
 TENTHS = range(round(SHORTEST * 10), round(LONGEST * 10) + 1)
@@ -26,6 +32,8 @@ TENTHS = range(round(SHORTEST * 10), round(LONGEST * 10) + 1)
 OVER_TIME = 8
 # Number of times that a turn of the part `failover` kills the leader.
 KILLS = 7
+# Number of scans in a turn of the part `scan`, from the page cache and again from the disk.
+SCANS = 3
 
 
 @dataclasses.dataclass(frozen=True, order=True)
@@ -55,7 +63,8 @@ def turns_of(options):
 
 def cells_of(options, repetition):
     """Returns (part, size, systems) for one repetition."""
-    cells = []
+    cells = [("etcd", size, ETCD_SYSTEMS) for size in options.etcd_sizes]
+    cells += [("scan", size, options.scan_systems) for size in options.scan_sizes]
     for size in options.sizes:
         middle = len(options.systems) // 2
         cells.append(("sizes", size, options.systems[:middle] + [RAW] + options.systems[middle:]))
@@ -75,10 +84,14 @@ def measured_part(turn):
 
 def keys_of(options, turn):
     """Returns the number of keys to load before the measured phases of a turn."""
+    if turn.part == "scan":
+        return options.scan_volume // turn.size
     # A quarter more than the memory limit, so that not even the data of the leader fits.
     volume = options.memory_limit * 5 // 4 if turn.part == "memory" else options.volume
     # Include the key and the metadata of each entry.
     keys = min(volume // (turn.size + ENTRY_BYTES), options.keys_max)
+    if turn.part == "etcd":
+        return min(keys, ETCD_KEYS_MAX)
     # Load enough small values to flush the memtables, even beyond keys_max.
     return max(options.keys_min, keys, options.memtables // (turn.size + KEY_BYTES))
 
@@ -97,14 +110,20 @@ def scan_clients_of(options, size, length):
     return max(1, min(options.scan_clients, SCANNED_BYTES // (size * length)))
 
 
+def request_kind(system):
+    """Returns the kind of requests to a system: unary calls or a stream."""
+    return "stream" if system == "nezha" or ":" in system else "unary"
+
+
 class Lengths:
     """Estimates the duration of turns from earlier turns, or else from the amount of data to load."""
 
-    # Assumptions until a similar turn has run: seconds to start and stop, to fail over, and load rates.
+    # Assumptions until a similar turn has run: seconds to start and stop, fail over and scan; load rates.
     START_SECONDS = 4
     FAILOVER_SECONDS = 2
+    SCAN_SECONDS = 1.5
     LOAD_BYTES_PER_SECOND = 60 * MIB
-    LOAD_KEYS_PER_SECOND = 20_000
+    LOAD_KEYS_PER_SECOND = {"stream": 20_000, "unary": 6_000}
 
     def __init__(self, options, done=()):
         self.options = options
@@ -138,7 +157,11 @@ class Lengths:
         if turn.part == "failover":
             return self.START_SECONDS + KILLS * (self.FAILOVER_SECONDS + self.options.settle)
         keys = keys_of(self.options, turn)
-        load = keys * ((turn.size + ENTRY_BYTES) / self.LOAD_BYTES_PER_SECOND + 1 / self.LOAD_KEYS_PER_SECOND)
+        rate = self.LOAD_KEYS_PER_SECOND[request_kind(turn.system)]
+        load = keys * ((turn.size + ENTRY_BYTES) / self.LOAD_BYTES_PER_SECOND + 1 / rate)
+        if turn.part == "scan":
+            # One node loads about twice as fast as three. It starts twice.
+            return 2 * (self.START_SECONDS + SCANS * self.SCAN_SECONDS) + load / 2
         return self.START_SECONDS + load + self.options.settle
 
     def of(self, turn, seconds):

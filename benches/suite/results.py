@@ -25,10 +25,10 @@ class Results:
     def check(self, fixed):
         """Raises Failed if the results in the file were measured with other values of these options."""
         for plan in self.of_kind("plan"):
-            for name, value in plan["fixed"].items():
-                if fixed.get(name) != value:
+            for name, value in fixed.items():
+                if plan["fixed"].get(name) != value:
                     raise Failed(
-                        f"{self.path} was begun with {name} {value}, not {fixed.get(name)}; "
+                        f"{self.path} was begun with {name} {plan['fixed'].get(name)}, not {value}; "
                         "use the same options, or another --output"
                     )
 

@@ -2,8 +2,10 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
+import time
 
 import clusters
 from clusters import NODES, Failed
@@ -52,7 +54,11 @@ class Stage:
         self.work.mkdir(parents=True, exist_ok=True)
 
     def program(self, name):
-        """Returns the path of a program of this project. Raises Failed if it is missing."""
+        """Returns the path of h2load or of a program of this project. Raises Failed if it is missing."""
+        if name == "h2load":
+            if path := shutil.which(name):
+                return path
+            raise Failed("h2load not found; install it with: deploy/setup/deps.sh h2load")
         path = self.options.kvd if name == "kvd" and self.options.kvd else self.options.bin_dir / name
         if not os.path.exists(path):
             raise Failed(f"{path} not found; build it with: cargo build --profile dist --workspace --bins")
@@ -75,10 +81,11 @@ class Stage:
             binary = self.program(program)
         cluster = kind(binary, self.work / "data" / system.replace(":", "-"), node_count)
         cluster.store, cluster.driver, cluster.options = system, driver, options
+        cluster.members = self.options.members
         return cluster
 
     def run(self, program, arguments, cluster=None, timeout=600):
-        """Runs kvctl or ycsb, and returns its output. Raises Failed after a timeout or with an exit code."""
+        """Runs a program, and returns its output. Raises Failed after a timeout or with an exit code."""
         words = [str(word) for word in arguments]
         endpoints = {"KVCTL_ENDPOINTS": ",".join(cluster.endpoints())} if cluster else {}
         try:
@@ -114,7 +121,7 @@ class Stage:
         """Runs one phase of YCSB; returns its JSON, with the latencies of each series in `latency_us`."""
         self.check_disk()
         warmup = self.options.warmup if warmup is None else warmup
-        arguments = [*phase, "--json", "--driver", cluster.driver, "--members", self.options.members]
+        arguments = [*phase, "--json", "--driver", cluster.driver, "--members", cluster.members]
         arguments += ["--threads", clients, "--warmup", warmup, "--connections", self.options.connections]
         arguments += ["--pids", ",".join(map(str, cluster.pids()))]
         arguments += [f"-p{name}={value}" for name, value in properties.items()]
@@ -140,6 +147,36 @@ class Stage:
         if result["ops"] < end - first:
             raise Failed(f"only {result['ops']} of {end - first} keys were loaded within {LOAD_LIMIT} s")
         return result
+
+    def scan_all(self, cluster, value_bytes):
+        """Reads all keys of the first node in one scan, and returns the metrics.
+
+        The client is h2load, which only counts bytes. The load generator would buffer and verify all rows
+        within the measured time.
+        """
+        request = cluster.directory / "scan-request"
+        # An empty gRPC message selects all keys.
+        request.write_bytes(bytes(5))
+        # One call, with windows of 16 MiB and frames of up to 256 KiB.
+        arguments = ["-n", 1, "-w", 24, "-W", 24, "-f", "256K", "-d", request]
+        arguments += ["-H", "content-type: application/grpc", "-H", "te: trailers"]
+
+        def counters():
+            read = clusters.proc_value(cluster.pids()[0], "io", "read_bytes:")
+            return time.monotonic(), cluster.cpu_seconds(), read
+
+        before = counters()
+        output = self.run("h2load", [*arguments, f"http://{cluster.endpoint(0)}/nezha.v1.KvService/Scan"])
+        seconds, cpu, read = (b - a for a, b in zip(before, counters()))
+        received = re.search(r"\((\d+)\) data", output)
+        if not received or int(received[1]) < value_bytes:
+            raise Failed(f"incomplete scan: expected at least {value_bytes} bytes of data\n{output}")
+        return {
+            "rate": 1 / seconds,
+            "mb": value_bytes / 1e6 / seconds,
+            "cpu_seconds_per_gb": cpu * 1e9 / value_bytes,
+            "disk_read": read / value_bytes,
+        }
 
 
 def figures_of(result):

@@ -8,7 +8,7 @@
 # tests/run.py reports the tests that cannot run.
 set -euo pipefail
 
-USAGE="usage: deps.sh build|cache|protoc|test|postgresql|kubernetes|bench..."
+USAGE="usage: deps.sh build|cache|protoc|test|postgresql|kubernetes|bench|h2load..."
 PATRONI_VERSION=4.1.5
 KUBERNETES_VERSION=1.34.3
 scripts=$(cd "$(dirname "$0")" && pwd)
@@ -118,6 +118,12 @@ install_bench() {
     install_packages
 }
 
+# The client of the full scan in `make paper`.
+install_h2load() {
+    need nghttp2-client has h2load
+    install_packages
+}
+
 # For docs/postgresql.md and tests/postgresql/. Patroni comes from PyPI: Debian 12 has only version 3.0.
 install_postgresql() {
     local patroni=$target/patroni
@@ -214,7 +220,7 @@ if ! has cargo >/dev/null; then
 fi
 for group in "${@:-}"; do
     case "$group" in
-    build | protoc | postgresql | kubernetes | bench) "install_$group" ;;
+    build | protoc | postgresql | kubernetes | bench | h2load) "install_$group" ;;
     cache) install_cache || echo "continuing without a compiler cache: each profile compiles all dependencies" >&2 ;;
     test) install_test || true ;;
     *)

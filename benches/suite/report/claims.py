@@ -19,21 +19,50 @@ def under(system, settings):
     return "nezha" if (system, settings) == ("nezha", "tuned") else f"{system}:{settings}"
 
 
+# Settings of the system and of the compared system, by the name of the combination.
+SETTINGS = {
+    "both as in the paper": ("paper", "paper"),
+    "tuned over as in the paper": ("tuned", "paper"),
+    "both tuned": ("tuned", "tuned"),
+}
+# The three results of the paper's abstract, by operation.
+MAIN_RESULTS = {op: claim for op, above, below, claim in PAPER if (above, below) == ("nezha", "original")}
+
+
+def source_of(figures, op):
+    """Returns the part that measures an operation, and its name. Short scans replace a missing full scan."""
+    if op != "scan":
+        return "sizes", op
+    return ("scan", "full scan from the disk") if figures.sizes("scan") else ("sizes", "short scan")
+
+
+def sizes_of(figures, part):
+    return [size for size in figures.sizes(part) if KIB <= size <= 256 * KIB]
+
+
+def mean_ratios(figures, op, above="nezha", below="original"):
+    """Returns the mean ratio, or None, for each combination in SETTINGS."""
+    part, _ = source_of(figures, op)
+    sizes = sizes_of(figures, part)
+    return [
+        figures.mean_ratio(under(above, first), under(below, second), sizes, of(op, "rate"), part)
+        for first, second in SETTINGS.values()
+    ]
+
+
 def of_the_paper(figures):
     """Returns a table of the paper's averages and ours. None without results."""
-    sizes = [size for size in figures.sizes() if KIB <= size <= 256 * KIB]
     rows = []
     for op, above, below, claim in PAPER:
-        ours = [
-            figures.mean_ratio(under(above, first), under(below, second), sizes, of(op, "rate"))
-            for first, second in (("paper", "paper"), ("tuned", "paper"), ("tuned", "tuned"))
-        ]
+        ours = mean_ratios(figures, op, above, below)
         if any(ours):
-            rows.append([f"{op}: {above} over {below}", f"{claim:.3f}", *map(text_of, ours)])
+            part, name = source_of(figures, op)
+            sizes = ", ".join(map(size_name, sizes_of(figures, part)))
+            rows.append([f"{name}: {above} over {below}", f"{claim:.3f}", *map(text_of, ours), sizes])
     note = (
-        f"Geometric means over {', '.join(map(size_name, sizes))}, with the extremes of single repetitions "
+        "Geometric means over the value sizes, with the extremes of single repetitions "
         "in brackets. The paper's prototype never syncs, reads without consensus, and ran on other machines. "
         "Here, all systems sync and serve linearizable reads."
     )
-    columns = ["what", "the paper", "both as in the paper", "tuned over as in the paper", "both tuned"]
+    columns = ["what", "the paper", *SETTINGS, "value sizes"]
     return Table("The paper's claims", note, columns, rows) if rows else None

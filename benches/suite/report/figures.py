@@ -72,6 +72,10 @@ class Figures:
                     cell[turn.repetition] = line
                     self.failures.discard(turn)
 
+    def option(self, name):
+        """Returns an option that all turns share, or None."""
+        return self.plan.get("fixed", {}).get(name)
+
     def systems(self, part="sizes"):
         """Returns the systems that have results, in the order of the tables."""
         found = {system for (at, system, _), cell in self.cells.items() if at == part and cell}

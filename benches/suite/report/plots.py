@@ -5,7 +5,7 @@ from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from clusters import NODES
 from plan import PHASES, RAW
-from report.claims import PAPER, under
+from report.claims import MAIN_RESULTS, SETTINGS, mean_ratios, source_of, under
 from report.figures import highest, latency, median_of_turns, of
 from report.page import Section, svg
 from report.tables import TITLES
@@ -153,31 +153,55 @@ def amplification(figures):
     return by_size(figures, wanted)
 
 
+def main_results(figures):
+    """Plots the paper's three results next to the measured means."""
+    ours = {op: means for op in MAIN_RESULTS if any(means := mean_ratios(figures, op))}
+    if not ours:
+        return None
+    figure, axes = panels(len(ours), width=3.4)
+    for axis, (op, means) in zip(axes, ours.items()):
+        axis.bar_label(axis.bar(0, MAIN_RESULTS[op], color="#999999", label="the paper"), fmt="%.4g")
+        bars = [bar for bar in zip(means, SETTINGS.values(), ("#56B4E9", "#E69F00", "#0072B2")) if bar[0]]
+        for x, (mean, (above, below), colour) in enumerate(bars, 1):
+            label = f"{under('nezha', above)} over {under('original', below)}"
+            bar = axis.bar(x, mean.middle, yerr=error_bars([mean]), capsize=3, color=colour, label=label)
+            axis.bar_label(bar, fmt="%.2f", padding=2)
+        axis.axhline(1, color="black", linewidth=0.8)
+        axis.margins(y=0.1)
+        axis.set(title=source_of(figures, op)[1].capitalize(), ylabel="relative throughput", xticks=[])
+    legend_below(figure, axes)
+    return figure
+
+
+def error_bars(spreads):
+    return [[each.middle - each.low for each in spreads], [each.high - each.middle for each in spreads]]
+
+
 def ratios(figures):
     """Plots the throughput of nezha relative to the classic store, with the paper's averages as lines."""
-    sizes = figures.sizes()
     settings = [at for at in ("paper", "tuned") if f"original:{at}" in figures.systems()]
     if "nezha" not in figures.systems() or not settings:
         return None
-    claimed = {op: claim for op, above, below, claim in PAPER if (above, below) == ("nezha", "original")}
     figure, axes = panels(len(TITLES))
     for axis, op in zip(axes, TITLES):
+        part, title = source_of(figures, op)
+        sizes = figures.sizes(part)
         for at, name in enumerate(settings):
             below = under("original", name)
-            points = enumerate(figures.ratio("sizes", "nezha", below, size, of(op, "rate")) for size in sizes)
+            points = enumerate(figures.ratio(part, "nezha", below, size, of(op, "rate")) for size in sizes)
             points = [(x + (at - (len(settings) - 1) / 2) * 0.4, ratio) for x, ratio in points if ratio]
             middles = [ratio.middle for _, ratio in points]
-            reach = [[r.middle - r.low for _, r in points], [r.high - r.middle for _, r in points]]
+            reach = error_bars([ratio for _, ratio in points])
             colour, hatch = ("#E69F00", "//") if name == "paper" else ("#0072B2", "")
             axis.bar(
                 [x for x, _ in points], middles, 0.38, yerr=reach, label=f"relative to {below}",
                 color=colour, hatch=hatch, edgecolor="white",
                 error_kw={"elinewidth": 1, "capsize": 2, "ecolor": "#333333"},
             )
-        axis.axhline(claimed[op], color="#D55E00", linestyle="--", lw=1.5, label="average in the paper")
+        axis.axhline(MAIN_RESULTS[op], color="#D55E00", linestyle="--", lw=1.5, label="average in the paper")
         axis.axhline(1, color="black", linewidth=0.8)
         axis.set_xticks(range(len(sizes)), [size_name(size) for size in sizes], rotation=45, ha="right")
-        axis.set_title(f"{TITLES[op]} (paper: {claimed[op]:g})")
+        axis.set_title(f"{title.capitalize()} (paper: {MAIN_RESULTS[op]:g})")
         axis.set_ylabel("relative throughput")
         axis.set_xlabel("value size")
         axis.grid(axis="x", visible=False)
@@ -296,6 +320,7 @@ def many_keys(figures):
 
 
 PLOTS = {
+    "paper": ("The paper's three results", main_results),
     "throughput": ("Throughput by value size", throughput),
     "bandwidth": ("Throughput in bytes", bandwidth),
     "ratios": ("Throughput relative to the classic store", ratios),

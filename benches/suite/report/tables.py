@@ -1,27 +1,24 @@
 """Creates the tables of the results of paper.py, for the terminal and for the report."""
 
-from plan import PHASES, RAW
+from plan import ETCD_SYSTEMS, PHASES, RAW, request_kind
 from report import claims
 from report.figures import Spread, Table, by_system, highest, latency, of, text_of
 from units import number, size_name
 
-TITLES = {"put": "Puts", "get": "Linearizable gets", "scan": "Scans"}
+TITLES = {"put": "Puts", "get": "Linearizable gets", "scan": "Short scans"}
+FULL_SCANS = {"scan": "Full scan from the disk", "scan-cached": "Full scan from the page cache"}
 
 
 def tables(figures):
     """Returns all tables that have results."""
-    found = [claims.of_the_paper(figures)]
+    found = [etcd_client(figures), nezha_client(figures), claims.of_the_paper(figures)]
+    for op, title in FULL_SCANS.items():
+        found += [full_scans(figures, op), ratio_table(figures, op, "scan", title)]
     for op in TITLES:
         found += [rates(figures, op), ratio_table(figures, op)]
     found += [
-        by_system(
-            figures,
-            "Bytes written per logical byte",
-            "For the node that wrote most, during the load before the measurements. The load writes each key "
-            "once, and the kernel counts whole pages. Values below 4 KiB are loaded by load_clients clients; "
-            "larger groups reduce the written bytes.",
-            lambda system, size: number(figures.middle("sizes", system, size, highest("written"))),
-        ),
+        written(figures, "sizes", "Bytes written per logical byte"),
+        written(figures, "scan", "Bytes written per logical byte, load for the full scan"),
         by_system(
             figures,
             "Bytes on disk per logical byte",
@@ -39,6 +36,72 @@ def tables(figures):
     return [table for table in found if table]
 
 
+def etcd_client(figures):
+    """Returns the first table of README: both stores through etcd's client."""
+    system, many = ETCD_SYSTEMS[0], f"etcd-client, {figures.option('clients')} clients on all members"
+    one = "etcd-client, one client at the leader"
+    rows = [("put", many, system), ("get", many, system), ("put-one", one, system), ("get-one", one, system)]
+    return over_etcd(figures, "etcd", "etcd's client", "Both stores use the Rust crate etcd-client.", rows)
+
+
+def nezha_client(figures):
+    """Returns the second table of README: each store through its own client."""
+    stream, unary = "Nezha's Rust client, shared streams", "Nezha's Rust client, one call each"
+    rows = [("put", stream, "nezha"), ("put", unary, "nezha-unary")]
+    rows += [("get", stream, "nezha"), ("get", unary, "nezha-unary"), ("scan", unary, "nezha")]
+    return over_etcd(figures, "sizes", "Nezha's client", "etcd uses the Rust crate etcd-client.", rows)
+
+
+def over_etcd(figures, part, title, note, wanted):
+    """Returns a table of ratios to etcd and of CPU times, with a row for each (phase, client, system)."""
+
+    def cell(phase, system, size):
+        ratio = figures.ratio(part, system, "etcd", size, of(phase, "rate"))
+        ours, theirs = (figures.middle(part, name, size, of(phase, "cpu_us")) for name in (system, "etcd"))
+        return f"{ratio.middle:.2f} ({number(ours, 0)} / {number(theirs, 0)} us)" if ratio else "-"
+
+    sizes = figures.sizes(part)
+    rows = [
+        [TITLES[phase.removesuffix("-one")], client, *(cell(phase, system, size) for size in sizes)]
+        for phase, client, system in wanted
+    ]
+    rows = [row for row in rows if any(text != "-" for text in row[2:])]
+    note += (
+        " Throughput of Nezha divided by that of etcd, medians. In brackets: CPU time of all three servers "
+        "per operation, Nezha / etcd."
+    )
+    columns = ["Operation", "Client", *map(size_name, sizes)]
+    return Table(f"Nezha over etcd, with {title}", note, columns, rows) if rows else None
+
+
+def full_scans(figures, op):
+    def cell(system, size):
+        metrics = ("mb", "cpu_seconds_per_gb", "disk_read")
+        mb, seconds, read = (figures.middle("scan", system, size, of(op, metric)) for metric in metrics)
+        return "-" if mb is None else f"{number(mb)} ({number(seconds)} s, {number(read)})"
+
+    note = (
+        "The paper's scan: one client (h2load) reads all keys of one node after gc. Medians. In brackets: "
+        "server CPU time per GB, and bytes read from the disk per byte of values."
+    )
+    return by_system(figures, f"{FULL_SCANS[op]}, MB/s", note, cell, "scan")
+
+
+def written(figures, part, title):
+    def cell(system, size):
+        idle = figures.middle(part, system, size, highest("written"))
+        manual = figures.middle(part, system, size, highest("written_with_manual_gc"))
+        return number(idle) + (f" ({number(manual)})" if manual else "")
+
+    note = (
+        "For the node that wrote most, from the start of the load until the nodes are idle. A figure in "
+        "brackets also includes the manual gc before the reads. The load writes each key once, and the "
+        "kernel counts whole pages. Values below 4 KiB are loaded by load_clients clients; larger groups "
+        "reduce the written bytes."
+    )
+    return by_system(figures, title, note, cell, part)
+
+
 def rates(figures, op):
     def cell(system, size):
         rate = figures.middle("sizes", system, size, of(op, "rate"))
@@ -51,22 +114,23 @@ def rates(figures, op):
     return by_system(figures, f"{TITLES[op]} per second", note, cell)
 
 
-def ratio_table(figures, op):
+def ratio_table(figures, op, part="sizes", title=None):
     """Returns a table with the ratios of the first system's throughput to that of each other system."""
-    if not figures.systems():
+    if not figures.systems(part):
         return None
-    first, *others = figures.systems()
+    first, *others = figures.systems(part)
     table = by_system(
         figures,
-        f"{TITLES[op]}: {first} over each system",
+        f"{title or TITLES[op]}: {first} over each system",
         "Median (extremes) of the ratios of single repetitions. The mean is geometric, over all sizes.",
-        lambda system, size: text_of(figures.ratio("sizes", first, system, size, of(op, "rate"))),
+        lambda system, size: text_of(figures.ratio(part, first, system, size, of(op, "rate"))),
+        part,
         systems=others,
     )
     if table:
         table.columns.append("mean")
         for row in table.rows:
-            row.append(text_of(figures.mean_ratio(first, row[0], figures.sizes(), of(op, "rate"))))
+            row.append(text_of(figures.mean_ratio(first, row[0], figures.sizes(part), of(op, "rate"), part)))
     return table
 
 
@@ -112,13 +176,8 @@ def raw_tables(figures):
         "Puts: share of an echo",
         "Puts per second, divided by the throughput of a server without a store. It receives a stream for "
         "nezha and the baselines, and unary calls for the other systems.",
-        lambda system, size: text_of(figures.share_of_echo(system, size, "put", echo_of(system))),
+        lambda system, size: text_of(figures.share_of_echo(system, size, "put", request_kind(system))),
     )
-
-
-def echo_of(system):
-    """Returns the kind of requests to a system: unary calls or a stream."""
-    return "stream" if system == "nezha" or ":" in system else "unary"
 
 
 def ycsb(figures):
