@@ -1,6 +1,7 @@
 //! Goal: the router knows each method of both APIs, and a follower serves only those that need no leader.
 //! Method: the test sends an empty request to each method of the .proto files, with and without forwarding.
 
+use etcd_client::{Client, Compare, CompareOp, DeleteOptions, PutOptions, Txn, TxnOp, TxnOpResponse};
 use nezha_api::client::Dialer;
 use nezha_api::codec::SizedCodec;
 use nezha_api::etcd::DefragmentResponse;
@@ -134,5 +135,47 @@ fn the_port_states_where_a_call_comes_from() {
         ] {
             assert_eq!(call(address, path).await, expected, "{path} at {address}");
         }
+    });
+}
+
+/// The shared stream discards a large response, and the follower then repeats the call.
+#[test]
+fn a_forwarded_write_with_a_large_response_runs_once() {
+    let cluster = Cluster::new(3).steady().plaintext().start_and_serve();
+    block_on(async {
+        let follower = &cluster.nodes[(cluster.leader().await + 1) % 3];
+        let mut etcd = Client::connect([&follower.client], None).await.unwrap();
+        let value = vec![7; 20 << 10];
+        let put = |options| TxnOp::put("key", value.clone(), options);
+        let (get, previous) = (TxnOp::get("key", None), PutOptions::new().with_prev_key());
+        let if_absent = Txn::new().when([Compare::version("key", CompareOp::Equal, 0)]);
+        let create = if_absent
+            .and_then([put(None)])
+            .or_else([get.clone(), get.clone()]);
+        assert!(etcd.txn(create.clone()).await.unwrap().succeeded());
+        for (txn, version) in [
+            (create, 1),
+            (Txn::new().and_then([put(None), get.clone(), get]), 2),
+            (Txn::new().and_then([put(Some(previous.clone()))]), 2),
+        ] {
+            let returned = match etcd.txn(txn).await.unwrap().op_responses().pop().unwrap() {
+                TxnOpResponse::Get(range) => range.kvs()[0].clone(),
+                TxnOpResponse::Put(mut put) => put.take_prev_key().unwrap(),
+                other => panic!("{other:?}"),
+            };
+            assert_eq!(
+                (returned.version(), returned.value().len()),
+                (version, value.len())
+            );
+        }
+        let large = value.repeat(2);
+        etcd.put("key", large.clone(), None).await.unwrap();
+        let put = etcd.put("key", "small", Some(previous)).await.unwrap();
+        assert_eq!(put.prev_key().unwrap().version(), 4);
+        etcd.put("key", large, None).await.unwrap();
+        let deleted = etcd
+            .delete("key", Some(DeleteOptions::new().with_prev_key()))
+            .await;
+        assert_eq!(deleted.unwrap().prev_kvs()[0].version(), 6);
     });
 }

@@ -9,6 +9,7 @@ use futures::future::join_all;
 use nezha_api::ClientOptions;
 use nezha_api::v1::{Consistency, ScanRequest};
 use nezha_jepsen::cluster::trace::Tracer;
+use rustix::process::Signal;
 use tonic::Code;
 
 use crate::api::followers::slow_down;
@@ -79,6 +80,28 @@ fn a_follower_reads_each_acknowledged_write_without_waiting_for_a_heartbeat() {
             assert_eq!(got.header.unwrap().node_id, reader_id);
         }
         assert!(waited < WRITES * HEARTBEAT / 5, "{waited:?}");
+    });
+}
+
+/// The leader asks only its nearest follower, which may be the one that hangs.
+#[test]
+fn reads_need_a_majority_but_no_particular_follower() {
+    let mut cluster = Cluster::serving_steadily(3);
+    block_on(async {
+        let (leader, conns) = (cluster.leader().await, cluster.conns());
+        let [first, second] = [1, 2].map(|offset| (leader + offset) % 3);
+        let mut signal = |member: usize, signal| cluster.nodes[member].process().signal(signal);
+        for (hanging, running) in [(first, second), (second, first)] {
+            signal(running, Signal::CONT);
+            signal(hanging, Signal::STOP);
+            conns[leader].get("key").await.unwrap();
+            conns[running].get("key").await.unwrap();
+        }
+        signal(first, Signal::STOP);
+        // The threads of a process do not stop at once.
+        tokio::time::sleep(APPLY_WAIT / 6).await;
+        let alone = tokio::time::timeout(APPLY_WAIT / 6, conns[leader].get("key")).await;
+        assert!(!matches!(alone, Ok(Ok(_))));
     });
 }
 

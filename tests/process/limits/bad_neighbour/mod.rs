@@ -7,6 +7,7 @@
 //! words, such as `NEZHA_NEIGHBOUR="zero-window grpc leader"`. Commas separate several such lists.
 
 mod connections;
+mod distant;
 mod shared_resources;
 mod stage;
 mod victim;

@@ -42,8 +42,13 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Creates members with the limits of this test, without starting them.
 pub fn small_cluster(members: usize) -> Cluster {
+    with_small_limits(Cluster::new(members))
+}
+
+/// Gives the members the limits of this test.
+pub fn with_small_limits(cluster: Cluster) -> Cluster {
     nezha::internals::raise_open_files_limit();
-    let mut cluster = Cluster::new(members).steady().plaintext();
+    let mut cluster = cluster.steady().plaintext();
     for option in CACHE_OPTIONS {
         cluster = cluster.with_options(&[option, &CACHE_BYTES.to_string()]);
     }
@@ -62,7 +67,7 @@ pub async fn metric(node: &Node, name: &str) -> Option<u64> {
 
 /// The cluster of the cases, and its victims.
 pub struct Stage {
-    cluster: Cluster,
+    pub cluster: Cluster,
     victims: Vec<Victim>,
     /// The anonymous memory of each member before the first attack.
     idle_bytes: Vec<u64>,
@@ -70,7 +75,10 @@ pub struct Stage {
 
 impl Stage {
     pub async fn start() -> Stage {
-        let mut cluster = small_cluster(3);
+        Stage::start_with(small_cluster(3)).await
+    }
+
+    pub async fn start_with(mut cluster: Cluster) -> Stage {
         cluster.start_all();
         cluster.wait_serving().await;
         let anonymous = |node: &mut Node| node.process().anonymous_bytes().unwrap();
