@@ -70,8 +70,9 @@ impl ExtraSpace {
         let bytes = match self.bytes {
             Some(bytes) if running.is_some_and(|job| job.reason == GcReason::Full) => bytes,
             Some(bytes) => bytes.min(excess),
-            // The previous process may have ended during a full job.
-            None if pressure.file_bytes > pressure.bound_bytes => excess,
+            // The previous process may have ended during a full job, whose inputs were below the normal
+            // limit. Without this maximum, each restart could raise the limit further.
+            None if pressure.file_bytes > pressure.bound_bytes => excess.min(pressure.bound_bytes),
             None => 0,
         };
         self.bytes = Some(bytes);

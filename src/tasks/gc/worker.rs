@@ -79,6 +79,8 @@ pub struct GcWorker {
 pub(super) struct WorkerState {
     pub(super) paused: bool,
     pub(super) requested: bool,
+    /// The requested run has had its full job. Otherwise, writes during each full job could cause the next.
+    full_job_started: bool,
     pub(super) running: Option<Progress>,
     pub(super) extra_space: ExtraSpace,
     pub(super) jobs_finished: u64,
@@ -121,6 +123,9 @@ impl GcWorker {
     /// Requests jobs until no limit of [`Limits::manual`] is exceeded. Returns immediately.
     pub fn run_now(&self) {
         let mut state = self.state();
+        if !state.requested {
+            state.full_job_started = false;
+        }
         state.requested = true;
         state.last_error = None;
         drop(state);
@@ -207,7 +212,10 @@ impl GcWorker {
     async fn run_next_job(self: &Arc<Self>, adapt: fn(&Limits) -> Limits) -> Result<bool, JobError> {
         let limits = self.settings.limits.clone();
         let disk = self.write_controller.space().disk;
-        let may_be_full = self.state().requested && !disk.is_short();
+        let may_be_full = {
+            let state = self.state();
+            state.requested && !state.full_job_started && !disk.is_short()
+        };
         let purgeable = self.purgeable().index;
         let store = self.store.clone();
         let executor = store.executor().clone();
@@ -234,6 +242,7 @@ impl GcWorker {
         });
         // After `running` is set: otherwise a measurement could lower the limit again.
         self.state().extra_space.start_job(&job);
+        self.state().full_job_started |= job.reason == GcReason::Full;
         let result = self.run_job(job, store_number).await;
         let progress = self.state().running.take();
         let stats = result?;

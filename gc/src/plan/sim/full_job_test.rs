@@ -103,3 +103,14 @@ fn gc_recovers_from_an_interrupted_full_job() {
         assert_no_stalls(&mut sim);
     }
 }
+
+#[test]
+fn restarts_at_most_double_the_space_limit() {
+    let normal = store(1, 0).pressure();
+    let mut file_bytes = normal.bound_bytes + 1;
+    for _ in 0..20 {
+        let raised = ExtraSpace::default().update(normal.with_file_bytes(file_bytes), None);
+        assert!(raised.bound_bytes <= 2 * normal.bound_bytes, "{raised}");
+        file_bytes = raised.refuse_bytes;
+    }
+}
