@@ -23,9 +23,9 @@ from client import ROOT, Failed, run_script
 from servers import Cluster, install_kubernetes, raise_priority
 
 # The modules in checks/, in the order in which they run.
-GROUPS = ["start", "objects", "lists", "watches", "workloads", "expiry", "restarts", "faults"]
+GROUPS = ["start", "objects", "lists", "watches", "workloads", "overrides", "expiry", "restarts", "faults"]
 # Limit for the sum of the estimated durations of the selected checks.
-SELECTION_SECONDS = 110
+SELECTION_SECONDS = 115
 LOGS = ROOT / "target/test/kubernetes"
 APISERVER_OPTIONS = {
     "etcd_compaction_interval": "30s",
