@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use nezha_gc::plan::{ExtraSpace, GcJob, GcReason, Limits, plan, plan_full};
+use nezha_gc::plan::{ExtraSpace, GcJob, GcReason, Limits, SpaceState, plan, plan_full};
 use nezha_vlog::SegmentId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
@@ -303,12 +303,21 @@ impl GcWorker {
             let sleep = |time| self.store.executor().sleep(time);
             self.store.executor().yield_now();
             rate_limiter.acquire(bytes, rate, || self.state().paused, sleep);
-            // A full job frees nothing before its end, and must not use up the disk reserve.
-            if job.reason == GcReason::Full && self.write_controller.space().disk.is_short() {
+            if job.reason == GcReason::Full && self.needs_space() {
                 return ControlFlow::Break(());
             }
             self.record_copied(copied)
         })
+    }
+
+    /// Whether the disk is almost full or writes are delayed. A full job then stops, because it frees nothing
+    /// before its end.
+    fn needs_space(&self) -> bool {
+        let space = self.write_controller.space();
+        space.disk.is_short()
+            || space
+                .pressure
+                .is_some_and(|pressure| pressure.state >= SpaceState::Slow)
     }
 
     /// Adds to the progress of the running job. Breaks if gc was paused.
