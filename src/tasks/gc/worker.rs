@@ -248,7 +248,6 @@ impl GcWorker {
         let stats = result?;
         let mut state = self.state();
         state.jobs_finished += u64::from(stats.finished);
-        state.bytes_copied += stats.bytes;
         drop(state);
         if let Some(Progress { job, started, .. }) = progress {
             tracing::info!(
@@ -323,6 +322,7 @@ impl GcWorker {
     /// Adds to the progress of the running job. Breaks if gc was paused.
     fn record_copied(&self, bytes: u64) -> ControlFlow<()> {
         let mut state = self.state();
+        state.bytes_copied += bytes;
         if let Some(progress) = &mut state.running {
             progress.bytes_copied += bytes;
         }
