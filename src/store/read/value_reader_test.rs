@@ -17,7 +17,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::gc::rewrite;
 use crate::index::{MapEngine, ScanItem, ScanRange};
-use crate::tests::store_test::{Node, Rows};
+use crate::tests::store_test::{Node, Rows, options};
 use crate::*;
 
 /// Counts operations on files.
@@ -153,13 +153,17 @@ struct Setup {
 }
 
 fn setup() -> Setup {
+    setup_with(options())
+}
+
+fn setup_with(options: StoreOptions) -> Setup {
     let (fs, counts) = (CrashFs::new(), Arc::<Counts>::default());
     let counting = CountingFs {
         fs: fs.clone(),
         counts: Arc::clone(&counts),
     };
     let engine = Arc::new(MapEngine::default()) as Arc<dyn Engine>;
-    let node = Node::open(Arc::new(counting), engine).unwrap();
+    let node = Node::open_with(Arc::new(counting), engine, options).unwrap();
     Setup { fs, counts, node }
 }
 
@@ -421,6 +425,20 @@ fn long_records_are_prefetched_but_read_only_when_they_are_popped() {
         }
     });
     assert_eq!((popped, pop_available(&mut reader)), (7, 5));
+}
+
+/// Regression: a response counted only its value, but kept the whole cached entry in memory.
+#[test]
+fn a_cached_value_does_not_share_the_memory_of_its_entry() {
+    let log = nezha_vlog::Options::default();
+    let Setup { counts, mut node, .. } = setup_with(StoreOptions { log, ..options() });
+    node.put(b"key", &[1; 1000]);
+    node.apply();
+    counts.reset(false);
+    let super_version = node.store.super_version();
+    let entry = super_version.index().get(b"key").unwrap().unwrap();
+    assert!(super_version.read(&entry, b"key").unwrap().is_unique());
+    assert_eq!(Counts::get(&counts.reads), 0);
 }
 
 #[test]

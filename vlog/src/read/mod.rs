@@ -296,7 +296,8 @@ impl Log {
         }
     }
 
-    /// Returns the value from the entry cache. A record contains the log index of its entry.
+    /// Returns a copy of the value from the entry cache. With a slice, a client that does not read its
+    /// response would keep the whole entry in memory. A record contains the log index of its entry.
     fn cached_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Option<Bytes> {
         let (entry, frame) = {
             let state = self.shared.state();
@@ -310,8 +311,11 @@ impl Log {
         let in_body = at.offset.checked_sub(frame.offset + FRAME_HEADER_LEN)?;
         let mut records = command.layout().records.into_iter();
         let record = records.find(|record| record.offset == in_body)?;
-        (record.key == key && record.header.value_len == at.value_len)
-            .then(|| command.as_bytes().slice(record.value_range()))
+        (record.key == key && record.header.value_len == at.value_len).then(|| {
+            let mut value = Vec::new();
+            crate::copy::append(&mut value, &command.as_bytes().slice(record.value_range()));
+            value.into()
+        })
     }
 }
 
