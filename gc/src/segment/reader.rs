@@ -92,8 +92,7 @@ impl ValueSegment {
             };
             return Err(Error::corruption(&path, at)(reason));
         }
-        // Gets read one record, and scans and `walk` call `prefetch`. Readahead would read megabytes more for
-        // each of them.
+        // Readahead would read megabytes more for each get and each short scan. Long scans enable it.
         file.no_readahead();
         Ok(ValueSegment {
             path,

@@ -1,17 +1,18 @@
-//! Reads the values of many index entries, with read-ahead.
+//! Reads the values of many index entries, with prefetching.
 //!
 //! Rows are collected in batches, and each batch is read in the order of its records on disk. Adjacent
 //! records are read together. Gc leaves them adjacent in sorted segments, even where several segments overlap
 //! or the scan is reversed. If a batch is not in memory, the reader prefetches it and the following batches
-//! before it waits for the first one, so that the disk has up to [`BATCHES_AHEAD`] batches to work on. It
-//! never reads beyond the pushed rows, so a short scan reads only what it returns.
+//! before it waits for the first one, so that the disk has up to [`BATCHES_AHEAD`] batches to work on.
+//! A short scan reads only what it returns. After [`SEQUENTIAL_BYTES_MIN`] of nearly adjacent records in a
+//! sorted segment, the reader uses the readahead of the kernel for this segment instead.
 //!
 //! Memory: the index entries of up to [`BATCHES_AHEAD`] + 2 batches, and the records of one. A batch has up
 //! to [`BATCH_ROWS`] rows and [`BATCH_BYTES`] of records and keys. The gaps between its records add at most
 //! half of that. A longer record is prefetched into the page cache, and read when it is popped. Rows share
 //! the memory of the read that returned them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -32,6 +33,8 @@ const BATCH_ROWS: usize = 1024;
 const BATCHES_AHEAD: usize = 16;
 /// Longest gap between two records that are read together, in bytes.
 const GAP_BYTES: u64 = 4 << 10;
+/// Bytes of nearly adjacent records after which the reader expects more of them.
+const SEQUENTIAL_BYTES_MIN: u64 = 4 << 20;
 
 /// Reads the values of index entries. Rows are popped in the order in which they were pushed.
 ///
@@ -46,6 +49,8 @@ pub struct ValueReader {
     current_bytes: u64,
     /// Submitted batches, oldest first.
     submitted: VecDeque<ReadBatch>,
+    /// The latest run of reads in each value segment. Newer values in other segments do not interrupt it.
+    runs: BTreeMap<SegmentId, ReadRun>,
     /// `pop` returns all rows, without waiting for more batches.
     draining: bool,
     /// Corrupt records fail, and are not read from other members. The reads do not count as scans.
@@ -88,6 +93,7 @@ impl ValueReader {
             current: Vec::new(),
             current_bytes: 0,
             submitted: VecDeque::new(),
+            runs: BTreeMap::new(),
             draining: false,
             is_local: false,
         }
@@ -140,13 +146,13 @@ impl ValueReader {
     pub fn peek(&mut self) -> Option<&IndexEntry> {
         self.drop_popped_batch();
         let first = self.submitted.front()?;
-        let is_read = first.pending_reads == 0 && first.long_bytes == 0;
         let later = self.submitted.iter().skip(1);
         let ahead = later.map(|batch| (batch.long_bytes / BATCH_BYTES).max(1) as usize);
-        (is_read || self.draining || ahead.sum::<usize>() >= BATCHES_AHEAD).then(|| &first.slots[0].entry)
+        (!first.is_waiting || self.draining || ahead.sum::<usize>() >= BATCHES_AHEAD)
+            .then(|| &first.slots[0].entry)
     }
 
-    /// Returns the next of `rows` with its verified value, and pushes as many as the read-ahead needs; `None`
+    /// Returns the next of `rows` with its verified value, and pushes as many as prefetching needs; `None`
     /// after the last one.
     ///
     /// Errors and blocking: as [`ValueReader::pop`].
@@ -176,9 +182,13 @@ impl ValueReader {
     fn submit_batch(&mut self) {
         if !self.current.is_empty() {
             self.drop_popped_batch();
-            // Behind other batches, a copy of records that are in memory already would only take more memory.
-            let may_read = self.submitted.is_empty();
-            let batch = ReadBatch::submit(&self.super_version, std::mem::take(&mut self.current), may_read);
+            let mut batch = ReadBatch::plan(std::mem::take(&mut self.current));
+            for read in batch.reads.iter_mut().filter(|read| !read.segment.is_log()) {
+                read.is_sequential =
+                    self.runs.entry(read.segment).or_default().extend(read) >= SEQUENTIAL_BYTES_MIN;
+            }
+            // Behind other batches, a copy of records that are in memory would only take more memory.
+            batch.start(&self.super_version, self.submitted.is_empty());
             // Sorting does not speed up the read of a single row.
             if !self.is_local && batch.slots.len() > 1 {
                 batch.count_scanned(&self.super_version);
@@ -186,6 +196,27 @@ impl ValueReader {
             self.current_bytes = 0;
             self.submitted.push_back(batch);
         }
+    }
+}
+
+/// Ascending reads in one segment, whose gaps add at most half to their records.
+#[derive(Default)]
+struct ReadRun {
+    span: Range<u64>,
+    /// Sum of the record lengths.
+    useful: u64,
+}
+
+impl ReadRun {
+    /// Adds `read`, or starts a new run with it. Returns the useful bytes of the run before `read`.
+    fn extend(&mut self, read: &CoalescedRead) -> u64 {
+        let start = read.span.start;
+        if start < self.span.end || start - self.span.start > self.useful + self.useful / 2 {
+            (self.span.start, self.useful) = (start, 0);
+        }
+        self.span.end = read.span.end;
+        self.useful += read.useful;
+        self.useful - read.useful
     }
 }
 
@@ -213,8 +244,8 @@ struct ReadBatch {
     /// Numbers of the slots whose records coalesced reads return, in the order of the records on disk.
     order: Vec<usize>,
     reads: Vec<CoalescedRead>,
-    /// Number of reads that were not executed yet.
-    pending_reads: usize,
+    /// Whether it may wait for the disk, so that later batches must be prefetched first.
+    is_waiting: bool,
     /// Length of its only record if that exceeds [`BATCH_BYTES`], and otherwise 0.
     long_bytes: u64,
 }
@@ -228,56 +259,59 @@ struct CoalescedRead {
     useful: u64,
     /// Range in `ReadBatch::order`.
     slots: Range<usize>,
+    /// Whether it uses the readahead of the kernel.
+    is_sequential: bool,
 }
 
 impl ReadBatch {
-    /// Plans the reads. Reads the records that are in memory if `may_read`, and prefetches the others.
-    fn submit(super_version: &SuperVersion, slots: Vec<PendingRow>, may_read: bool) -> ReadBatch {
-        let long = slots[0]
-            .span()
-            .filter(|(_, span)| span.end - span.start > BATCH_BYTES);
-        let mut order =
-            Vec::from_iter((0..slots.len()).filter(|&i| long.is_none() && slots[i].span().is_some()));
+    /// Plans the reads.
+    fn plan(mut slots: Vec<PendingRow>) -> ReadBatch {
+        let first_bytes = slots[0].span().map_or(0, |(_, span)| span.end - span.start);
+        let mut order = Vec::from_iter((0..slots.len()).filter(|&i| slots[i].span().is_some()));
         let span = |i: usize| slots[i].span().expect("filtered above");
         order.sort_by_key(|&i| {
             let (segment, span) = span(i);
             (segment, span.start)
         });
         let reads = coalesce(order.iter().map(|&i| span(i)));
-        let mut batch = ReadBatch {
+        for (number, read) in reads.iter().enumerate() {
+            for &i in &order[read.slots.clone()] {
+                slots[i].source = Source::Coalesced(number);
+            }
+        }
+        ReadBatch {
             slots: slots.into(),
             popped: 0,
             order,
-            pending_reads: reads.len(),
+            is_waiting: false,
             reads,
-            long_bytes: long.as_ref().map_or(0, |(_, span)| span.end - span.start),
-        };
-        let mut file = OpenSegment::default();
-        // The first record is read next anyway, possibly from the cache of the log.
-        if let Some((segment, span)) = long.filter(|_| !may_read)
-            && let Some(bytes) = file.open(super_version, segment)
-        {
-            bytes.prefetch(span);
+            long_bytes: if first_bytes > BATCH_BYTES { first_bytes } else { 0 },
         }
-        for number in 0..batch.reads.len() {
-            let CoalescedRead { segment, span, .. } = batch.reads[number].clone();
-            let bytes = file.open(super_version, segment);
-            match bytes
-                .filter(|_| may_read)
-                .and_then(|bytes| bytes.try_read(span.clone()))
-            {
-                Some(read) => batch.set_read(number, &read),
+    }
+
+    /// Prefetches the records. If the batch `is_next`, reads those that are in memory, except a long one.
+    fn start(&mut self, super_version: &SuperVersion, is_next: bool) {
+        if is_next && self.long_bytes > 0 {
+            self.is_waiting = !self.reads[0].is_sequential;
+            return;
+        }
+        let mut file = OpenSegment::default();
+        for number in 0..self.reads.len() {
+            if self.reads[number].is_sequential {
+                continue;
+            }
+            let CoalescedRead { segment, span, .. } = self.reads[number].clone();
+            let Some(bytes) = file.open(super_version, segment) else {
+                continue;
+            };
+            match is_next.then(|| bytes.try_read(span.clone())).flatten() {
+                Some(read) => self.set_read(number, &read),
                 None => {
-                    if let Some(bytes) = bytes {
-                        bytes.prefetch(span);
-                    }
-                    for at in batch.reads[number].slots.clone() {
-                        batch.slots[batch.order[at]].source = Source::Coalesced(number);
-                    }
+                    bytes.prefetch(span);
+                    self.is_waiting = true;
                 }
             }
         }
-        batch
     }
 
     /// Adds the records in log segments to the scanned bytes of these segments.
@@ -294,7 +328,6 @@ impl ReadBatch {
     /// Assigns the bytes of a coalesced read to its rows.
     fn set_read(&mut self, number: usize, bytes: &Bytes) {
         let read = &self.reads[number];
-        self.pending_reads -= 1;
         for at in read.slots.clone() {
             // No row is popped before its read is executed.
             let slot = &mut self.slots[self.order[at] - self.popped];
@@ -312,9 +345,14 @@ impl ReadBatch {
         {
             let number = *number;
             let CoalescedRead { segment, span, .. } = self.reads[number].clone();
-            match OpenSegment::default()
-                .open(super_version, segment)
-                .and_then(|bytes| bytes.read(span))
+            let read = if self.reads[number].is_sequential {
+                SegmentBytes::read_sequential
+            } else {
+                SegmentBytes::read
+            };
+            match super_version
+                .segment_reader(segment)
+                .and_then(|bytes| read(&bytes, span))
             {
                 Some(read) => self.set_read(number, &read),
                 None => self.split_read(number),
@@ -338,7 +376,6 @@ impl ReadBatch {
 
     /// Replaces a failed read by one read per record, so that only the corrupt records fail.
     fn split_read(&mut self, number: usize) {
-        self.pending_reads -= 1;
         for at in self.reads[number].slots.clone() {
             self.slots[self.order[at] - self.popped].source = Source::Single;
         }
@@ -381,6 +418,7 @@ fn coalesce(spans: impl Iterator<Item = (SegmentId, Range<u64>)>) -> Vec<Coalesc
             span,
             useful: len,
             slots: i..i + 1,
+            is_sequential: false,
         });
     }
     reads

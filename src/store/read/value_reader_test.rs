@@ -1,5 +1,5 @@
-//! Goal: the reader returns correct values in order, wherever they are on disk, and reads nothing beyond the
-//! pushed rows.
+//! Goal: the reader returns correct values in order, wherever they are on disk, and a short scan reads
+//! nothing beyond its rows.
 //! Method: random stores before and after gc, with all ways of pushing and popping, on a file system that
 //! counts reads and can simulate a cold cache.
 
@@ -26,6 +26,7 @@ struct Counts {
     opens: AtomicU64,
     reads: AtomicU64,
     read_bytes: AtomicU64,
+    sequential_reads: AtomicU64,
     prefetches: AtomicU64,
     prefetch_bytes: AtomicU64,
     /// Simulates a cold cache: each read waits for the disk.
@@ -38,6 +39,7 @@ impl Counts {
             &self.opens,
             &self.reads,
             &self.read_bytes,
+            &self.sequential_reads,
             &self.prefetches,
             &self.prefetch_bytes,
         ] {
@@ -130,6 +132,10 @@ impl File for CountingFile {
         } else {
             self.read_at(buf, offset).map(Some)
         }
+    }
+    fn read_sequential(&self, len: usize, offset: u64) -> io::Result<Vec<u8>> {
+        self.counts.sequential_reads.fetch_add(1, Ordering::Relaxed);
+        self.read_vec_at(len, offset)
     }
     fn prefetch(&self, _offset: u64, len: u64) {
         self.counts.prefetches.fetch_add(1, Ordering::Relaxed);
@@ -372,6 +378,38 @@ fn sorted_values_need_few_reads() {
         Counts::get(&counts.prefetch_bytes),
         Counts::get(&counts.read_bytes)
     );
+}
+
+#[test]
+fn only_long_scans_of_sorted_values_use_the_readahead_of_the_kernel() {
+    for len in [20 << 10, 300 << 10] {
+        let Setup { counts, mut node, .. } = setup_with(StoreOptions {
+            value_segment_bytes: 64 << 20,
+            ..options()
+        });
+        let rows = (8 << 20) / len;
+        for index in 1..=rows as u64 {
+            let command = Command::put(&key(index), &vec![index as u8; len]);
+            node.append(index, Payload::Command(command.seal(index)));
+        }
+        node.apply();
+        let sequential_reads = |node: &Node, rows| {
+            counts.reset(true);
+            assert_eq!(pop_available(&mut push_first(node, rows, |_| ())), rows);
+            Counts::get(&counts.sequential_reads)
+        };
+        assert_eq!(sequential_reads(&node, rows), 0);
+        run_gc(&node, 2);
+        // Newer values in the log do not interrupt the run.
+        for number in (1..=rows as u64).step_by(10) {
+            node.put(&key(number), &[1; 100]);
+        }
+        node.apply();
+        assert_eq!(sequential_reads(&node, rows / 2), 0);
+        assert!(sequential_reads(&node, rows) >= 8);
+        assert!(Counts::get(&counts.prefetch_bytes) < 5 << 20);
+        assert_eq!(read_all(&node, false, None).len(), rows);
+    }
 }
 
 #[test]

@@ -117,8 +117,12 @@ pub trait File: fmt::Debug + Send + Sync {
     /// Starts to read a range into the page cache, so that several reads wait for the disk at the same time.
     /// A hint; does not block.
     fn prefetch(&self, _offset: u64, _len: u64) {}
-    /// Disables readahead, because the reader calls `prefetch` for everything it needs. A hint.
+    /// Disables readahead, because the reader calls `prefetch` or `read_sequential`. A hint.
     fn no_readahead(&self) {}
+    /// Reads as `read_vec_at` with readahead, and then calls `no_readahead`.
+    fn read_sequential(&self, len: usize, offset: u64) -> io::Result<Vec<u8>> {
+        self.read_vec_at(len, offset)
+    }
     /// Allocates disk space for `len` bytes from `offset` on, without changing the length of the file. A
     /// later sync then writes the data only, not the metadata of new blocks. A hint: if there is no space,
     /// the write returns the error.

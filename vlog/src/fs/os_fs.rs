@@ -176,6 +176,15 @@ impl File for OsFile {
         let _ = fadvise(&self.file, 0, None, Advice::Random);
     }
 
+    /// Readahead fills the page cache with large folios, and `prefetch` with single pages, which need twice
+    /// the CPU time. Concurrent reads share the setting; this changes only their speed.
+    fn read_sequential(&self, len: usize, offset: u64) -> io::Result<Vec<u8>> {
+        let _ = fadvise(&self.file, 0, None, Advice::Sequential);
+        let read = self.read_vec_at(len, offset);
+        self.no_readahead();
+        read
+    }
+
     fn preallocate(&self, offset: u64, len: u64) {
         // On an almost full disk, preallocation would take the space that deletes and gc need.
         let Ok(stat) = fstatvfs(&self.file) else { return };

@@ -30,6 +30,11 @@ impl SegmentBytes {
         Some(self.file.read_vec_at(len(&range)?, range.start).ok()?.into())
     }
 
+    /// Reads as `read` from a value segment, and starts to read the following bytes into memory.
+    pub fn read_sequential(&self, range: Range<u64>) -> Option<Bytes> {
+        Some(self.file.read_sequential(len(&range)?, range.start).ok()?.into())
+    }
+
     /// Reads as `read`, but only from memory. Returns `None` instead of waiting for the disk.
     pub fn try_read(&self, range: Range<u64>) -> Option<Bytes> {
         let mut bytes = BytesMut::zeroed(len(&range)?);
