@@ -1,4 +1,4 @@
-//! `scan-two-revisions`, a part of `src/server/api/kv/scan/`.
+//! `scan-two-revisions`, a part of `src/server/api/kv/scan.rs`.
 
 use std::ops::{Bound, ControlFlow};
 

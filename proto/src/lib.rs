@@ -1,6 +1,7 @@
 //! gRPC API of Nezha: generated types, errors and the Rust client.
 #![forbid(unsafe_code)]
 
+pub mod chunks;
 pub mod client;
 pub mod codec;
 pub mod errors;

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::connections::{ConnectionClass, Connections};
+use super::connections::{ConnectionClass, Connections, client_with_stream};
 use super::failures::PeerFailures;
 use super::identity::PeerIdentity;
 use super::inflights::Inflights;
@@ -71,7 +71,7 @@ pub struct NetworkFactory {
 
 impl NetworkFactory {
     /// `message_bytes_max`: maximum size of a message in bytes. Must exceed the maximum value size plus
-    /// overhead.
+    /// overhead. On streams of entries and snapshots, only the receiver checks it.
     pub(in crate::raft) fn new(
         identity: Arc<PeerIdentity>,
         message_bytes_max: usize,
@@ -200,14 +200,14 @@ impl PeerClient {
     }
 
     fn rpc(&self, class: ConnectionClass) -> Result<PeerServiceClient<MemberChannel>, RPCError<TypeConfig>> {
-        let channel = self
-            .network
-            .connections
-            .channel(self.target, &self.addr(), class)
-            .map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))?;
-        Ok(PeerServiceClient::new(channel)
+        Ok(PeerServiceClient::new(self.channel(class)?)
             .max_decoding_message_size(self.network.message_bytes_max)
             .max_encoding_message_size(self.network.message_bytes_max))
+    }
+
+    fn channel(&self, class: ConnectionClass) -> Result<MemberChannel, RPCError<TypeConfig>> {
+        let channel = self.network.connections.channel(self.target, &self.addr(), class);
+        channel.map_err(|e| RPCError::Unreachable(Unreachable::new(&e)))
     }
 
     fn request<T>(&self, message: T) -> Request<T> {
@@ -329,9 +329,8 @@ impl PeerClient {
         &self,
         outbound: impl Stream<Item = peer::AppendRequest> + Send + 'static,
     ) -> Result<Streaming<peer::AppendResponse>, RPCError<TypeConfig>> {
-        let mut rpc = self.rpc(ConnectionClass::Bulk)?;
-        let opened = rpc
-            .append_stream(self.request(outbound))
+        let opened = client_with_stream(self.channel(ConnectionClass::Bulk)?, outbound)
+            .append_stream(self.request(stream::empty()))
             .await
             .map_err(|status| self.to_rpc_error(status))?;
         self.network
@@ -372,11 +371,11 @@ impl SnapshotTransport for PeerClient {
         &self,
         parts: mpsc::Receiver<peer::SnapshotPart>,
     ) -> Result<Streaming<peer::SnapshotResponse>, Status> {
-        let mut rpc = self
-            .rpc(ConnectionClass::Snapshot)
+        let channel = self
+            .channel(ConnectionClass::Snapshot)
             .map_err(|e| Status::invalid_argument(e.to_string()))?;
-        let opened = rpc
-            .install_snapshot(self.request(ReceiverStream::new(parts)))
+        let opened = client_with_stream(channel, ReceiverStream::new(parts))
+            .install_snapshot(self.request(stream::empty()))
             .await?;
         self.network.identity.verify(opened.metadata(), self.target)?;
         Ok(opened.into_inner())

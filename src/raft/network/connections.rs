@@ -4,9 +4,18 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{Stream, StreamExt, TryStreamExt};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use nezha_api::chunks::{EncodeChunks, encode_stream};
 use nezha_api::client::{Dialer, MemberChannel};
+use nezha_api::peer::peer_service_client::PeerServiceClient;
 use parking_lot::Mutex;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::Request;
 use tonic::transport::{Endpoint, Error};
+use tower::util::MapRequest;
 
 use crate::raft::types::NodeId;
 
@@ -26,6 +35,20 @@ pub(super) enum ConnectionClass {
     Control,
     Bulk,
     Snapshot,
+}
+
+type ReplaceBody = Box<dyn FnMut(Request<Body>) -> Request<Body> + Send>;
+
+/// Returns a client for one call, which sends `messages` instead of the stream in its request. Unlike the
+/// generated client, it does not copy long values.
+pub(super) fn client_with_stream(
+    channel: MemberChannel,
+    messages: impl Stream<Item: EncodeChunks> + Send + 'static,
+) -> PeerServiceClient<MapRequest<MemberChannel, ReplaceBody>> {
+    let frames = encode_stream(messages.map(Ok::<_, Status>)).map_ok(Frame::data);
+    let mut body = Body::new(StreamBody::new(frames));
+    let replace: ReplaceBody = Box::new(move |request| request.map(|_| std::mem::take(&mut body)));
+    PeerServiceClient::new(MapRequest::new(channel, replace))
 }
 
 /// Member, peer address and class of a connection.

@@ -4,7 +4,7 @@
 //! tonic's encoder would copy each complete message into a buffer of the stream, and keep this buffer.
 
 use bytes::{BufMut, Bytes};
-use futures::StreamExt;
+use futures::{Stream, StreamExt, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use tokio::sync::mpsc;
@@ -91,6 +91,16 @@ impl ResponseWriter {
         Ok(())
     }
 
+    /// Continues the current message without a copy. `chunk` must not be a part of a larger buffer.
+    pub async fn write_chunk(&mut self, chunk: Bytes) -> Result<(), Status> {
+        self.flush().await?;
+        let slot = self.chunks.reserve().await.map_err(|_| disconnected())?;
+        self.unwritten_bytes -= chunk.len();
+        let permit = self.account.charge(Purpose::Response, chunk.len() as u64);
+        slot.send((Ok(Frame::data(chunk)), Some(permit)));
+        Ok(())
+    }
+
     async fn flush_if_at_least(&mut self, bytes: usize) -> Result<(), Status> {
         if self.chunk.len() >= bytes {
             self.flush().await?;
@@ -134,6 +144,26 @@ impl ResponseWriter {
         };
         let _ = self.chunks.send((end, None)).await;
     }
+}
+
+/// Returns the body of a response with encoded messages. It ends with the first status, or with OK.
+pub fn grpc_body(chunks: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
+    let frames = stream::unfold(Some(Box::pin(chunks)), |chunks| async {
+        let mut chunks = chunks?;
+        Some(match chunks.next().await.unwrap_or_else(|| Err(Status::ok(""))) {
+            Ok(chunk) => (Ok(Frame::data(chunk)), Some(chunks)),
+            Err(status) => {
+                let mut trailers = HeaderMap::new();
+                (
+                    status
+                        .add_header(&mut trailers)
+                        .map(|()| Frame::trailers(trailers)),
+                    None,
+                )
+            }
+        })
+    });
+    Body::new(StreamBody::new(frames.fuse()))
 }
 
 fn disconnected() -> Status {

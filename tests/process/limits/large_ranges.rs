@@ -302,9 +302,9 @@ fn a_large_range_waits_until_a_client_that_does_not_read_is_cut_off() {
         for number in 0..2 {
             conn.put_surely(key(number), vec![0; 16 << 20]).await;
         }
-        // Each response reserves 33 MiB.
+        // Each response reserves 17 MiB.
         let mut unread = Vec::new();
-        for _ in 0..2 {
+        for _ in 0..4 {
             unread.push(OpenResponse::start(&cluster.nodes[0].conn(), "Range", all_keys()).await);
         }
         assert_eq!(

@@ -15,14 +15,15 @@ mod responses;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nezha_api::chunks::encode_stream;
 use nezha_api::errors;
 use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::pipeline_response::Result as Outcome;
-use nezha_api::v1::pipeline_service_server::PipelineService;
 use nezha_api::v1::{PipelineRequest, ResponseHeader};
 use nezha_vlog::Command;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::body::Body;
+use tonic::{Status, Streaming};
 
 use super::Services;
 use super::kv::{delete_response, put_response, validate};
@@ -30,57 +31,41 @@ use super::refusal::refusal_status;
 use crate::metrics::calls::CallMetrics;
 use crate::server::gate::Route;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::methods::{DELETE, GET, PUT};
+use crate::server::gate::methods::{DELETE, GET, PIPELINE, PUT};
 use crate::server::memory::admission::PermitSlot;
+use crate::server::memory::response_writer::grpc_body;
 use crate::server::memory::{Admitted, Count, Permit, Purpose, Reply};
 use gets::{Get, Gets};
 use nezha_store::txn::CommandResult;
 pub use responses::VALUE_BYTES_MAX;
-use responses::{OperationSlot, QueuedResponse, ResponseSender, ResponseStream};
+use responses::{OperationSlot, QueuedResponse, ResponseSender};
 
 /// Maximum number of operations in flight on one stream, including unread responses.
 const OPERATIONS_MAX: usize = 1024;
 /// Memory of a queued response without its value, in bytes.
 const OPERATION_BYTES: u64 = 256;
 
-/// Implements `PipelineService`.
-#[derive(Clone)]
-pub struct PipelineHandler {
+/// Serves a pipeline, and returns the body of its response. `permits` receives the permit of each request.
+pub fn serve(
     services: Arc<Services>,
-}
-
-impl PipelineHandler {
-    /// Serves operations with the handlers in `services`.
-    pub fn new(services: Arc<Services>) -> Self {
-        Self { services }
-    }
-}
-
-#[tonic::async_trait]
-impl PipelineService for PipelineHandler {
-    type PipelineStream = ResponseStream;
-
-    async fn pipeline(
-        &self,
-        request: Request<Streaming<PipelineRequest>>,
-    ) -> Result<Response<ResponseStream>, Status> {
-        let kv = &self.services.kv;
-        let call = CallContext::of_stream(&request);
-        let permits = request.extensions().get::<PermitSlot>().cloned();
-        let (responses, stream) = responses::channel(kv.clone(), call.account.charge(Purpose::Buffer, 0));
-        let gets = Gets::spawn(kv, &responses);
-        let reader = Reader {
-            services: self.services.clone(),
-            operations: call.account.charge(Purpose::Buffer, 0),
-            call,
-            permits: permits.unwrap_or_default(),
-            slots: Arc::new(Semaphore::new(OPERATIONS_MAX)),
-            responses,
-            gets,
-        };
-        tokio::spawn(reader.run(request.into_inner()));
-        Ok(Response::new(stream))
-    }
+    requests: Streaming<PipelineRequest>,
+    call: CallContext,
+    permits: PermitSlot,
+) -> Result<Body, Status> {
+    services.gate.admit(&PIPELINE, &(), &call)?;
+    let (responses, stream) =
+        responses::channel(services.kv.clone(), call.account.charge(Purpose::Buffer, 0));
+    let reader = Reader {
+        gets: Gets::spawn(&services.kv, &responses),
+        services,
+        operations: call.account.charge(Purpose::Buffer, 0),
+        call,
+        permits,
+        slots: Arc::new(Semaphore::new(OPERATIONS_MAX)),
+        responses,
+    };
+    tokio::spawn(reader.run(requests));
+    Ok(grpc_body(encode_stream(stream)))
 }
 
 /// Receives and starts the operations of one stream.

@@ -123,7 +123,6 @@ pub fn channel(kv: Arc<KvHandler>, buffers: Permit) -> (ResponseSender, Response
         queue,
         header: None,
         buffers,
-        ended: false,
     };
     (ResponseSender(sender), stream)
 }
@@ -134,9 +133,8 @@ pub struct ResponseStream {
     queue: mpsc::UnboundedReceiver<Queued>,
     /// The last sent header.
     header: Option<ResponseHeader>,
-    /// Counts the buffer of the encoder, which keeps the size of the largest value.
+    /// Counts the value that the encoder holds, with the size of the largest one.
     buffers: Permit,
-    ended: bool,
 }
 
 impl ResponseStream {
@@ -164,28 +162,19 @@ impl Stream for ResponseStream {
         cx: &mut std::task::Context<'_>,
     ) -> Poll<Option<Result<PipelineResponse, Status>>> {
         let this = self.get_mut();
-        if this.ended {
-            return Poll::Ready(None);
-        }
         let Some(next) = ready!(this.queue.poll_recv(cx)) else {
             return Poll::Ready(None);
         };
-        Poll::Ready(Some(match next {
-            Ok(response) => {
-                let header = this.changed_header(response.revision);
-                this.buffers
-                    .cover(response.permit.as_ref().map_or(0, Permit::bytes));
-                Ok(PipelineResponse {
-                    id: response.id,
-                    header,
-                    revision: response.revision,
-                    result: Some(response.response),
-                })
+        Poll::Ready(Some(next.map(|response| {
+            let header = this.changed_header(response.revision);
+            this.buffers
+                .cover(response.permit.as_ref().map_or(0, Permit::bytes));
+            PipelineResponse {
+                id: response.id,
+                header,
+                revision: response.revision,
+                result: Some(response.response),
             }
-            Err(status) => {
-                this.ended = true;
-                Err(status)
-            }
-        }))
+        })))
     }
 }

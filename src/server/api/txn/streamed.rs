@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nezha_api::chunks::{CHUNK_BYTES, ChunkEncoder};
 use nezha_api::codec::field_len;
 use nezha_api::errors::{self, Reason};
 use nezha_api::etcd::{RangeResponse, ResponseHeader, TxnResponse};
@@ -25,9 +26,10 @@ use crate::server::memory::{Permit, Purpose};
 use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, RangeResult, pair_bytes};
 use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
 
-/// Size of the encoded keys and values that a thread reads at a time, in bytes. The last value may exceed it.
-const PIECE_BYTES: usize = 256 << 10;
-/// Memory of a response besides its keys and two copies of its largest value: a piece, and the batches of its
+/// Size of the encoded keys and values that a thread reads at a time, in bytes. The last value may exceed it;
+/// a short one still fits into the chunk.
+const PIECE_BYTES: usize = CHUNK_BYTES / 8 * 7;
+/// Memory of a response besides its keys and its largest value: a piece, and the batches of its
 /// [`ValueReader`].
 const RESPONSE_OVERHEAD_BYTES: u64 = 1 << 20;
 /// A read counts as the retry of an expired one if it arrives within this time after the reset.
@@ -94,7 +96,7 @@ impl TxnHandler {
             return Err(errors::refused(Reason::LimitExceeded, &text));
         }
         keys.resize(layout.pair_bytes);
-        let bytes = RESPONSE_OVERHEAD_BYTES + 2 * layout.largest_value_bytes as u64;
+        let bytes = RESPONSE_OVERHEAD_BYTES + layout.largest_value_bytes as u64;
         let values = call
             .account
             .acquire_until(Purpose::Response, bytes, Some(call.deadline))
@@ -162,9 +164,14 @@ impl TxnHandler {
                 let read = move || (pairs.next_piece(), pairs, permits);
                 let piece;
                 (piece, pairs, _) = self.kv.on_reader(call, read).await?;
-                writer
-                    .write(&piece.map_err(|error| self.node.store_error(&error))?)
-                    .await?;
+                for chunk in piece.map_err(|error| self.node.store_error(&error))? {
+                    // The writer copies a long value in parts, so that the timeout can free it.
+                    if chunk.len() > CHUNK_BYTES {
+                        writer.write(&chunk).await?;
+                    } else {
+                        writer.write_chunk(chunk).await?;
+                    }
+                }
             }
             writer.write(&range.after).await?;
         }
@@ -287,9 +294,9 @@ struct PairEncoder {
 
 impl PairEncoder {
     /// Encodes about [`PIECE_BYTES`]. Blocking.
-    fn next_piece(&mut self) -> Result<Vec<u8>, StoreError> {
-        let mut piece = Vec::with_capacity(PIECE_BYTES);
-        while piece.len() < PIECE_BYTES {
+    fn next_piece(&mut self) -> Result<Vec<Bytes>, StoreError> {
+        let (mut piece, mut bytes) = (ChunkEncoder::new(CHUNK_BYTES, CHUNK_BYTES), 0);
+        while bytes < PIECE_BYTES {
             let item = match &mut self.reader {
                 Some(reader) => reader.next_of(&mut self.unread)?.map(ValueRow::into_key_value),
                 None => self
@@ -301,9 +308,9 @@ impl PairEncoder {
                 self.is_done = true;
                 break;
             };
-            piece.reserve_exact(field_len(item.encoded_len()));
-            encoding::message::encode(KVS_FIELD, &item, &mut piece);
+            bytes += item.encoded_len();
+            piece.field(KVS_FIELD, item);
         }
-        Ok(piece)
+        Ok(piece.finish())
     }
 }

@@ -4,9 +4,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{Stream, TryFutureExt};
+use futures::{Stream, TryFutureExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::BodyExt;
+use nezha_api::chunks::{COPIED_BYTES_MAX, EncodeChunks, encode_stream};
 use nezha_api::codec::SizedCodec;
 use nezha_api::{MESSAGE_BYTES_MAX, errors};
 use parking_lot::Mutex;
@@ -30,6 +31,7 @@ use crate::server::gate::call_context::{
 };
 use crate::server::gate::methods::Size;
 use crate::server::memory::admission::{AdmittedBody, BodyKind, MessageLimit, PermitSlot};
+use crate::server::memory::response_writer::grpc_body;
 use crate::server::memory::{Account, Admitted, Permit};
 use nezha_store::KEY_BYTES_MAX;
 
@@ -47,9 +49,24 @@ const COMPRESSED_BYTES_MAX: u64 = 256 << 10;
 
 pub(super) type ResponseFuture = BoxFuture<Response<Body>, Infallible>;
 
-/// The body of a streamed response, in the extensions of a response with an empty message.
+/// A body that tonic does not encode, in the extensions of a response with an empty message.
 #[derive(Clone)]
-struct StreamedBody(Arc<Mutex<Option<Body>>>);
+struct EncodedBody {
+    body: Arc<Mutex<Option<Body>>>,
+    /// Whether the handler still produces the body, so that the call ends only with its trailers.
+    is_streamed: bool,
+}
+
+fn encoded_response<A: Default>(body: Body, is_streamed: bool) -> tonic::Response<A> {
+    let (mut response, body) = (
+        tonic::Response::new(A::default()),
+        Arc::new(Mutex::new(Some(body))),
+    );
+    response
+        .extensions_mut()
+        .insert(EncodedBody { body, is_streamed });
+    response
+}
 
 /// Returns the limit of the requests of a method.
 pub(super) fn request_limit(size: Size, value_bytes_max: u64) -> MessageLimit {
@@ -141,28 +158,41 @@ impl GrpcCall {
     /// Serves a method with a stream in each direction, whose handler encodes the responses itself.
     pub(super) fn encoded_streaming<Q, F>(
         self,
-        handler: impl FnOnce(Streaming<Q>, CallContext) -> F,
+        handler: impl FnOnce(Streaming<Q>, CallContext, PermitSlot) -> F,
     ) -> ResponseFuture
     where
         Q: Message + Default + 'static,
         F: Future<Output = Result<Body, Status>> + Send + 'static,
     {
         let bytes_max = usize::try_from(self.limit.message_bytes_max).ok();
+        let is_gzip = self.is_gzip();
         self.serve(|request| {
             let (parts, body) = request.into_parts();
-            // Only the gateway has a permit. An endless call must not keep it.
-            drop(parts.extensions.get().and_then(PermitSlot::take));
-            let is_gzip = parts.headers.get(ENCODING).is_some_and(|name| name == "gzip");
+            if !is_gzip && parts.headers.get(ENCODING).is_some_and(|name| name != "identity") {
+                let status = Status::unimplemented("unsupported compression; only the etcd API accepts gzip");
+                return Box::pin(async { Ok(status.into_http()) });
+            }
+            let permits = parts.extensions.get().cloned().unwrap_or_default();
             let decoder = SizedCodec::<(), Q>::default().decoder();
             let requests = Streaming::new_request(decoder, body, is_gzip.then_some(Gzip), bytes_max);
             let call = CallContext::of_stream(&tonic::Request::from_http(Request::from_parts(parts, ())));
-            let body = handler(requests, call);
+            let body = handler(requests, call, permits);
             Box::pin(async move {
                 let mut response = body.await.map_or_else(Status::into_http, Response::new);
                 response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
                 Ok(response)
             })
         })
+    }
+
+    /// Whether the response is compressed, or converted to JSON. Only the gateway passes a permit.
+    pub(super) fn is_converted(&self) -> bool {
+        self.is_gzip() || self.request.extensions().get::<Permit>().is_some()
+    }
+
+    fn is_gzip(&self) -> bool {
+        let encoding = self.request.headers().get(ENCODING);
+        encoding.is_some_and(|name| name == "gzip") && is_etcd(self.request.uri().path())
     }
 
     /// Returns the decoder of the request and the encoder of the response. Only the etcd API supports
@@ -207,6 +237,22 @@ impl GrpcCall {
     }
 }
 
+/// Returns a response that does not copy a long value. `value` returns the only value of the message.
+pub(super) fn zero_copy_response<A: EncodeChunks + Default + 'static>(
+    reply: Admitted<A>,
+    value: fn(&A) -> &Bytes,
+) -> tonic::Response<A> {
+    if value(&reply.0).len() <= COPIED_BYTES_MAX {
+        return reply.into_response();
+    }
+    let Admitted(message, mut permit) = reply;
+    let address = value(&message).as_ptr().addr();
+    // The permit counts the value until the connection takes it.
+    let release = move |chunk: &Bytes| drop(permit.take_if(|_| chunk.as_ptr().addr() == address));
+    let chunks = encode_stream(stream::iter([Ok(message)])).inspect_ok(release);
+    encoded_response(grpc_body(chunks), false)
+}
+
 /// The result of the handler of a unary method.
 pub(super) trait UnaryResponse {
     type Message;
@@ -220,13 +266,16 @@ impl<A: Default> UnaryResponse for TxnReply<A> {
     fn into_response(self) -> tonic::Response<A> {
         match self {
             TxnReply::Whole(admitted) => admitted.into_response(),
-            TxnReply::Streamed(body) => {
-                let mut response = tonic::Response::new(A::default());
-                let body = StreamedBody(Arc::new(Mutex::new(Some(body))));
-                response.extensions_mut().insert(body);
-                response
-            }
+            TxnReply::Streamed(body) => encoded_response(body, true),
         }
+    }
+}
+
+impl<A> UnaryResponse for tonic::Response<A> {
+    type Message = A;
+
+    fn into_response(self) -> Self {
+        self
     }
 }
 
@@ -259,9 +308,9 @@ async fn respond(
         call.finish(status.code());
         return Ok(status.into_http());
     }
-    let streamed = response.extensions_mut().remove::<StreamedBody>();
-    let is_streamed = streamed.is_some();
-    if let Some(body) = streamed.and_then(|body| body.0.lock().take()) {
+    let encoded = response.extensions_mut().remove::<EncodedBody>();
+    let is_streamed = encoded.as_ref().is_some_and(|encoded| encoded.is_streamed);
+    if let Some(body) = encoded.and_then(|encoded| encoded.body.lock().take()) {
         *response.body_mut() = body;
     }
     if !is_streamed && (status.is_some() || !call.has_response_stream()) {

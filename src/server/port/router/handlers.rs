@@ -4,19 +4,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use nezha_api::etcd::{AlarmRequest, AlarmResponse, TxnRequest, TxnResponse};
-use nezha_api::v1::pipeline_service_server::PipelineServiceServer;
 use tonic::Status;
-use tonic::body::Body;
 use tonic::codegen::http::Request;
 use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
-use super::grpc_call::{GrpcCall, ResponseFuture, request_limit};
+use super::grpc_call::{GrpcCall, ResponseFuture, UnaryResponse, request_limit, zero_copy_response};
 use crate::server::api::Services;
 use crate::server::api::health::HealthHandler;
 use crate::server::api::keep_alive;
 use crate::server::api::lock::LockCall;
-use crate::server::api::pipeline::PipelineHandler;
+use crate::server::api::pipeline;
 use crate::server::api::txn::{TxnReply, admit_lists};
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{self, Access, Method, Row};
@@ -52,7 +50,6 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
     unary! {
         PUT => kv.put,
         DELETE => kv.delete,
-        GET => kv.get,
         ETCD_PUT => txn.put,
         DELETE_RANGE => txn.delete_range,
         COMPACT => kv.compact,
@@ -89,10 +86,23 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         HASH_KV => etcd_maintenance.hash_kv,
         MOVE_LEADER => etcd_maintenance.move_leader,
     }
-    all.add(&methods::RANGE, |services, call| {
+    all.add(&methods::GET, |services, call| {
         call.unary(|request, call| async move {
+            let handler = |request, call| services.kv.get(request, call);
+            let read = services.gate.serve(&methods::GET, request, call, handler).await?;
+            Ok(zero_copy_response(read, |get| &get.value))
+        })
+    });
+    all.add(&methods::RANGE, |services, call| {
+        let is_converted = call.is_converted();
+        call.unary(move |request, call| async move {
             services.gate.admit(&methods::RANGE, &request, &call)?;
-            services.txn.range(request, call).await
+            Ok(match services.txn.range(request, call).await? {
+                TxnReply::Whole(read) if read.0.kvs.len() == 1 && !is_converted => {
+                    zero_copy_response(read, |range| &range.kvs[0].value)
+                }
+                reply => reply.into_response(),
+            })
         })
     });
     all.add(&methods::TXN, |services, call| {
@@ -116,7 +126,11 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         call.streaming(move |requests, call| keep_alive::serve(services.clone(), requests, call))
     });
     all.add(&methods::WATCH, |services, call| {
-        call.encoded_streaming(|requests, call| services.watches.clone().watch(requests, call))
+        call.encoded_streaming(|requests, call, permits| {
+            // Only the gateway has a permit. An endless call must not keep it.
+            drop(permits.take());
+            services.watches.clone().watch(requests, call)
+        })
     });
 
     all.add_lock(&methods::LOCK, LockCall::lock);
@@ -135,11 +149,24 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         })
     });
 
-    let pipeline = PipelineServiceServer::new(PipelineHandler::new(services.clone()));
-    all.add_service(&methods::PIPELINE, move |request| pipeline.clone().call(request));
+    all.add(&methods::PIPELINE, |services, call| {
+        call.encoded_streaming(|requests, call, permits| {
+            std::future::ready(pipeline::serve(services, requests, call, permits))
+        })
+    });
     let standard = standard_services(services);
-    all.add_service(&methods::STANDARD, move |request| {
-        Box::pin(standard.clone().call(request))
+    all.add(&methods::STANDARD, move |services, call| {
+        call.serve(|request| {
+            let (parts, body) = request.into_parts();
+            let head = tonic::Request::from_http(Request::from_parts(parts.clone(), ()));
+            match services
+                .gate
+                .admit(&methods::STANDARD, &(), &CallContext::of_stream(&head))
+            {
+                Ok(_) => Box::pin(standard.clone().call(Request::from_parts(parts, body))),
+                Err(status) => Box::pin(async { Ok(status.into_http()) }),
+            }
+        })
     });
 
     let is_served = |row: &&Row| all.handlers.contains_key(row.paths[0]);
@@ -183,24 +210,6 @@ impl Registry {
             call.unary(move |request, call| async move {
                 services.gate.admit(method, &request, &call)?;
                 handler(LockCall::new(services, call), request).await
-            })
-        });
-    }
-
-    /// Adds a service that decodes its requests itself.
-    fn add_service(
-        &mut self,
-        method: &'static Method<()>,
-        service: impl Fn(Request<Body>) -> ResponseFuture + Send + Sync + 'static,
-    ) {
-        self.add(method, move |services, call| {
-            call.serve(|request| {
-                let (parts, body) = request.into_parts();
-                let head = tonic::Request::from_http(Request::from_parts(parts.clone(), ()));
-                match services.gate.admit(method, &(), &CallContext::of_stream(&head)) {
-                    Ok(_) => service(Request::from_parts(parts, body)),
-                    Err(status) => Box::pin(async { Ok(status.into_http()) }),
-                }
             })
         });
     }

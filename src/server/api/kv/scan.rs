@@ -8,15 +8,11 @@
 //! [`super::KvLimits`], and up to half as much again that was read with it. A larger value has its own chunk
 //! and its own permit.
 
-mod encoder;
-
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use http_body::Frame;
-use http_body_util::StreamBody;
 use nezha_api::errors;
 use nezha_api::v1::{ResponseHeader, Row, ScanRequest, ScanResponse};
 use tokio::sync::{mpsc, oneshot};
@@ -24,25 +20,29 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::HeaderMap;
 
 use super::read::metadata;
 use super::{KvHandler, validate};
 use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
+use crate::server::memory::response_writer::grpc_body;
 use crate::server::memory::{Account, Permit, Purpose};
-use encoder::RowEncoder;
+use nezha_api::chunks::{COPIED_BYTES_MAX, ChunkEncoder};
 use nezha_store::history::HistoryReader;
 use nezha_store::index::{IndexEntry, IndexError, ScanRange};
 use nezha_store::txn::check_revision;
 use nezha_store::{StoreError, SuperVersion, ValueReader};
 
-planted!(mod "../../../../../jepsen/planted/scan.rs");
+planted!(mod "../../../../jepsen/planted/scan.rs");
 
 /// Added to the size of each row.
 const ROW_OVERHEAD_BYTES: u64 = 64;
 /// Capacity of the queue of chunks.
 const QUEUE_CHUNKS: usize = 1;
+/// A long value shares a buffer of up to this size with values of other messages, in bytes.
+const READ_BYTES_MAX: u64 = 384 << 10;
+/// Number of the field `rows` of `ScanResponse`.
+const ROWS_FIELD: u32 = 2;
 
 /// A part of an encoded message. The permit counts the whole message until its last part is sent, also after
 /// the thread has ended.
@@ -98,7 +98,8 @@ impl KvHandler {
             header: ResponseHeader::default(),
             last_key: request.resume_key.clone(),
             sent_key: request.resume_key.clone(),
-            rows: RowEncoder::default(),
+            rows: row_encoder(),
+            shared_bytes: 0,
             row_bytes: 0,
             permits: Vec::new(),
         };
@@ -111,6 +112,10 @@ impl KvHandler {
     }
 }
 
+fn row_encoder() -> ChunkEncoder {
+    ChunkEncoder::new(usize::MAX, COPIED_BYTES_MAX)
+}
+
 /// Zero means no limit.
 fn limit(stated: u64) -> u64 {
     if stated == 0 { u64::MAX } else { stated }
@@ -119,17 +124,9 @@ fn limit(stated: u64) -> u64 {
 /// Returns a body with the chunks, followed by the status.
 fn response_body(chunks: mpsc::Receiver<Vec<Part>>, end: oneshot::Receiver<Status>) -> Body {
     let parts = ReceiverStream::new(chunks).flat_map(stream::iter);
-    let frames = parts.map(|part| Ok(Frame::data(Bytes::from_owner(part))));
-    let trailers = async {
-        let status = end
-            .await
-            .unwrap_or_else(|_| Status::internal("the thread of the scan failed"));
-        let mut trailers = HeaderMap::new();
-        status
-            .add_header(&mut trailers)
-            .map(|()| Frame::trailers(trailers))
-    };
-    Body::new(StreamBody::new(frames.chain(stream::once(trailers))))
+    let status = stream::once(end)
+        .map(|end| Err(end.unwrap_or_else(|_| Status::internal("the thread of the scan failed"))));
+    grpc_body(parts.map(|part| Ok(Bytes::from_owner(part))).chain(status))
 }
 
 /// State of a scan on its thread.
@@ -148,7 +145,10 @@ struct RunningScan {
     /// Last collected key and last sent key; initially the resume key of the request.
     last_key: Bytes,
     sent_key: Bytes,
-    rows: RowEncoder,
+    /// Copies a short value while it is still in the processor cache.
+    rows: ChunkEncoder,
+    /// Memory that `rows` may keep besides their own bytes.
+    shared_bytes: u64,
     row_bytes: u64,
     permits: Vec<Permit>,
 }
@@ -252,11 +252,11 @@ impl RunningScan {
         self.send_if_full(bytes)?;
         self.row_bytes += bytes + ROW_OVERHEAD_BYTES;
         self.last_key = key.clone();
-        self.rows.push(Row {
-            key,
-            value,
-            metadata: Some(metadata(entry)),
-        });
+        if value.len() > COPIED_BYTES_MAX {
+            self.shared_bytes = READ_BYTES_MAX;
+        }
+        let metadata = Some(metadata(entry));
+        self.rows.field(ROWS_FIELD, Row { key, value, metadata });
         Ok(())
     }
 
@@ -302,8 +302,8 @@ impl RunningScan {
             more,
             resume_key: self.last_key.clone(),
         };
-        let shared_bytes = self.rows.shared_bytes;
-        let parts = std::mem::take(&mut self.rows).finish(&message);
+        let shared_bytes = std::mem::take(&mut self.shared_bytes);
+        let parts = std::mem::replace(&mut self.rows, row_encoder()).finish_message(&message);
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let permit = self.account.charge(Purpose::Response, bytes + shared_bytes);
         let chunk = Vec::from_iter(parts.into_iter().map(move |bytes| Part {
