@@ -32,6 +32,10 @@ use nezha_store::{Store, StoreError};
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a failed job.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Minimum size of an active log segment that a requested run seals, in bytes.
+const ROTATED_BYTES_MIN: u64 = 4 << 20;
+/// Maximum time that a requested run waits until it can include this segment.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Niceness of the threads that copy: foreground threads get the processor first.
 const NICENESS: i32 = 10;
 
@@ -79,6 +83,8 @@ pub struct GcWorker {
 pub(super) struct WorkerState {
     pub(super) paused: bool,
     pub(super) requested: bool,
+    /// The requested run has not sealed the active log segment yet.
+    must_rotate: bool,
     /// The requested run has had its full job. Otherwise, writes during each full job could cause the next.
     full_job_started: bool,
     pub(super) running: Option<Progress>,
@@ -127,6 +133,7 @@ impl GcWorker {
             state.full_job_started = false;
         }
         state.requested = true;
+        state.must_rotate = true;
         state.last_error = None;
         drop(state);
         self.wake.notify_one();
@@ -150,11 +157,17 @@ impl GcWorker {
             self.delete_obsolete_files().await;
             loop {
                 self.recheck_marks(&recheck).await;
+                if self.job_limits().is_some() && std::mem::take(&mut self.state().must_rotate) {
+                    // Gc continues if the log waits for space, or if a member lags.
+                    let _ = tokio::time::timeout(ROTATION_TIMEOUT, self.rotate_log()).await;
+                }
                 let Some(limits) = self.job_limits() else { break };
                 match self.run_next_job(limits).await {
                     Ok(true) => self.delete_obsolete_files().await,
                     Ok(false) => {
-                        self.state().requested = false;
+                        // A request may have arrived during the planning.
+                        let mut state = self.state();
+                        state.requested = state.must_rotate;
                         break;
                     }
                     // The planner excludes the corrupt segment from now on, so there is no reason to wait.
@@ -180,6 +193,23 @@ impl GcWorker {
         }
     }
 
+    /// Seals the active log segment, and waits until Raft may purge it. The run then includes it.
+    async fn rotate_log(&self) {
+        if self.write_controller.space().disk.is_short() {
+            return;
+        }
+        let log = self.store.log();
+        let sealed_end = || log.segments().iter().rfind(|segment| segment.sealed)?.last;
+        let (before, (done, rotated)) = (sealed_end(), oneshot::channel());
+        // A failure of the log stops the node.
+        let _ = log.rotate(ROTATED_BYTES_MIN, Box::new(|_| _ = done.send(())));
+        let _ = rotated.await;
+        let end = sealed_end();
+        while end != before && Some(self.purgeable().index) < end {
+            tokio::time::sleep(ROTATION_TIMEOUT / 100).await;
+        }
+    }
+
     async fn recheck_marks(&self, recheck: &Arc<Mutex<Recheck>>) {
         let (store, recheck) = (self.store.clone(), recheck.clone());
         let checking = self
@@ -194,6 +224,7 @@ impl GcWorker {
     fn set_failed(&self, error: &JobError) {
         let mut state = self.state();
         state.requested = false;
+        state.must_rotate = false;
         state.last_error = Some(error.to_string());
     }
 

@@ -272,3 +272,22 @@ fn new_keys_are_sorted_only_after_a_scan_or_on_request() {
     });
     cluster.kill_and_check();
 }
+
+/// Regression: up to 128 MiB in the active log segment stayed unsorted, and kept their garbage.
+#[test]
+fn a_requested_run_includes_the_active_log_segment() {
+    let mut cluster = Cluster::new(3).with_options(&["--history=off"]).start_and_serve();
+    block_on(async {
+        fill(&cluster, 1, 300, 1..=4).await;
+        assert_same_on_every_node(&cluster).await;
+        for i in 0..3 {
+            assert!(collect(&cluster, i).await.jobs_finished > 0);
+            collect_all(&cluster, i).await;
+        }
+        cluster.kill_all();
+        cluster.start_all();
+        cluster.wait_serving().await;
+        assert_filled(&cluster, 1, 300, 4).await;
+    });
+    cluster.kill_and_check();
+}

@@ -170,6 +170,11 @@ impl LogState {
         Ok(self.submit(LogWrite::Vote(vote), Some(callback)))
     }
 
+    pub(crate) fn rotate(&mut self, bytes_min: u64, callback: SyncCallback) -> Result<Seq, Error> {
+        self.check_open()?;
+        Ok(self.submit(LogWrite::Rotate(bytes_min), Some(callback)))
+    }
+
     pub(crate) fn save_committed(&mut self, committed: Option<LogId>) -> Result<Seq, Error> {
         self.check_open()?;
         self.hard_state.committed = committed;

@@ -117,6 +117,11 @@ impl Log {
         self.shared.submit(|state| state.purge(upto, callback))
     }
 
+    /// Seals the active segment and starts a new one, if the active one has at least `bytes_min` bytes.
+    pub fn rotate(&self, bytes_min: u64, callback: SyncCallback) -> Result<Seq, Error> {
+        self.shared.submit(|state| state.rotate(bytes_min, callback))
+    }
+
     /// Deletes sealed segments, oldest first. Skips segments that do not exist.
     ///
     /// The caller guarantees that no durable index refers to them, and that no reader still holds a

@@ -50,6 +50,8 @@ pub(crate) enum LogWrite {
     Purged(LogId),
     /// Nothing; the callback runs once every earlier submission is durable.
     Barrier,
+    /// Starts a new segment before its group, if the active one has at least this many bytes.
+    Rotate(u64),
 }
 
 /// Sums over queued submissions.
@@ -95,7 +97,7 @@ impl LogWrite {
                 bytes: FRAME_HEADER_LEN,
                 ..Totals::default()
             },
-            LogWrite::Barrier => Totals {
+            LogWrite::Barrier | LogWrite::Rotate(_) => Totals {
                 sync_requests: 1,
                 urgent: 1,
                 ..Totals::default()
@@ -109,10 +111,10 @@ impl LogWrite {
         }
     }
 
-    /// The frame of a write without entries; `None` for entries and barriers.
+    /// The frame of a write without entries; `None` for entries, barriers and rotations.
     pub(crate) fn control_frame(&self) -> Option<FrameHeader> {
         let (kind, flag, log_id) = match *self {
-            LogWrite::Entries(_) | LogWrite::Barrier => return None,
+            LogWrite::Entries(_) | LogWrite::Barrier | LogWrite::Rotate(_) => return None,
             LogWrite::Vote(Vote {
                 term,
                 node,

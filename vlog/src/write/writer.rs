@@ -158,7 +158,8 @@ impl Writer {
 
     /// Writes and syncs `group`, and updates the log's state.
     fn write_group(&mut self, group: &mut [Submission]) -> Result<(), GroupError> {
-        if self.end >= self.shared.options.segment_bytes {
+        let is_due = |each: &Submission| matches!(each.write, LogWrite::Rotate(bytes) if self.end >= bytes);
+        if self.end >= self.shared.options.segment_bytes || group.iter().any(is_due) {
             self.rotate()?;
         }
         let mut builder = GroupBuilder::new(self.segment, self.salt, self.end);

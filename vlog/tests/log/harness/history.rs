@@ -127,6 +127,7 @@ impl History {
                     .expect("no fault is injected");
                 self.apply_acks();
             }
+            92 => self.submit(Submission::Rotate),
             _ => self.read(),
         }
     }
@@ -267,6 +268,7 @@ impl History {
         let log = self.log();
         let seq = match submission.clone() {
             Submission::Append(entries) => log.append(entries, callback),
+            Submission::Rotate => log.rotate(1 << 10, callback),
             Submission::Vote(vote) => log.save_vote(vote, callback),
             Submission::Committed(committed) => log.save_committed(committed),
             Submission::TruncateAfter(index) => log.truncate_after(index, callback),

@@ -8,6 +8,7 @@ use nezha_vlog::{Entry, LogId, Vote};
 #[derive(Clone, Debug)]
 pub enum Submission {
     Append(Vec<Entry>),
+    Rotate,
     Vote(Vote),
     Committed(Option<LogId>),
     TruncateAfter(Option<u64>),
@@ -33,6 +34,7 @@ impl Model {
                     self.last = Some(entry.log_id);
                 }
             }
+            Submission::Rotate => {}
             Submission::Vote(vote) => self.vote = Some(*vote),
             Submission::Committed(committed) => self.committed = *committed,
             Submission::TruncateAfter(index) => {
