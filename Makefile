@@ -48,7 +48,7 @@ help:
 	@echo "make sim-bugs     count the seeds that the simulation needs to find each planted bug"
 	@echo "make fuzz         fuzz each parser of untrusted bytes for MINUTES=n (10); TARGET=log selects one"
 	@echo "make bench        compare with etcd through etcd's client and through Nezha's, and create a report (20 minutes)"
-	@echo "make paper        run the paper's comparison with its baselines, and create a report (one hour, resumable)"
+	@echo "make paper        run the paper's comparison with its baselines, and create a report (70 minutes, resumable)"
 	@echo "make scale        measure gets and puts with up to 50 million keys on one node, and plot them (about an hour, resumable)"
 	@echo "make report       create the reports again from the existing results of the benchmarks"
 

@@ -54,6 +54,8 @@ FIXED = (
 ANSWER_BYTES = 16
 # Time limit for compactions and gc after a load, in seconds.
 BACKGROUND_LIMIT = 300
+# Share of the time budget that the plan fills. The rest is for turns that take longer than estimated.
+PLANNED = 0.85
 # YCSB tables: one with the keys to read, and one for the keys that the measured puts add.
 READ_KEYS, NEW_KEYS = "r", "w"
 
@@ -61,7 +63,7 @@ ENGINES = ["nezha-nogc", "original", "original-synced", "pasv", "dwisckey"]
 BASELINES = "nezha-nogc:paper,original:paper,original:tuned,pasv:paper,dwisckey:paper"
 MODES = {
     "paper": {
-        "help": "the paper's comparison: puts, gets, scans of 1 GB, YCSB Load and A-F; one hour",
+        "help": "the paper's comparison: puts, gets, scans of 1 GB, YCSB Load and A-F; 70 minutes",
         # The baselines have no history.
         "history": "off",
         "systems": f"nezha,nezha:paper,{BASELINES}",
@@ -76,7 +78,7 @@ MODES = {
         "keys_max": 500_000,
         "memtables": "130MiB",
         "load_clients": 512,
-        "minutes": 60.0,
+        "minutes": 75.0,
     },
     "bench": {
         "help": "Nezha with its defaults and etcd, through etcd's client and through Nezha's; 20 minutes",
@@ -93,7 +95,7 @@ MODES = {
         "keys_max": 100_000,
         "memtables": "0",
         "load_clients": 128,
-        "minutes": 20.0,
+        "minutes": 24.0,
     },
 }
 
@@ -375,7 +377,7 @@ def run_turns(suite, results, fixed, turns):
     budget = options.minutes * 60
     if options.seconds is None:
         # Divide the budget among all parts, so that --only does not change the length of a phase.
-        seconds, repetitions = plan.divide(plan.turns_of(options), plan.Lengths(options), budget)
+        seconds, repetitions = plan.divide(plan.turns_of(options), plan.Lengths(options), budget * PLANNED)
     else:
         seconds, repetitions = options.seconds, options.repetitions
     # A resumed run uses the durations of the first one.

@@ -91,10 +91,10 @@ class Budget(unittest.TestCase):
         self.assertEqual(plan.divide(turns, lengths, 1), (plan.SHORTEST, 1))
 
     def test_the_defaults_fit_with_all_repetitions(self):
-        for mode, longest in [("paper", 60), ("bench", 20)]:
+        for mode, longest in [("paper", 64), ("bench", 21)]:
             chosen = options(mode)
             turns, lengths = plan.turns_of(chosen), plan.Lengths(chosen)
-            seconds, repetitions = plan.divide(turns, lengths, chosen.minutes * 60)
+            seconds, repetitions = plan.divide(turns, lengths, chosen.minutes * 60 * paper.PLANNED)
             self.assertEqual(repetitions, chosen.repetitions)
             self.assertLessEqual(lengths.total(turns, seconds), longest * 60)
 
