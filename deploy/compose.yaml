@@ -31,6 +31,8 @@ x-cluster: &cluster
   KVD_INITIAL_CLUSTER: n1=n1.peers:7380,n2=n2.peers:7380,n3=n3.peers:7380
   # Encrypts the connections between members. docs/security.md describes certificates, which also authenticate them.
   KVD_PEER_AUTO_TLS: "true"
+  # Only the members and this machine reach the network `peers`.
+  KVD_INSECURE: "true"
 
 x-tool: &tool
   <<: *hardened
@@ -72,6 +74,7 @@ services:
       KVD_ADVERTISE_CLIENT: n4:7379
       KVD_JOIN: n1.peers:7380,n2.peers:7380,n3.peers:7380
       KVD_PEER_AUTO_TLS: "true"
+      KVD_INSECURE: "true"
     networks: {clients: {}, peers: {aliases: [n4.peers]}}
     volumes: ["n4:/data"]
 

@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "etcd/election.proto",
         "etcd/lock.proto",
+        "nezha/v1/auth.proto",
         "nezha/v1/kv.proto",
         "nezha/v1/history.proto",
         "nezha/v1/watch.proto",
@@ -33,6 +34,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     builder
         .field_attribute(".nezha.v1.GcStatusResponse.header", "#[serde(skip)]")
         .field_attribute(".nezha.v1.GcStatusResponse.history", "#[serde(skip)]")
+        // src/redacted.rs formats these messages without their secrets.
+        .skip_debug([
+            ".etcdserverpb.AuthenticateRequest",
+            ".etcdserverpb.AuthenticateResponse",
+            ".etcdserverpb.AuthUserAddRequest",
+            ".etcdserverpb.AuthUserChangePasswordRequest",
+            ".nezha.log.v1.Secret",
+        ])
         .include_file("api.rs")
         .bytes(".")
         .codec_path("crate::codec::SizedCodec")

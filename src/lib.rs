@@ -26,6 +26,7 @@ mod tasks;
 mod test_seeds;
 mod watch;
 
+pub use commands::certs::{CertsOptions, write_certificates};
 pub use commands::local::{LocalOptions, run_local};
 pub use commands::offline::{DumpFormat, OfflineError, Recovered, check, dump, recover};
 pub use config::{Config, Options};

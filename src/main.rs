@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 use nezha::{
-    Config, DumpFormat, LocalOptions, NodeParts, OfflineError, Options, Recovered, SecretsOptions, exit,
+    CertsOptions, Config, DumpFormat, LocalOptions, NodeParts, OfflineError, Options, Recovered,
+    SecretsOptions, exit,
 };
 use rustix::fs::Mode;
 
@@ -21,15 +22,18 @@ const EXAMPLES: &str = "\
 Examples:
   Run a local cluster of three nodes:
     kvd local --nodes 3 --data-dir ./demo
+  Create the certificates of three members, and print the TLS_OPTIONS of each:
+    kvd certs --dir certs n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
   Run the first of three members of a new cluster (use the same list on each):
     kvd --name n1 --data-dir /var/lib/nezha --listen-client 10.0.0.1:7379 --listen-peer 10.0.0.1:7380 \\
-        --initial-cluster n1=10.0.0.1:7380,n2=10.0.0.2:7380,n3=10.0.0.3:7380
+        --initial-cluster n1=10.0.0.1:7380,n2=10.0.0.2:7380,n3=10.0.0.3:7380 TLS_OPTIONS
   Add a fourth member:
+    kvd certs --dir certs n4=10.0.0.4
     kvctl --endpoints 10.0.0.1:7379 member add n4 --peer-addr 10.0.0.4:7380 --client-addr 10.0.0.4:7379
     kvd --name n4 --data-dir /var/lib/nezha --listen-client 10.0.0.4:7379 --listen-peer 10.0.0.4:7380 \\
-        --join 10.0.0.1:7380
-  Encrypt all connections, with certificates that are created at each start:
-    kvd --auto-tls --peer-auto-tls
+        --join 10.0.0.1:7380 TLS_OPTIONS
+  Encrypt all connections in a trusted network, without authentication:
+    kvd --auto-tls --peer-auto-tls --insecure
   Accept only clients with a certificate:
     kvd --client-cert-auth --cert-file server.crt --key-file server.key --trusted-ca-file ca.crt
   Check the files of a stopped node:
@@ -54,6 +58,17 @@ Examples:
   cp -a backup/n1 restored && kvd recover restored
 
 Exit codes: 0 recovered; 12 corrupt data; 13 not the data directory of a member; 14 data directory in use.";
+
+const CERTS: &str = "\
+The first run creates a CA that is valid for 20 years. Each run writes new certificates and keys
+for the given members and users, and for the administrator root. Earlier certificates remain
+valid. kvd reads replaced files without a restart.
+
+Examples:
+  Create or renew the certificates of a cluster:
+    kvd certs --dir certs n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
+  Add a member with two names, and a user:
+    kvd certs --dir certs n4=10.0.0.4,db4.example --user app";
 
 const FILL_SECRETS: &str = "\
 The Secrets must exist. Those that have a certificate stay unchanged. If the Secret of the CA is
@@ -86,6 +101,9 @@ enum KvdCommand {
     Serve(Box<Options>),
     /// Run a local cluster, one process per node
     Local(LocalOptions),
+    /// Create or renew the certificates of members and users
+    #[command(after_help = CERTS)]
+    Certs(CertsOptions),
     /// Verify all checksums and references in the files of a stopped node
     #[command(
         after_help = "Example:\n  kvd check demo/n1\n\nExit codes: 0 no problems; 12 corrupt or \
@@ -121,10 +139,11 @@ fn main() {
         None => nezha::run_process("kvd", cli.serve, parts),
         Some(KvdCommand::Serve(options)) => nezha::run_process("kvd", *options, parts),
         Some(KvdCommand::Local(options)) => nezha::run_local(&options),
+        Some(KvdCommand::Certs(options)) => exit_code(nezha::write_certificates(&options)),
         Some(KvdCommand::Check(offline)) => check(&offline),
         Some(KvdCommand::Recover(offline)) => recover(&offline),
         Some(KvdCommand::Dump(offline)) => dump(&offline),
-        Some(KvdCommand::FillSecrets(options)) => fill_secrets(&options),
+        Some(KvdCommand::FillSecrets(options)) => exit_code(nezha::fill_secrets(&options)),
     };
     // Do not return from main: threads that still run must not delay the exit, and no destructor may write.
     nezha::flush_and_exit(code);
@@ -194,8 +213,9 @@ fn dump(offline: &Offline) -> i32 {
     }
 }
 
-fn fill_secrets(options: &SecretsOptions) -> i32 {
-    let Err(error) = nezha::fill_secrets(options) else {
+/// Prints the error of a command, and returns the exit code.
+fn exit_code(result: anyhow::Result<()>) -> i32 {
+    let Err(error) = result else {
         return 0;
     };
     nezha_api::errln!("kvd: {error:#}");

@@ -279,6 +279,8 @@ def pods(section, options):
 
 
 def docs(section, options):
+    if section.can_run("commands of docs/security.md", machine.ISOLATION):
+        section.run("deploy/test/docs_test.py", "security")
     with IMAGES:
         section.run("deploy/test/docs_test.py", "local")
         if section.can_run("commands that use containers", machine.DOCKER):

@@ -4,6 +4,7 @@ The kernel kills every node when the script ends for any reason (PR_SET_PDEATHSI
 127.0.0.1. This module imports no other module of the project.
 """
 
+import base64
 import contextlib
 import ctypes
 import http.client
@@ -14,6 +15,7 @@ import random
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -151,6 +153,8 @@ class Cluster:
     store = ""
     # Driver of the load generator, and the members that it calls; only benchmarks set them.
     driver = members = None
+    # Scheme of the URLs of the client ports.
+    scheme = "http"
     # Called in each child process before exec.
     join = staticmethod(lambda: None)
 
@@ -175,6 +179,9 @@ class Cluster:
     def endpoints(self, nodes=None):
         """Returns the client endpoints of some nodes, by default of all."""
         return [self.endpoint(node) for node in (self.nodes if nodes is None else nodes)]
+
+    def urls(self):
+        return [f"{self.scheme}://{endpoint}" for endpoint in self.endpoints()]
 
     def pids(self):
         return [process.pid for process in self.processes]
@@ -253,9 +260,12 @@ class Cluster:
                 process.wait()
                 raise Failed(f"{self.store} node {node + 1} did not stop within {wait} s") from None
 
+    def connect(self, node, timeout):
+        return http.client.HTTPConnection(self.endpoint(node), timeout=timeout)
+
     def request(self, node, path, body=None, timeout=10):
         """Calls the JSON gateway of a node, and returns the response. Uses GET if there is no body."""
-        connection = http.client.HTTPConnection(self.endpoint(node), timeout=timeout)
+        connection = self.connect(node, timeout)
         with contextlib.closing(connection):
             if body is None:
                 connection.request("GET", path)
@@ -266,6 +276,17 @@ class Cluster:
         if response.status != 200:
             raise Failed(f"{path} on n{node + 1}: status {response.status}: {short(content)}")
         return json.loads(content)
+
+    def add_user(self, name, password=None, prefix=None):
+        """Adds a user with a role of the same name, which may read and write the keys with `prefix`."""
+        login = {"password": password} if password else {"options": {"no_password": True}}
+        self.request(0, "/v3/auth/user/add", {"name": name, **login})
+        self.request(0, "/v3/auth/role/add", {"name": name})
+        self.request(0, "/v3/auth/user/grant", {"user": name, "role": name})
+        if prefix:
+            bounds = {"key": prefix, "range_end": prefix[:-1] + chr(ord(prefix[-1]) + 1)}
+            bounds = {field: base64.b64encode(key.encode()).decode() for field, key in bounds.items()}
+            self.request(0, "/v3/auth/role/grant", {"name": name, "perm": {"permType": "READWRITE", **bounds}})
 
     def statuses(self, nodes=None):
         """Returns the Status of some nodes, by default of all."""
@@ -337,6 +358,37 @@ class Nezha(Cluster):
             f"--initial-cluster={members}",
             *self.options,
         ]
+
+
+class SecureNezha(Nezha):
+    """Nezha with authentication, and with certificates on both ports. `request` uses the certificate of root."""
+
+    scheme = "https"
+
+    def certificate(self, name):
+        """Returns the files of the CA, of a certificate, and of its key. Clusters in one parent directory share them."""
+        directory = self.directory.parent / "pki"
+        if not directory.exists():
+            command = [self.binary, "certs", f"--dir={directory}", "--user=client", "all=127.0.0.1"]
+            subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+        return [f"{directory}/{file}.pem" for file in ("ca", name, f"{name}-key")]
+
+    def command(self, node):
+        files = zip(("trusted-ca", "cert", "key"), self.certificate("members/all"))
+        tls = [f"--{port}{kind}-file={file}" for kind, file in files for port in ("", "peer-")]
+        return [*super().command(node), *tls, "--peer-cert-allowed-cn=nezha-member"]
+
+    def connect(self, node, timeout):
+        ca, *pair = self.certificate("users/root")
+        context = ssl.create_default_context(cafile=ca)
+        context.load_cert_chain(*pair)
+        return http.client.HTTPSConnection(self.endpoint(node), timeout=timeout, context=context)
+
+    def start(self):
+        super().start()
+        self.add_user("root")
+        self.request(0, "/v3/auth/enable", {})
+        return self
 
 
 class Etcd(Cluster):

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use crate::cmd::{self, admin, data};
+use crate::cmd::{self, admin, auth, data};
 use crate::encoding::Encoding;
+use crate::password::LoginArgs;
 use crate::tls::TlsArgs;
 
 /// Version of this build.
@@ -28,6 +29,7 @@ Exit codes:
   11   the lock was lost
   12   the source of an import was changed
   13   the target of an import was changed
+  14   login failed, user required, or permission denied
   130  interrupted
 `lock` and `watch --exec` also pass on the exit code of their command.
 
@@ -76,6 +78,8 @@ pub struct Global {
     pub debug: bool,
     #[command(flatten)]
     pub tls: TlsArgs,
+    #[command(flatten)]
+    pub login: LoginArgs,
 }
 
 /// Addresses of members.
@@ -168,6 +172,15 @@ pub enum Command {
     /// Show the leader or transfer leadership
     #[command(subcommand)]
     Leader(admin::leader::LeaderCommand),
+    /// Manage users, their passwords and their roles
+    #[command(subcommand)]
+    User(auth::user::UserCommand),
+    /// Manage roles and their permissions
+    #[command(subcommand)]
+    Role(auth::role::RoleCommand),
+    /// Enable or disable authentication, and check the access of a user
+    #[command(subcommand)]
+    Auth(auth::AuthCommand),
     /// Show or change the log level of each endpoint
     LogLevel(admin::log_level::LogLevelArgs),
     /// Purge the Raft log of each endpoint

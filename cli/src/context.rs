@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::client::{Client, ClientError, ClientOptions, Dialer};
+use nezha_api::client::{Client, ClientError, ClientOptions, Credentials};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -47,7 +47,8 @@ impl Progress {
 pub struct Context {
     pub client: Client,
     pub endpoints: Vec<String>,
-    pub dialer: Dialer,
+    /// Options of `client`.
+    pub options: ClientOptions,
     /// `None`: the default of the command.
     pub format: Option<Format>,
     /// Encoding of keys.
@@ -66,7 +67,12 @@ pub struct Context {
 impl Context {
     /// Creates the client, which connects on first use. `endpoints_from` is the source of the endpoints, for
     /// `--debug`.
-    pub fn new(global: &Global, endpoints_from: &str, progress: Progress) -> Result<Context, CliError> {
+    pub fn new(
+        global: &Global,
+        credentials: Option<Credentials>,
+        endpoints_from: &str,
+        progress: Progress,
+    ) -> Result<Context, CliError> {
         let timeout = global.timeout.unwrap_or(TIMEOUT);
         let deadline = global.timeout.map(|timeout| {
             let print_time = (timeout / 20).min(PRINT_TIME_MAX);
@@ -76,14 +82,23 @@ impl Context {
             .tls
             .dialer()
             .and_then(|dialer| dialer.for_endpoints(&global.endpoints.0));
-        let dialer = dialer.map_err(ClientError::from)?;
-        let client = Client::connect(&global.endpoints.0, options(timeout, deadline, &dialer))?;
+        let options = ClientOptions {
+            timeout,
+            deadline,
+            // A pipeline is for many concurrent requests. The error of a unary call is more specific.
+            pipelined: false,
+            dialer: dialer.map_err(ClientError::from)?,
+            sync_interval: None,
+            credentials,
+            ..ClientOptions::default()
+        };
+        let client = Client::connect(&global.endpoints.0, options.clone())?;
         let stdout_is_terminal = std::io::stdout().is_terminal();
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let context = Context {
             client,
             endpoints: global.endpoints.0.clone(),
-            dialer,
+            options,
             format: global.format,
             encoding: global.encoding,
             timeout,
@@ -101,16 +116,17 @@ impl Context {
 
     /// Returns a client of the same endpoints with another timeout.
     pub fn client_with_timeout(&self, timeout: Duration) -> Result<Client, CliError> {
-        Ok(Client::connect(
-            &self.endpoints,
-            options(timeout, self.deadline, &self.dialer),
-        )?)
+        let mut options = self.options.clone();
+        options.timeout = timeout;
+        Ok(Client::connect(&self.endpoints, options)?)
     }
 
     /// Returns a client of the same endpoints that ignores --timeout, for commands that wait for events.
     pub fn client_without_deadline(&self) -> Result<Client, CliError> {
-        let dialer = self.dialer.clone().with_ping_interval(PING_INTERVAL);
-        Ok(Client::connect(&self.endpoints, options(TIMEOUT, None, &dialer))?)
+        let mut options = self.options.clone();
+        (options.timeout, options.deadline) = (TIMEOUT, None);
+        options.dialer = options.dialer.with_ping_interval(PING_INTERVAL);
+        Ok(Client::connect(&self.endpoints, options)?)
     }
 
     /// Returns the time until the requests end, at most `timeout`.
@@ -150,7 +166,7 @@ impl Context {
             "debug: endpoints {} (from {endpoints_from})",
             self.endpoints.join(",")
         );
-        nezha_api::errln!("debug: connections {:?}", self.dialer);
+        nezha_api::errln!("debug: connections {:?}", self.options.dialer);
         nezha_api::errln!("debug: timeout {}", humantime::format_duration(self.timeout));
         nezha_api::errln!("debug: encoding {}", self.encoding.name());
         let format = match self.format {
@@ -163,17 +179,5 @@ impl Context {
             self.stdout_is_terminal,
             self.stderr_is_terminal
         );
-    }
-}
-
-fn options(timeout: Duration, deadline: Option<Instant>, dialer: &Dialer) -> ClientOptions {
-    ClientOptions {
-        timeout,
-        deadline,
-        // A pipeline is for many concurrent requests. The error of a unary call is more specific.
-        pipelined: false,
-        dialer: dialer.clone(),
-        sync_interval: None,
-        ..ClientOptions::default()
     }
 }

@@ -43,6 +43,8 @@ pub enum Exit {
     SourceChanged = 12,
     /// The target does not have exactly the imported keys.
     TargetChanged = 13,
+    /// Login failed, user required, or permission denied.
+    Denied = 14,
     /// Interrupted by the user.
     Interrupted = 130,
 }
@@ -170,6 +172,7 @@ pub fn exit_of(error: &ClientError) -> Exit {
         ClientError::InvalidEndpoint { .. } | ClientError::Tls(_) => Exit::Usage,
         ClientError::Refused { error, .. } => match (error.reason, error.code) {
             (Some(Reason::NoSpace), _) => Exit::NoSpace,
+            (_, Code::Unauthenticated | Code::PermissionDenied) => Exit::Denied,
             (_, Code::DataLoss) => Exit::Corruption,
             _ => Exit::Refused,
         },
@@ -178,6 +181,20 @@ pub fn exit_of(error: &ClientError) -> Exit {
         ClientError::Unavailable { .. } | ClientError::ScanInterrupted { .. } => Exit::Unreachable,
         _ => Exit::Refused,
     }
+}
+
+/// Fails if no member has served a request, and one has denied it. Such results do not show whether the
+/// members are healthy.
+pub fn check_access<'a, T: 'a>(
+    results: impl IntoIterator<Item = &'a Result<T, ClientError>>,
+) -> Result<(), CliError> {
+    let errors: Option<Vec<_>> = results.into_iter().map(|result| result.as_ref().err()).collect();
+    let exit = Exit::Denied;
+    let Some(error) = errors.into_iter().flatten().find(|error| exit_of(error) == exit) else {
+        return Ok(());
+    };
+    let text = hint(error).map_or(error.to_string(), |hint| format!("{error}\n{hint}"));
+    Err(CliError::Member { exit, text })
 }
 
 /// Whether an endpoint timed out, and none reported that there is no leader; or whether there was no time for
@@ -201,6 +218,7 @@ fn hint(error: &ClientError) -> Option<&'static str> {
         error if is_unimplemented(error) => {
             Some("nothing was changed; `kvctl status` shows the version of each member")
         }
+        error if error.reason() == Some(Reason::UserRequired) => Some("set --user, or --cert and --key"),
         _ => None,
     }
 }

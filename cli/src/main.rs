@@ -8,6 +8,7 @@ mod context;
 mod encoding;
 mod error;
 mod output;
+mod password;
 mod past;
 mod tls;
 
@@ -20,7 +21,7 @@ use nezha_api::ClientError;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use args::{Cli, Command};
-use cmd::{admin, data};
+use cmd::{admin, auth, data};
 use context::{Context, Progress};
 use error::{CliError, Exit};
 
@@ -33,6 +34,26 @@ async fn main() -> ExitCode {
         _ => "the default",
     };
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    match run(cli, endpoints_from).await {
+        Ok(code) => code,
+        Err(error) if error.is_broken_pipe() => ExitCode::from(Exit::Ok as u8),
+        Err(error) => {
+            let text = error.to_string();
+            if !text.is_empty() {
+                nezha_api::errln!("{text}");
+            }
+            ExitCode::from(error.exit() as u8)
+        }
+    }
+}
+
+async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
+    // Prompts come first, so that their time does not count toward the timeout.
+    let credentials = cli.global.login.credentials()?;
+    let new_password = match &cli.command {
+        Command::User(command) => command.read_new_password()?,
+        _ => None,
+    };
     let writes = match &cli.command {
         Command::Put(_)
         | Command::Compact(_)
@@ -45,6 +66,9 @@ async fn main() -> ExitCode {
         | Command::Purge(_) => true,
         Command::Lease(command) => command.writes(),
         Command::Gc(command) => command.writes(),
+        Command::User(command) => command.writes(),
+        Command::Role(command) => command.writes(),
+        Command::Auth(command) => command.writes(),
         Command::Get(_)
         | Command::History(_)
         | Command::Scan(_)
@@ -69,22 +93,8 @@ async fn main() -> ExitCode {
     {
         tokio::spawn(exit_after(timeout, progress.clone(), writes));
     }
-    match run(cli, endpoints_from, progress).await {
-        Ok(code) => code,
-        Err(error) if error.is_broken_pipe() => ExitCode::from(Exit::Ok as u8),
-        Err(error) => {
-            let text = error.to_string();
-            if !text.is_empty() {
-                nezha_api::errln!("{text}");
-            }
-            ExitCode::from(error.exit() as u8)
-        }
-    }
-}
-
-async fn run(cli: Cli, endpoints_from: &str, progress: Progress) -> Result<ExitCode, CliError> {
-    let context = Context::new(&cli.global, endpoints_from, progress)?;
-    let result = run_command(&context, cli.command).await;
+    let context = Context::new(&cli.global, credentials, endpoints_from, progress)?;
+    let result = run_command(&context, cli.command, new_password.as_deref()).await;
     match (result, context.progress.text()) {
         // The text of the command is more specific than the error of its last request.
         (Err(CliError::Client(ClientError::Unavailable { .. })), Some(text)) if context.has_expired() => {
@@ -97,7 +107,11 @@ async fn run(cli: Cli, endpoints_from: &str, progress: Progress) -> Result<ExitC
     }
 }
 
-async fn run_command(context: &Context, command: Command) -> Result<ExitCode, CliError> {
+async fn run_command(
+    context: &Context,
+    command: Command,
+    new_password: Option<&str>,
+) -> Result<ExitCode, CliError> {
     let result = match command {
         Command::Watch(args) => return data::watch::run(context, args).await,
         Command::Lock(args) => return data::lock::run(context, args).await,
@@ -115,6 +129,9 @@ async fn run_command(context: &Context, command: Command) -> Result<ExitCode, Cl
         Command::Clients(args) => admin::clients::run(context, args).await,
         Command::Member(command) => admin::member::run(context, command).await,
         Command::Leader(command) => admin::leader::run(context, command).await,
+        Command::User(command) => auth::user::run(context, command, new_password).await,
+        Command::Role(command) => auth::role::run(context, command).await,
+        Command::Auth(command) => auth::run(context, command).await,
         Command::LogLevel(args) => admin::log_level::run(context, args).await,
         Command::Purge(args) => admin::purge::run(context, args).await,
         Command::Gc(command) => admin::gc::run(context, command).await,

@@ -9,6 +9,7 @@ use nezha_api::v1::{KeyMetadata, ResponseHeader, Row};
 use serde::Serialize;
 
 use crate::args::Format;
+use crate::context::Context;
 use crate::encoding::Encoding;
 use crate::error::CliError;
 
@@ -43,6 +44,37 @@ pub fn print_json_list<T: Serialize>(format: Format, items: &[T]) -> Result<(), 
     match format {
         Format::Jsonl => items.iter().try_for_each(|item| print_json(format, item)),
         _ => print_json(format, &items),
+    }
+}
+
+/// Prints `json` in the JSON formats, and `text` in the others.
+pub fn show(context: &Context, json: &impl Serialize, text: &str) -> Result<(), CliError> {
+    match context.plain_format() {
+        format @ (Format::Json | Format::Jsonl) => print_json(format, json),
+        Format::Simple | Format::Table => print_line(text),
+    }
+}
+
+/// Prints a list with one column, which has `title` in a table and `key` in JSON.
+pub fn show_list(
+    context: &Context,
+    title: &str,
+    key: &str,
+    items: impl IntoIterator<Item = String>,
+) -> Result<(), CliError> {
+    let (format, items) = (context.table_format(), items.into_iter());
+    let printable = |item: String| Encoding::Auto.encode(item.as_bytes());
+    match format {
+        Format::Json | Format::Jsonl => {
+            let objects = items.map(|item| serde_json::json!({ key: item }));
+            print_json_list(format, &Vec::from_iter(objects))
+        }
+        Format::Table => {
+            let rows = items.map(|item| vec![printable(item)]).collect();
+            print(format_table(format, &[title], rows).as_bytes())
+        }
+        // Without a header, for scripts.
+        Format::Simple => print(String::from_iter(items.map(|item| printable(item) + "\n")).as_bytes()),
     }
 }
 

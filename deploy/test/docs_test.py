@@ -26,6 +26,7 @@ from engine import COMPOSE, EVERYTHING, ROOT, Failed, require, run
 GROUPS = {
     "local": ["docs/quickstart.md#without-containers", "docs/history.md", "docs/watches.md"],
     "containers": ["docs/quickstart.md#with-containers", "docs/failures.md", "docs/recovery.md"],
+    "security": ["docs/security.md"],
     "postgresql": ["docs/postgresql.md"],
     "kubernetes": ["docs/kubernetes.md#kubernetes-on-nezha"],
     "pods": ["docs/kubernetes.md#nezha-on-kubernetes"],
@@ -33,6 +34,7 @@ GROUPS = {
 # These parts run with their own network. The values are the commands that isolate the shell. The first
 # section of docs/kubernetes.md has this command in its text.
 ISOLATED = {
+    "docs/security.md": [ROOT / "tests/isolate.sh"],
     "docs/postgresql.md": [ROOT / "tests/postgresql/isolate.sh"],
     "docs/kubernetes.md#kubernetes-on-nezha": [],
     "docs/kubernetes.md#nezha-on-kubernetes": [ROOT / "tests/kubernetes/node/run.py", "--"],

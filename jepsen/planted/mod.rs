@@ -81,6 +81,12 @@ const NAMES: &[&str] = &[
     "replace-two-at-once",
     // The leader treats a member that does not respond as surplus.
     "remove-restarting-member",
+    // The permissions of a nested transaction are not checked.
+    "nested-branch-unchecked",
+    // A watch is checked only when it is created.
+    "watch-outlives-permission",
+    // An installed snapshot lacks the users.
+    "snapshot-misses-users",
 ];
 
 /// Exit code of a process that was started with an unknown bug. It differs from that of a failed test, so

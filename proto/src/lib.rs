@@ -6,6 +6,7 @@ pub mod client;
 pub mod codec;
 pub mod errors;
 mod print_macros;
+mod redacted;
 pub mod replicas;
 pub mod version;
 
@@ -20,8 +21,9 @@ mod generated {
 /// Client API, package `nezha.v1`.
 pub use generated::nezha::v1;
 
-/// Messages of the etcd v3 API, packages `etcdserverpb`, `mvccpb`, `v3electionpb` and `v3lockpb`.
+/// Messages of the etcd v3 API, packages `authpb`, `etcdserverpb`, `mvccpb`, `v3electionpb` and `v3lockpb`.
 pub mod etcd {
+    pub use crate::generated::authpb::*;
     pub use crate::generated::etcdserverpb::*;
     pub use crate::generated::mvccpb::*;
     pub use crate::generated::v3electionpb::*;

@@ -1,4 +1,5 @@
 //! The commands of `kvd` that run no node.
 
+pub mod certs;
 pub mod local;
 pub mod offline;

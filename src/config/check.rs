@@ -22,6 +22,13 @@ impl Config {
         self.check_addresses()?;
         self.check_sizes()?;
         self.check_election_timeout()?;
+        if self.allow_plaintext && !self.insecure {
+            let reason = "needs --insecure, because no port then requires a certificate";
+            return Err(ConfigError::invalid("allow-plaintext", true, reason));
+        }
+        if self.auth.audit_writes && self.auth.audit_log.is_none() {
+            return Err(ConfigError::invalid("audit-writes", true, "needs --audit-log"));
+        }
         Ok(self)
     }
 

@@ -4,6 +4,7 @@
 //! range, the environment variable and the key of the file.
 
 mod addresses;
+mod auth;
 mod check;
 mod error;
 mod history;
@@ -17,6 +18,7 @@ mod tls;
 mod config_test;
 
 pub use addresses::{InitialMember, addr_problem, name_problem};
+pub use auth::AuthOptions;
 pub use history::{HISTORY_BYTES_MIN, HistoryConfig, HistoryMode, Retention};
 pub use membership::{Bootstrap, InitialClusterState, SizeSource, split_ordinal};
 pub use options::{Config, GcMode, LogFormat, parse_bytes};

@@ -8,6 +8,7 @@ use clap::{ArgAction, Args, ValueEnum};
 use humantime::parse_duration;
 
 use super::addresses::{MetricsUrl, parse_listen_addr, parse_name};
+use super::auth::AuthOptions;
 use super::history::{HistoryConfig, HistoryOptions};
 use super::membership::{Bootstrap, InitialClusterState, SizeSource, parse_cluster_state, parse_size_source};
 use super::tls::{PortTls, TlsOptions};
@@ -39,6 +40,16 @@ pub struct Config {
     /// Address to listen on for other members; for a host name, all its addresses
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7380", value_parser = parse_listen_addr)]
     pub listen_peer: String,
+    /// Allow a --listen-peer beyond loopback without --peer-trusted-ca-file. Any machine that reaches the
+    /// port can then read and destroy all data
+    #[arg(long, value_name = "BOOL", default_value = "false")]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub insecure: bool,
+    /// Also accept clients and members without TLS, and connect to members without it, while you add TLS to
+    /// a running cluster. Needs --insecure
+    #[arg(long, value_name = "BOOL", default_value = "false", help_heading = "TLS")]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub allow_plaintext: bool,
     /// Additional addresses for /metrics and health checks, such as http://0.0.0.0:2381; https:// needs
     /// --cert-file
     #[arg(long, value_name = "URL,...")]
@@ -205,6 +216,9 @@ pub struct Config {
     /// Which past revisions the cluster keeps while this node is the leader.
     #[arg(skip)]
     pub history: HistoryConfig,
+    /// Tokens and the audit log.
+    #[command(flatten)]
+    pub auth: AuthOptions,
     #[command(flatten)]
     pub(super) tls_options: TlsOptions,
     /// TLS of the client port.

@@ -74,6 +74,13 @@ pub enum PortTls {
     Files(AcceptorOptions),
 }
 
+impl PortTls {
+    /// Whether the port requires a certificate of a trusted CA.
+    pub fn authenticates(&self) -> bool {
+        matches!(self, Self::Files(options) if options.trusted_ca_file.is_some())
+    }
+}
+
 /// The options of one port.
 struct PortOptions {
     /// Start of the names of the options: `peer-` or empty.

@@ -1,6 +1,7 @@
 //! Log output of a node. It never blocks or stops the node: a separate thread writes the lines, lines are
 //! dropped if it is too slow or fails, and repeated events are only counted.
 
+pub mod audit;
 mod repeats;
 
 use std::io::{self, IsTerminal, Write, stderr};

@@ -60,6 +60,13 @@ metric! {
     )
 }
 metric! {
+    /// Lines that the audit log lacks.
+    AUDIT_LINES_DROPPED: IntCounter = register_int_counter!(
+        "nezha_audit_lines_dropped_total",
+        "Number of lines that were not written to the audit log."
+    )
+}
+metric! {
     /// Proposed writes without an outcome.
     PROPOSALS_PENDING: IntGauge = register_int_gauge!(
         "etcd_server_proposals_pending",

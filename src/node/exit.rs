@@ -62,6 +62,13 @@ pub enum NodeError {
         /// Next step for the operator.
         next: &'static str,
     },
+    /// Other machines can reach the peer port without a certificate.
+    #[error(
+        "--listen-peer {0}: the port requires no certificate (--peer-trusted-ca-file), so other machines \
+         could read and destroy all data. Next: run `kvd certs` and add the options that it prints, or add \
+         --insecure in a trusted network"
+    )]
+    InsecurePeerPort(std::net::SocketAddr),
     /// A certificate file is missing or invalid.
     #[error(transparent)]
     Tls(#[from] nezha_transport::TlsError),
@@ -129,7 +136,7 @@ impl NodeError {
                 | BootstrapError::AddressMismatch { .. }
                 | BootstrapError::RoleMismatch { .. },
             ) => USAGE,
-            Self::Tls(_) | Self::Kubernetes(_) => USAGE,
+            Self::InsecurePeerPort(_) | Self::Tls(_) | Self::Kubernetes(_) => USAGE,
             Self::Bootstrap(_) => WRONG_DIRECTORY,
             Self::Store(error) if error.is_no_space() => NO_SPACE,
             // An I/O error does not mean that the data is corrupt.

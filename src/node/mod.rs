@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::config::{Config, PortTls};
-use crate::logging;
+use crate::logging::{self, audit::AuditLog};
 use crate::membership::bootstrap;
 use crate::membership::bootstrap::BootstrapError;
 use crate::membership::bootstrap::announce::Announcer;
@@ -42,7 +42,7 @@ pub use serve::run_process;
 
 use exit::NodeError;
 use opening::{OpenedDir, gc_settings, open_data_dir, open_store, raft_settings};
-use ports::{Port, listen, open_port};
+use ports::{Port, check_peer_port, listen, open_port};
 use signals::StopSignals;
 
 /// Maximum time to flush and close the files when the node stops. Then the process ends anyway: no
@@ -152,18 +152,35 @@ impl Node {
         } = parts.platform.clone();
         let client_tls = tls::acceptor(&config.client_tls, &config.advertise_client)?;
         let peer_tls = tls::acceptor(&config.peer_tls, &config.advertise_peer)?;
-        let dialer = tls::peer_dialer(&config.peer_tls)?.unwrap_or(net.dialer);
+        let dialer = tls::peer_dialer(&config.peer_tls, peer_tls.clone())?.unwrap_or(net.dialer);
         net.dialer = dialer.with_ping_interval(PEER_PING_INTERVAL);
+        if config.allow_plaintext {
+            tracing::warn!("TLS is optional; remove --allow-plaintext when all members and clients use TLS");
+            net.dialer = net.dialer.with_plaintext_fallback();
+        }
+        tls::warn_if_clients_are_members(&config.client_tls, &config.peer_tls);
+        // Refuses before the data directory is created. The check of the bound addresses follows.
+        if let Ok(addrs) = tokio::net::lookup_host(config.listen_peer.clone()).await {
+            check_peer_port(&config, addrs)?;
+        }
         let OpenedDir {
             data,
             identity: found,
             removed,
             disk_reserve_bytes,
         } = open_data_dir(&config, &parts, &net.dialer).await?;
+        let audit_log = config.auth.audit_log.as_ref().map(|file| {
+            AuditLog::start(file).map_err(|source| NodeError::System {
+                what: format!("opening {} failed (--audit-log)", file.display()),
+                source,
+            })
+        });
+        let audit_log = audit_log.transpose()?;
         let size = ClusterSize::new(&config)?.map(Arc::new);
         let client_listener =
             listen(&net, &config.listen_client, "--listen-client", &config.client_tls).await?;
         let peer_listener = listen(&net, &config.listen_peer, "--listen-peer", &config.peer_tls).await?;
+        check_peer_port(&config, peer_listener.local_addrs())?;
         let incarnation = found
             .as_ref()
             .map_or_else(|| rand::random_range(1..=u64::MAX), |found| found.incarnation);
@@ -190,6 +207,7 @@ impl Node {
         let client_server = PortServer {
             limits: client_limits,
             tls: client_tls,
+            allows_plaintext: config.allow_plaintext,
             accountant: accountant.clone(),
             service: client_router,
         };
@@ -210,6 +228,7 @@ impl Node {
             let listener = listen(&net, &url.addr, "--listen-metrics-urls", &tls).await?;
             let server = PortServer {
                 limits: server::METRICS_PORT,
+                allows_plaintext: false,
                 tls: tls::acceptor(&tls, &config.advertise_client)?,
                 accountant: new_accountant(OTHER_PORT_BYTES),
                 service: router.http(),
@@ -220,6 +239,7 @@ impl Node {
         let peer_server = PortServer {
             limits: peer_limits,
             tls: peer_tls,
+            allows_plaintext: config.allow_plaintext,
             accountant: new_accountant(OTHER_PORT_BYTES),
             service: AddresseeCheck::new(peer_router, &config.name, addressee.clone()),
         };
@@ -291,6 +311,7 @@ impl Node {
             &tasks,
             net.dialer.clone(),
             accountant,
+            audit_log,
         );
         let services = Arc::new(services);
         tasks.start(&config, &state, net.dialer, services.own_hash());
@@ -411,6 +432,9 @@ impl Node {
             port.close().await;
         }
         self.members.close().await;
+        if let Some(audit_log) = &self.services.gate.authorizer.audit_log {
+            audit_log.flush().await;
+        }
         tracing::info!("stopped");
         Ok(())
     }

@@ -1,13 +1,14 @@
 //! Opens and closes the ports of a node.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::exit::NodeError;
-use crate::config::PortTls;
+use crate::config::{Config, PortTls};
 use crate::platform::{Listener, Transport};
 use crate::server::{PortServer, PortService};
 
@@ -51,20 +52,32 @@ pub async fn listen(
     let listener = net.bind(addr).await.map_err(refused)?;
     let risk = match tls {
         PortTls::Disabled => "without encryption and authentication",
-        PortTls::Files(options) if options.trusted_ca_file.is_some() => return Ok(listener),
+        _ if tls.authenticates() => return Ok(listener),
         PortTls::SelfSigned | PortTls::Files(_) => "without authentication",
     };
-    for bound in listener
-        .local_addrs()
-        .iter()
-        .filter(|bound| !bound.ip().is_loopback())
-    {
+    for bound in listener.local_addrs().into_iter().filter(is_exposed) {
         tracing::warn!(
             %bound,
             "{option}: port is reachable from other machines, {risk}; use it only in a trusted network"
         );
     }
     Ok(listener)
+}
+
+fn is_exposed(addr: &SocketAddr) -> bool {
+    !addr.ip().to_canonical().is_loopback()
+}
+
+/// Refuses a peer port with `addrs` that other machines can reach without a certificate.
+pub fn check_peer_port(
+    config: &Config,
+    addrs: impl IntoIterator<Item = SocketAddr>,
+) -> Result<(), NodeError> {
+    let is_allowed = config.insecure || config.peer_tls.authenticates();
+    match addrs.into_iter().find(is_exposed) {
+        Some(addr) if !is_allowed => Err(NodeError::InsecurePeerPort(addr)),
+        _ => Ok(()),
+    }
 }
 
 /// Runs `server` in the background until the port is closed.

@@ -21,7 +21,7 @@ pub fn acceptor(tls: &PortTls, advertised: &str) -> Result<Option<TlsAcceptor>, 
 }
 
 /// Returns the dialer for the peer ports of other members; `None` without TLS.
-pub fn peer_dialer(tls: &PortTls) -> Result<Option<Dialer>, TlsError> {
+pub fn peer_dialer(tls: &PortTls, peer_port: Option<TlsAcceptor>) -> Result<Option<Dialer>, TlsError> {
     let options = match tls {
         PortTls::Disabled => return Ok(None),
         PortTls::SelfSigned => ConnectorOptions {
@@ -36,7 +36,8 @@ pub fn peer_dialer(tls: &PortTls) -> Result<Option<Dialer>, TlsError> {
             insecure_skip_verify: false,
         },
     };
-    TlsConnector::new(options).map(|connector| Some(Dialer::tls(connector)))
+    let connector = TlsConnector::new(options)?;
+    Ok(peer_port.map(|port| Dialer::tls(connector.watched_by(port))))
 }
 
 /// Returns the same certificate without a check of client certificates.
@@ -49,5 +50,16 @@ pub fn without_client_auth(tls: &PortTls) -> PortTls {
             ..options.clone()
         }),
         other => other.clone(),
+    }
+}
+
+/// Warns if the peer port accepts the certificates of clients, which then bypass all permissions.
+pub fn warn_if_clients_are_members(client: &PortTls, peer: &PortTls) {
+    let ca = |options: &AcceptorOptions| std::fs::read(options.trusted_ca_file.as_ref()?).ok();
+    if let (PortTls::Files(client), PortTls::Files(peer)) = (client, peer)
+        && peer.allowed_names == AllowedNames::default()
+        && ca(peer).is_some_and(|peer| Some(peer) == ca(client))
+    {
+        tracing::warn!("both ports trust one CA, so clients can act as members; set --peer-cert-allowed-cn");
     }
 }

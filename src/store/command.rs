@@ -1,7 +1,8 @@
 //! Encodes and decodes the commands in the Raft log.
 //!
 //! Each write of keys is a transaction. A transaction that only puts or deletes one key has a compact form
-//! without a request. In all other commands, the bytes that the log calls the request are:
+//! without a request, unless it has a user. In all other commands, the bytes that the log calls the request
+//! are:
 //!
 //! ```text
 //! length of the header (varint; 0: none), `nezha.log.v1.Header`, `nezha.log.v1.Request`
@@ -23,6 +24,7 @@ use super::index::IndexError;
 use super::txn::{CommandResult, OperationResult, RangeRead};
 use crate::index::KEY_BYTES_MAX;
 use crate::index::feature_level;
+use crate::system::auth::Caller;
 
 /// The request that the compact form of a put stands for.
 static PLAIN_PUT: LazyLock<Request> = LazyLock::new(|| {
@@ -33,14 +35,21 @@ static PLAIN_PUT: LazyLock<Request> = LazyLock::new(|| {
     ))
 });
 
-/// Returns the command for a request without values.
+/// Returns the command for a request that a member makes itself. Apply does not check its permissions.
 pub fn request(request: Request) -> Command {
-    encode(request, &[])
+    request_of(Caller::MEMBER, request)
+}
+
+/// Returns the command for a request of `caller` without values.
+pub fn request_of(caller: Caller, request: Request) -> Command {
+    encode(caller, request, &[])
 }
 
 /// Returns the command for a transaction, with the key and the value of each of its puts.
-pub fn txn(txn: Txn, values: &[(Bytes, Bytes)]) -> Command {
-    if let ([], [only], []) = (&*txn.compare, &*txn.success, &*txn.failure) {
+pub fn txn(caller: Caller, txn: Txn, values: &[(Bytes, Bytes)]) -> Command {
+    if caller == Caller::ANONYMOUS
+        && let ([], [only], []) = (&*txn.compare, &*txn.success, &*txn.failure)
+    {
         match (&only.operation, values) {
             (Some(Operation::Put(put)), [(key, value)]) if *put == Put::default() => {
                 return Command::put(key, value);
@@ -53,22 +62,22 @@ pub fn txn(txn: Txn, values: &[(Bytes, Bytes)]) -> Command {
             _ => {}
         }
     }
-    encode(Request::Txn(txn), values)
+    encode(caller, Request::Txn(txn), values)
 }
 
 /// Returns the command for a put. `precondition`: the `mod_revision` that the key must have; 0 if it must not
 /// exist.
-pub fn put(key: Bytes, value: Bytes, lease: i64, precondition: Option<u64>) -> Command {
+pub fn put(caller: Caller, key: Bytes, value: Bytes, lease: i64, precondition: Option<u64>) -> Command {
     let put = Operation::Put(Put {
         lease,
         ..Put::default()
     });
-    txn(single_key_txn(&key, put, precondition), &[(key, value)])
+    txn(caller, single_key_txn(&key, put, precondition), &[(key, value)])
 }
 
 /// Returns the command for a delete of one key. `precondition`: as in [`put`].
-pub fn delete(key: &Bytes, precondition: Option<u64>) -> Command {
-    txn(single_key_txn(key, delete_key(key), precondition), &[])
+pub fn delete(caller: Caller, key: &Bytes, precondition: Option<u64>) -> Command {
+    txn(caller, single_key_txn(key, delete_key(key), precondition), &[])
 }
 
 /// Result of a command from [`put`] or [`delete`].
@@ -140,13 +149,17 @@ fn single_key_txn(key: &Bytes, write: Operation, precondition: Option<u64>) -> T
     txn
 }
 
-fn encode(request: Request, values: &[(Bytes, Bytes)]) -> Command {
+fn encode(caller: Caller, request: Request, values: &[(Bytes, Bytes)]) -> Command {
     let level = feature_level::needed_by(&request);
     let header = Header {
         feature_level: if level > feature_level::FIRST { level } else { 0 },
+        user_id: caller.user_id,
+        login_revision: caller.login_revision,
     };
-    let mut bytes = header.encode_length_delimited_to_vec();
-    bytes.reserve(request.encoded_len());
+    let mut bytes = Vec::with_capacity(1 + header.encoded_len() + request.encoded_len());
+    header
+        .encode_length_delimited(&mut bytes)
+        .expect("a vector grows");
     request.encode(&mut bytes);
     Command::with_request(&bytes, values)
 }
@@ -179,20 +192,28 @@ pub fn decode_request(bytes: &Bytes, log_index: u64) -> Result<(Header, Request)
     Ok((header, request.ok_or_else(unknown)?))
 }
 
-/// Returns the request of the command at `log_index`. Errors: `UnsupportedLevel`, `UnknownRequest`.
+/// A request, and the caller whose permissions it needs.
+pub(super) type DecodedCommand = (Caller, Cow<'static, Request>);
+
+/// Decodes the command at `log_index`. Errors: `UnsupportedLevel`, `UnknownRequest`.
 pub(super) fn decode(
     request: &Bytes,
     records: &[RecordRef],
     log_index: u64,
-) -> Result<Cow<'static, Request>, IndexError> {
+) -> Result<DecodedCommand, IndexError> {
     if let ([], [record]) = (&request[..], records) {
         if !record.is_delete {
-            return Ok(Cow::Borrowed(&PLAIN_PUT));
+            return Ok((Caller::ANONYMOUS, Cow::Borrowed(&PLAIN_PUT)));
         }
         let delete = single_key_txn(&record.key, delete_key(&record.key), None);
-        return Ok(Cow::Owned(Request::Txn(delete)));
+        return Ok((Caller::ANONYMOUS, Cow::Owned(Request::Txn(delete))));
     }
-    Ok(Cow::Owned(decode_request(request, log_index)?.1))
+    let (header, request) = decode_request(request, log_index)?;
+    let caller = Caller {
+        user_id: header.user_id,
+        login_revision: header.login_revision,
+    };
+    Ok((caller, Cow::Owned(request)))
 }
 
 #[cfg(test)]
@@ -202,16 +223,31 @@ mod tests {
     #[test]
     fn plain_writes_have_neither_header_nor_request() {
         // The counts of the command (6 bytes), the header of the record (24), key and value.
-        assert_eq!(put("key".into(), "value".into(), 0, None).size(), 6 + 24 + 3 + 5);
-        assert_eq!(delete(&"key".into(), None).size(), 6 + 24 + 3);
+        assert_eq!(
+            put(Caller::ANONYMOUS, "key".into(), "value".into(), 0, None).size(),
+            6 + 24 + 3 + 5
+        );
+        assert_eq!(delete(Caller::ANONYMOUS, &"key".into(), None).size(), 6 + 24 + 3);
     }
 
     #[test]
     fn the_header_is_optional() {
-        assert_eq!(request(Request::Compact(7)).request(), [0, 0x48, 7]);
+        assert_eq!(
+            request_of(Caller::ANONYMOUS, Request::Compact(7)).request(),
+            [0, 0x48, 7]
+        );
         for (bytes, feature_level) in [(&[0, 0x48, 7][..], 0), (&[2, 0x08, 3, 0x48, 7], 3)] {
             let decoded = decode_request(&Bytes::copy_from_slice(bytes), 1).unwrap();
-            assert_eq!(decoded, (Header { feature_level }, Request::Compact(7)));
+            assert_eq!(
+                decoded,
+                (
+                    Header {
+                        feature_level,
+                        ..Header::default()
+                    },
+                    Request::Compact(7)
+                )
+            );
         }
     }
 }

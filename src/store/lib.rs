@@ -40,6 +40,7 @@ use tokio::sync::Notify;
 use crate::data_dir::{DataDir, io_error};
 use crate::index::{Engine, Index, IndexEntry};
 use crate::system::Alarms;
+use crate::system::auth::{Auth, AuthState};
 
 #[cfg(any(test, debug_assertions))]
 pub use apply::apply_entries;
@@ -111,6 +112,7 @@ pub struct Store {
     super_version: ArcSwap<SuperVersion>,
     /// Copy of the alarms of the live index, so that async workers can check them for each write.
     alarms: ArcSwap<Alarms>,
+    auth: Auth,
     remote_records: RemoteRecords,
     /// Notified by [`Store::set_difference`].
     difference_changed: Notify,
@@ -172,7 +174,10 @@ impl Store {
         }
         data.remove_temporary_current()?;
         gc::obsolete_files::delete_unreferenced(&super_version)?;
+        let auth = Auth::default();
+        auth.replace(AuthState::read(super_version.index())?);
         let store = Store {
+            auth,
             data,
             engine,
             options,
@@ -214,6 +219,11 @@ impl Store {
     /// Returns the active alarms. Never blocks.
     pub fn alarms(&self) -> Arc<Alarms> {
         self.alarms.load_full()
+    }
+
+    /// Returns the users and roles.
+    pub fn auth(&self) -> &Auth {
+        &self.auth
     }
 
     /// Returns the log.
@@ -330,6 +340,7 @@ impl Store {
         }
         let super_version = staged.super_version();
         let alarms = Alarms::read(super_version.index())?;
+        let auth = AuthState::read(super_version.index())?;
         let purged = self.log.purged();
         assert!(
             purged.is_none_or(|purged| purged.index <= applied.index),
@@ -344,6 +355,7 @@ impl Store {
         self.next_value_segment
             .fetch_max(first_free_value_segment(&super_version), Ordering::Relaxed);
         self.alarms.store(Arc::new(alarms));
+        self.auth.replace(auth);
         let old = self.super_version.swap(super_version);
         self.obsolete_files().push(old, Vec::new());
         self.apply_barrier.release(applied.index);

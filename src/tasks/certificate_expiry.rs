@@ -11,8 +11,8 @@ use crate::metrics::CERTIFICATE_EXPIRY;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Remaining validity below which a certificate is reported.
 const WARNED_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Interval between checks, which read changed files.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between checks, which read changed files. It limits the delay of a revocation on an idle port.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A port with TLS.
 struct TlsPort {

@@ -161,7 +161,7 @@ impl Comparison {
         Difference {
             is_minority,
             description: format!(
-                "keys, history, leases or alarms differ from those of {names} at log index {index}; \
+                "keys, history, leases, alarms or users differ from those of {names} at log index {index}; \
                  {consequence}"
             ),
         }

@@ -141,7 +141,7 @@ impl Fixture {
             });
         }
         let prepared = txn::prepare(request, &self.store.super_version(), &|| false).unwrap();
-        self.append(command::txn(prepared.txn, &prepared.values));
+        self.append(command::txn(Default::default(), prepared.txn, &prepared.values));
     }
 
     fn model(&mut self, operation: &Operation, mod_revision: i64) {

@@ -39,11 +39,12 @@ TIMEOUT = 60
 class Stream:
     """A call on its own HTTP/1.1 connection, for responses that arrive later or in several messages."""
 
-    def __init__(self, port, path, text):
+    def __init__(self, port, path, text, headers=None):
         self.socket = socket.create_connection(("127.0.0.1", port), TIMEOUT)
         # Without `close`, etcd discards the requests that it has not read before its first response.
-        head = f"POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {len(text)}\r\n\r\n"
-        self.socket.sendall((head + text).encode())
+        head = f"POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {len(text)}\r\n"
+        head += "".join(f"{name}: {value}\r\n" for name, value in (headers or {}).items())
+        self.socket.sendall(f"{head}\r\n{text}".encode())
         self.response = http.client.HTTPResponse(self.socket)
 
     def next(self):
@@ -72,6 +73,8 @@ class Gateway:
         self.node = 0
         self.connection = http.client.HTTPConnection(self.endpoint(0), timeout=30)
         self.streams = {}
+        # Has the token of the last login.
+        self.headers = {}
 
     def stop(self):
         for connection in (self.connection, *self.streams.values()):
@@ -113,7 +116,7 @@ class Gateway:
         url = path if path.startswith("/") else f"/v3/{path}"
         text = body if body is None or isinstance(body, str) else json.dumps(self.encoded(body))
         try:
-            self.connection.request("GET" if body is None else "POST", url, text)
+            self.connection.request("GET" if body is None else "POST", url, text, self.headers)
         except OSError:
             # `receive` then finds no request, and reports that there is no response.
             self.connection.close()
@@ -145,6 +148,8 @@ class Gateway:
             message = messages[0] if len(messages) == 1 else {"messages": messages}
         except ValueError:
             message = {"text": text}
+        if "token" in message:
+            self.headers = {"Authorization": message["token"]}
         header = message.get("header", {})
         if "revision" in header:
             self.known |= {"now": int(header["revision"]) + self.base, "member": int(header.get("member_id", 0))}
@@ -155,7 +160,7 @@ class Gateway:
         """Starts a call with several requests in the background. Disconnects the previous such call with this path."""
         self.close(path)
         text = "".join(json.dumps(self.encoded(request)) for request in requests)
-        self.streams[path] = Stream(self.client_ports[self.node], path, text)
+        self.streams[path] = Stream(self.client_ports[self.node], path, text, self.headers)
 
     def close(self, path):
         if path in self.streams:

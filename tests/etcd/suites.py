@@ -33,16 +33,18 @@ MEANINGLESS = "Timeout$|Version|EndpointStatus"
 TIMED, ATTEMPTS = "Lock|Elect", 3
 # Number of end-to-end tests in a run without --all.
 DRAWN = 50
+# Tests of etcd-client that run only with --all. This one waits 28 s for tokens to expire.
+SLOW = ["test_auth_refresh_token"]
 # Tests that run at the same time. Most of them wait.
 WORKERS = 4
-TIMEOUT = 60
+TIMEOUT = 90
 CLONE_NEWNET = 0x40000000
 
 
 class Nezha(servers.Nezha):
-    """A server that also listens on etcd's port, which the tests of etcd-client use."""
+    """A server that also listens on etcd's port, and whose tokens expire soon, as the tests of etcd-client expect."""
 
-    options = ("--listen-etcd",)
+    options = ("--listen-etcd", "--auth-token-ttl=2")
 
 
 def output(*words, **options):
@@ -94,10 +96,11 @@ def directory_of_programs(kvd):
         yield directory
 
 
-def run_client(kvd, programs):
+def run_client(kvd, programs, skipped):
     """Runs the tests of etcd-client. Returns for each test whether it passed, and the output."""
-    with servers.start((Nezha, kvd)):
-        text = "".join(run(program) for program in programs)
+    with servers.start((Nezha, kvd)) as [server]:
+        server.add_user("root", "rootpwd")
+        text = "".join(run(program, "--exact", *(f"--skip={name}" for name in skipped)) for program in programs)
     return {name: (result == "ok", text) for name, result in re.findall(r"^test (\w+) \.\.\. (ok|FAILED)$", text, re.MULTILINE)}
 
 
@@ -137,6 +140,8 @@ def main():
     options = parser.parse_args()
     client_tests, e2e_tests = build_client(), build_e2e()
     expected = {suite: listed(suite) for suite in ("etcd-client", "etcd-e2e")}
+    skipped = [] if options.all else SLOW
+    expected["etcd-client"] = [name for name in expected["etcd-client"] if name not in skipped]
     if options.all:
         names = [name for name in output(e2e_tests, f"-test.list={SELECTED}").split() if not re.search(MEANINGLESS, name)]
     else:
@@ -144,7 +149,7 @@ def main():
         print(f"{DRAWN} end-to-end tests, --seed {options.seed}", flush=True)
     with directory_of_programs(options.kvd.resolve()) as programs:
         with concurrent.futures.ThreadPoolExecutor(WORKERS, initializer=isolate) as workers:
-            client = workers.submit(run_client, options.kvd, client_tests)
+            client = workers.submit(run_client, options.kvd, client_tests, skipped)
             e2e = workers.map(lambda name: run_e2e(e2e_tests, programs, name), names)
             results = {"etcd-client": client.result(), "etcd-e2e": dict(zip(names, e2e))}
     return int(not all([compare(suite, result, set(expected[suite])) for suite, result in results.items()]))

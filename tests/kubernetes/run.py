@@ -2,7 +2,8 @@
 """Runs a Kubernetes control plane on three members of Nezha or etcd, and checks what operators rely on.
 
 By default, the script runs the mandatory checks and a random selection of the others, in two minutes. NEZHA_SEED determines
-the selection. As root, it runs in its own network namespace and keeps all files in memory.
+the selection. As root, it runs in its own network namespace and keeps all files in memory. Nezha runs with certificates
+and with authentication.
 """
 
 import argparse
@@ -20,7 +21,7 @@ sys.dont_write_bytecode = True
 
 from checks import CHECKS
 from client import ROOT, Failed, run_script
-from servers import Cluster, install_kubernetes, raise_priority
+from servers import Cluster, SecureNezha, install_kubernetes, raise_priority
 
 # The modules in checks/, in the order in which they run.
 GROUPS = ["start", "objects", "lists", "watches", "workloads", "overrides", "expiry", "restarts", "faults"]
@@ -111,7 +112,7 @@ def main():
     checks = choose(options)
     began = time.monotonic()
     directory = pathlib.Path(tempfile.mkdtemp())
-    with Cluster(options.server, directory, **APISERVER_OPTIONS) as cluster:
+    with Cluster(options.server, directory, SecureNezha, **APISERVER_OPTIONS) as cluster:
         cluster.store.join = raise_priority
         passed, failed = run_checks(cluster, checks)
         if failed:

@@ -67,6 +67,10 @@ class Nezha(Store, clusters.Nezha):
     pass
 
 
+class SecureNezha(Store, clusters.SecureNezha):
+    pass
+
+
 class Etcd(Store, clusters.Etcd):
     pass
 
@@ -77,11 +81,11 @@ class Cluster:
     The constructor starts no server. Leaving a `with` block kills all servers and deletes the directory.
     """
 
-    def __init__(self, program, directory, **apiserver_options):
+    def __init__(self, program, directory, nezha=Nezha, **apiserver_options):
         if not (found := shutil.which(program)):
             raise Failed(f"program not found: {program}")
         self.directory = pathlib.Path(directory).resolve()
-        self.store = (Etcd if pathlib.Path(found).name == "etcd" else Nezha)(found, self.directory / "store")
+        self.store = (Etcd if pathlib.Path(found).name == "etcd" else nezha)(found, self.directory / "store")
         self.apiserver_options = apiserver_options
         self.controller_manager_options = {}
         ports = [port for port in clusters.free_ports(8) if port not in self.store.client_ports + self.store.peer_ports]
@@ -129,7 +133,7 @@ class Cluster:
         """Starts an API server and waits until it is ready. Returns the lines of its readiness check."""
         process = f"apiserver-{name}"
         fixed = {
-            "etcd_servers": ",".join(f"http://{endpoint}" for endpoint in self.store.endpoints()),
+            "etcd_servers": ",".join(self.store.urls()),
             "bind_address": "127.0.0.1",
             "secure_port": self.apis[name].port,
             "advertise_address": ADDRESSES[name],
@@ -141,6 +145,9 @@ class Cluster:
             "service_account_signing_key_file": self.key,
             "service_cluster_ip_range": SERVICE_NETWORK,
         }
+        if self.store.scheme == "https":
+            # The API server compacts the history, which needs the role root.
+            fixed |= zip(("etcd_cafile", "etcd_certfile", "etcd_keyfile"), self.store.certificate("users/root"))
         self.spawn(process, "kube-apiserver", fixed | self.apiserver_options | options)
 
         def ready():

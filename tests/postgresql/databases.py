@@ -27,15 +27,17 @@ TIMES = {"ttl": 20, "loop_wait": 2, "retry_timeout": 6}
 
 # The log line of urllib3 for each response of the store.
 RESPONSE = re.compile(r'"(?:GET|POST) (/version|/v3/\S+) HTTP/1.1" (\d+)')
-# The store has no leader or is slow; or a put uses a lease that has expired.
-EXPECTED_STATUS = re.compile(r"\S+ (200|408|503|504)|/v3/kv/(put|txn) 404")
+# The store has no leader or is slow; or a put uses a lease that has expired. Or a token has expired on a
+# member that Patroni has not used for five minutes.
+EXPECTED_STATUS = re.compile(r"\S+ (200|401|408|503|504)|/v3/kv/(put|txn) 404")
 # A warning or error of Patroni's client for the store, with its traceback.
 ERROR = re.compile(r"^@ .{23} (?:WARNING|ERROR|CRITICAL) patroni\.dcs\S*: .*(?:\n(?!@ ).*)*", re.MULTILINE)
 # Causes of errors that also occur with etcd, if members are slow, unreachable or without a leader.
 EXPECTED_ERROR = re.compile(
     r"Timeout|timeout|Connection|ProtocolError|MaxRetryError|ClosedPoolError|ResponseNotChunked|OSError|Unavailable|Deadline|"
     r"Exceeded retry deadline|request failed|No more machines|list of servers|StaleEtcdNode|Switching to another node|"
-    r"LeaseNotFound|lease not found|lease disappeared|not owner of the lease|keepalive/grant lease"
+    r"LeaseNotFound|lease not found|lease disappeared|not owner of the lease|keepalive/grant lease|"
+    r"[Ii]nvalid auth token|SSLEOFError"
 )
 
 
@@ -49,8 +51,10 @@ def nft(script):
 
 
 class Databases:
-    def __init__(self, directory, endpoints):
+    def __init__(self, directory, endpoints, access):
         self.directory, self.endpoints, self.began = directory, endpoints, time.monotonic()
+        # Settings of Patroni for TLS and its login.
+        self.access = access
         self.processes = {}
         # Marks all connections of a node to the store, and all connections to the node's REST API: a replica
         # does not take over while it sees there that the primary is alive.
@@ -76,7 +80,7 @@ class Databases:
                 "format": "@ %(asctime)s %(levelname)s %(name)s: %(message)s",
                 "loggers": {"urllib3.connectionpool": "DEBUG"},
             },
-            "etcd3": {"hosts": self.endpoints},
+            "etcd3": {"hosts": self.endpoints, **self.access},
             "bootstrap": {
                 "dcs": {**TIMES, "synchronous_mode": True, "postgresql": {"use_pg_rewind": True}},
                 "initdb": [{"encoding": "UTF8"}, {"locale": "C"}, "data-checksums"],

@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
 """Runs three PostgreSQL servers under Patroni on three members of Nezha, and injects one fault. Needs root.
 
+On Nezha, Patroni uses TLS, and logs in as a user that has only its own prefix.
+
 A case passes if PostgreSQL accepts writes again, no two servers were primaries at the same time, both replicas follow again,
 and no server lacks an acknowledged row. The check `log` passes if the store refused no call, no watches ended early, and
 Patroni logged no unexpected error about the store. NEZHA_SEED selects the case; the default is random.
@@ -26,6 +28,7 @@ import clusters
 from clusters import Failed
 
 LOGS = ROOT / "target/test/postgresql"
+PASSWORD = "password of Patroni"
 # Time limit of each wait, in seconds.
 PATIENCE = 120
 # Seconds by which an outage may exceed that with etcd. A busy machine can cause one more failover, which
@@ -56,12 +59,17 @@ class Store(clusters.Cluster):
         self.wait_ready()
 
 
-class Nezha(Store, clusters.Nezha):
-    pass
+class Nezha(Store, clusters.SecureNezha):
+    def admit_patroni(self):
+        """Adds the user of Patroni, and returns its settings. Its certificate belongs to no user."""
+        self.add_user("patroni", PASSWORD, "/service/test/")
+        files = dict(zip(("cacert", "cert", "key"), self.certificate("users/client")))
+        return {"protocol": self.scheme, "username": "patroni", "password": PASSWORD, **files}
 
 
 class Etcd(Store, clusters.Etcd):
-    pass
+    def admit_patroni(self):
+        return {}
 
 
 class Test:
@@ -190,7 +198,7 @@ def main():
     name = "start"
     # The test stops no processes: they end with their namespace.
     try:
-        databases = Databases(directory, store.start().endpoints())
+        databases = Databases(directory, store.start().endpoints(), store.admit_patroni())
         test = Test(store, databases)
         for name in names:
             print(f"passed  {name}: outage {test.run(name):.1f} s", flush=True)

@@ -31,6 +31,8 @@ mod api {
     pub(crate) mod watches;
 }
 
+mod auth;
+
 /// Gc, limits on disk space, and full disks.
 mod disk_space {
     mod gc;
@@ -89,6 +91,7 @@ mod membership {
 
 /// Start, command line, monitoring and security.
 mod operations {
+    mod certs;
     mod cli;
     mod clients;
     mod local;

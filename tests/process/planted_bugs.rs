@@ -1,10 +1,13 @@
 //! Goal: the test harnesses detect errors. Each planted bug makes a harness fail that passes without the bug.
 //! Method: `NEZHA_PLANTED_BUG` enables one bug in a `kvd` that is built with debug assertions. Each harness
 //! runs with three seeds, and once with the same binary without a bug. The crash tests of the log (crate
-//! nezha-vlog) cover `vote-unordered`. The scenarios of `auto_membership.rs` have no seed, and run without a
-//! bug there.
+//! nezha-vlog) cover `vote-unordered`. The scenarios of `auto_membership.rs` and `auth/` run once, and
+//! without a bug in their own tests.
 
 use crate::api::reads::stale_gets_at_a_slow_follower;
+use crate::auth::random_requests::compare_with_model;
+use crate::auth::replicated_users::snapshot_has_users;
+use crate::auth::streams::event_after_revocation;
 use crate::durability::flush_order::fault_after_cut;
 use crate::durability::sync_trace::early_acknowledgements;
 use crate::durability::uncommitted::visible_uncommitted;
@@ -110,8 +113,7 @@ fn follower_reuses_read_index_is_caught_by_a_slow_disk() {
     );
 }
 
-fn auto_cluster_with(bug: &str, initial: usize, count: usize) -> Cluster {
-    let mut cluster = describe(initial, count);
+fn plant(bug: &str, mut cluster: Cluster) -> Cluster {
     for node in &mut cluster.nodes {
         (node.program, node.env) = (planted_kvd(), with_bug(bug));
     }
@@ -120,12 +122,31 @@ fn auto_cluster_with(bug: &str, initial: usize, count: usize) -> Cluster {
 
 #[test]
 fn replace_two_at_once_is_caught_by_two_lost_disks() {
-    let mut cluster = auto_cluster_with("replace-two-at-once", 5, 5);
+    let mut cluster = plant("replace-two-at-once", describe(5, 5));
     assert_ne!(block_on(auto_membership::lose_two_of_five(&mut cluster)), FIVE);
 }
 
 #[test]
 fn remove_restarting_member_is_caught_by_a_stopped_member() {
-    let mut cluster = auto_cluster_with("remove-restarting-member", 3, 4);
+    let mut cluster = plant("remove-restarting-member", describe(3, 4));
     assert_ne!(block_on(auto_membership::stop_added_member(&mut cluster)), FOUR);
+}
+
+#[test]
+fn nested_branch_unchecked_is_caught_by_the_model() {
+    let cluster = plant("nested-branch-unchecked", Cluster::new(1));
+    let violation = compare_with_model(cluster, SEEDS[0]).expect_err("bug not detected");
+    assert!(violation.contains("request_txn"), "{violation}");
+}
+
+#[test]
+fn watch_outlives_permission_is_caught_by_a_revocation() {
+    let cluster = plant("watch-outlives-permission", Cluster::new(1));
+    assert!(event_after_revocation(cluster).is_some(), "bug not detected");
+}
+
+#[test]
+fn snapshot_misses_users_is_caught_by_a_new_user() {
+    let cluster = plant("snapshot-misses-users", Cluster::new(3));
+    assert!(!snapshot_has_users(cluster), "bug not detected");
 }

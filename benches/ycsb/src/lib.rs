@@ -26,25 +26,21 @@ pub use errors::{BenchError, NOT_CONNECTED, OpError, exit_code};
 pub use runner::run_workload;
 
 use anyhow::Context;
-use nezha_api::client::{ClientOptions, Dialer};
+use nezha_api::client::ClientOptions;
 
 use crate::args::BenchCommand;
 use crate::probes::{disk, echo};
 
 /// Runs one benchmark command against `endpoints` (`host:port`, or with `http://`) and prints its report on
-/// stdout. `dialer` opens the connections to Nezha.
+/// stdout. `options` configure the clients of Nezha.
 ///
 /// Errors: bad arguments, no operation succeeded, or a value that was read differs from the one written for
 /// its key. `downcast_ref` finds a [`BenchError`], or the [`std::io::Error`] of a local file, in some of
 /// them.
 /// Blocking: no; the disk probe runs on its own threads.
-pub async fn run(args: BenchArgs, endpoints: Vec<String>, dialer: &Dialer) -> anyhow::Result<()> {
+pub async fn run(args: BenchArgs, endpoints: Vec<String>, options: ClientOptions) -> anyhow::Result<()> {
     match args.command {
         BenchCommand::Ycsb(args) => {
-            let options = ClientOptions {
-                dialer: dialer.clone(),
-                ..ClientOptions::default()
-            };
             let drivers = NezhaDriver::connect(&args, &endpoints, options)?;
             run_workload(&args, "nezha", drivers)
                 .await

@@ -1,3 +1,5 @@
+use nezha_api::ClientOptions;
+
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -13,7 +15,12 @@ pub async fn run(context: &Context, args: nezha_ycsb::BenchArgs) -> Result<(), C
     context
         .progress
         .set("the benchmark has not finished, and its results are lost");
-    nezha_ycsb::run(args, context.endpoints.clone(), &context.dialer)
+    let options = ClientOptions {
+        dialer: context.options.dialer.clone(),
+        credentials: context.options.credentials.clone(),
+        ..ClientOptions::default()
+    };
+    nezha_ycsb::run(args, context.endpoints.clone(), options)
         .await
         .map_err(CliError::Bench)
 }

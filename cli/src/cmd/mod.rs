@@ -1,5 +1,6 @@
 //! One file or folder per command.
 
 pub mod admin;
+pub mod auth;
 pub mod bench;
 pub mod data;

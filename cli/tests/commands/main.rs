@@ -4,11 +4,13 @@
     reason = "the lint's exception for tests does not reach helpers; a failed unwrap is a failed test"
 )]
 
+mod auth;
 mod check;
 mod cluster;
 mod data;
 mod exits;
 mod gc;
 mod lease;
+mod login;
 mod support;
 mod txn;

@@ -23,7 +23,7 @@ pub struct Request {
     pub load: &'static str,
     /// Whether a complete request may append to the Raft log.
     pub proposes: bool,
-    /// The message in JSON. `<text>` stands for this text in Base64, and `<N>` for N bytes.
+    /// The message, as the input of [`expand_template`].
     template: &'static str,
 }
 
@@ -48,7 +48,7 @@ const fn write(path: &'static str, load: &'static str, template: &'static str) -
     }
 }
 
-/// All requests. The lease 404 and the member `absent` do not exist.
+/// All requests. The lease 404 and the member, user and role `absent` do not exist.
 #[rustfmt::skip]
 pub static REQUESTS: &[Request] = &[
     write("/nezha.v1.KvService/Put", "value", r#"{"key":"<neighbour/key>","value":"<200000>"}"#),
@@ -122,6 +122,25 @@ pub static REQUESTS: &[Request] = &[
     read("/etcdserverpb.Maintenance/HashKV", "", EMPTY),
     read("/etcdserverpb.Maintenance/MoveLeader", "", r#"{"targetID":404}"#),
 
+    read("/etcdserverpb.Auth/Authenticate", "", r#"{"name":"absent","password":"a password"}"#),
+    read("/etcdserverpb.Auth/AuthStatus", "", EMPTY),
+    read("/etcdserverpb.Auth/AuthEnable", "", UNDECODABLE),
+    read("/etcdserverpb.Auth/AuthDisable", "", UNDECODABLE),
+    read("/etcdserverpb.Auth/UserAdd", "", UNDECODABLE),
+    read("/etcdserverpb.Auth/UserGet", "", r#"{"name":"absent"}"#),
+    read("/etcdserverpb.Auth/UserList", "", EMPTY),
+    write("/etcdserverpb.Auth/UserDelete", "", r#"{"name":"absent"}"#),
+    write("/etcdserverpb.Auth/UserChangePassword", "", r#"{"name":"absent","password":"a password"}"#),
+    write("/etcdserverpb.Auth/UserGrantRole", "", r#"{"role":"absent"}"#),
+    write("/etcdserverpb.Auth/UserRevokeRole", "", r#"{"role":"absent"}"#),
+    write("/etcdserverpb.Auth/RoleAdd", "", EMPTY),
+    read("/etcdserverpb.Auth/RoleGet", "", r#"{"role":"absent"}"#),
+    read("/etcdserverpb.Auth/RoleList", "", EMPTY),
+    write("/etcdserverpb.Auth/RoleDelete", "", r#"{"role":"absent"}"#),
+    write("/etcdserverpb.Auth/RoleGrantPermission", "", r#"{"name":"absent"}"#),
+    write("/etcdserverpb.Auth/RoleRevokePermission", "", r#"{"role":"absent"}"#),
+    read("/nezha.v1.AuthService/Can", "", r#"{"user":"absent","key":"<large/0>"}"#),
+
     read("/grpc.health.v1.Health/Check", "", EMPTY),
     read("/grpc.health.v1.Health/Watch", "stream", EMPTY),
     read("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", "file",
@@ -144,31 +163,37 @@ static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     pool
 });
 
-impl Request {
-    fn method(&self) -> Option<MethodDescriptor> {
-        let (service, name) = self.path.strip_prefix('/')?.split_once('/')?;
-        let service = DESCRIPTORS.get_service_by_name(service)?;
-        service.methods().find(|method| method.name() == name)
-    }
+/// Returns the descriptor of the method of the client port with this gRPC path.
+pub fn find_method(path: &str) -> Option<MethodDescriptor> {
+    let (service, name) = path.strip_prefix('/')?.split_once('/')?;
+    let service = DESCRIPTORS.get_service_by_name(service)?;
+    service.methods().find(|method| method.name() == name)
+}
 
+/// Returns the JSON of a template, in which `<text>` stands for this text in Base64, and `<N>` for N bytes.
+pub fn expand_template(template: &str) -> Bytes {
+    let mut json = String::new();
+    for (position, part) in template.split(['<', '>']).enumerate() {
+        if position % 2 == 0 {
+            json.push_str(part);
+        } else if let Ok(bytes) = part.parse() {
+            BASE64_STANDARD.encode_string(vec![b'x'; bytes], &mut json);
+        } else {
+            BASE64_STANDARD.encode_string(part, &mut json);
+        }
+    }
+    json.into()
+}
+
+impl Request {
     /// Whether a call may have any number of requests.
     pub(super) fn is_stream(&self) -> bool {
-        self.method().is_some_and(|method| method.is_client_streaming())
+        find_method(self.path).is_some_and(|method| method.is_client_streaming())
     }
 
     /// Returns the message in JSON.
     pub(super) fn json(&self) -> Bytes {
-        let mut json = String::new();
-        for (position, part) in self.template.split(['<', '>']).enumerate() {
-            if position % 2 == 0 {
-                json.push_str(part);
-            } else if let Ok(bytes) = part.parse() {
-                BASE64_STANDARD.encode_string(vec![b'x'; bytes], &mut json);
-            } else {
-                BASE64_STANDARD.encode_string(part, &mut json);
-            }
-        }
-        json.into()
+        expand_template(self.template)
     }
 
     /// Returns the message with the prefix of gRPC.
@@ -181,7 +206,7 @@ impl Request {
             _ => {}
         }
         let path = self.path;
-        let method = self.method().with_context(|| format!("unknown method {path}"))?;
+        let method = find_method(path).with_context(|| format!("unknown method {path}"))?;
         let json = self.json();
         let mut json = serde_json::Deserializer::from_slice(&json);
         let message = DynamicMessage::deserialize(method.input(), &mut json)

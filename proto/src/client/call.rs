@@ -16,6 +16,9 @@ use crate::v1::ResponseHeader;
 /// would only turn the definite error of a write into an unknown outcome.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
 
+/// How often a call is repeated because the server has rejected its token.
+const TOKEN_RETRIES_MAX: u32 = 3;
+
 /// How a call is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
@@ -87,6 +90,7 @@ impl Client {
         let mut tried: Vec<Arc<Endpoint>> = Vec::new();
         let mut attempts: u32 = 0;
         let mut rounds: u32 = 0;
+        let mut token_retries = 0..TOKEN_RETRIES_MAX;
         let mut pause = Duration::ZERO;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
@@ -105,21 +109,23 @@ impl Client {
                 continue;
             };
             tried.push(endpoint.clone());
-            let error = match endpoint.connect(options.connect_timeout.min(remaining)).await {
-                Err(cause) => {
+            let grown = |count: u32| options.attempt_timeout.saturating_mul(1 << count.min(8));
+            let connecting = self.connect_and_log_in(&endpoint, remaining, grown(rounds), deadline);
+            let error = match connecting.await {
+                Err(error) => {
                     pool.failed(&endpoint);
-                    AttemptError::retryable(FailureKind::Unreachable, cause)
+                    error
                 }
                 Ok((connection, generation)) => {
-                    let remaining = deadline.saturating_duration_since(Instant::now());
+                    let sent_at = Instant::now();
+                    let remaining = deadline.saturating_duration_since(sent_at);
                     if remaining < attempt_time_min {
                         continue;
                     }
                     let timeout = match kind {
                         CallKind::Write => remaining,
                         CallKind::Read | CallKind::StaleRead | CallKind::Watch => {
-                            let grown = options.attempt_timeout.saturating_mul(1 << attempts.min(8));
-                            grown.min(remaining)
+                            grown(attempts).min(remaining)
                         }
                     };
                     attempts += 1;
@@ -131,6 +137,10 @@ impl Client {
                             return Ok((endpoint, response.into_inner()));
                         }
                         Some(Err(status)) => {
+                            if connection.expire_login(&status, sent_at) && token_retries.next().is_some() {
+                                tried.pop();
+                                continue;
+                            }
                             let error = classify(kind, &endpoint, &status, timeout);
                             if needs_new_connection(&status) {
                                 // Without the penalty, each stale read at this endpoint would open a
@@ -169,7 +179,35 @@ impl Client {
         }
     }
 
-    /// Sends a request to one endpoint, without retries: for requests about that member.
+    /// Returns the connection to `endpoint` and its generation. `remaining` is the time until `deadline`.
+    async fn connect_and_log_in(
+        &self,
+        endpoint: &Endpoint,
+        remaining: Duration,
+        login_timeout: Duration,
+        deadline: Instant,
+    ) -> Result<(Arc<Connection>, u64), AttemptError> {
+        let options = &self.inner.options;
+        let connected = endpoint.connect(options.connect_timeout.min(remaining)).await;
+        let (connection, generation) =
+            connected.map_err(|cause| AttemptError::retryable(FailureKind::Unreachable, cause))?;
+        if let Some(login) = connection.login.as_ref().filter(|login| login.is_due()) {
+            let timeout = login_timeout.min(deadline.saturating_duration_since(Instant::now()));
+            // A pipeline keeps the token with which it was opened. The box keeps the futures of calls small.
+            let running = Box::pin(login.run(|| connection.replace_pipeline()));
+            let result = connection.wait(timeout, options.deadline, running).await;
+            if let Err(status) = result.unwrap_or_else(|| Err(Status::deadline_exceeded(""))) {
+                if is_timeout(&status) || needs_new_connection(&status) {
+                    endpoint.disconnect(generation).await;
+                }
+                // The request was not sent, so even a write can be retried.
+                return Err(classify(CallKind::StaleRead, endpoint, &status, timeout));
+            }
+        }
+        Ok((connection, generation))
+    }
+
+    /// Sends a request about one member to its endpoint. Repeats it only after a new login.
     pub(crate) async fn call_endpoint<T, F, S>(
         &self,
         address: &str,
@@ -179,32 +217,39 @@ impl Client {
     where
         T: HasHeader,
         F: Future<Output = Result<Response<T>, Status>>,
-        S: FnOnce(Arc<Connection>, Duration) -> F,
+        S: Fn(Arc<Connection>, Duration) -> F,
     {
         let options = &self.inner.options;
         let endpoint = self.inner.pool.get(address, options)?;
         let deadline = options.end_of(options.timeout);
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let error = match endpoint.connect(options.connect_timeout.min(remaining)).await {
-            Err(cause) => AttemptError::retryable(FailureKind::Unreachable, cause),
-            Ok((connection, generation)) => {
-                let timeout = deadline.saturating_duration_since(Instant::now());
-                match tokio::time::timeout(timeout, send(connection, timeout)).await {
-                    Ok(Ok(response)) => {
-                        let mut response = response.into_inner();
-                        let header = self.take_header(&endpoint, &mut response)?;
-                        return Ok((header, response));
+        let mut token_retries = 0..TOKEN_RETRIES_MAX;
+        let error = loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let connecting = self.connect_and_log_in(&endpoint, remaining, remaining, deadline);
+            let (connection, generation) = match connecting.await {
+                Ok(connected) => connected,
+                Err(error) => break error,
+            };
+            let sent_at = Instant::now();
+            let timeout = deadline.saturating_duration_since(sent_at);
+            match tokio::time::timeout(timeout, send(connection.clone(), timeout)).await {
+                Ok(Ok(response)) => {
+                    let mut response = response.into_inner();
+                    let header = self.take_header(&endpoint, &mut response)?;
+                    return Ok((header, response));
+                }
+                Ok(Err(status)) => {
+                    if connection.expire_login(&status, sent_at) && token_retries.next().is_some() {
+                        continue;
                     }
-                    Ok(Err(status)) => {
-                        if needs_new_connection(&status) {
-                            endpoint.disconnect(generation).await;
-                        }
-                        classify(kind, &endpoint, &status, timeout)
-                    }
-                    Err(_) => {
+                    if needs_new_connection(&status) {
                         endpoint.disconnect(generation).await;
-                        timeout_error(kind, &endpoint, timeout)
                     }
+                    break classify(kind, &endpoint, &status, timeout);
+                }
+                Err(_) => {
+                    endpoint.disconnect(generation).await;
+                    break timeout_error(kind, &endpoint, timeout);
                 }
             }
         };

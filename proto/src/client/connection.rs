@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
+use super::login::{Credentials, Login};
 use super::member_channel::MemberChannel;
 use super::pipeline::{Pipeline, PipelineError, VALUE_BYTES_MAX};
 use super::rpc;
@@ -23,6 +24,7 @@ const PROGRESS_BYTES_MIN: u64 = 1 << 10;
 /// A connection to one server, with the pipeline for puts, deletes and gets.
 pub(crate) struct Connection {
     pub(crate) channel: MemberChannel,
+    pub(crate) login: Option<Login>,
     transferred: Arc<AtomicU64>,
     /// Each waiting call has a clone.
     waiting: Arc<()>,
@@ -48,14 +50,31 @@ pub(crate) trait PointRequest: Clone {
 
 impl Connection {
     /// `transferred` counts the bytes of the connection.
-    pub(crate) fn new(channel: MemberChannel, transferred: Arc<AtomicU64>, pipelined: bool) -> Connection {
+    pub(crate) fn new(
+        mut channel: MemberChannel,
+        transferred: Arc<AtomicU64>,
+        pipelined: bool,
+        credentials: Option<Credentials>,
+    ) -> Connection {
         Connection {
+            login: credentials.map(|credentials| Login::new(credentials, &mut channel)),
             channel,
             transferred,
             waiting: Arc::default(),
             pipelined,
             pipeline: Mutex::default(),
         }
+    }
+
+    /// Returns whether the request may succeed after a new login; see [`Login::expire`].
+    pub(crate) fn expire_login(&self, status: &Status, sent_at: Instant) -> bool {
+        let login = self.login.as_ref();
+        login.is_some_and(|login| login.expire(status, sent_at))
+    }
+
+    /// Makes later operations use a new pipeline. The old one stays open for its pending operations.
+    pub(crate) fn replace_pipeline(&self) {
+        *self.pipeline.lock() = None;
     }
 
     /// Waits for a call on this connection. Returns `None` after `timeout` without progress, or at

@@ -42,6 +42,7 @@ pub trait Dial: Send + Sync {
 #[derive(Clone)]
 pub struct Dialer {
     kind: Kind,
+    allows_plaintext: bool,
     ping_interval: Duration,
     pong_timeout: Duration,
     transferred: Arc<AtomicU64>,
@@ -67,6 +68,7 @@ impl Dialer {
         };
         Dialer {
             kind,
+            allows_plaintext: false,
             ping_interval: PING_INTERVAL,
             pong_timeout,
             transferred: Arc::default(),
@@ -89,6 +91,12 @@ impl Dialer {
             pong_timeout: pong_timeout.min(self.pong_timeout),
             ..self
         }
+    }
+
+    /// Connects without TLS if a TLS handshake fails. An attacker on the network can force this.
+    pub fn with_plaintext_fallback(mut self) -> Dialer {
+        self.allows_plaintext = true;
+        self
     }
 
     /// Adds the bytes that the connections send and receive to `transferred`.
@@ -183,6 +191,7 @@ impl Dialer {
         let connector = TcpConnector {
             http,
             tls: tls.clone(),
+            allows_plaintext: self.allows_plaintext,
             ping_interval: self.ping_interval,
             transferred: self.transferred.clone(),
         };
@@ -211,6 +220,7 @@ impl fmt::Debug for Dialer {
 struct TcpConnector {
     http: HttpConnector,
     tls: Option<TlsConnector>,
+    allows_plaintext: bool,
     ping_interval: Duration,
     transferred: Arc<AtomicU64>,
 }
@@ -218,12 +228,17 @@ struct TcpConnector {
 impl TcpConnector {
     async fn connect(mut self, uri: Uri) -> Result<Http2Stream, Box<dyn StdError + Send + Sync>> {
         let host = uri.host().unwrap_or_default().to_owned();
-        let stream = self.http.call(uri).await?.into_inner();
-        set_socket_options(&stream)?;
-        Ok(match self.tls {
-            Some(tls) => tls.connect(stream, &host).await?,
-            None => Http2Stream::open(stream).await?,
-        })
+        loop {
+            let stream = self.http.call(uri.clone()).await?.into_inner();
+            set_socket_options(&stream)?;
+            let Some(tls) = self.tls.take() else {
+                return Ok(Http2Stream::open(stream).await?);
+            };
+            let connected = tls.connect(stream, &host).await;
+            if connected.is_ok() || !self.allows_plaintext {
+                return Ok(connected?);
+            }
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::time::error::Elapsed;
 use super::connection::Connection;
 use super::dial::Dialer;
 use super::member_channel::MemberChannel;
-use super::{ClientError, ClientOptions};
+use super::{ClientError, ClientOptions, Credentials};
 
 /// Flow-control window of one stream, in bytes: a few scan chunks, or thirty values of 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
@@ -42,6 +42,7 @@ pub(crate) struct Endpoint {
     /// The member that has this address according to the cluster; 0 if unknown.
     node_id: AtomicU64,
     pipelined: bool,
+    credentials: Option<Credentials>,
     /// Connecting is separate from sending, so that a caller knows whether its request was sent.
     state: Mutex<ConnectionState>,
     penalty: parking_lot::Mutex<Penalty>,
@@ -97,6 +98,7 @@ impl Endpoint {
             cluster_id,
             node_id: AtomicU64::new(0),
             pipelined: options.pipelined,
+            credentials: options.credentials.clone(),
             state: Mutex::default(),
             penalty: parking_lot::Mutex::default(),
         })
@@ -148,8 +150,8 @@ impl Endpoint {
             match self.dialer.connect(self.transport.clone()).await {
                 Ok(channel) => {
                     let channel = MemberChannel::with_shared_cluster(channel, self.cluster_id.clone());
-                    let connection =
-                        Arc::new(Connection::new(channel, self.transferred.clone(), self.pipelined));
+                    let (transferred, user) = (self.transferred.clone(), self.credentials.clone());
+                    let connection = Arc::new(Connection::new(channel, transferred, self.pipelined, user));
                     state.generation += 1;
                     state.connection = Some(connection.clone());
                     state.last_failure = None;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::transport::{Channel, Error};
 
 /// Metadata with a cluster id. In a request: the expected cluster, or 0 for any. In its response: the cluster
@@ -41,6 +41,8 @@ pub fn header_number(headers: &HeaderMap, name: &str) -> u64 {
 pub struct MemberChannel {
     channel: Channel,
     state: Arc<State>,
+    /// The token for each request, if the client has credentials.
+    pub(crate) token: Option<Arc<Mutex<HeaderValue>>>,
 }
 
 struct State {
@@ -65,7 +67,11 @@ impl MemberChannel {
             cluster_id,
             responder: Mutex::default(),
         });
-        Self { channel, state }
+        Self {
+            channel,
+            state,
+            token: None,
+        }
     }
 
     /// Makes the cluster of the last response the expected one, if none is expected yet.
@@ -103,6 +109,9 @@ impl Service<Request<Body>> for MemberChannel {
         let cluster_id = || state.cluster_id.load(Ordering::Relaxed).into();
         let headers = request.headers_mut();
         headers.entry(CLUSTER_ID_HEADER).or_insert_with(cluster_id);
+        if let Some(token) = &self.token {
+            headers.insert("token", token.lock().clone());
+        }
         let response = self.channel.call(request);
         Box::pin(async move {
             let response = response.await?;

@@ -3,6 +3,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::dial::Dialer;
+use super::login::Credentials;
 
 /// Options of a [`Client`](super::Client).
 #[derive(Clone, Debug)]
@@ -36,6 +37,10 @@ pub struct ClientOptions {
     pub pipelined: bool,
     /// Opens the connections. Default: TCP without TLS; see [`Dialer::tls`].
     pub dialer: Dialer,
+    /// The user of all calls. The client logs in before the first call on each connection. If the server
+    /// rejects the token, the client logs in again and repeats the call. Calls also work while authentication
+    /// is off. Default: none, so the user is the common name of the client certificate.
+    pub credentials: Option<Credentials>,
 }
 
 impl ClientOptions {
@@ -58,6 +63,7 @@ impl Default for ClientOptions {
             sync_interval: Some(Duration::from_secs(60)),
             pipelined: true,
             dialer: Dialer::default(),
+            credentials: None,
         }
     }
 }

@@ -148,11 +148,13 @@ async fn receive(
         let response = match responses.message().await {
             Ok(Some(response)) => response,
             Ok(None) => return local_error("the server closed the stream"),
-            // The server ends a slow stream only after it has responded to all operations that have arrived.
-            Err(status) if ApiError::from_status(&status).reason == Some(Reason::Overloaded) => {
-                return CloseReason::Rejected;
-            }
-            Err(status) => return StreamError::Remote(status).into(),
+            Err(status) => match ApiError::from_status(&status).reason {
+                // The server sends these only after it has responded to all operations that it has started.
+                Some(Reason::Overloaded | Reason::InvalidToken | Reason::UserRequired) => {
+                    return CloseReason::Rejected;
+                }
+                _ => return StreamError::Remote(status).into(),
+            },
         };
         if let Some(changed) = response.header {
             header = changed;

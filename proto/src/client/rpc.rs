@@ -6,6 +6,7 @@ use prost::Message;
 use tonic::Request;
 
 use super::member_channel::MemberChannel;
+use crate::v1::auth_service_client::AuthServiceClient;
 use crate::v1::cluster_service_client::ClusterServiceClient;
 use crate::v1::kv_service_client::KvServiceClient;
 use crate::v1::lease_service_client::LeaseServiceClient;
@@ -34,6 +35,10 @@ pub(crate) fn lease(channel: MemberChannel) -> LeaseServiceClient<MemberChannel>
 /// A watch cannot skip an event, whatever its size.
 pub(crate) fn watch(channel: MemberChannel) -> WatchServiceClient<MemberChannel> {
     WatchServiceClient::new(channel).max_decoding_message_size(usize::MAX)
+}
+
+pub(crate) fn auth(channel: MemberChannel) -> AuthServiceClient<MemberChannel> {
+    AuthServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 pub(crate) fn cluster(channel: MemberChannel) -> ClusterServiceClient<MemberChannel> {

@@ -128,6 +128,13 @@ mod tests {
             Reason::RevisionCompacted,
             Reason::RevisionInFuture,
             Reason::LimitExceeded,
+            Reason::UserRequired,
+            Reason::InvalidToken,
+            Reason::LoginFailed,
+            Reason::PermissionDenied,
+            Reason::AuthDisabled,
+            Reason::InvalidAuthRequest,
+            Reason::InvalidAuthState,
         ];
         let hint = LeaderHint {
             id: 2,

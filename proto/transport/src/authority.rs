@@ -1,6 +1,7 @@
-//! Issues certificates for local clusters, for `--auto-tls`, for Kubernetes and for tests.
+//! Issues certificates for `kvd certs`, for local clusters, for `--auto-tls`, for Kubernetes and for tests.
 
-use std::io::Write;
+use std::fs::OpenOptions;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -9,13 +10,18 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
 };
+use rustls::pki_types::ServerName;
 
 use crate::TlsError;
+use crate::diagnosis::parse;
+use crate::files::{self, unusable};
 
 /// Default validity of CAs and certificates.
 const VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Validity of a CA in a directory, which renews certificates many times.
+const STORED_CA_VALIDITY: Duration = VALIDITY.saturating_mul(20);
 
-/// A certificate authority that exists only in memory.
+/// A certificate authority.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     cert: String,
@@ -43,19 +49,26 @@ impl IssuedCertificate {
     }
 }
 
-/// Replaces `file` atomically. Only its owner can read it.
+/// Replaces `file` atomically and durably. Only its owner can read it.
 fn replace(file: &Path, text: &str) -> Result<(), TlsError> {
     let new = file.with_extension("new");
     // An existing file would keep its permissions.
     let _ = std::fs::remove_file(&new);
-    let mut options = std::fs::OpenOptions::new();
-    let opened = options.write(true).create_new(true).mode(0o600).open(&new);
-    let written = opened.and_then(|mut opened| opened.write_all(text.as_bytes()));
-    let replaced = written.and_then(|()| std::fs::rename(&new, file));
-    replaced.map_err(|error| TlsError::File {
-        file: file.display().to_string(),
-        reason: error.to_string(),
-    })
+    let write = || -> io::Result<()> {
+        let mut options = OpenOptions::new();
+        let mut opened = options.write(true).create_new(true).mode(0o600).open(&new)?;
+        opened.write_all(text.as_bytes())?;
+        opened.sync_all()?;
+        std::fs::rename(&new, file)?;
+        let dir = file.with_file_name(".");
+        OpenOptions::new().read(true).open(dir)?.sync_all()
+    };
+    write().map_err(|error| unusable(file, error))
+}
+
+/// Whether `host` is an IP address or a host name, which may start with `*.`.
+pub fn is_host(host: &str) -> bool {
+    ServerName::try_from(host.strip_prefix("*.").unwrap_or(host)).is_ok()
 }
 
 fn params(name: &str, hosts: &[&str], valid_until: SystemTime) -> Result<CertificateParams, rcgen::Error> {
@@ -118,6 +131,37 @@ impl Authority {
         })
     }
 
+    /// Loads the CA from `ca.pem` and `ca-key.pem` in `dir`, or creates both files.
+    ///
+    /// Errors: one file is missing or invalid; the CA expires before `needed_until`.
+    pub fn open(dir: &Path, needed_until: SystemTime) -> Result<Self, TlsError> {
+        const NEW_CA: &str = "create a new CA in another --dir (docs/security.md)";
+        let (cert, key) = (dir.join("ca.pem"), dir.join("ca-key.pem"));
+        if !cert.exists() && !key.exists() {
+            // Revocation lists refer to a CA by name, so its successor needs another one.
+            let seconds = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+            let ca = Self::new_until(
+                &format!("nezha-ca {seconds}"),
+                SystemTime::now() + STORED_CA_VALIDITY,
+            )?;
+            replace(&key, &ca.key_pem())?;
+            replace(&cert, &ca.cert)?;
+        }
+        let refuse = |file: &Path, problem: &str| unusable(file, format!("{problem}, or {NEW_CA}"));
+        let read = |file: &Path| {
+            std::fs::read_to_string(file).map_err(|error| refuse(file, &format!("{error}; restore it")))
+        };
+        let pem = read(&cert)?;
+        let chain = files::certificates(&cert, pem.as_bytes())?;
+        if files::expiry(&chain[..1]) < Some(needed_until) {
+            return Err(refuse(&cert, "expires before the certificates; reduce --days"));
+        }
+        let public_key = parse(&chain[0]).map(|ca| ca.public_key().subject_public_key.data.to_vec());
+        let ca = Self::from_pem(&pem, &read(&key)?).ok();
+        ca.filter(|ca| public_key.as_deref() == Some(ca.issuer.key().public_key_raw()))
+            .ok_or_else(|| refuse(&key, "does not belong to ca.pem; restore both"))
+    }
+
     /// Returns the private key of the CA, PEM.
     pub fn key_pem(&self) -> String {
         self.issuer.key().serialize_pem()
@@ -142,6 +186,8 @@ impl Authority {
     ) -> Result<IssuedCertificate, TlsError> {
         let key = KeyPair::generate()?;
         let mut params = end_entity(name, hosts, valid_until)?;
+        // Python 3.13 rejects a certificate without it.
+        params.use_authority_key_identifier_extension = true;
         // Less than 2^63, because serial numbers are signed.
         let unique = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let serial = SerialNumber::from(unique.map_or(1, |since| since.as_nanos() as u64));

@@ -1,11 +1,24 @@
-//! Certificates of a cluster that runs only for a while: `kvd local --tls` and tests.
+//! Names and options of the certificates of a cluster.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::{Authority, ConnectorOptions, TlsError};
 
-/// A CA, with a certificate for clients, in a directory.
+/// Common name in the certificates of all members. A peer port that allows only this name rejects clients of
+/// the same CA, and accepts members that are added later.
+pub const MEMBER_NAME: &str = "nezha-member";
+/// Common name in the certificate of the administrator, which is also its user name.
+pub const ADMIN_NAME: &str = "root";
+
+/// Returns the options of kvd with which both ports use `cert`, and require a certificate of `ca`.
+pub fn member_options(cert: &Path, key: &Path, ca: &Path) -> Vec<String> {
+    let files = [("cert-file", cert), ("key-file", key), ("trusted-ca-file", ca)];
+    let options = |port: &str| files.map(|(option, file)| format!("--{port}{option}={}", file.display()));
+    ["", "peer-"].map(options).concat()
+}
+
+/// A temporary CA and the certificate of the administrator in a directory, for `kvd local --tls` and tests.
 pub struct ClusterCertificates {
     ca: Authority,
     dir: PathBuf,
@@ -17,7 +30,7 @@ impl ClusterCertificates {
         std::fs::create_dir_all(dir)?;
         let ca = Authority::new("CA of a test cluster")?;
         std::fs::write(dir.join("ca.pem"), ca.pem())?;
-        ca.issue("client", &[])?.write(dir, "client")?;
+        ca.issue(ADMIN_NAME, &[])?.write(dir, "client")?;
         let dir = dir.to_owned();
         Ok(Self { ca, dir })
     }
@@ -33,14 +46,9 @@ impl ClusterCertificates {
         let file = format!("{name}-{host}");
         let (cert, key) = self
             .ca
-            .issue(name, &[host, "localhost"])?
+            .issue(MEMBER_NAME, &[host, "localhost"])?
             .write(&self.dir, &file)?;
-        let ca = self.dir.join("ca.pem");
-        let files = [("cert-file", &cert), ("key-file", &key), ("trusted-ca-file", &ca)];
-        let options = ["", "peer-"]
-            .into_iter()
-            .flat_map(|port| files.map(|(option, file)| format!("--{port}{option}={}", file.display())));
-        Ok(options.collect())
+        Ok(member_options(&cert, &key, &self.dir.join("ca.pem")))
     }
 
     /// Returns the options of clients.

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::diagnosis::{parse, unsupported_chain};
 use crate::error::explain;
 use crate::trusted_certificates::{Purpose, TrustedCertificates, verify_signatures_with_inner};
-use crate::{AllowedNames, Http2Stream, TlsError, files, provider};
+use crate::{AllowedNames, Http2Stream, REJECTION_GRACE, TlsAcceptor, TlsError, files, provider};
 
 /// Files and checks of a client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -89,13 +89,24 @@ static NATIVE_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
 
 /// Opens TLS connections. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct TlsConnector(Arc<ConnectorOptions>);
+pub struct TlsConnector {
+    options: Arc<ConnectorOptions>,
+    peer_port: Option<Arc<TlsAcceptor>>,
+}
 
 impl TlsConnector {
     /// Checks the files. Errors: a file is missing or invalid.
     pub fn new(options: ConnectorOptions) -> Result<Self, TlsError> {
         options.config()?;
-        Ok(Self(Arc::new(options)))
+        let (options, peer_port) = (Arc::new(options), None);
+        Ok(Self { options, peer_port })
+    }
+
+    /// Closes each connection when `peer_port` no longer accepts the certificate of its server. A member has
+    /// the same certificate as server and as client.
+    pub fn watched_by(mut self, peer_port: TlsAcceptor) -> Self {
+        self.peer_port = Some(Arc::new(peer_port));
+        self
     }
 
     /// Runs the handshake with the server `host` on `stream`, without a timeout. Reads the files again.
@@ -103,7 +114,8 @@ impl TlsConnector {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let options = self.0.clone();
+        let watch = self.peer_port.as_deref().map(TlsAcceptor::watch_certificate);
+        let options = self.options.clone();
         let loaded = tokio::task::spawn_blocking(move || options.config()).await;
         let (config, rejection_cause) = loaded.map_err(io::Error::other)??;
         let explain = |error| explain(error, rejection_cause.as_deref());
@@ -113,11 +125,20 @@ impl TlsConnector {
         let stream = connector.connect(name, stream).await.map_err(explain)?;
         let certificates = stream.get_ref().1.peer_certificates();
         if let Some(certificate) = certificates.and_then(<[_]>::first) {
-            self.0.allowed_names.check(certificate).map_err(|_| {
+            self.options.allowed_names.check(certificate).map_err(|_| {
                 TlsError::Handshake(format!("the name in the certificate of {host} is not allowed"))
             })?;
         }
-        Http2Stream::open_with(stream, explain).await
+        let watched = watch.zip(certificates);
+        let rejected = watched.map(|(watch, chain)| watch.rejected(chain.into(), host.to_owned()));
+        let mut stream = Http2Stream::open_with(stream, explain).await?;
+        if let Some(rejected) = rejected {
+            stream.certificate_watch.spawn(async move {
+                rejected.await;
+                tokio::time::sleep(REJECTION_GRACE).await;
+            });
+        }
+        Ok(stream)
     }
 }
 

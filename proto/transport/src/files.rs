@@ -14,7 +14,7 @@ use crate::TlsError;
 use crate::diagnosis::{VERSION_1, unsupported_key};
 use crate::trusted_certificates::TrustedCertificates;
 
-fn unusable(file: &Path, reason: impl ToString) -> TlsError {
+pub(crate) fn unusable(file: &Path, reason: impl ToString) -> TlsError {
     TlsError::File {
         file: file.display().to_string(),
         reason: reason.to_string(),

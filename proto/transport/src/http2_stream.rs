@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::task::JoinSet;
 
 use crate::TlsError;
 use crate::error::explain;
@@ -30,6 +31,8 @@ pub struct Http2Stream {
     first: Option<u8>,
     /// Bytes of the preface that are sent, and that the HTTP/2 library still has to write.
     preface_left: usize,
+    /// At most one task, whose end closes the connection. Dropping the set aborts it.
+    pub(crate) certificate_watch: JoinSet<()>,
 }
 
 impl Http2Stream {
@@ -62,6 +65,7 @@ impl Http2Stream {
             stream,
             first: Some(first),
             preface_left: PREFACE.len(),
+            certificate_watch: JoinSet::new(),
         })
     }
 }
@@ -72,6 +76,11 @@ impl AsyncRead for Http2Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Poll::Ready(Some(_)) = self.certificate_watch.poll_join_next(cx) {
+            // Not a `TlsError`, which would mean that the server has received no request.
+            let text = "the certificate of the server is no longer valid";
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, text)));
+        }
         if buf.remaining() > 0
             && let Some(first) = self.first.take()
         {

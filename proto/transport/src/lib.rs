@@ -1,8 +1,8 @@
 //! Connections of servers and clients: TLS, and the timeout of connections without progress.
 //!
 //! Certificates, trusted CAs and revocation lists are files, and are read again without a restart: by a
-//! server when a connection arrives, at most once per second, and by a client for each connection. Open
-//! connections stay open.
+//! server when a connection arrives, at most once per second, and by a client for each connection. A
+//! [`CertificateWatch`] applies the changes to an open connection.
 #![forbid(unsafe_code)]
 
 mod acceptor;
@@ -22,10 +22,10 @@ mod compatibility_test;
 #[cfg(test)]
 mod handshake_test;
 
-pub use acceptor::{AcceptorOptions, TlsAcceptor};
+pub use acceptor::{AcceptorOptions, CertificateWatch, REJECTION_GRACE, TlsAcceptor};
 pub use allowed_names::{AllowedNames, client_name};
-pub use authority::{Authority, IssuedCertificate, self_signed};
-pub use cluster::ClusterCertificates;
+pub use authority::{Authority, IssuedCertificate, is_host, self_signed};
+pub use cluster::{ADMIN_NAME, ClusterCertificates, MEMBER_NAME, member_options};
 pub use connector::{ConnectorOptions, TlsConnector};
 pub use error::TlsError;
 pub use http2_stream::Http2Stream;

@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use clap::Args;
 use nezha_api::client::Dialer;
+use nezha_api::etcd::AuthStatusRequest;
 use nezha_api::v1::GetRequest;
+use nezha_api::v1::auth_service_client::AuthServiceClient;
 use nezha_api::v1::kv_service_client::KvServiceClient;
 use nezha_api::{errln, outln};
-use nezha_transport::ClusterCertificates;
+use nezha_transport::{ClusterCertificates, MEMBER_NAME};
 use nezha_vlog::fs::{OsFs, create_dir_durable};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -137,8 +139,7 @@ fn members(options: &LocalOptions, tls: Option<&ClusterCertificates>) -> Result<
             let certified = tls.node_options(&name, "127.0.0.1");
             args.extend(certified.map_err(|error| error.to_string())?);
             // The certificate of clients is from the same CA.
-            let names: Vec<String> = (1..=options.nodes).map(|n| format!("n{n}")).collect();
-            args.push(format!("--peer-cert-allowed-cn={}", names.join(",")));
+            args.push(format!("--peer-cert-allowed-cn={MEMBER_NAME}"));
         }
         args.extend(options.node_options.iter().cloned());
         Ok(Member {
@@ -366,11 +367,11 @@ async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, 
         Ok(dialer) => dialer,
         Err(error) => return errln!("{error}"),
     };
-    let mut leader = 0;
+    let mut state = String::new();
     for member in members {
-        leader = loop {
-            match ready_leader(&dialer, &member.client).await {
-                Some(leader) => break leader,
+        state = loop {
+            match ready_state(&dialer, &member.client).await {
+                Some(state) => break state,
                 None => sleep(Duration::from_millis(100)).await,
             }
         };
@@ -380,10 +381,7 @@ async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, 
         .map(|member| member.client.as_str())
         .collect::<Vec<_>>()
         .join(",");
-    outln!(
-        "\nThe cluster is ready: {} nodes, leader n{leader}. Try:\n",
-        members.len()
-    );
+    outln!("\nThe cluster is ready: {} nodes, {state}. Try:\n", members.len());
     outln!("  export KVCTL_ENDPOINTS={endpoints}");
     for (variable, file) in tls.iter().flat_map(|tls| tls.client_environment()) {
         outln!("  export {variable}={}", file.display());
@@ -402,11 +400,16 @@ async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, 
     );
 }
 
-/// Returns the leader if the node serves a linearizable read. A node can know a leader that does not accept
-/// its calls yet.
-async fn ready_leader(dialer: &Dialer, client: &str) -> Option<u64> {
+/// Describes the cluster if the node serves a linearizable read. A node can know a leader that does not
+/// accept its calls yet.
+async fn ready_state(dialer: &Dialer, client: &str) -> Option<String> {
     let endpoint = Endpoint::from_shared(format!("http://{client}")).ok()?;
     let channel = dialer.connect(endpoint).await.ok()?;
+    let mut auth = AuthServiceClient::new(channel.clone());
+    let status = tokio::time::timeout(Duration::from_secs(5), auth.auth_status(AuthStatusRequest {})).await;
+    if status.ok()?.ok()?.into_inner().enabled {
+        return Some("authentication is on (kvctl --user)".to_owned());
+    }
     let mut service = KvServiceClient::new(channel);
     let request = GetRequest {
         key: "any".into(),
@@ -415,7 +418,7 @@ async fn ready_leader(dialer: &Dialer, client: &str) -> Option<u64> {
     };
     let response = tokio::time::timeout(Duration::from_secs(5), service.get(request)).await;
     let leader = response.ok()?.ok()?.into_inner().header?.leader_id;
-    (leader != 0).then_some(leader)
+    (leader != 0).then(|| format!("leader n{leader}"))
 }
 
 #[cfg(test)]

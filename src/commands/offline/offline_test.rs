@@ -85,7 +85,9 @@ impl Planted {
         for index in 101..140u64 {
             let key = format!("b-{:02}", index % 15);
             let command = match index % 7 {
-                _ if index == 101 => nezha_store::command::put(key.into(), Bytes::new(), 0, Some(0)),
+                _ if index == 101 => {
+                    nezha_store::command::put(Default::default(), key.into(), Bytes::new(), 0, Some(0))
+                }
                 0 => Command::delete(key.as_bytes()),
                 _ => Command::put(key.as_bytes(), &vec![index as u8; 9 * (index as usize % 40)]),
             };

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
 use nezha_api::{errln, outln};
-use nezha_transport::Authority;
+use nezha_transport::{ADMIN_NAME, Authority, MEMBER_NAME};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -32,7 +32,7 @@ pub struct SecretsOptions {
     /// Secret for the certificate of the members, with the common name nezha-member
     #[arg(long, value_name = "NAME")]
     member_secret: String,
-    /// Secret for the certificate of clients, with the common name nezha-client
+    /// Secret for the certificate of clients, with the common name root
     #[arg(long, value_name = "NAME")]
     client_secret: String,
     /// Host names and IP addresses of the members and their services; names may start with `*.`
@@ -84,8 +84,8 @@ async fn fill(api: &KubernetesApi, options: &SecretsOptions) -> anyhow::Result<(
     };
     let hosts: Vec<&str> = options.hosts.iter().map(String::as_str).collect();
     for (name, secret, common_name, hosts) in [
-        (&options.member_secret, member, "nezha-member", &hosts[..]),
-        (&options.client_secret, client, "nezha-client", &[]),
+        (&options.member_secret, member, MEMBER_NAME, &hosts[..]),
+        (&options.client_secret, client, ADMIN_NAME, &[]),
     ] {
         if is_filled(&secret) {
             outln!("Secret {name} already has a certificate");

@@ -7,13 +7,16 @@ use std::time::Duration;
 use futures::{StreamExt, TryStreamExt, stream};
 use nezha_api::etcd::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use nezha_api::peer::{RenewRequest, RenewResponse};
+use nezha_store::txn::AuthError;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use crate::server::api::lease::TTL_DENIED;
 use crate::server::api::{Services, etcd};
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{KEEP_ALIVE_STREAM, RENEW};
+use crate::server::gate::refusal::auth_status;
 use crate::server::memory::{Purpose, StreamReply};
 use crate::tasks::lease_expiry::RENEWALS_MAX;
 
@@ -25,11 +28,12 @@ type Batch = Vec<LeaseKeepAliveResponse>;
 pub async fn serve(
     services: Arc<Services>,
     requests: Streaming<LeaseKeepAliveRequest>,
-    call: CallContext,
+    mut call: CallContext,
 ) -> StreamReply<LeaseKeepAliveResponse> {
-    services
+    let mut authorization = services
         .gate
-        .admit(&KEEP_ALIVE_STREAM, &LeaseKeepAliveRequest::default(), &call)?;
+        .admit(&KEEP_ALIVE_STREAM, &LeaseKeepAliveRequest::default(), &mut call)
+        .await?;
     let (responses, receiver) = mpsc::channel(1);
     // In a task: the connection does not poll the stream of a client that stops reading, and a lease cannot
     // expire during its renewal.
@@ -38,7 +42,8 @@ pub async fn serve(
             biased;
             () = responses.closed() => return,
             status = services.node.interrupted(call.requires_leader) => Err(status),
-            result = renew_all(&services, requests, &call, &responses) => result,
+            status = authorization.revoked() => Err(status),
+            result = renew_all(&services, requests, &call, &responses) => authorization.finish(result),
         };
         if let Err(status) = result {
             let _ = responses.send(Err(etcd::convert(status))).await;
@@ -70,8 +75,12 @@ async fn renew_all(
         let renewed = Box::pin(services.gate.serve(&RENEW, request, call, handler));
         let RenewResponse { header, ttls } = renewed.await?.0;
         let response = |(id, ttl)| LeaseKeepAliveResponse { header, id, ttl };
-        let batch = ids.into_iter().zip(ttls).map(response).collect();
-        let _ = responses.send(Ok(batch)).await;
+        let is_denied = ttls.contains(&TTL_DENIED);
+        let renewed = ids.into_iter().zip(ttls).filter(|(_, ttl)| *ttl != TTL_DENIED);
+        let _ = responses.send(Ok(renewed.map(response).collect())).await;
+        if is_denied {
+            return Err(auth_status(AuthError::PermissionDenied));
+        }
     }
     Ok(())
 }

@@ -16,22 +16,29 @@ use tonic::Status;
 
 use super::kv::KvHandler;
 use super::lease_quota::LeaseQuota;
-use super::refusal::refusal_status;
 use crate::node_state::NodeState;
 use crate::server::gate::call_context::CallContext;
+use crate::server::gate::refusal::{auth_status, refusal_status};
 use crate::server::memory::{Accountant, Admitted, Purpose, Reply};
 use crate::tasks::lease_expiry::{Lessor, RENEWALS_MAX, TTL_MAX, TTL_MIN};
 use nezha_store::Store;
 use nezha_store::command;
 use nezha_store::index::{IndexError, IndexView};
-use nezha_store::txn::{CommandResult, Refusal};
+use nezha_store::system::SystemBatch;
+use nezha_store::system::auth::{Action, Need};
+use nezha_store::txn::{AuthError, CommandResult, Refusal};
 
+/// TTL in a `RenewResponse` of a lease that the caller may not renew.
+pub const TTL_DENIED: i64 = -1;
 /// Memory that each item of a list of leases or keys takes, without the bytes of a key.
 const ITEM_BYTES: u64 = 64;
 /// Memory of a lease on the leader, in bytes.
 const LEASE_BYTES: u64 = 512;
 /// Leases may take this fraction (1/n) of the memory for clients.
 const LEASE_SHARE: u64 = 4;
+
+/// Returns whether the caller may access all keys of a lease.
+type MayAccess<'a> = dyn FnMut(Action, i64) -> Result<bool, IndexError> + 'a;
 
 /// Grants, renews and revokes leases.
 pub struct LeaseHandler {
@@ -67,21 +74,33 @@ impl LeaseHandler {
         }
     }
 
-    /// Reads the leases at a state that contains all acknowledged changes.
+    /// Reads the leases on the leader. The permissions are checked in the same view.
     async fn view<T: Send + 'static>(
         &self,
         call: &CallContext,
-        read: impl Fn(&dyn IndexView) -> Result<T, IndexError> + Send + 'static,
+        read: impl FnOnce(&dyn IndexView, &mut MayAccess<'_>) -> Result<T, IndexError> + Send + 'static,
     ) -> Result<T, Status> {
         let node = &self.node;
-        node.confirm_leader(call.deadline).await?;
         let loaded = tokio::time::timeout_at(call.deadline, self.lessor.wait_loaded()).await;
         if loaded != Ok(true) {
             return Err(node.not_leader());
         }
-        let super_version = self.store.super_version();
+        let (store, caller) = (self.store.clone(), call.caller);
+        let read = move |is_canceled: &dyn Fn() -> bool| {
+            let super_version = store.super_version();
+            let mut rows = SystemBatch::new(super_version.index());
+            read(&*rows.view()?, &mut |action, id| match store.auth().check(
+                caller,
+                &[Need::Lease(action, id)],
+                Some(&mut rows),
+            ) {
+                _ if is_canceled() => Err(IndexError::Canceled),
+                Ok(()) => Ok(true),
+                Err(error) => error.into_refusal().map(|_| false),
+            })
+        };
         self.kv
-            .on_reader(call, move || super_version.index().with_view(read)?)
+            .on_cancelable_reader(call, read)
             .await?
             .map_err(|error: IndexError| node.store_error(&error.into()))
     }
@@ -107,7 +126,7 @@ impl LeaseHandler {
             } else {
                 rand::random_range(1..=i64::MAX)
             };
-            let grant = command::request(LogRequest::LeaseGrant(LeaseGrant { id, ttl }));
+            let grant = command::request_of(call.caller, LogRequest::LeaseGrant(LeaseGrant { id, ttl }));
             call.account.accountant().refresh();
             let lessor = self.lessor.clone();
             let (owner, pending) = self.quota.admit(&call.account, ttl, lessor.lease_count())?;
@@ -132,7 +151,10 @@ impl LeaseHandler {
     /// Ends a lease and deletes its keys.
     pub async fn revoke(&self, request: LeaseRevokeRequest, call: CallContext) -> Reply<LeaseRevokeResponse> {
         let id = request.id;
-        let revoke = command::request(LogRequest::LeaseRevoke(LeaseRevoke { id, grant_index: 0 }));
+        let revoke = command::request_of(
+            call.caller,
+            LogRequest::LeaseRevoke(LeaseRevoke { id, grant_index: 0 }),
+        );
         let lessor = self.lessor.clone();
         let done = move |result: &CommandResult| lessor.revoked(id, result.log_index);
         let result = self
@@ -153,6 +175,9 @@ impl LeaseHandler {
     ) -> Reply<LeaseKeepAliveResponse> {
         let ids = vec![request.id];
         let RenewResponse { header, ttls } = self.renew(RenewRequest { ids }, call).await?.0;
+        if ttls[0] == TTL_DENIED {
+            return Err(auth_status(AuthError::PermissionDenied));
+        }
         Ok(Admitted::from(LeaseKeepAliveResponse {
             header,
             id: request.id,
@@ -169,9 +194,25 @@ impl LeaseHandler {
         let node = &self.node;
         // Before the renewal: if a lease ends later, its deletes have a higher revision.
         let header = Some(node.local_etcd_header());
-        let ttls = node
-            .as_leader(call.deadline, self.lessor.renew(&request.ids))
-            .await?;
+        let is_allowed: Vec<bool> = if self.store.auth().is_root(call.caller) {
+            vec![true; request.ids.len()]
+        } else {
+            let ids = request.ids.clone();
+            self.view(&call, move |_, may| {
+                ids.iter().map(|id| may(Action::Write, *id)).collect()
+            })
+            .await?
+        };
+        // No lease has the id 0.
+        let allowed_or = |numbers: &[i64], other| {
+            let numbers = numbers.iter().zip(&is_allowed);
+            Vec::from_iter(numbers.map(|(number, is_allowed)| if *is_allowed { *number } else { other }))
+        };
+        let ids = allowed_or(&request.ids, 0);
+        let ttls = allowed_or(
+            &node.as_leader(call.deadline, self.lessor.renew(&ids)).await?,
+            TTL_DENIED,
+        );
         Ok(RenewResponse { header, ttls }.into())
     }
 
@@ -182,7 +223,8 @@ impl LeaseHandler {
         call: CallContext,
     ) -> Reply<LeaseTimeToLiveResponse> {
         let id = request.id;
-        let mut lease = self.view(&call, move |view| view.lease(id)).await?;
+        self.node.confirm_leader(call.deadline).await?;
+        let mut lease = self.view(&call, move |view, _| view.lease(id)).await?;
         let (mut keys, mut permit) = (Vec::new(), None);
         if let Some(found) = lease.filter(|lease| request.keys && lease.keys > 0) {
             let bytes = found.key_bytes + found.keys * ITEM_BYTES;
@@ -191,8 +233,14 @@ impl LeaseHandler {
                     .acquire(Purpose::Response, bytes, call.deadline)
                     .await?,
             );
-            let read = move |view: &dyn IndexView| Ok((view.lease(id)?, view.lease_keys(id)?));
-            (lease, keys) = self.view(&call, read).await?;
+            let read = self.view(&call, move |view, may| {
+                may(Action::Read, id)?
+                    .then(|| Ok((view.lease(id)?, view.lease_keys(id)?)))
+                    .transpose()
+            });
+            (lease, keys) = read
+                .await?
+                .ok_or_else(|| auth_status(AuthError::PermissionDenied))?;
         }
         let remaining = self.lessor.remaining(id).unwrap_or(Duration::ZERO);
         let response = LeaseTimeToLiveResponse {
@@ -205,16 +253,23 @@ impl LeaseHandler {
         Ok(Admitted(response, permit))
     }
 
-    /// Returns the ids of all leases.
+    /// Returns the ids of the leases that the caller has requested, or whose keys it may read.
     pub async fn list(&self, _: LeaseLeasesRequest, call: CallContext) -> Reply<LeaseLeasesResponse> {
+        self.node.confirm_leader(call.deadline).await?;
         let bytes = self.lessor.lease_count() as u64 * ITEM_BYTES;
         let permit = call
             .account
             .acquire(Purpose::Response, bytes, call.deadline)
             .await?;
         let lessor = self.lessor.clone();
-        let read = move |view: &dyn IndexView| {
-            let mut leases = Vec::from_iter(view.leases()?.iter().map(|(id, _)| LeaseStatus { id: *id }));
+        let (is_root, user_id) = (self.store.auth().is_root(call.caller), call.caller.user_id);
+        let read = move |view: &dyn IndexView, may: &mut MayAccess<'_>| {
+            let mut leases = Vec::new();
+            for (id, lease) in view.leases()? {
+                if is_root || lease.user_id == user_id || lease.keys > 0 && may(Action::Read, id)? {
+                    leases.push(LeaseStatus { id });
+                }
+            }
             // By expiry, as in etcd.
             leases.sort_by_cached_key(|lease| lessor.remaining(lease.id));
             Ok(leases)

@@ -1,5 +1,6 @@
 //! Limits the number of leases, so that neither one connection nor one host takes all of them. Leases outlive
-//! their connection, and a client may open a new connection for each grant.
+//! their connection, and a client may open a new connection for each grant. The connections of a user count
+//! as one host, whatever their addresses are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -101,10 +102,13 @@ impl LeaseQuota {
             );
             Err(errors::refused(Reason::LimitExceeded, &text))
         };
-        let host = client.address.rsplit_once(':').unwrap_or_default().0;
+        let (host, name) = match client.user() {
+            0 => (client.host().to_owned(), client.host()),
+            user => (format!("user {user}"), "this user"),
+        };
         let owner = LeaseOwner {
             connection: admit(&client.address, "this connection", CONNECTION_DIVISOR)?,
-            host: admit(host, host, reserve.host_divisor)?,
+            host: admit(&host, name, reserve.host_divisor)?,
         };
         Ok((owner, self.pending.clone()))
     }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::client::prefix_range;
 use nezha_api::errors::{self, ApiError, Reason};
 use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use nezha_api::etcd::event::EventType;
@@ -21,6 +20,7 @@ use nezha_api::etcd::{
     ProclaimResponse, PutRequest, RangeRequest, ResignRequest, ResignResponse, ResponseHeader, TxnRequest,
     TxnResponse, UnlockRequest, UnlockResponse,
 };
+use nezha_store::system::auth::Caller;
 use prost::Message;
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -31,6 +31,7 @@ use super::etcd;
 use super::txn::unconditional_txn;
 use super::watch::{EventMemory, read_error};
 use crate::server::gate::call_context::CallContext;
+use crate::server::gate::key_ranges::lock_range;
 use crate::server::gate::methods::{LEASE_GRANT, TXN};
 use crate::server::memory::response_writer::ResponseWriter;
 use crate::server::memory::{Admitted, Reply};
@@ -43,7 +44,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which a member tries to delete the key of a call that was canceled or has failed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of copies of its name that a waiting call keeps, in keys, ranges and watches.
-const NAME_COPIES: usize = 10;
+const NAME_COPIES: usize = 12;
 /// Memory of the task of a waiter, in bytes. It needs its own permit, because it outlives a canceled call.
 const TASK_BYTES: usize = 16 << 10;
 
@@ -56,7 +57,7 @@ pub struct LockCall {
 
 /// Returns the read of the oldest key of a lock.
 fn owner_request(name: &[u8]) -> RangeRequest {
-    let (key, range_end) = prefix_range(&[name, b"/"].concat());
+    let (key, range_end) = lock_range(name);
     RangeRequest {
         key,
         range_end,
@@ -198,6 +199,8 @@ impl LockCall {
             let (leave, is_owner, leader) = (leave_queue(&leader, written), waited.is_ok(), Some(leader));
             let is_sent = respond.send(waited.map(|header| CampaignResponse { header, leader }));
             if !is_owner || is_sent.is_err() {
+                // The key of a user that has lost its permission must not block the other waiters.
+                (self.call.caller, self.call.token) = (Caller::MEMBER, None);
                 // After the timeout, the key stays until its lease ends.
                 let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.retry_txn(leave)).await;
             }
@@ -267,8 +270,11 @@ impl LockCall {
             keys_only: true,
             ..owner_request(&own.name)
         };
-        let slot = self.services.new_waiters.slot(self.call.account.id, &own.name);
-        let mut slot = Some(slot.lock_owned().await);
+        let slot = self
+            .services
+            .new_waiters
+            .lock((self.call.account.id, own.name.clone()));
+        let mut slot = Some(slot.await);
         loop {
             let read = self.read([own_key.clone(), predecessor.clone()]).await?.0;
             slot.take();

@@ -1,33 +1,38 @@
 //! The handlers of both APIs.
 
+mod auth;
 pub mod cluster;
 pub mod etcd;
 pub mod health;
 pub mod keep_alive;
+mod keyed_mutex;
 pub mod kv;
 pub mod lease;
 mod lease_quota;
 pub mod lock;
-mod lock_waiters;
 pub mod maintenance;
 pub mod pipeline;
-pub mod refusal;
 pub mod txn;
 pub mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use nezha_api::client::Dialer;
 
 use crate::config::{Config, PortTls};
+use crate::logging::audit::AuditLog;
 use crate::node_state::NodeState;
 use crate::server::gate::Gate;
+use crate::server::gate::auth::Authorizer;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Accountant, Purpose};
+use crate::server::memory::{Accountant, ClientId, Purpose};
 use crate::tasks::{OwnHash, Tasks};
+use auth::AuthHandler;
 use cluster::ClusterHandler;
 use etcd::{EtcdCluster, EtcdMaintenance};
+use keyed_mutex::KeyedMutex;
 use kv::KvHandler;
 use lease::LeaseHandler;
 use maintenance::{Hasher, MaintenanceHandler};
@@ -45,7 +50,10 @@ pub struct Services {
     pub txn: Arc<TxnHandler>,
     pub leases: LeaseHandler,
     pub watches: Arc<WatchHandler>,
-    new_waiters: lock_waiters::NewWaiters,
+    pub auth: AuthHandler,
+    /// Limits the new waiters that look for their predecessor: one at a time for each connection and lock.
+    /// Each reads all keys of the lock, so thousands of them would otherwise occupy all cores.
+    new_waiters: KeyedMutex<(ClientId, Bytes)>,
     pub cluster: ClusterHandler,
     /// Status and maintenance of this member.
     pub maintenance: MaintenanceHandler,
@@ -87,6 +95,7 @@ impl Services {
         tasks: &Tasks,
         dialer: Dialer,
         accountant: Arc<Accountant>,
+        audit_log: Option<AuditLog>,
     ) -> Self {
         // Handlers receive these parts, and do not take them from `node`.
         let (store, raft) = (&node.store, &node.raft);
@@ -99,7 +108,8 @@ impl Services {
         ));
         let hasher = Hasher::new(node.clone(), store.clone());
         let txn = Arc::new(TxnHandler::new(config, kv.clone(), node.clone(), store.clone()));
-        let gate = Arc::new(Gate::new(node.clone(), dialer));
+        let authorizer = Arc::new(Authorizer::new(node.clone(), &config.auth, audit_log));
+        let gate = Arc::new(Gate::new(node.clone(), authorizer.clone(), dialer));
         let maintenance = MaintenanceHandler::new(
             version,
             kv.clone(),
@@ -119,6 +129,7 @@ impl Services {
                 store.clone(),
                 raft.clone(),
             )),
+            auth: AuthHandler::new(kv.clone(), authorizer, node.clone(), store.clone()),
             new_waiters: Default::default(),
             cluster: ClusterHandler::new(node.clone(), tasks, raft.clone()),
             etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls, raft.clone()),

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_api::transfer_time;
+use nezha_store::system::auth::Caller;
 use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::Request;
-use tonic::codegen::http::HeaderMap;
+use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::server::memory::admission::PermitSlot;
@@ -18,6 +19,8 @@ use crate::server::memory::{Account, Permit};
 pub const LEADER_REVISION: &str = "nezha-revision";
 /// Header of a forwarded call: the number and the address of the connection of its client.
 pub const CLIENT: &str = "nezha-client";
+/// Header of a forwarded call: the id of its user, and the login revision. Only the peer port reads it.
+const USER: &str = "nezha-user";
 /// Header of a forwarded call with a large request: its size in bytes.
 pub const REQUEST_BYTES: &str = "nezha-request-bytes";
 /// Header of the response to a forwarded call whose client the leader has cut off.
@@ -69,6 +72,10 @@ pub struct Arrival {
 pub struct CallContext {
     /// Where the call comes from.
     pub origin: Origin,
+    /// The identity of the call. For a client, the gate sets it from the token or the certificate.
+    pub caller: Caller,
+    /// The token of a client, until the gate has verified it.
+    pub token: Option<HeaderValue>,
     /// Whether the client uses the etcd API.
     pub is_etcd: bool,
     /// Whether the client has set `hasleader`.
@@ -116,8 +123,17 @@ impl CallContext {
         let set = |name| metadata.get(name).is_some_and(|value| value.as_bytes() == b"1");
         let stated = metadata.get(TIMEOUT).and_then(|value| value.to_str().ok());
         let stated = stated.and_then(|text| stated_deadline(text, arrived));
+        let (caller, token) = match origin {
+            Origin::Client => (Caller::ANONYMOUS, token_of(metadata.as_ref())),
+            Origin::Member if metadata.contains_key(CLIENT) => {
+                (forwarded_caller(metadata).unwrap_or_default(), None)
+            }
+            Origin::Member | Origin::NonMember | Origin::Internal => (Caller::MEMBER, None),
+        };
         Self {
             origin,
+            caller,
+            token,
             is_etcd,
             requires_leader: metadata.contains_key(HAS_LEADER),
             no_forward: set(NO_FORWARD),
@@ -159,6 +175,8 @@ impl CallContext {
         let arrived = Instant::now();
         CallContext {
             origin: self.origin,
+            caller: self.caller,
+            token: self.token.clone(),
             is_etcd: self.is_etcd,
             // As in etcd, an open stream survives an election.
             requires_leader: false,
@@ -177,6 +195,12 @@ impl CallContext {
         }
     }
 
+    /// Returns the token that the gate has not verified yet.
+    pub fn token(&self) -> Option<&str> {
+        let text = self.token.as_ref()?.to_str().unwrap_or_default();
+        Some(text.strip_prefix("Bearer ").unwrap_or(text))
+    }
+
     /// Whether the call may be forwarded to the leader. Calls are forwarded only once.
     pub fn may_forward(&self) -> bool {
         self.origin != Origin::Member && !self.no_forward
@@ -192,8 +216,16 @@ impl CallContext {
     pub fn forwarded<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
-        if let Ok(client) = format!("{} {}", self.account.id.number, self.account.address).try_into() {
-            metadata.insert(CLIENT, client);
+        let value = |text: String| text.try_into().expect("numbers and addresses are valid metadata");
+        metadata.insert(
+            CLIENT,
+            value(format!("{} {}", self.account.id.number, self.account.address)),
+        );
+        if self.caller != Caller::ANONYMOUS {
+            metadata.insert(
+                USER,
+                value(format!("{} {}", self.caller.user_id, self.caller.login_revision)),
+            );
         }
         if self.requires_leader {
             metadata.insert(HAS_LEADER, MetadataValue::from_static("true"));
@@ -204,6 +236,22 @@ impl CallContext {
         }
         request
     }
+}
+
+fn token_of(headers: &HeaderMap) -> Option<HeaderValue> {
+    let token = headers.get("token").or_else(|| headers.get("authorization"));
+    let mut token = token.filter(|token| !token.is_empty())?.clone();
+    // `Debug` then hides it.
+    token.set_sensitive(true);
+    Some(token)
+}
+
+fn forwarded_caller(metadata: &MetadataMap) -> Option<Caller> {
+    let (user_id, login_revision) = metadata.get(USER)?.to_str().ok()?.split_once(' ')?;
+    Some(Caller {
+        user_id: user_id.parse().ok()?,
+        login_revision: login_revision.parse().ok()?,
+    })
 }
 
 /// Whether the path of a gRPC method belongs to the etcd API.

@@ -3,10 +3,11 @@
 use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::{etcd, peer, v1};
+use nezha_store::system::auth::Need;
 
 use super::call_context::{Origin, is_etcd};
+use super::needs::*;
 use Access::{Always, LeaderRead, LeaderWrite, Local, Watch};
-use Permission::{Admin, Anybody, Member, Read, User, Write};
 use Ports::{Both, Client, Peer};
 use Size::{Pipeline, Small, SmallStream, Txn, Value, WatchStream};
 
@@ -24,15 +25,15 @@ macro_rules! first {
 /// Defines a [`Method`] for each row, and [`ROWS`].
 macro_rules! methods {
     ($($name:ident($request:ty): [$($path:literal),+] $(json [$($json:literal),+])?,
-        $ports:ident, $size:ident, $permission:ident, $access:expr $(, shared if $shared:expr)?;)*) => {
+        $ports:ident, $size:ident, $needs:expr, $access:expr $(, shared if $shared:expr)?;)*) => {
         $(pub static $name: Method<$request> = Method {
             row: Row {
                 paths: &[$($path),+],
                 json_paths: &[$($($json),+)?],
                 ports: $ports,
                 size: $size,
-                permission: $permission,
             },
+            needs: $needs,
             access: $access,
             shares_stream: first!($($shared,)? |_| false),
         };)*
@@ -44,135 +45,198 @@ macro_rules! methods {
 
 methods! {
     // NAME(request): [gRPC paths] json [paths below /v3/],
-    //     ports, size limit, permission, where it runs, whether it is forwarded on the shared stream;
+    //     ports, size limit, permissions, where it runs, whether it is forwarded on the shared stream;
     PUT(v1::PutRequest): ["/nezha.v1.KvService/Put"],
-        Both, Value, Write, |_| LeaderWrite, shared if |_| true;
+        Both, Value, |put| Need::put(&put.key, put.lease, put.precondition.is_some()),
+        |_| LeaderWrite, shared if |_| true;
     DELETE(v1::DeleteRequest): ["/nezha.v1.KvService/Delete"],
-        Both, Value, Write, |_| LeaderWrite, shared if |_| true;
+        Both, Value, |delete| write_key(&delete.key, delete.precondition.is_some()),
+        |_| LeaderWrite, shared if |_| true;
     GET(v1::GetRequest): ["/nezha.v1.KvService/Get"],
-        Client, Small, Read, |_| Local;
+        Client, Small, |get| read_key(&get.key), |_| Local;
     SCAN(v1::ScanRequest): ["/nezha.v1.KvService/Scan"],
-        Client, Small, Read, |_| Local;
+        Client, Small, scan, |_| Local;
     // Each operation passes the gate as PUT, DELETE or GET.
     PIPELINE(()): ["/nezha.v1.PipelineService/Pipeline"],
-        Client, Pipeline, User, |_| Local;
+        Client, Pipeline, any_user, |_| Local;
 
     ETCD_PUT(etcd::PutRequest): ["/etcdserverpb.KV/Put"] json ["kv/put"],
-        Both, Value, Write, |_| LeaderWrite, shared if |put| !put.prev_kv;
+        Both, Value, |put| Need::put(&put.key, put.lease, put.prev_kv),
+        |_| LeaderWrite, shared if |put| !put.prev_kv;
     RANGE(etcd::RangeRequest): ["/etcdserverpb.KV/Range", "/nezha.v1.TxnService/Range"] json ["kv/range"],
-        Client, Small, Read, |_| Local;
+        Client, Small, |range| vec![Need::read(&range.key, &range.range_end)], |_| Local;
     DELETE_RANGE(etcd::DeleteRangeRequest):
         ["/etcdserverpb.KV/DeleteRange", "/nezha.v1.TxnService/DeleteRange"] json ["kv/deleterange"],
-        Both, Small, Write, |_| LeaderWrite, shared if |delete| !delete.prev_kv;
+        Both, Small, Need::delete, |_| LeaderWrite, shared if |delete| !delete.prev_kv;
     TXN(etcd::TxnRequest): ["/etcdserverpb.KV/Txn", "/nezha.v1.TxnService/Txn"] json ["kv/txn"],
-        Both, Txn, Write, txn_access, shared if txn_shares_stream;
+        Both, Txn, Need::txn, txn_access, shared if txn_shares_stream;
     WATCH(etcd::WatchRequest): ["/etcdserverpb.Watch/Watch", "/nezha.v1.WatchService/Watch"] json ["watch"],
-        Client, WatchStream, Read, |_| Watch;
+        Client, WatchStream, watch, |_| Watch;
 
     COMPACT(etcd::CompactionRequest):
         ["/etcdserverpb.KV/Compact", "/nezha.v1.HistoryService/Compact"] json ["kv/compaction"],
-        Both, Small, Admin, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite;
     BUMP_REVISION(v1::BumpRevisionRequest): ["/nezha.v1.HistoryService/BumpRevision"],
-        Both, Small, Admin, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite;
     VERSIONS(v1::VersionsRequest): ["/nezha.v1.HistoryService/Versions"],
-        Client, Small, Read, |_| Local;
+        Client, Small, |versions| read_key(&versions.key), |_| Local;
     REVISION_AT(v1::RevisionAtRequest): ["/nezha.v1.HistoryService/RevisionAt"],
-        Client, Small, User, |_| Local;
+        Client, Small, any_user, |_| Local;
 
     LEASE_GRANT(etcd::LeaseGrantRequest):
         ["/etcdserverpb.Lease/LeaseGrant", "/nezha.v1.LeaseService/Grant"] json ["lease/grant"],
-        Both, Small, User, |_| LeaderWrite, shared if |_| true;
+        Both, Small, any_user, |_| LeaderWrite, shared if |_| true;
     LEASE_REVOKE(etcd::LeaseRevokeRequest):
         ["/etcdserverpb.Lease/LeaseRevoke", "/nezha.v1.LeaseService/Revoke"]
         json ["lease/revoke", "kv/lease/revoke"],
-        Both, Small, Write, |_| LeaderWrite, shared if |_| true;
+        Both, Small, |revoke| write_lease(revoke.id), |_| LeaderWrite, shared if |_| true;
     LEASE_TIME_TO_LIVE(etcd::LeaseTimeToLiveRequest):
         ["/etcdserverpb.Lease/LeaseTimeToLive", "/nezha.v1.LeaseService/TimeToLive"]
         json ["lease/timetolive", "kv/lease/timetolive"],
-        Both, Small, Read, |_| LeaderRead;
+        Both, Small, time_to_live, |_| LeaderRead;
+    // The handler omits the leases that the caller may not see.
     LEASE_LIST(etcd::LeaseLeasesRequest):
         ["/etcdserverpb.Lease/LeaseLeases", "/nezha.v1.LeaseService/List"]
         json ["lease/leases", "kv/lease/leases"],
-        Both, Small, Read, |_| LeaderRead;
+        Both, Small, any_user, |_| LeaderRead;
     KEEP_ALIVE(etcd::LeaseKeepAliveRequest): ["/nezha.v1.LeaseService/KeepAlive"],
-        Both, Small, Write, |_| LeaderRead;
+        Both, Small, |renew| write_lease(renew.id), |_| LeaderRead;
     // Each batch of its messages passes the gate as RENEW.
     KEEP_ALIVE_STREAM(etcd::LeaseKeepAliveRequest):
         ["/etcdserverpb.Lease/LeaseKeepAlive"] json ["lease/keepalive"],
-        Client, SmallStream, User, |_| Local;
+        Client, SmallStream, any_user, |_| Local;
+    // The handler checks each lease separately.
     RENEW(peer::RenewRequest): ["/nezha.peer.v1.LeaseService/Renew"],
-        Peer, Small, Write, |_| LeaderRead;
+        Peer, Small, any_user, |_| LeaderRead;
 
     // Each transaction that these calls make passes the gate as TXN.
     LOCK(etcd::LockRequest): ["/v3lockpb.Lock/Lock"] json ["lock/lock"],
-        Client, Small, Write, |_| Watch;
+        Client, Small, |lock| write_lock(&lock.name), |_| Watch;
     UNLOCK(etcd::UnlockRequest): ["/v3lockpb.Lock/Unlock"] json ["lock/unlock"],
-        Client, Small, Write, |_| Local;
+        Client, Small, |unlock| write_key(&unlock.key, false), |_| Local;
     CAMPAIGN(etcd::CampaignRequest): ["/v3electionpb.Election/Campaign"] json ["election/campaign"],
-        Client, Value, Write, |_| Watch;
+        Client, Value, |campaign| write_lock(&campaign.name), |_| Watch;
     PROCLAIM(etcd::ProclaimRequest): ["/v3electionpb.Election/Proclaim"] json ["election/proclaim"],
-        Client, Value, Write, |_| Local;
+        Client, Value, |proclaim| write_leader(&proclaim.leader), |_| Local;
     LEADER(etcd::LeaderRequest): ["/v3electionpb.Election/Leader"] json ["election/leader"],
-        Client, Small, Read, |_| Local;
+        Client, Small, read_leader, |_| Local;
     OBSERVE(etcd::LeaderRequest): ["/v3electionpb.Election/Observe"] json ["election/observe"],
-        Client, Small, Read, |_| Watch;
+        Client, Small, read_leader, |_| Watch;
     RESIGN(etcd::ResignRequest): ["/v3electionpb.Election/Resign"] json ["election/resign"],
-        Client, Small, Write, |_| Local;
+        Client, Small, |resign| write_leader(&resign.leader), |_| Local;
 
     MEMBER_LIST(v1::MemberListRequest): ["/nezha.v1.ClusterService/MemberList"],
-        Both, Small, Anybody, |list| if list.local { Local } else { LeaderRead };
+        Both, Small, any_user, |list| if list.local { Local } else { LeaderRead };
     MEMBER_ADD(v1::MemberAddRequest): ["/nezha.v1.ClusterService/MemberAdd"],
-        Both, Small, Admin, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite;
     MEMBER_PROMOTE(v1::MemberPromoteRequest): ["/nezha.v1.ClusterService/MemberPromote"],
-        Both, Small, Admin, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite;
     MEMBER_UPDATE(v1::MemberUpdateRequest): ["/nezha.v1.ClusterService/MemberUpdate"],
-        Both, Small, Admin, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite;
     MEMBER_REMOVE(v1::MemberRemoveRequest): ["/nezha.v1.ClusterService/MemberRemove"],
-        Both, Small, Admin, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite;
     LEADER_TRANSFER(v1::LeaderTransferRequest): ["/nezha.v1.ClusterService/LeaderTransfer"],
-        Both, Small, Admin, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite;
     JOIN(peer::JoinRequest): ["/nezha.peer.v1.JoinService/Join"],
-        Peer, Small, Anybody, |_| LeaderWrite;
+        Peer, Small, root, |_| LeaderWrite;
     ETCD_MEMBER_LIST(etcd::MemberListRequest):
         ["/etcdserverpb.Cluster/MemberList"] json ["cluster/member/list"],
-        Both, Small, User, |list| if list.linearizable { LeaderRead } else { Local };
+        Both, Small, any_user, |list| if list.linearizable { LeaderRead } else { Local };
 
     // Members request STATUS, GC_STATUS and HASH from each other.
     STATUS(v1::StatusRequest): ["/nezha.v1.MaintenanceService/Status"],
-        Both, Small, User, |_| Always;
+        Both, Small, any_user, |_| Always;
     GC_STATUS(v1::GcStatusRequest): ["/nezha.v1.MaintenanceService/GcStatus"],
-        Both, Small, Admin, |_| Always;
+        Both, Small, root, |_| Always;
     HASH(v1::HashRequest): ["/nezha.v1.MaintenanceService/Hash"],
-        Both, Small, Admin, |_| Always;
+        Both, Small, root, |_| Always;
     GC_RUN(v1::GcRunRequest): ["/nezha.v1.MaintenanceService/GcRun"],
-        Client, Small, Admin, |_| Always;
+        Client, Small, root, |_| Always;
     GC_PAUSE(v1::GcPauseRequest): ["/nezha.v1.MaintenanceService/GcPause"],
-        Client, Small, Admin, |_| Always;
+        Client, Small, root, |_| Always;
     GC_RESUME(v1::GcResumeRequest): ["/nezha.v1.MaintenanceService/GcResume"],
-        Client, Small, Admin, |_| Always;
+        Client, Small, root, |_| Always;
     PURGE(v1::PurgeRequest): ["/nezha.v1.MaintenanceService/Purge"],
-        Client, Small, Admin, |_| Always;
+        Client, Small, root, |_| Always;
     LOG_LEVEL(v1::LogLevelRequest): ["/nezha.v1.MaintenanceService/LogLevel"],
-        Client, Small, Admin, |_| Always;
+        Client, Small, root, |_| Always;
     CLIENTS(v1::ClientsRequest): ["/nezha.v1.MaintenanceService/Clients"],
-        Client, Small, Admin, |_| Always;
+        Client, Small, root, |_| Always;
     CHECK_LEADER(peer::CheckLeaderRequest): ["/nezha.peer.v1.HealthService/CheckLeader"],
-        Peer, Small, Member, |_| LeaderRead;
+        Peer, Small, root, |_| LeaderRead;
 
     ALARM(etcd::AlarmRequest): ["/etcdserverpb.Maintenance/Alarm"] json ["maintenance/alarm"],
-        Both, Small, Admin, |alarm| if alarm.action() == AlarmAction::Get { LeaderRead } else { LeaderWrite };
+        Both, Small, alarm, |alarm| if alarm.action() == AlarmAction::Get { LeaderRead } else { LeaderWrite };
     ETCD_STATUS(etcd::StatusRequest): ["/etcdserverpb.Maintenance/Status"] json ["maintenance/status"],
-        Client, Small, User, |_| Local;
+        Client, Small, any_user, |_| Local;
     DEFRAGMENT(etcd::DefragmentRequest):
         ["/etcdserverpb.Maintenance/Defragment"] json ["maintenance/defragment"],
-        Client, Small, Admin, |_| Local;
+        Client, Small, root, |_| Local;
     ETCD_HASH(etcd::HashRequest): ["/etcdserverpb.Maintenance/Hash"] json ["maintenance/hash"],
-        Client, Small, Admin, |_| Local;
+        Client, Small, root, |_| Local;
     HASH_KV(etcd::HashKvRequest): ["/etcdserverpb.Maintenance/HashKV"] json ["maintenance/hashkv"],
-        Client, Small, Admin, |_| Local;
+        Client, Small, root, |_| Local;
     MOVE_LEADER(etcd::MoveLeaderRequest):
         ["/etcdserverpb.Maintenance/MoveLeader"] json ["maintenance/transfer-leadership"],
-        Client, Small, Admin, |_| Local;
+        Client, Small, root, |_| Local;
+
+    AUTHENTICATE(etcd::AuthenticateRequest):
+        ["/etcdserverpb.Auth/Authenticate", "/nezha.v1.AuthService/Authenticate"] json ["auth/authenticate"],
+        Client, Small, |login| vec![Need::Login(login.name.clone())], |_| Always;
+    AUTH_STATUS(etcd::AuthStatusRequest):
+        ["/etcdserverpb.Auth/AuthStatus", "/nezha.v1.AuthService/AuthStatus"] json ["auth/status"],
+        Client, Small, anybody, |_| Local;
+    AUTH_ENABLE(etcd::AuthEnableRequest):
+        ["/etcdserverpb.Auth/AuthEnable", "/nezha.v1.AuthService/AuthEnable"] json ["auth/enable"],
+        Both, Small, root, |_| LeaderWrite;
+    AUTH_DISABLE(etcd::AuthDisableRequest):
+        ["/etcdserverpb.Auth/AuthDisable", "/nezha.v1.AuthService/AuthDisable"] json ["auth/disable"],
+        Both, Small, root, |_| LeaderWrite;
+    USER_ADD(etcd::AuthUserAddRequest):
+        ["/etcdserverpb.Auth/UserAdd", "/nezha.v1.AuthService/UserAdd"] json ["auth/user/add"],
+        Both, Small, root, |_| LeaderWrite;
+    USER_GET(etcd::AuthUserGetRequest):
+        ["/etcdserverpb.Auth/UserGet", "/nezha.v1.AuthService/UserGet"] json ["auth/user/get"],
+        Client, Small, |get| vec![Need::User(get.name.clone())], |_| Local;
+    USER_LIST(etcd::AuthUserListRequest):
+        ["/etcdserverpb.Auth/UserList", "/nezha.v1.AuthService/UserList"] json ["auth/user/list"],
+        Client, Small, root, |_| Local;
+    USER_DELETE(etcd::AuthUserDeleteRequest):
+        ["/etcdserverpb.Auth/UserDelete", "/nezha.v1.AuthService/UserDelete"] json ["auth/user/delete"],
+        Both, Small, root, |_| LeaderWrite;
+    USER_CHANGE_PASSWORD(etcd::AuthUserChangePasswordRequest):
+        ["/etcdserverpb.Auth/UserChangePassword", "/nezha.v1.AuthService/UserChangePassword"]
+        json ["auth/user/changepw"],
+        Both, Small, root, |_| LeaderWrite;
+    USER_GRANT_ROLE(etcd::AuthUserGrantRoleRequest):
+        ["/etcdserverpb.Auth/UserGrantRole", "/nezha.v1.AuthService/UserGrantRole"] json ["auth/user/grant"],
+        Both, Small, root, |_| LeaderWrite;
+    USER_REVOKE_ROLE(etcd::AuthUserRevokeRoleRequest):
+        ["/etcdserverpb.Auth/UserRevokeRole", "/nezha.v1.AuthService/UserRevokeRole"]
+        json ["auth/user/revoke"],
+        Both, Small, root, |_| LeaderWrite;
+    ROLE_ADD(etcd::AuthRoleAddRequest):
+        ["/etcdserverpb.Auth/RoleAdd", "/nezha.v1.AuthService/RoleAdd"] json ["auth/role/add"],
+        Both, Small, root, |_| LeaderWrite;
+    ROLE_GET(etcd::AuthRoleGetRequest):
+        ["/etcdserverpb.Auth/RoleGet", "/nezha.v1.AuthService/RoleGet"] json ["auth/role/get"],
+        Client, Small, |get| vec![Need::Role(get.role.clone())], |_| Local;
+    ROLE_LIST(etcd::AuthRoleListRequest):
+        ["/etcdserverpb.Auth/RoleList", "/nezha.v1.AuthService/RoleList"] json ["auth/role/list"],
+        Client, Small, root, |_| Local;
+    ROLE_DELETE(etcd::AuthRoleDeleteRequest):
+        ["/etcdserverpb.Auth/RoleDelete", "/nezha.v1.AuthService/RoleDelete"] json ["auth/role/delete"],
+        Both, Small, root, |_| LeaderWrite;
+    ROLE_GRANT_PERMISSION(etcd::AuthRoleGrantPermissionRequest):
+        ["/etcdserverpb.Auth/RoleGrantPermission", "/nezha.v1.AuthService/RoleGrantPermission"]
+        json ["auth/role/grant"],
+        Both, Small, root, |_| LeaderWrite;
+    ROLE_REVOKE_PERMISSION(etcd::AuthRoleRevokePermissionRequest):
+        ["/etcdserverpb.Auth/RoleRevokePermission", "/nezha.v1.AuthService/RoleRevokePermission"]
+        json ["auth/role/revoke"],
+        Both, Small, root, |_| LeaderWrite;
+    CAN(v1::CanRequest): ["/nezha.v1.AuthService/Can"],
+        Client, Small, |can| vec![Need::User(can.user.clone())], |_| Local;
 
     STANDARD(()): [
             "/grpc.health.v1.Health/Check",
@@ -180,7 +244,14 @@ methods! {
             "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
             "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
         ],
-        Client, SmallStream, Anybody, |_| Always;
+        Client, SmallStream, anybody, |_| Always;
+}
+
+/// Whether the peer port serves the method `path` to nodes that are not members yet.
+pub fn is_for_new_nodes(path: &str) -> bool {
+    [&JOIN.row, &MEMBER_LIST.row]
+        .iter()
+        .any(|row| row.paths.contains(&path))
 }
 
 /// As in etcd, a nested transaction counts as a write.
@@ -219,6 +290,8 @@ fn txn_shares_stream(txn: &etcd::TxnRequest) -> bool {
 pub struct Method<Q> {
     /// The columns that do not depend on the request.
     pub row: Row,
+    /// Returns the permissions that a request needs.
+    pub needs: fn(&Q) -> Vec<Need>,
     /// Returns where a request runs.
     pub access: fn(&Q) -> Access,
     /// Returns whether a small request may be forwarded on the shared stream (`write_stream.rs`). Its
@@ -236,8 +309,6 @@ pub struct Row {
     pub ports: Ports,
     /// The limit of its requests.
     pub size: Size,
-    /// Who may call it.
-    pub permission: Permission,
 }
 
 impl Row {
@@ -288,38 +359,11 @@ pub enum Size {
     Pipeline,
 }
 
-/// The right that a caller needs. There are no users yet, so each client has all rights except `Member`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Permission {
-    /// None. Nodes that are not members yet may call these methods on the peer port.
-    Anybody,
-    /// To use the cluster at all.
-    User,
-    /// To read the keys that the request concerns.
-    Read,
-    /// To change the keys that the request concerns.
-    Write,
-    /// To administer the cluster.
-    Admin,
-    /// To be a member of the cluster.
-    Member,
-}
-
-impl Permission {
-    /// Whether the callers of `origin` have this right.
-    pub fn is_granted(self, origin: Origin) -> bool {
-        match origin {
-            Origin::NonMember => self == Anybody,
-            Origin::Client => self != Member,
-            Origin::Member | Origin::Internal => true,
-        }
-    }
-}
-
 /// Where a call runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// On the member that has received it, in any state: operators need it to diagnose this member.
+    /// On the member that has received it, in any state: operators need it to diagnose this member. A new
+    /// member refuses most calls that need root until it has the users: see `auth/mod.rs`.
     Always,
     /// On the member that has received it, unless this member is stopping. A read of keys then waits for
     /// its read index: see `read_point.rs`.

@@ -1,16 +1,21 @@
-//! Admits each call, and decides which member runs it. `methods` has the rules, and [`Gate::admit`] applies
-//! them.
+//! Admits each call, and decides which member runs it. `methods` has the rules, and the [`Gate`] applies
+//! them: `auth` checks the permissions, and [`Gate::route`] selects the member.
 //!
-//! Calls have five entrances, and all pass this function: gRPC calls, the JSON gateway, the operations of a
+//! Calls have five entrances, and all pass the gate: gRPC calls, the JSON gateway, the operations of a
 //! pipeline, the messages of watch and keep-alive streams, and the calls that locks and health checks make.
 
+pub mod auth;
 pub mod call_context;
 pub mod forward;
+pub mod key_ranges;
 pub mod leader_connection;
 pub mod methods;
+mod needs;
 pub mod read_point;
+pub mod refusal;
 pub mod write_stream;
 
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use nezha_api::client::Dialer;
@@ -21,6 +26,7 @@ use tonic::Status;
 
 use crate::node_state::NodeState;
 use crate::server::memory::Reply;
+use auth::{Authorization, Authorizer};
 use call_context::CallContext;
 use forward::Forwarder;
 use methods::{Access, Method};
@@ -37,27 +43,40 @@ pub enum Route {
 /// The gate of one member.
 pub struct Gate {
     node: Arc<NodeState>,
+    pub authorizer: Arc<Authorizer>,
     forwarder: Forwarder,
 }
 
 impl Gate {
     /// Creates the gate of `node`. `dialer` connects to the leader.
-    pub fn new(node: Arc<NodeState>, dialer: Dialer) -> Self {
+    pub fn new(node: Arc<NodeState>, authorizer: Arc<Authorizer>, dialer: Dialer) -> Self {
         let forwarder = Forwarder::new(node.clone(), dialer);
-        Self { node, forwarder }
+        Self {
+            node,
+            authorizer,
+            forwarder,
+        }
     }
 
-    /// Decides whether a call may run now, and on which member. Does not wait. A stream passes with an empty
-    /// request when it opens, and again with each message.
+    /// Admits a call that always runs on this member. A stream passes with an empty request when it opens,
+    /// and again with each message.
     ///
-    /// Errors: PERMISSION_DENIED; STOPPING; NOT_READY; NO_LEADER; TIMED_OUT; NOT_LEADER if the call may not
-    /// be forwarded.
-    pub fn admit<Q>(&self, method: &Method<Q>, request: &Q, call: &CallContext) -> Result<Route, Status> {
+    /// Errors: from [`Gate::route`] and [`Authorizer::authorize`].
+    pub async fn admit<Q: Debug>(
+        &self,
+        method: &Method<Q>,
+        request: &Q,
+        call: &mut CallContext,
+    ) -> Result<Authorization, Status> {
+        self.route(method, request, call)?;
+        self.authorizer.authorize(method, request, call).await
+    }
+
+    /// Decides whether a call may run now, and on which member. Does not wait, and checks no permission.
+    ///
+    /// Errors: STOPPING; NOT_READY; NO_LEADER; TIMED_OUT; NOT_LEADER if the call may not be forwarded.
+    pub fn route<Q>(&self, method: &Method<Q>, request: &Q, call: &CallContext) -> Result<Route, Status> {
         let node = &self.node;
-        if !method.row.permission.is_granted(call.origin) {
-            let path = method.row.path(call.is_etcd);
-            return Err(Status::permission_denied(format!("only members may call {path}")));
-        }
         match (method.access)(request) {
             Access::Always => {}
             Access::Local => {
@@ -104,13 +123,14 @@ impl Gate {
         handler: impl Fn(Q, CallContext) -> F,
     ) -> Reply<A>
     where
-        Q: Message + Clone + 'static,
+        Q: Message + Debug + Clone + 'static,
         A: Message + Default + 'static,
         F: Future<Output = Reply<A>>,
     {
         let started = Instant::now();
+        let mut authorization = self.authorizer.authorize(method, &message, &mut call).await?;
         loop {
-            let route = self.admit(method, &message, &call);
+            let route = self.route(method, &message, &call);
             // Other calls keep no copy, so that the handler can free a large value early.
             let may_repeat = call.waits_for_leader() || !matches!(route, Ok(Route::Local));
             let copy = may_repeat.then(|| (message.clone(), call.clone()));
@@ -123,11 +143,11 @@ impl Gate {
                 Err(status) => Err(status),
             };
             let Some(copy) = copy.filter(|_| result.as_ref().is_err_and(lacks_leader)) else {
-                return result;
+                return authorization.finish(result);
             };
             (message, call) = copy;
             if !self.node.wait_for_leader(&call, started).await {
-                return result;
+                return authorization.finish(result);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Identity and activity of one client connection.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SetOnce};
@@ -83,6 +83,10 @@ pub struct Client {
     pub address: String,
     /// Common name in the certificate of the client; empty without one.
     pub name: String,
+    /// See [`Client::user`].
+    pub user_id: AtomicU64,
+    /// Whether its user held more than its share in the last round of `fair_share`.
+    pub(super) is_user_above_share: AtomicBool,
     /// Why the connection must end. Only the accountant sets it.
     pub cut_off: SetOnce<String>,
     /// Has [`UPLOAD_BYTES_MAX`] permits.
@@ -114,6 +118,8 @@ impl Client {
             id,
             address,
             name,
+            user_id: AtomicU64::new(0),
+            is_user_above_share: AtomicBool::new(false),
             cut_off: SetOnce::new(),
             uploads: Arc::new(Semaphore::new(UPLOAD_BYTES_MAX as usize)),
             proposals: Arc::new(Semaphore::new(PROPOSED_BYTES_MAX as usize)),
@@ -127,6 +133,16 @@ impl Client {
             queued: std::array::from_fn(|_| Semaphore::new(QUEUED_MAX)),
             counts: Default::default(),
         }
+    }
+
+    /// Returns the id of the last user that has called on this connection; 0: none.
+    pub fn user(&self) -> u64 {
+        self.user_id.load(Ordering::Relaxed)
+    }
+
+    /// Returns the address without its port.
+    pub fn host(&self) -> &str {
+        self.address.rsplit_once(':').unwrap_or_default().0
     }
 
     /// Returns the value of a counter.

@@ -2,9 +2,12 @@
 //!
 //! The tasks that wait run a *round* twice a second. A round measures the progress of each connection: the
 //! bytes of messages since the previous round. Pings and other frames are no progress.
+//!
+//! Users share the memory in the same way as connections, so that more connections give a user no advantage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -27,6 +30,8 @@ const RATE_MIN: f64 = 1024.0;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     AboveShare,
+    /// All connections of its user together hold more than the share of a user.
+    AboveUserShare,
     Stalled,
     /// The memory that arrives without admission has reached its limit.
     Flooding,
@@ -39,6 +44,7 @@ impl Cause {
     pub fn label(self) -> &'static str {
         match self {
             Cause::AboveShare => "above_share",
+            Cause::AboveUserShare => "above_user_share",
             Cause::Stalled => "stalled",
             Cause::Flooding => "flooding",
             Cause::Forwarded => "forwarded",
@@ -49,6 +55,7 @@ impl Cause {
     pub fn explain(self, held: u64, share: u64) -> String {
         let why = match self {
             Cause::AboveShare => format!("while other clients wait, and its share is {share} bytes"),
+            Cause::AboveUserShare => "while other users wait, and its user exceeds its share".to_owned(),
             Cause::Stalled => "while other clients wait, and a message makes no progress".to_owned(),
             Cause::Forwarded => "here, and more on the leader, where other clients wait".to_owned(),
             Cause::Flooding => {
@@ -76,6 +83,22 @@ pub fn max_min_share(mut held: Vec<u64>, mut budget: u64) -> u64 {
     budget / shares
 }
 
+/// Marks the connections of the users that hold more than their share of `budget`. The connections without a
+/// user count as one user.
+pub fn mark_users_above_share(clients: &[Arc<Client>], budget: u64) {
+    let mut held = BTreeMap::new();
+    for client in clients {
+        *held.entry(client.user()).or_insert(0) += client.get(Count::Memory);
+    }
+    // The user with the least memory is never above its share, and so neither is the only one.
+    let least = held.values().copied().min().unwrap_or(0);
+    let share = max_min_share(held.values().copied().collect(), budget).max(least);
+    for client in clients {
+        let is_above = held.get(&client.user()).is_some_and(|held| *held > share);
+        client.is_user_above_share.store(is_above, Ordering::Relaxed);
+    }
+}
+
 /// Returns the connections with the most buffers, so that the others have at most `bytes_max`.
 pub fn flooding(mut clients: Vec<Arc<Client>>, bytes_max: u64) -> Vec<Arc<Client>> {
     clients.sort_by_cached_key(|client| client.get(Count::Buffered));
@@ -87,9 +110,10 @@ pub fn flooding(mut clients: Vec<Arc<Client>>, bytes_max: u64) -> Vec<Arc<Client
     clients
 }
 
-/// A task that waits for memory. The smallest one has the connection with the least memory.
+/// A task that waits for memory. The smallest one is served first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Demand {
+    pub is_user_above_share: bool,
     /// Bytes that its connection holds.
     pub held: u64,
     /// Bytes that it waits for.
@@ -101,6 +125,8 @@ pub struct Demand {
 pub struct Shortage {
     /// Bytes that one connection may keep.
     pub share: u64,
+    /// Bytes that a connection may keep even if its user is above its share.
+    pub share_min: u64,
     /// Bytes by which the budget is exceeded.
     pub excess: u64,
     /// Memory for all clients, in bytes.
@@ -152,6 +178,11 @@ impl Rounds {
         let held_max = shortage
             .share
             .max(smallest.map_or(u64::MAX, |waiter| waiter.held));
+        // The large connections of other users are then spared.
+        let has_user_above = clients.iter().any(|client| {
+            client.is_user_above_share.load(Ordering::Relaxed)
+                && client.get(Count::Memory) > shortage.share_min
+        });
         let mut candidates = Vec::new();
         for client in clients {
             let bytes = client.get(Count::ReceivedBytes) + client.get(Count::SentBytes);
@@ -174,8 +205,11 @@ impl Rounds {
             let seconds = held as f64 / (rate + RATE_MIN);
             // While the queue moves, a connection that transfers all its memory within a second is only busy.
             let is_busy = shortage.is_moving && seconds < 1.0;
-            if held > held_max && !is_busy {
+            let is_user_above = client.is_user_above_share.load(Ordering::Relaxed);
+            if held > held_max && !is_busy && (is_user_above || !has_user_above) {
                 candidates.push((Cause::AboveShare, seconds, held, client));
+            } else if held > shortage.share_min && !is_busy && is_user_above && !waiter.is_user_above_share {
+                candidates.push((Cause::AboveUserShare, seconds, held, client));
             } else if now >= at + STALLED_AFTER && waiter.held <= shortage.budget / 2 {
                 candidates.push((Cause::Stalled, seconds, held, client));
             }

@@ -135,10 +135,9 @@ impl ResponseWriter {
     /// Ends the call with `status`. Within a message, resets the stream instead: the client would report only
     /// a truncated message, but it repeats the call after the reset. So the call must only read.
     pub async fn finish(mut self, status: Status) {
-        let mut trailers = HeaderMap::new();
         let is_complete = !self.has_partial_message() && self.flush().await.is_ok();
-        let end = if is_complete && status.add_header(&mut trailers).is_ok() {
-            Ok(Frame::trailers(trailers))
+        let end = if is_complete {
+            trailers(&status)
         } else {
             Err(Status::unavailable(status.message()))
         };
@@ -152,18 +151,18 @@ pub fn grpc_body(chunks: impl Stream<Item = Result<Bytes, Status>> + Send + 'sta
         let mut chunks = chunks?;
         Some(match chunks.next().await.unwrap_or_else(|| Err(Status::ok(""))) {
             Ok(chunk) => (Ok(Frame::data(chunk)), Some(chunks)),
-            Err(status) => {
-                let mut trailers = HeaderMap::new();
-                (
-                    status
-                        .add_header(&mut trailers)
-                        .map(|()| Frame::trailers(trailers)),
-                    None,
-                )
-            }
+            Err(status) => (trailers(&status), None),
         })
     });
     Body::new(StreamBody::new(frames.fuse()))
+}
+
+/// Returns the frame that ends a response with `status`.
+pub fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
+    let mut trailers = HeaderMap::new();
+    status
+        .add_header(&mut trailers)
+        .map(|()| Frame::trailers(trailers))
 }
 
 fn disconnected() -> Status {

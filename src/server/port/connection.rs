@@ -66,7 +66,7 @@ pub struct ServedConnection<S> {
     pub limits: PortLimits,
     pub account: Account,
     pub activity: Arc<Activity>,
-    /// True when the port has stopped.
+    /// True when the port has stopped, or the certificate of the client is no longer valid.
     pub stop: watch::Receiver<bool>,
 }
 

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use nezha_transport::{TlsAcceptor, client_name};
+use nezha_transport::{REJECTION_GRACE, TlsAcceptor, client_name};
 use prometheus::IntGauge;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{CLOSE_WAIT, PortService, ServedConnection};
@@ -22,6 +23,8 @@ use crate::server::memory::{Accountant, CONNECTION_BYTES, Purpose};
 
 /// Maximum time until a client has sent the start of HTTP/1.1 or HTTP/2, including the TLS handshake.
 const PREFACE_WAIT: Duration = Duration::from_secs(10);
+/// The type of the record that starts a TLS connection.
+const TLS_FIRST_BYTE: u8 = 22;
 /// Pause after a failed accept. Without free descriptors, accepting fails immediately each time.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of bytes that are read from a client after it was cut off.
@@ -34,6 +37,8 @@ pub struct PortServer<S> {
     pub limits: PortLimits,
     /// `None`: without TLS.
     pub tls: Option<TlsAcceptor>,
+    /// Whether a port with TLS also serves connections without it.
+    pub allows_plaintext: bool,
     /// Counts the memory of its connections.
     pub accountant: Arc<Accountant>,
     /// Serves its requests.
@@ -65,11 +70,15 @@ impl<S: PortService> PortServer<S> {
         stream: Box<dyn Io>,
         from: SocketAddr,
         activity: Arc<Activity>,
-        stop: watch::Receiver<bool>,
+        mut stop: watch::Receiver<bool>,
     ) {
         let _open = OpenGauge::new(self.limits.port);
+        // At most one task, whose end closes the connection. Dropping the set aborts it.
+        let mut certificate_watch = JoinSet::new();
         let opening = async {
-            let (stream, name) = self.handshake(stream, from).await?;
+            let (stream, name) = self
+                .handshake(stream, from, &mut stop, &mut certificate_watch)
+                .await?;
             Some((
                 socket::open(stream, self.limits.port == CLIENT_PORT.port)
                     .await
@@ -90,10 +99,16 @@ impl<S: PortService> PortServer<S> {
             activity,
             stop,
         };
-        let result = if state.is_http2 {
-            http2::serve(served, &mut socket, state.clone()).await
-        } else {
-            served.serve_http1(&mut socket, &state).await
+        let result = tokio::select! {
+            biased;
+            Some(_) = certificate_watch.join_next() => return,
+            result = async {
+                if state.is_http2 {
+                    http2::serve(served, &mut socket, state.clone()).await
+                } else {
+                    served.serve_http1(&mut socket, &state).await
+                }
+            } => result,
         };
         if let Err(error) = result {
             tracing::debug!(%from, error, "connection failed");
@@ -110,12 +125,33 @@ impl<S: PortService> PortServer<S> {
     }
 
     /// Runs the TLS handshake if the port has one. Also returns the name in the certificate of the client.
-    async fn handshake(&self, stream: Box<dyn Io>, from: SocketAddr) -> Option<(Box<dyn Io>, String)> {
+    /// Watches this certificate in a task, and replaces `stop` by a signal that its rejection also sets.
+    async fn handshake(
+        &self,
+        mut stream: Box<dyn Io>,
+        from: SocketAddr,
+        stop: &mut watch::Receiver<bool>,
+        tasks: &mut JoinSet<()>,
+    ) -> Option<(Box<dyn Io>, String)> {
         let Some(tls) = &self.tls else {
             return Some((stream, String::new()));
         };
+        if self.allows_plaintext {
+            let mut peeked = BufReader::with_capacity(1, stream);
+            if peeked.fill_buf().await.ok()? != [TLS_FIRST_BYTE] {
+                return Some((Box::new(peeked), String::new()));
+            }
+            stream = Box::new(peeked);
+        }
+        let certificate = tls.watch_certificate();
         match tls.accept(stream).await {
             Ok(stream) => {
+                if let Some(chain) = stream.get_ref().1.peer_certificates() {
+                    let rejected = certificate.rejected(chain.into(), from.to_string());
+                    let connection_stop = watch::Sender::new(false);
+                    let port_stop = std::mem::replace(stop, connection_stop.subscribe());
+                    tasks.spawn(stop_connection(rejected, port_stop, connection_stop));
+                }
                 let name = client_name(&stream).unwrap_or_default();
                 return Some((Box::new(stream), name));
             }
@@ -130,6 +166,22 @@ impl<S: PortService> PortServer<S> {
         }
         None
     }
+}
+
+/// Starts the graceful shutdown of a connection when its certificate is `rejected` or its port stops. Returns
+/// only after a rejection, when the connection must be closed.
+async fn stop_connection(
+    rejected: impl Future<Output = ()>,
+    mut port_stop: watch::Receiver<bool>,
+    connection_stop: watch::Sender<bool>,
+) {
+    let grace = tokio::select! {
+        biased;
+        () = rejected => REJECTION_GRACE,
+        _ = port_stop.wait_for(|stop| *stop) => Duration::MAX,
+    };
+    connection_stop.send_replace(true);
+    sleep(grace).await;
 }
 
 /// Counts a connection in [`CONNECTIONS`] until it is dropped.

@@ -143,7 +143,7 @@ impl Machine {
 
     fn append_txn(&mut self, txn: TxnRequest) {
         let prepared = prepare(txn, &self.node.store.super_version(), &|| false).unwrap();
-        self.append(command::txn(prepared.txn, &prepared.values));
+        self.append(command::txn(Default::default(), prepared.txn, &prepared.values));
     }
 
     fn txn(&mut self, txn: TxnRequest) -> ApplyResult {
@@ -215,7 +215,13 @@ fn revisions_count_the_entries_that_change_keys() {
         machine.node.append(1, Payload::Blank);
         machine.append(Command::delete(b"absent"));
         machine.append(Command::put(b"a", b"1"));
-        machine.append(command::put("a".into(), "2".into(), 0, Some(0)));
+        machine.append(command::put(
+            Default::default(),
+            "a".into(),
+            "2".into(),
+            0,
+            Some(0),
+        ));
         machine.append_txn(txn(vec![], vec![put("b", "1"), put("c", "1")], vec![]));
         machine.append_txn(txn(vec![], vec![delete("x", "")], vec![]));
         machine.append(Command::delete(b"a"));
@@ -358,7 +364,7 @@ fn a_transaction_with_outdated_values_is_refused() {
         for request in [swap.clone(), keep.clone()] {
             let prepared = prepare(request, &machine.node.store.super_version(), &|| false).unwrap();
             machine.append(Command::put(b"a", b"a long value, not inline"));
-            machine.append(command::txn(prepared.txn, &prepared.values));
+            machine.append(command::txn(Default::default(), prepared.txn, &prepared.values));
             assert_eq!(machine.last_result().err(), Some(Refusal::Conflict));
         }
         machine.txn(keep).unwrap();

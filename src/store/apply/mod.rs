@@ -12,7 +12,6 @@ mod history;
 mod relocate;
 mod txn;
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -21,8 +20,10 @@ use nezha_api::log::request::Request;
 use nezha_vlog::{Command, Entry, Payload, RecordRef};
 use parking_lot::MutexGuard;
 
+use super::command::DecodedCommand;
 use super::index::feature_level;
 use super::index::{Index, IndexError};
+use super::system::auth::{self, Auth};
 use super::system::{Alarms, alarm, lease};
 use super::txn::{CommandError, CommandResult, PinnedView, RangeRead, Refusal, TxnResult};
 use super::{Store, SuperVersion, command};
@@ -86,12 +87,15 @@ impl Store {
                 .unwrap_or(u64::MAX)
                 .max(first.log_id.index);
             let alone = entries.iter().zip(requests).position(|(entry, request)| {
-                needs_own_batch(request.as_deref(), &|| (context.responds)(entry.log_id.index))
+                needs_own_batch(request.as_ref().map(|(_, request)| &**request), &|| {
+                    (context.responds)(entry.log_id.index)
+                })
             });
             let end = alone.map_or(entries.len(), |alone| alone.max(1));
             let end = end.min(entries.partition_point(|entry| entry.log_id.index <= pause_at));
             results.extend(apply_batch(
                 super_version.index(),
+                &self.auth,
                 &entries[..end],
                 requests,
                 context,
@@ -102,7 +106,7 @@ impl Store {
         if requests
             .iter()
             .flatten()
-            .any(|request| matches!(**request, Request::Alarm(_)))
+            .any(|(_, request)| matches!(**request, Request::Alarm(_)))
         {
             self.alarms.store(Arc::new(Alarms::read(super_version.index())?));
         }
@@ -128,7 +132,7 @@ fn pin_for_response(super_version: &Arc<SuperVersion>, result: &mut CommandResul
 }
 
 /// Returns the request of each entry that has a command.
-fn decode(entries: &[Entry]) -> Result<Vec<Option<Cow<'static, Request>>>, IndexError> {
+fn decode(entries: &[Entry]) -> Result<Vec<Option<DecodedCommand>>, IndexError> {
     let decode = |entry: &Entry| match &entry.payload {
         Payload::Blank | Payload::Membership(_) => Ok(None),
         Payload::Command(Command::WithoutValues { request, records }) => {
@@ -152,7 +156,7 @@ fn needs_own_batch(request: Option<&Request>, responds: &dyn Fn() -> bool) -> bo
     match request {
         Some(Request::Txn(txn)) => txn::reads_committed_index(txn, responds),
         Some(Request::LeaseRevoke(_) | Request::SetHistoryLimit(_)) => true,
-        Some(Request::Compact(_) | Request::BumpRevision(_)) => true,
+        Some(Request::Compact(_) | Request::BumpRevision(_) | Request::Auth(_)) => true,
         Some(Request::LeaseGrant(_) | Request::LeaseCheckpoint(_)) => false,
         Some(Request::Alarm(_) | Request::RaiseFeatureLevel(_) | Request::ClockMs(_)) | None => false,
     }
@@ -172,7 +176,9 @@ pub fn apply_entries(
         max_node_id,
         ..ApplyContext::default()
     };
-    apply_batch(index, &entries, &decode(&entries)?, &context, |_| Ok(()))
+    let auth = Auth::default();
+    auth.replace(auth::AuthState::read(index)?);
+    apply_batch(index, &auth, &entries, &decode(&entries)?, &context, |_| Ok(()))
 }
 
 /// Applies entries, and commits them in one write together with the applied log id. Each entry sees the
@@ -180,8 +186,9 @@ pub fn apply_entries(
 /// commit.
 fn apply_batch(
     index: &dyn Index,
+    auth: &Auth,
     entries: &[Entry],
-    requests: &[Option<Cow<'_, Request>>],
+    requests: &[Option<DecodedCommand>],
     context: &ApplyContext<'_>,
     pin: impl Fn(&mut CommandResult) -> Result<(), IndexError>,
 ) -> Result<Vec<ApplyResult>, IndexError> {
@@ -191,7 +198,7 @@ fn apply_batch(
     let mut results = Vec::with_capacity(entries.len());
     for (entry, request) in entries.iter().zip(requests) {
         batch.advance(entry.log_id)?;
-        let applied = apply_entry(&mut batch, entry, request.as_deref(), context);
+        let applied = apply_entry(&mut batch, auth, entry, request.as_ref(), context);
         results.push(match applied {
             Ok(txn) => Ok(CommandResult {
                 revision: batch.state.revision,
@@ -208,7 +215,12 @@ fn apply_batch(
         batch.record_changes();
     }
     results.iter_mut().flatten().try_for_each(pin)?;
-    index.commit(batch.into_write_set())?;
+    let writes = batch.into_write_set();
+    if matches!(&requests[0], Some((_, request)) if matches!(**request, Request::Auth(_))) {
+        auth.commit(index, writes)?;
+    } else {
+        index.commit(writes)?;
+    }
     if let Some(on_changes) = context.on_changes {
         change_lists.into_iter().for_each(on_changes);
     }
@@ -217,8 +229,9 @@ fn apply_batch(
 
 fn apply_entry(
     batch: &mut Batch<'_>,
+    auth: &Auth,
     entry: &Entry,
-    request: Option<&Request>,
+    command: Option<&DecodedCommand>,
     context: &ApplyContext<'_>,
 ) -> Result<TxnResult, CommandError> {
     if let Payload::Membership(bytes) = &entry.payload {
@@ -226,28 +239,40 @@ fn apply_entry(
         batch.state.membership_log_id = Some(entry.log_id);
         batch.state.membership = bytes.clone();
     }
-    match request {
-        Some(Request::Txn(txn)) => {
+    let Some((caller, request)) = command else {
+        return Ok(TxnResult::default());
+    };
+    let mut needs = Vec::new();
+    if auth.is_enabled() {
+        needs = auth::of_request(request, records(entry));
+        auth.check(*caller, &needs, Some(&mut batch.system))?;
+    }
+    match &**request {
+        Request::Txn(txn) => {
             let applier = TxnApplier {
                 batch,
                 records: records(entry),
                 responds: (context.responds)(entry.log_id.index),
             };
-            return applier.apply(txn);
+            let result = applier.apply(txn)?;
+            auth.record_writer(*caller, &needs, &mut batch.system)?;
+            return Ok(result);
         }
-        Some(Request::LeaseGrant(grant)) => lease::grant(&mut batch.system, grant, entry.log_id.index)?,
-        Some(Request::LeaseRevoke(revoke)) => {
+        Request::LeaseGrant(grant) => {
+            lease::grant(&mut batch.system, grant, entry.log_id.index, caller.user_id)?
+        }
+        Request::LeaseRevoke(revoke) => {
             for key in lease::revoke(&mut batch.system, revoke)? {
                 batch.change_key(&key, None)?;
             }
         }
-        Some(Request::LeaseCheckpoint(checkpoint)) => lease::checkpoint(&mut batch.system, checkpoint)?,
-        Some(Request::Alarm(alarm)) => alarm::apply(&mut batch.system, alarm)?,
-        Some(Request::ClockMs(clock_ms)) => batch.set_clock(*clock_ms),
-        Some(Request::SetHistoryLimit(limit)) => batch.set_history_limit(limit)?,
-        Some(Request::Compact(revision)) => batch.compact(*revision)?,
-        Some(Request::BumpRevision(revision)) => batch.bump_revision(*revision)?,
-        Some(Request::RaiseFeatureLevel(raise)) => {
+        Request::LeaseCheckpoint(checkpoint) => lease::checkpoint(&mut batch.system, checkpoint)?,
+        Request::Alarm(alarm) => alarm::apply(&mut batch.system, alarm)?,
+        Request::ClockMs(clock_ms) => batch.set_clock(*clock_ms),
+        Request::SetHistoryLimit(limit) => batch.set_history_limit(limit)?,
+        Request::Compact(revision) => batch.compact(*revision)?,
+        Request::BumpRevision(revision) => batch.bump_revision(*revision)?,
+        Request::RaiseFeatureLevel(raise) => {
             // The leader has not asked a member that was added in the meantime.
             if batch.state.membership_log_id.map_or(0, |id| id.index) != raise.membership_index {
                 return Err(Refusal::Conflict.into());
@@ -255,7 +280,14 @@ fn apply_entry(
             feature_level::check("the cluster", raise.level).map_err(IndexError::from)?;
             batch.state.feature_level = batch.state.feature_level.max(raise.level);
         }
-        None => {}
+        Request::Auth(request) => {
+            let log_index = entry.log_id.index;
+            let change = request
+                .change
+                .as_ref()
+                .ok_or(IndexError::UnknownRequest { log_index })?;
+            auth::apply(&auth.state(), &mut batch.system, change)?;
+        }
     }
     Ok(TxnResult::default())
 }

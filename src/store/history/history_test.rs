@@ -95,7 +95,7 @@ impl Fixture {
 
     fn txn(&mut self, operations: Vec<Op>) {
         let prepared = self.prepare(operations);
-        self.append(command::txn(prepared.txn, &prepared.values));
+        self.append(command::txn(Default::default(), prepared.txn, &prepared.values));
     }
 
     fn apply(&self) {

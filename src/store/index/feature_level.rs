@@ -47,6 +47,7 @@ pub fn needed_by(request: &Request) -> u32 {
         | Request::LeaseRevoke(_)
         | Request::LeaseCheckpoint(_)
         | Request::Alarm(_)
+        | Request::Auth(_)
         | Request::ClockMs(_)
         | Request::SetHistoryLimit(_)
         | Request::Compact(_)

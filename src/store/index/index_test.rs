@@ -102,9 +102,15 @@ impl LogGen {
         };
         self.writes.push((record.clone(), precondition));
         let command = if is_delete {
-            command::delete(&record.key, precondition)
+            command::delete(Default::default(), &record.key, precondition)
         } else {
-            command::put(record.key.clone(), Bytes::new(), 0, precondition)
+            command::put(
+                Default::default(),
+                record.key.clone(),
+                Bytes::new(),
+                0,
+                precondition,
+            )
         };
         Command::WithoutValues {
             request: command.request().to_vec().into(),

@@ -34,7 +34,13 @@ fn filled(mut node: Node) -> Node {
     let commands = [
         command::request(Request::SetHistoryLimit(limit)),
         command::request(Request::LeaseGrant(LeaseGrant { id: -1, ttl: 60 })),
-        command::put("a".into(), "a value that is not inline".into(), -1, None),
+        command::put(
+            Default::default(),
+            "a".into(),
+            "a value that is not inline".into(),
+            -1,
+            None,
+        ),
         Command::put(b"b", b"old"),
         Command::put(b"b", b"new"),
         command::request(Request::Alarm(alarm)),

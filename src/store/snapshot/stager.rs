@@ -91,6 +91,9 @@ impl SnapshotStager {
     /// Errors: `InvalidSnapshot` if this build cannot decode it.
     pub(crate) fn push_row(&mut self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
         system::describe(&key, &value).map_err(|e| invalid(e.to_string()))?;
+        planted!("snapshot-misses-users" => if system::describe(&key, &value)?.table == "users" {
+            return Ok(());
+        });
         self.entries_bytes += 2 * size_of::<Bytes>() + key.len() + value.len();
         self.system.push((key, Some(value)));
         self.write_if_full()

@@ -27,6 +27,15 @@ pub struct Lease {
     /// Sum of the lengths of its keys in bytes.
     #[prost(uint64, tag = "5")]
     pub key_bytes: u64,
+    /// Id of the user that has requested the lease; 0: none.
+    #[prost(uint64, tag = "6")]
+    pub user_id: u64,
+    /// The last user that has passed the check for attaching a key, and so may write all keys.
+    #[prost(uint64, tag = "7")]
+    pub writer_id: u64,
+    /// Revision of users and roles at this check.
+    #[prost(uint64, tag = "8")]
+    pub writer_revision: u64,
 }
 
 impl Row for Lease {
@@ -92,6 +101,16 @@ pub(crate) fn get(rows: &mut SystemBatch<'_>, id: i64) -> Result<Option<Lease>, 
     rows.get(&id.to_be_bytes())
 }
 
+/// Returns the first key of a lease from `start` up to but excluding `end`.
+pub(super) fn first_key(
+    rows: &mut SystemBatch<'_>,
+    id: i64,
+    start: &[u8],
+    end: Option<&[u8]>,
+) -> Result<Option<Bytes>, IndexError> {
+    rows.first_key::<LeaseKey>(&id.to_be_bytes(), start, end)
+}
+
 /// Creates, changes or deletes a lease.
 pub(crate) fn set(rows: &mut SystemBatch<'_>, id: i64, lease: Option<Lease>) {
     rows.set(&id.to_be_bytes(), lease);
@@ -101,6 +120,7 @@ pub(crate) fn grant(
     rows: &mut SystemBatch<'_>,
     grant: &LeaseGrant,
     log_index: u64,
+    user_id: u64,
 ) -> Result<(), CommandError> {
     alarm::check(rows, true)?;
     if get(rows, grant.id)?.is_some() {
@@ -109,6 +129,7 @@ pub(crate) fn grant(
     let lease = Lease {
         ttl: grant.ttl,
         grant_index: log_index,
+        user_id,
         ..Lease::default()
     };
     set(rows, grant.id, Some(lease));
@@ -123,7 +144,7 @@ pub(crate) fn revoke(rows: &mut SystemBatch<'_>, revoke: &LeaseRevoke) -> Result
         return Err(Refusal::LeaseNotFound.into());
     }
     set(rows, revoke.id, None);
-    Ok(rows.index.view()?.lease_keys(revoke.id)?)
+    Ok(rows.view()?.lease_keys(revoke.id)?)
 }
 
 /// Records the remaining time of leases.

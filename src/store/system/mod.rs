@@ -5,6 +5,7 @@
 //! and the functions that apply its requests, and one line in `TABLES`.
 
 pub(crate) mod alarm;
+pub mod auth;
 pub(crate) mod lease;
 mod row;
 
@@ -12,8 +13,7 @@ use crate::index::IndexError;
 
 pub use alarm::Alarms;
 pub use lease::Lease;
-pub use row::RowText;
-pub(crate) use row::SystemBatch;
+pub use row::{RowText, SystemBatch};
 
 use row::{Row, invalid_row};
 
@@ -21,7 +21,14 @@ use row::{Row, invalid_row};
 type Describe = fn(&[u8], &[u8]) -> Option<RowText>;
 
 /// All tables, by id. The ids are part of the formats of index, snapshots and hashes.
-const TABLES: [(u8, Describe); 3] = [table::<Alarms>(), table::<Lease>(), table::<lease::LeaseKey>()];
+const TABLES: [(u8, Describe); 6] = [
+    table::<Alarms>(),
+    table::<Lease>(),
+    table::<lease::LeaseKey>(),
+    table::<auth::Settings>(),
+    table::<auth::User>(),
+    table::<auth::Role>(),
+];
 
 const fn table<R: Row>() -> (u8, Describe) {
     (R::TABLE, row::describe::<R>)
@@ -63,11 +70,17 @@ mod tests {
         );
         assert_eq!(
             text(&id(2, b""), lease).unwrap(),
-            "leases 111: Lease { ttl: 60, grant_index: 9, remaining_ttl: 5, keys: 1, key_bytes: 3 }"
+            "leases 111: Lease { ttl: 60, grant_index: 9, remaining_ttl: 5, keys: 1, key_bytes: 3, \
+             user_id: 0, writer_id: 0, writer_revision: 0 }"
         );
         assert_eq!(
             text(&id(3, b"key"), b"").unwrap(),
             "lease-keys 111 \"key\": LeaseKey"
+        );
+        assert_eq!(
+            text(b"\x05ann", b"\x08\x02\x12\x03\x0a\x01h\x18\x03\x22\x01r").unwrap(),
+            "users \"ann\": User { id: 2, password_hash: Some(Secret { .. }), password_revision: 3, \
+             roles: [\"r\"] }"
         );
 
         assert_eq!(text(&[], b""), None, "no table");

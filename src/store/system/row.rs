@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
@@ -60,7 +61,11 @@ fn full_key<R: Row>(key: &[u8]) -> Vec<u8> {
     [&[R::TABLE], key].concat()
 }
 
-fn decode<R: Row>(key: &[u8], value: &[u8]) -> Result<R, IndexError> {
+fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    nezha_api::client::prefix_range(prefix).1.into()
+}
+
+pub(super) fn decode<R: Row>(key: &[u8], value: &[u8]) -> Result<R, IndexError> {
     R::decode(value).map_err(|_| invalid_row(key))
 }
 
@@ -82,9 +87,7 @@ pub(super) fn list<R: Row, T>(
 ) -> Result<Vec<T>, IndexError> {
     let start = full_key::<R>(prefix);
     // An exact end, so that the scan does not step over the deleted rows after the prefix.
-    let last = start.iter().rposition(|byte| *byte != u8::MAX);
-    let mut end = start[..=last.expect("the id of a table is below 255")].to_vec();
-    *end.last_mut().expect("it contains the id") += 1;
+    let end = prefix_end(&start);
     let (mut rows, mut failed) = (Vec::new(), None);
     view.scan_system(&start, &end, &mut |key, value| {
         match R::decode(value)
@@ -100,8 +103,9 @@ pub(super) fn list<R: Row, T>(
 }
 
 /// The rows that a batch of log entries has read or written. Reads see the earlier writes of the batch.
-pub(crate) struct SystemBatch<'a> {
-    pub(super) index: &'a dyn Index,
+pub struct SystemBatch<'a> {
+    index: &'a dyn Index,
+    view: Option<Arc<dyn IndexView + 'a>>,
     slots: BTreeMap<Vec<u8>, Slot>,
 }
 
@@ -111,20 +115,57 @@ struct Slot {
 }
 
 impl<'a> SystemBatch<'a> {
-    pub(crate) fn new(index: &'a dyn Index) -> SystemBatch<'a> {
-        let slots = BTreeMap::new();
-        SystemBatch { index, slots }
+    /// Creates an empty batch.
+    pub fn new(index: &'a dyn Index) -> SystemBatch<'a> {
+        let (view, slots) = (None, BTreeMap::new());
+        SystemBatch { index, view, slots }
+    }
+
+    /// Returns the view that this batch reads from now on.
+    pub fn view(&mut self) -> Result<Arc<dyn IndexView + 'a>, IndexError> {
+        Ok(match &mut self.view {
+            Some(view) => view.clone(),
+            empty => empty.insert(self.index.view()?.into()).clone(),
+        })
     }
 
     /// Returns a row. Reads it from the index at most once.
     pub(super) fn get<R: Row>(&mut self, key: &[u8]) -> Result<Option<R>, IndexError> {
         get(key, |key| {
             if !self.slots.contains_key(key) {
-                let (value, is_changed) = (self.index.system_row(key)?, false);
+                let value = self
+                    .view
+                    .as_ref()
+                    .map_or_else(|| self.index.system_row(key), |view| view.system_row(key));
+                let (value, is_changed) = (value?, false);
                 self.slots.insert(key.to_vec(), Slot { value, is_changed });
             }
             Ok(self.slots[key].value.clone())
         })
+    }
+
+    /// Returns the first key that follows `prefix`, from `start` up to but excluding `end`.
+    pub(super) fn first_key<R: Row>(
+        &mut self,
+        prefix: &[u8],
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, IndexError> {
+        let prefix = full_key::<R>(prefix);
+        let start = [&prefix, start].concat();
+        let end = end.map_or_else(|| prefix_end(&prefix), |end| [&prefix, end].concat());
+        let mut slots = self.slots.range::<Vec<u8>, _>(&start..&end);
+        let mut first = slots.find_map(|(key, slot)| slot.value.as_ref().map(|_| key.clone()));
+        let view = self.view()?;
+        view.scan_system(&start, &first.clone().unwrap_or(end), &mut |key, _| {
+            // The batch has deleted this row.
+            if self.slots.contains_key(key) {
+                return ControlFlow::Continue(());
+            }
+            first = Some(key.to_vec());
+            ControlFlow::Break(())
+        })?;
+        Ok(first.map(|key| Bytes::from(key).slice(prefix.len()..)))
     }
 
     /// Writes a row; `None` deletes it.

@@ -6,6 +6,7 @@
 //!    operations to run.
 //! 3. [`collect_range`] collects the keys of a range for the response.
 
+mod auth_error;
 mod compare;
 mod count;
 mod pending;
@@ -14,6 +15,7 @@ mod range;
 mod read_only;
 mod result;
 
+pub use auth_error::AuthError;
 pub use compare::{Branch, Step, TxnState};
 pub use count::CountCache;
 pub use pending::{PendingRange, PinnedView};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use nezha_api::etcd::AlarmType;
 use nezha_vlog::format::BODY_LEN_MAX;
 
+use super::auth_error::AuthError;
 use super::pending::{PendingRange, PinnedView};
 use super::range::{Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult};
 use crate::index::{AppliedState, IndexError};
@@ -145,6 +146,12 @@ impl From<Refusal> for CommandError {
     }
 }
 
+impl From<AuthError> for CommandError {
+    fn from(error: AuthError) -> Self {
+        Refusal::Auth(error).into()
+    }
+}
+
 impl From<IndexError> for CommandError {
     fn from(error: IndexError) -> Self {
         CommandError::Index(error)
@@ -183,6 +190,8 @@ pub enum Refusal {
     TooManyAlarms,
     /// The command needs this feature level, which the cluster does not have yet.
     FeatureLevel(u32),
+    /// The caller lacks a permission, or a change of users or roles is invalid.
+    Auth(AuthError),
 }
 
 /// Returns the revision at which a request reads; `requested` 0 means the current one. Errors: the store does

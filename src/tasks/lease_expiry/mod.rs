@@ -260,8 +260,7 @@ impl Lessor {
             ttl,
             grant_index,
             remaining_ttl: 0,
-            keys: 0,
-            key_bytes: 0,
+            ..Lease::default()
         };
         let term = self.raft.metrics().term;
         let mut state = self.state.lock();
@@ -408,8 +407,7 @@ mod tests {
             ttl: 2,
             grant_index: 7,
             remaining_ttl: 0,
-            keys: 0,
-            key_bytes: 0,
+            ..Lease::default()
         };
         let now = Instant::now();
         let expires = now + Duration::from_secs(2);

@@ -242,8 +242,7 @@ mod tests {
             ttl,
             grant_index,
             remaining_ttl: 0,
-            keys: 0,
-            key_bytes: 0,
+            ..Lease::default()
         }
     }
 

@@ -30,7 +30,7 @@ def events_in_second_cluster(cluster):
         try:
             cluster.start_apiserver(
                 "b",
-                etcd_servers_overrides="/events#" + ";".join(f"http://{endpoint}" for endpoint in second.endpoints()),
+                etcd_servers_overrides="/events#" + ";".join(second.urls()),
                 # No Event may expire during the check.
                 event_ttl="1h",
                 # Events never have a watch cache, and the other caches delay the start.

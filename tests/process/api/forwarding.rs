@@ -33,8 +33,17 @@ async fn call<A: Message + Default + 'static>(
 fn is_local(path: &str) -> bool {
     let services = ["Maintenance", "PipelineService", "etcdserverpb.Cluster"];
     let reads = ["/Get", "/Scan", "/Range", "/Txn", "/Versions", "/RevisionAt"];
+    let auth_reads = [
+        "/Authenticate",
+        "/AuthStatus",
+        "/UserGet",
+        "/UserList",
+        "/RoleGet",
+        "/RoleList",
+        "/Can",
+    ];
     services.iter().any(|service| path.contains(service)) && !path.ends_with("/Alarm")
-        || reads.iter().any(|read| path.ends_with(read))
+        || reads.iter().chain(&auth_reads).any(|read| path.ends_with(read))
 }
 
 fn needs_leader(result: &Result<(), Status>) -> bool {

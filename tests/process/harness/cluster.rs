@@ -65,6 +65,7 @@ impl Node {
             line.extend([flag.to_string(), value]);
         }
         line.extend(self.origin.iter().cloned());
+        line.extend(self.tls.is_empty().then(|| "--insecure".to_owned()));
         line.extend(self.tls.iter().chain(&self.extra).cloned());
         line
     }

@@ -262,6 +262,8 @@ fn certificates_and_ca_are_replaced_during_load_without_a_failed_request() {
                 used().await;
             }
             trust(&[&new]);
+            // The members close their connections with the old certificates.
+            tokio::time::sleep(nezha_transport::REJECTION_GRACE).await;
             used().await;
             stop.store(true, Ordering::Relaxed);
         };

@@ -1,8 +1,9 @@
-use futures::future::join_all;
+use futures::future::try_join_all;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use nezha_api::client::strip_scheme;
+use nezha_api::errors::Reason;
 use serde::Serialize;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
@@ -22,8 +23,9 @@ Examples:
   kvctl health --cluster
 
 Reads a key through each endpoint, which needs a leader with a majority, and checks whether the
-leader accepts writes.
-Exits with 0 if all endpoints are healthy, 6 if not, 3 if --cluster cannot get the list of members.
+leader accepts writes. If authentication is on, any user can run it; without a user, it works like --service.
+Exits with 0 if all endpoints are healthy, 6 if not, 3 if --cluster cannot get the list of members,
+14 if the login fails.
 JSON keys: endpoint, healthy, took_ms, error, warning (why writes wait). jsonl prints one endpoint per line.";
 
 /// Key of the read; it need not exist.
@@ -63,7 +65,7 @@ pub async fn run(context: &Context, args: HealthArgs) -> Result<(), CliError> {
         context.endpoints.clone()
     };
     let check = |endpoint: String| check(context, endpoint, args.service);
-    let results = join_all(endpoints.iter().cloned().map(check)).await;
+    let results = try_join_all(endpoints.iter().cloned().map(check)).await?;
     match context.plain_format() {
         format @ (Format::Json | Format::Jsonl) => print_json_list(format, &results)?,
         Format::Simple | Format::Table => print(text(&results).as_bytes())?,
@@ -80,40 +82,49 @@ async fn members(context: &Context) -> Result<Vec<String>, CliError> {
     Ok(members.into_iter().map(|member| member.client_endpoint).collect())
 }
 
-async fn check(context: &Context, endpoint: String, service: bool) -> EndpointHealth {
-    let (client, start) = (&context.client, Instant::now());
+async fn check(context: &Context, endpoint: String, service: bool) -> Result<EndpointHealth, CliError> {
     if service {
-        let asked = tokio::time::timeout(
-            context.time_left(context.timeout),
-            service_error(context, &endpoint),
-        )
-        .await;
-        let error = asked.unwrap_or_else(|_| Some("no response from the health service".to_owned()));
-        return EndpointHealth {
-            endpoint,
-            healthy: error.is_none(),
-            took_ms: millis(start.elapsed()),
-            error,
-            warning: None,
-            check: "the health service",
-        };
+        return Ok(check_service(context, endpoint).await);
     }
+    let (client, start) = (&context.client, Instant::now());
     let read = client.check_linearizable_read(&endpoint, KEY).await;
-    let took_ms = millis(start.elapsed());
-    let (error, warning) = match read {
-        Ok(_) => match client.service_status(&endpoint).await {
-            Ok((_, status)) => (some(status.write_error), some(status.slow_commit)),
-            Err(error) => (Some(cause(&error)), None),
-        },
+    let (took_ms, has_read) = (millis(start.elapsed()), read.is_ok());
+    let status = match read.map_err(|error| (error.reason(), error)) {
+        Ok(_) | Err((Some(Reason::PermissionDenied), _)) => client.service_status(&endpoint).await,
+        Err((Some(Reason::UserRequired), _)) => {
+            nezha_api::errln!("{endpoint}: writes are not checked without a user; set --user");
+            return Ok(check_service(context, endpoint).await);
+        }
+        Err((Some(Reason::LoginFailed), error)) => return Err(error.into()),
+        Err((_, error)) => Err(error),
+    };
+    let (error, warning) = match status {
+        // The user may not read the key, but the member has checked a read itself.
+        Ok((_, status)) if !has_read && !status.read_error.is_empty() => (Some(status.read_error), None),
+        Ok((_, status)) => (some(status.write_error), some(status.slow_commit)),
         Err(error) => (Some(cause(&error)), None),
     };
-    EndpointHealth {
+    Ok(EndpointHealth {
         endpoint,
         healthy: error.is_none(),
         took_ms,
         error,
         warning,
         check: "a linearizable read",
+    })
+}
+
+async fn check_service(context: &Context, endpoint: String) -> EndpointHealth {
+    let (start, timeout) = (Instant::now(), context.time_left(context.timeout));
+    let asked = tokio::time::timeout(timeout, service_error(context, &endpoint)).await;
+    let error = asked.unwrap_or_else(|_| Some("no response from the health service".to_owned()));
+    EndpointHealth {
+        endpoint,
+        healthy: error.is_none(),
+        took_ms: millis(start.elapsed()),
+        error,
+        warning: None,
+        check: "the health service",
     }
 }
 
@@ -121,7 +132,7 @@ async fn check(context: &Context, endpoint: String, service: bool) -> EndpointHe
 async fn service_error(context: &Context, endpoint: &str) -> Option<String> {
     // The dialer adds TLS.
     let channel = match Endpoint::from_shared(format!("http://{}", strip_scheme(endpoint))) {
-        Ok(endpoint) => context.dialer.lazy(endpoint),
+        Ok(endpoint) => context.options.dialer.lazy(endpoint),
         Err(error) => return Some(error.to_string()),
     };
     let request = HealthCheckRequest {

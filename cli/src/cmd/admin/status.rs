@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::args::Format;
 use crate::clocks::{ClockOffset, differing_clocks};
 use crate::context::Context;
-use crate::error::{CliError, Exit, cause};
+use crate::error::{CliError, Exit, cause, check_access};
 use crate::output::{cluster_id, format_bytes, format_table, print, print_json, print_json_list};
 
 const EXAMPLES: &str = "\
@@ -25,7 +25,7 @@ slow or absent member. The column ERRORS also shows warnings, such as a certific
 30 days, or a clock that differs from the others by more than a second. They do not make the cluster
 unhealthy.
 Exits with 0 if the cluster is healthy, 6 if not, 9 if replicas are inconsistent, 3 if no member is
-reachable.
+reachable, 14 if the members require a user or reject the login.
 JSON keys: healthy, available, summary, slow_commit (null, or the oldest log entry that waits for its commit
 and the members that lack it), cluster_id, leader_id, term, members; of a member: id, name,
 endpoint, reachable, role, voter, ready, term, last_log_index, committed_index, applied_index, flushed_index,
@@ -57,6 +57,7 @@ pub async fn run(context: &Context, _args: StatusArgs) -> Result<(), CliError> {
     // The second half is for members that only the others know.
     let client = context.client_with_timeout((context.timeout / 2).min(MEMBER_TIMEOUT))?;
     let (members, statuses) = fetch(&client, &context.endpoints).await;
+    check_access(statuses.iter().map(|status| &status.result))?;
     let report = Report::new(&members, statuses);
     let format = context.table_format();
     match format {

@@ -4,10 +4,9 @@ use clap::Subcommand;
 use nezha_api::ClientError;
 use serde::Serialize;
 
-use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, Exit};
-use crate::output::{KeyJson, format_table, lease_id, print, print_json, print_json_list, print_line};
+use crate::output::{KeyJson, lease_id, show, show_list};
 
 /// `kvctl lease ...`
 #[derive(Debug, Subcommand)]
@@ -120,7 +119,10 @@ pub async fn run(context: &Context, command: LeaseCommand) -> Result<(), CliErro
             show(context, &lease, &format!("lease {} is revoked", lease.id))
         }
         LeaseCommand::KeepAlive { id, once } => keep_alive(context, id, once).await,
-        LeaseCommand::List => list(context).await,
+        LeaseCommand::List => {
+            let leases = context.client.leases().await?;
+            show_list(context, "LEASE", "id", leases.into_iter().map(lease_id))
+        }
         LeaseCommand::TimeToLive { id, keys } => time_to_live(context, id, keys).await,
     }
 }
@@ -162,26 +164,6 @@ async fn keep_alive(context: &Context, id: i64, once: bool) -> Result<(), CliErr
     }
 }
 
-async fn list(context: &Context) -> Result<(), CliError> {
-    let leases = context.client.leases().await?;
-    let format = context.table_format();
-    match format {
-        Format::Json | Format::Jsonl => {
-            let leases: Vec<LeaseJson> = leases.into_iter().map(|id| LeaseJson::new(id, None)).collect();
-            print_json_list(format, &leases)
-        }
-        Format::Table => {
-            let rows = leases.into_iter().map(|id| vec![lease_id(id)]).collect();
-            print(format_table(format, &["LEASE"], rows).as_bytes())
-        }
-        // Without a header, for scripts.
-        Format::Simple => {
-            let lines: String = leases.into_iter().map(|id| lease_id(id) + "\n").collect();
-            print(lines.as_bytes())
-        }
-    }
-}
-
 async fn time_to_live(context: &Context, id: i64, keys: bool) -> Result<(), CliError> {
     let found = context.client.lease_time_to_live(id, keys).await?;
     if found.ttl < 0 {
@@ -201,14 +183,6 @@ async fn time_to_live(context: &Context, id: i64, keys: bool) -> Result<(), CliE
         ..LeaseJson::new(id, Some(found.ttl))
     };
     show(context, &lease, &text)
-}
-
-/// Prints a lease as JSON, or `text` in the other formats.
-fn show(context: &Context, lease: &LeaseJson, text: &str) -> Result<(), CliError> {
-    match context.plain_format() {
-        format @ (Format::Json | Format::Jsonl) => print_json(format, lease),
-        Format::Simple | Format::Table => print_line(text),
-    }
 }
 
 fn not_found(id: i64) -> CliError {

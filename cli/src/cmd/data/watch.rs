@@ -14,6 +14,7 @@ use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, exit_code_of};
 use crate::output::{KeyJson, ValueJson, format_value, metadata, print_json, print_line};
+use crate::password::PASSWORD_VARIABLE;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -165,6 +166,7 @@ impl Change {
             .env("KVCTL_WATCH_REVISION", self.kv.mod_revision.to_string())
             .env("KVCTL_WATCH_TYPE", self.type_name())
             .env("KVCTL_WATCH_KEY", context.encoding.encode(&self.kv.key))
+            .env_remove(PASSWORD_VARIABLE)
             .stdin(Stdio::piped())
             .spawn()
             .map_err(CliError::io("run the command"))?;

@@ -31,11 +31,16 @@ impl Kvd {
 
     /// Starts n1, the only member of a new cluster, and waits until it serves. Its revision is 1.
     pub fn start() -> Kvd {
+        Kvd::start_with("")
+    }
+
+    /// As [`Kvd::start`], with further options of kvd.
+    pub fn start_with(options: &str) -> Kvd {
         let mut node = Kvd::stopped();
         let (client, peer) = (&node.endpoint, &node.peer);
         node.execute(&format!(
             "kvd --name n1 --initial-cluster n1={peer} --data-dir DIR --listen-client {client} \
-             --listen-peer {peer}"
+             --listen-peer {peer} {options}"
         ));
         node.run(&["--timeout", "60s", "get", "k", "--allow-missing"])
             .is(0, "");

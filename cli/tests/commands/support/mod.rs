@@ -81,6 +81,8 @@ pub fn command(args: &[&str], env: &[(&str, &str)]) -> Command {
     command
         .args(args)
         .env_remove("KVCTL_ENDPOINTS")
+        .env_remove("KVCTL_USER")
+        .env_remove("KVCTL_PASSWORD")
         .env_remove("NO_COLOR");
     command.envs(env.iter().copied());
     command

@@ -171,6 +171,7 @@ impl Model {
             // The model keeps all versions.
             Request::ClockMs(_) | Request::SetHistoryLimit(_) | Request::Compact(_) => {}
             Request::Alarm(_) => unreachable!("simulated clients do not change alarms"),
+            Request::Auth(_) => unreachable!("simulated clients do not change users"),
             Request::BumpRevision(_) => unreachable!("simulated clients do not bump the revision"),
         }
     }
@@ -299,9 +300,10 @@ mod tests {
             model.apply(id(term, index), &Payload::Command(command.seal(index)));
             model.rows().get(&b"k"[..]).map(Row::describe)
         };
-        let put =
-            |value: &'static [u8], precondition| command::put("k".into(), value.into(), 0, precondition);
-        let delete = |precondition| command::delete(&"k".into(), precondition);
+        let put = |value: &'static [u8], precondition| {
+            command::put(Default::default(), "k".into(), value.into(), 0, precondition)
+        };
+        let delete = |precondition| command::delete(Default::default(), &"k".into(), precondition);
         assert_eq!(write(1, put(b"a", Some(1))), None);
         let created = write(1, put(b"b", Some(0))).unwrap();
         assert!(

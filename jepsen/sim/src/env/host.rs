@@ -180,6 +180,7 @@ impl Host {
             ("data-dir", "/data".into()),
             ("listen-client", format!("0.0.0.0:{CLIENT_PORT}")),
             ("listen-peer", format!("0.0.0.0:{PEER_PORT}")),
+            ("insecure", "true".into()),
             ("advertise-client", client_addr(&self.name)),
             ("advertise-peer", peer_addr(&self.name)),
             bootstrap,

@@ -186,10 +186,9 @@ impl Client {
             keys_only: true,
             revision: 0,
         };
-        let response = self.call_endpoint(endpoint, CallKind::Read, |connection, timeout| async move {
-            rpc::kv(connection.channel.clone())
-                .get(rpc::with_timeout(request, timeout))
-                .await
+        let response = self.call_endpoint(endpoint, CallKind::Read, |connection, timeout| {
+            let request = rpc::with_timeout(request.clone(), timeout);
+            async move { rpc::kv(connection.channel.clone()).get(request).await }
         });
         Ok(response.await?.0)
     }

@@ -100,19 +100,19 @@ impl Client {
         Ok(response.await?.0)
     }
 
-    async fn call_member<Q: Message, T: HasHeader, F>(
+    async fn call_member<Q: Message + Clone, T: HasHeader, F>(
         &self,
         endpoint: &str,
         kind: CallKind,
         message: Q,
-        send: impl FnOnce(Service, Request<Q>) -> F,
+        send: impl Fn(Service, Request<Q>) -> F,
     ) -> Result<(ResponseHeader, T), ClientError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         self.call_endpoint(endpoint, kind, |connection, timeout| {
             let service = Service::new(connection.channel.clone());
-            send(service, rpc::with_timeout(message, timeout))
+            send(service, rpc::with_timeout(message.clone(), timeout))
         })
         .await
     }

@@ -1,5 +1,6 @@
 //! The public methods of the client, one file for each subject.
 
+pub(crate) mod auth;
 pub(crate) mod cluster;
 pub(crate) mod etcd;
 pub(crate) mod history;

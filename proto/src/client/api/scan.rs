@@ -137,6 +137,9 @@ impl Scan {
         let cause = match stream.connection.wait(timeout, deadline, next).await {
             Some(Ok(Some(chunk))) => return self.accept(&endpoint, chunk),
             Some(Ok(None)) => "the stream ended before the last chunk".to_owned(),
+            Some(Err(status)) if stream.connection.expire_login(&status, Instant::now()) => {
+                describe_status(&status)
+            }
             Some(Err(status)) => self.stream_error(&endpoint, &status)?,
             None if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
                 let cause = "the timeout has expired".to_owned();

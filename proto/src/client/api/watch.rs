@@ -83,7 +83,8 @@ impl Watch {
     ///
     /// Errors: [`ClientError::Unavailable`] if no member serves the watch within
     /// [`ClientOptions::timeout`](crate::client::ClientOptions); `REVISION_COMPACTED` if the history lacks
-    /// the next revision; `INVALID_REQUEST`. After an error, the next call tries again at the same revision.
+    /// the next revision; `PERMISSION_DENIED`; `INVALID_REQUEST`. After an error, the next call tries again
+    /// at the same revision.
     pub async fn next(&mut self) -> Result<WatchUpdate, ClientError> {
         loop {
             match self.receive().await {
@@ -264,6 +265,10 @@ async fn next_response(responses: &mut Streaming<WatchResponse>) -> Result<Watch
 
 fn canceled(endpoint: &Endpoint, response: &WatchResponse) -> ClientError {
     let status = match response.compact_revision {
+        0 if response.cancel_reason.contains("permission denied") => errors::refused(
+            Reason::PermissionDenied,
+            "permission denied: the user may not read all keys of the watch",
+        ),
         0 => errors::invalid_request("watch", &response.cancel_reason),
         oldest => errors::refused(
             Reason::RevisionCompacted,

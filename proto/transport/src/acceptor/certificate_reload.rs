@@ -55,9 +55,16 @@ impl TlsAcceptor {
 
     fn load_changed(&self, options: &AcceptorOptions, contents: Contents) -> Result<(), TlsError> {
         if self.loaded.lock().contents.as_ref() != Some(&contents) {
-            let loaded = options.load(contents)?;
+            let mut loaded = options.load(contents.clone())?;
             tracing::info!(cert = %options.cert_file.display(), "loaded changed certificate files");
-            *self.loaded.lock() = loaded;
+            let mut current = self.loaded.lock();
+            let is_same = |old: &Contents| old.trusted_ca == contents.trusted_ca && old.crl == contents.crl;
+            if current.contents.as_ref().is_some_and(is_same) {
+                loaded.trust_changed = current.trust_changed.clone();
+            } else {
+                current.trust_changed.add_permits(1);
+            }
+            *current = loaded;
         }
         Ok(())
     }

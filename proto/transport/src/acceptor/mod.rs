@@ -1,6 +1,7 @@
 //! The server side of TLS.
 
 mod certificate_reload;
+mod certificate_watch;
 
 use std::io;
 use std::path::PathBuf;
@@ -13,11 +14,13 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::Semaphore;
 use tokio_rustls::server::TlsStream;
 
 use crate::allowed_names::ClientVerifier;
 use crate::error::explain_to_server;
 use crate::{AllowedNames, IssuedCertificate, TlsError, files, provider};
+pub use certificate_watch::{CertificateWatch, REJECTION_GRACE};
 
 /// Maximum time and bytes to read from a client after a failed handshake. If the server closed the connection
 /// with unread data, the client would get a reset instead of the reason.
@@ -66,33 +69,39 @@ impl AcceptorOptions {
         let key = files::private_key(&self.key_file, &contents.key)?;
         let builder =
             ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-        let builder = if let (Some(file), Some(pem)) = (&self.trusted_ca_file, &contents.trusted_ca) {
-            let (roots, mut trusted) = files::roots(file, pem)?;
-            let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
-            if let (Some(file), Some(lists)) = (&self.crl_file, &contents.crl) {
-                trusted.revocation_lists = files::revocation_lists(file, lists)?;
-                verifier = verifier
-                    .with_crls(trusted.revocation_lists.clone())
-                    .allow_unknown_revocation_status();
-            }
-            let inner = verifier
-                .build()
-                .map_err(|error| files::verifier_error(&error, self.crl_file.as_deref()))?;
-            builder.with_client_cert_verifier(Arc::new(ClientVerifier {
-                inner,
-                trusted,
-                allowed: self.allowed_names.clone(),
-            }))
-        } else {
-            builder.with_no_client_auth()
-        };
+        let (builder, verifier) =
+            if let (Some(file), Some(pem)) = (&self.trusted_ca_file, &contents.trusted_ca) {
+                let (roots, mut trusted) = files::roots(file, pem)?;
+                let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
+                if let (Some(file), Some(lists)) = (&self.crl_file, &contents.crl) {
+                    trusted.revocation_lists = files::revocation_lists(file, lists)?;
+                    verifier = verifier
+                        .with_crls(trusted.revocation_lists.clone())
+                        .allow_unknown_revocation_status();
+                }
+                let inner = verifier
+                    .build()
+                    .map_err(|error| files::verifier_error(&error, self.crl_file.as_deref()))?;
+                let verifier = Arc::new(ClientVerifier {
+                    inner,
+                    trusted,
+                    allowed: self.allowed_names.clone(),
+                });
+                (
+                    builder.with_client_cert_verifier(verifier.clone()),
+                    Some(verifier),
+                )
+            } else {
+                (builder.with_no_client_auth(), None)
+            };
         let config = builder
             .with_single_cert(chain, key)
             .map_err(|error| TlsError::File {
                 file: self.cert_file.display().to_string(),
                 reason: format!("{error}; does {} belong to it?", self.key_file.display()),
             })?;
-        Ok(Loaded::new(config, expiry, Some(contents)))
+        let loaded = Loaded::new(config, expiry, Some(contents));
+        Ok(Loaded { verifier, ..loaded })
     }
 }
 
@@ -106,11 +115,22 @@ pub struct TlsAcceptor {
     read_at: Arc<tokio::sync::Mutex<Instant>>,
 }
 
+// Omits the private key.
+impl std::fmt::Debug for TlsAcceptor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("TlsAcceptor").field(&self.options).finish()
+    }
+}
+
 struct Loaded {
     config: Arc<ServerConfig>,
     /// When the certificate or one of its issuers expires.
     expiry: Option<SystemTime>,
     contents: Option<Contents>,
+    verifier: Option<Arc<ClientVerifier>>,
+    /// Gets a single permit when the CAs or revocations are replaced. Open connections therefore wake one
+    /// after another, and do not delay the tasks of Raft.
+    trust_changed: Arc<Semaphore>,
 }
 
 impl Loaded {
@@ -123,6 +143,8 @@ impl Loaded {
             config: Arc::new(config),
             expiry,
             contents,
+            verifier: None,
+            trust_changed: Arc::new(Semaphore::new(0)),
         }
     }
 }

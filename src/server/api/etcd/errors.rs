@@ -19,7 +19,15 @@ pub fn convert(status: Status) -> Status {
     let Some(reason) = details.reason else {
         return status;
     };
+    // The text of an `AuthError` starts with that of etcd.
+    let auth_text = status.message().split(';').next().unwrap_or_default();
     let (code, text) = match reason {
+        Reason::UserRequired | Reason::LoginFailed => (Code::InvalidArgument, auth_text),
+        Reason::InvalidToken
+        | Reason::PermissionDenied
+        | Reason::AuthDisabled
+        | Reason::InvalidAuthRequest
+        | Reason::InvalidAuthState => (status.code(), auth_text),
         Reason::NotLeader | Reason::NoLeader => (Code::Unavailable, "no leader"),
         Reason::OutcomeUnknown | Reason::TimedOut => (Code::Unavailable, "request timed out"),
         Reason::Stopping => (Code::Unavailable, "server stopped"),

@@ -19,8 +19,8 @@ use crate::raft::RaftHandle;
 use crate::raft::{AdminError, ServerState};
 use crate::server::api::kv::KvHandler;
 use crate::server::api::maintenance::MaintenanceHandler;
-use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
+use crate::server::gate::refusal::refusal_status;
 use crate::server::memory::{Admitted, Reply};
 use nezha_store::Store;
 use nezha_store::command;
@@ -71,7 +71,7 @@ impl EtcdMaintenance {
             AlarmAction::Activate if alarm_type == AlarmType::None => Vec::new(),
             AlarmAction::Deactivate if !active.contains(&alarm) => Vec::new(),
             AlarmAction::Activate | AlarmAction::Deactivate => {
-                let command = command::request(LogRequest::Alarm(request));
+                let command = command::request_of(call.caller, LogRequest::Alarm(request));
                 self.kv.write(command, call).await?.map_err(refusal_status)?;
                 tracing::warn!(
                     action = action.as_str_name(),

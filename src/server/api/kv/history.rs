@@ -14,8 +14,8 @@ use tonic::Status;
 
 use super::read::{KeyRead, metadata};
 use super::{KvHandler, validate};
-use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
+use crate::server::gate::refusal::refusal_status;
 use crate::server::memory::{Admitted, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 use nezha_store::history::{HistoryReader, KeyVersion};
 use nezha_store::index::{IndexError, IndexView};
@@ -98,7 +98,7 @@ impl KvHandler {
         request: CompactionRequest,
         call: CallContext,
     ) -> Reply<CompactionResponse> {
-        let command = command::request(Request::Compact(request.revision));
+        let command = command::request_of(call.caller, Request::Compact(request.revision));
         let result = self.write(command, call).await?.map_err(refusal_status)?;
         tracing::info!(revision = request.revision, "history compacted on request");
         Ok(CompactionResponse {
@@ -113,7 +113,7 @@ impl KvHandler {
         request: BumpRevisionRequest,
         call: CallContext,
     ) -> Reply<BumpRevisionResponse> {
-        let command = command::request(Request::BumpRevision(request.revision));
+        let command = command::request_of(call.caller, Request::BumpRevision(request.revision));
         let result = self.write(command, call).await?.map_err(refusal_status)?;
         tracing::info!(revision = result.revision, "revision bumped");
         Ok(BumpRevisionResponse {

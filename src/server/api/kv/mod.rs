@@ -18,11 +18,11 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::refusal::refusal_status;
 use crate::config::Config;
 use crate::node_state::NodeState;
 use crate::raft::RaftHandle;
 use crate::server::gate::call_context::CallContext;
+use crate::server::gate::refusal::refusal_status;
 use crate::space::{WriteController, WriteStallCause};
 use nezha_store::Store;
 use nezha_store::txn::Refusal;

@@ -23,8 +23,9 @@ use tonic::body::Body;
 
 use super::read::metadata;
 use super::{KvHandler, validate};
-use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
+use crate::server::gate::key_ranges::scan_range;
+use crate::server::gate::refusal::refusal_status;
 use crate::server::memory::response_writer::grpc_body;
 use crate::server::memory::{Account, Permit, Purpose};
 use nezha_api::chunks::{COPIED_BYTES_MAX, ChunkEncoder};
@@ -72,7 +73,7 @@ impl KvHandler {
     ///
     /// Errors: OVERLOADED if there is no memory for it.
     pub async fn scan(self: &Arc<Self>, request: ScanRequest, call: CallContext) -> Result<Body, Status> {
-        let range = validate::range(&request)?;
+        let range = scan_range(&request)?;
         let is_stale = validate::is_stale(request.consistency)?;
         self.node.read_point(is_stale, &call).await?;
         self.node.check_applied(request.revision)?;

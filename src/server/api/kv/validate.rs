@@ -1,14 +1,10 @@
 //! Validates requests. Errors name the field, its value and the limit.
 
-use std::ops::Bound;
-
-use bytes::Bytes;
 use nezha_api::errors;
-use nezha_api::v1::{Consistency, GetRequest, Precondition, ScanRequest, precondition};
+use nezha_api::v1::{Consistency, GetRequest, Precondition, precondition};
 use tonic::Status;
 
 use nezha_store::KEY_BYTES_MAX;
-use nezha_store::index::ScanRange;
 
 /// Checks the length of a key: 1 byte to [`KEY_BYTES_MAX`].
 pub fn key(key: &[u8]) -> Result<(), Status> {
@@ -68,83 +64,6 @@ pub fn is_stale(consistency: i32) -> Result<bool, Status> {
 pub fn get(request: &GetRequest) -> Result<bool, Status> {
     key(&request.key)?;
     is_stale(request.consistency)
-}
-
-/// Converts prefix, bounds and resume key of a Scan to the remaining range.
-pub fn range(request: &ScanRequest) -> Result<ScanRange, Status> {
-    // One byte more than a key: a range with only the longest key ends at this key and a zero byte.
-    let longest = KEY_BYTES_MAX as usize + 1;
-    let fields = [
-        ("prefix", &request.prefix),
-        ("start", &request.start),
-        ("end", &request.end),
-        ("resume_key", &request.resume_key),
-    ];
-    for (name, bytes) in fields {
-        if bytes.len() > longest {
-            return Err(errors::invalid_range(
-                name,
-                &format!("has {} bytes; a key has at most {KEY_BYTES_MAX}", bytes.len()),
-            ));
-        }
-    }
-    if !request.end.is_empty() && request.start >= request.end {
-        return Err(errors::invalid_range(
-            "end",
-            "must be greater than start; the range [start, end) is empty",
-        ));
-    }
-    // An empty bound means no bound. A prefix is the range [prefix, successor of the prefix).
-    let start = request.start.clone().max(request.prefix.clone());
-    let end = match (&request.end, prefix_end(&request.prefix)) {
-        (end, None) => end.clone(),
-        (end, Some(prefix_end)) if end.is_empty() => prefix_end,
-        (end, Some(prefix_end)) => end.clone().min(prefix_end),
-    };
-    if !end.is_empty() && start >= end {
-        return Err(errors::invalid_range(
-            "prefix",
-            "does not overlap the range [start, end)",
-        ));
-    }
-    let resume = &request.resume_key;
-    if !resume.is_empty() && (*resume < start || (!end.is_empty() && *resume >= end)) {
-        return Err(errors::invalid_range(
-            "resume_key",
-            "is outside of the range; use the resume key with the same range",
-        ));
-    }
-    let mut range = ScanRange {
-        start: if start.is_empty() {
-            Bound::Unbounded
-        } else {
-            Bound::Included(start)
-        },
-        end: if end.is_empty() {
-            Bound::Unbounded
-        } else {
-            Bound::Excluded(end)
-        },
-        reverse: request.reverse,
-    };
-    if !resume.is_empty() {
-        if !request.reverse {
-            range.start = Bound::Excluded(resume.clone())
-        } else {
-            range.end = Bound::Excluded(resume.clone())
-        }
-    }
-    Ok(range)
-}
-
-/// Returns the first key after all keys with `prefix`; `None` if there is none.
-fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
-    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
-    let mut end = prefix.get(..=last)?.to_vec();
-    if let Some(byte) = end.last_mut() {
-        *byte += 1;
-    }
-    Some(end.into())
 }
 
 #[cfg(test)]

@@ -5,7 +5,11 @@ use std::ops::Bound;
 
 use nezha_api::errors::{ApiError, Reason};
 
+use bytes::Bytes;
+use nezha_api::v1::ScanRequest;
+
 use super::*;
+use crate::server::gate::key_ranges::scan_range as range;
 
 fn reason(status: &Status) -> Option<Reason> {
     ApiError::from_status(status).reason

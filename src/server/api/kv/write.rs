@@ -13,8 +13,8 @@ use tonic::Status;
 use super::{KvHandler, validate};
 use crate::metrics::{PROPOSALS_FAILED, PROPOSALS_PENDING};
 use crate::raft::WriteError;
-use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
+use crate::server::gate::refusal::refusal_status;
 use crate::server::memory::{PROPOSED_BYTES_MAX, Reply};
 use nezha_store::ApplyResult;
 use nezha_store::command;
@@ -52,30 +52,36 @@ pub fn delete_response(header: Option<ResponseHeader>, result: &CommandResult) -
 impl KvHandler {
     /// Validates a put and returns its command. Drops the request: two copies of a large value would exceed
     /// the budget.
-    pub fn put_command(&self, put: PutRequest) -> Result<Command, Status> {
+    pub fn put_command(&self, put: PutRequest, call: &CallContext) -> Result<Command, Status> {
         validate::key(&put.key)?;
         validate::value(&put.value, self.limits.value_bytes_max)?;
         let precondition = validate::precondition(put.precondition.as_ref())?;
-        Ok(command::put(put.key, put.value, put.lease, precondition))
+        Ok(command::put(
+            call.caller,
+            put.key,
+            put.value,
+            put.lease,
+            precondition,
+        ))
     }
 
     /// Validates a delete and returns its command.
-    pub fn delete_command(&self, delete: DeleteRequest) -> Result<Command, Status> {
+    pub fn delete_command(&self, delete: DeleteRequest, call: &CallContext) -> Result<Command, Status> {
         validate::key(&delete.key)?;
         let precondition = validate::precondition(delete.precondition.as_ref())?;
-        Ok(command::delete(&delete.key, precondition))
+        Ok(command::delete(call.caller, &delete.key, precondition))
     }
 
     /// Writes one key.
     pub async fn put(self: &Arc<Self>, put: PutRequest, call: CallContext) -> Reply<PutResponse> {
-        let command = self.put_command(put)?;
+        let command = self.put_command(put, &call)?;
         let result = self.write(command, call).await?.map_err(refusal_status)?;
         Ok(put_response(Some(self.node.header(result.revision)), &result).into())
     }
 
     /// Deletes one key.
     pub async fn delete(self: &Arc<Self>, delete: DeleteRequest, call: CallContext) -> Reply<DeleteResponse> {
-        let command = self.delete_command(delete)?;
+        let command = self.delete_command(delete, &call)?;
         let result = self.write(command, call).await?.map_err(refusal_status)?;
         Ok(delete_response(Some(self.node.header(result.revision)), &result).into())
     }

@@ -11,9 +11,9 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::node_state::NodeState;
-use crate::server::api::kv::validate;
-use crate::server::api::refusal::refusal_status;
 use crate::server::gate::call_context::CallContext;
+use crate::server::gate::key_ranges::scan_range;
+use crate::server::gate::refusal::refusal_status;
 use nezha_store::Store;
 use nezha_store::{HashError, HashOptions};
 
@@ -109,7 +109,7 @@ fn hash_options(request: HashRequest, call: &CallContext) -> Result<HashOptions,
         revision: request.revision,
         history_start: request.history_start,
         system_start: request.system_start,
-        range: validate::range(&ScanRequest {
+        range: scan_range(&ScanRequest {
             prefix: request.prefix,
             start: request.start,
             end: request.end,

@@ -12,9 +12,12 @@
 mod gets;
 mod responses;
 
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use nezha_api::chunks::encode_stream;
 use nezha_api::errors;
 use nezha_api::v1::pipeline_request::Operation;
@@ -27,11 +30,12 @@ use tonic::{Status, Streaming};
 
 use super::Services;
 use super::kv::{delete_response, put_response, validate};
-use super::refusal::refusal_status;
 use crate::metrics::calls::CallMetrics;
 use crate::server::gate::Route;
+use crate::server::gate::auth::Authorization;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::methods::{DELETE, GET, PIPELINE, PUT};
+use crate::server::gate::methods::{DELETE, GET, Method, PIPELINE, PUT};
+use crate::server::gate::refusal::refusal_status;
 use crate::server::memory::admission::PermitSlot;
 use crate::server::memory::response_writer::grpc_body;
 use crate::server::memory::{Admitted, Count, Permit, Purpose, Reply};
@@ -52,7 +56,7 @@ pub fn serve(
     call: CallContext,
     permits: PermitSlot,
 ) -> Result<Body, Status> {
-    services.gate.admit(&PIPELINE, &(), &call)?;
+    services.gate.route(&PIPELINE, &(), &call)?;
     let (responses, stream) =
         responses::channel(services.kv.clone(), call.account.charge(Purpose::Buffer, 0));
     let reader = Reader {
@@ -99,9 +103,19 @@ impl Reader {
 
     /// Receives operations. Errors: the stream has failed, and its other operations may still run.
     async fn receive(&self, mut requests: Streaming<PipelineRequest>) -> Result<(), Status> {
-        while let Ok(slot) = self.slots.clone().acquire_owned().await
-            && let Some(request) = requests.message().await?
-        {
+        // The call is copied, so that each operation verifies the token again. Without a valid user, the
+        // stream stays open and each operation receives the error.
+        let authorizer = &self.services.gate.authorizer;
+        let mut authorization = authorizer.try_authorize(&PIPELINE, &(), &mut self.call.clone());
+        // Polled only after it has woken this task, and not for each operation.
+        let mut revoked = FuturesUnordered::from_iter(authorization.as_mut().map(Authorization::revoked));
+        while let Ok(slot) = self.slots.clone().acquire_owned().await {
+            let request = tokio::select! {
+                biased;
+                Some(status) = revoked.next() => return Err(status),
+                request = requests.message() => request?,
+            };
+            let Some(request) = request else { break };
             let in_flight = OPERATIONS_MAX - self.slots.available_permits();
             self.operations.cover(in_flight as u64 * OPERATION_BYTES);
             self.take(request, slot).await;
@@ -112,38 +126,38 @@ impl Reader {
     /// Starts an operation.
     async fn take(&self, request: PipelineRequest, permit: OwnedSemaphorePermit) {
         let timeout = Duration::from_millis(request.timeout_ms.into());
-        let call = self.call.operation(timeout, self.permits.take());
+        let mut call = self.call.operation(timeout, self.permits.take());
         call.account.add(Count::Operations, 1);
-        let gate = &self.services.gate;
-        let (path, route) = match &request.operation {
-            Some(Operation::Put(put)) => (PUT.row.paths[0], gate.admit(&PUT, put, &call).ok()),
-            Some(Operation::Delete(delete)) => (DELETE.row.paths[0], gate.admit(&DELETE, delete, &call).ok()),
-            Some(Operation::Get(get)) => (GET.row.paths[0], gate.admit(&GET, get, &call).ok()),
+        let (path, authorization) = match &request.operation {
+            Some(Operation::Put(put)) => self.try_admit(&PUT, put, &mut call),
+            Some(Operation::Delete(delete)) => self.try_admit(&DELETE, delete, &mut call),
+            Some(Operation::Get(get)) if get.revision == 0 => self.try_admit(&GET, get, &mut call),
+            Some(Operation::Get(_)) => (GET.row.paths[0], None),
             None => ("", None),
         };
+        // Other operations pass the gate again in their task, which can wait for a leader.
+        let (kv, is_local) = (&self.services.kv, authorization.is_some());
         let slot = OperationSlot {
             id: request.id,
             call: CallMetrics::start(path, call.arrived),
+            authorization,
             permit,
         };
-        let kv = &self.services.kv;
-        // Other operations pass the gate again in their task, which can wait for a leader.
-        let is_local = route == Some(Route::Local);
         match request.operation {
             Some(Operation::Put(put)) if is_local => {
                 let outcome = |result: &_| Outcome::Put(put_response(None, result));
-                self.propose(kv.put_command(put), outcome, call, slot).await;
+                self.propose(kv.put_command(put, &call), outcome, call, slot)
+                    .await;
             }
             Some(Operation::Delete(delete)) if is_local => {
                 let outcome = |result: &_| Outcome::Delete(delete_response(None, result));
-                self.propose(kv.delete_command(delete), outcome, call, slot).await;
+                self.propose(kv.delete_command(delete, &call), outcome, call, slot)
+                    .await;
             }
-            Some(Operation::Get(request)) if is_local && request.revision == 0 => {
-                match validate::get(&request) {
-                    Ok(is_stale) => self.gets.send(Get { request, call, slot }, is_stale),
-                    Err(status) => self.responses.send(QueuedResponse::new(slot, Err(status))),
-                }
-            }
+            Some(Operation::Get(request)) if is_local => match validate::get(&request) {
+                Ok(is_stale) => self.gets.send(Get { request, call, slot }, is_stale),
+                Err(status) => self.responses.send(QueuedResponse::new(slot, Err(status))),
+            },
             operation => {
                 let services = self.services.clone();
                 self.responses.spawn(&self.call.account, async move {
@@ -151,6 +165,19 @@ impl Reader {
                 });
             }
         }
+    }
+
+    /// Returns the path of an operation, and its authorization if it can run on this member without a wait.
+    fn try_admit<Q: Debug>(
+        &self,
+        method: &Method<Q>,
+        request: &Q,
+        call: &mut CallContext,
+    ) -> (&'static str, Option<Authorization>) {
+        let gate = &self.services.gate;
+        let is_local = matches!(gate.route(method, request, call), Ok(Route::Local));
+        let authorization = is_local.then(|| gate.authorizer.try_authorize(method, request, call));
+        (method.row.paths[0], authorization.flatten())
     }
 
     /// Proposes a put or a delete. Starts a task only if the write must wait for space.

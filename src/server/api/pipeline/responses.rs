@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 
 use crate::metrics::calls::CallMetrics;
 use crate::server::api::kv::KvHandler;
+use crate::server::gate::auth::Authorization;
 use crate::server::memory::{Account, Admitted, Permit, Purpose, Reply};
 
 /// Maximum value size on a pipeline: larger values would delay the operations after them.
@@ -24,6 +25,8 @@ pub struct OperationSlot {
     pub id: u64,
     /// Ends when the response is queued.
     pub call: CallMetrics,
+    /// `None` if the operation passes the gate like a unary call.
+    pub authorization: Option<Authorization>,
     /// Held until the connection has taken the response.
     pub permit: OwnedSemaphorePermit,
 }
@@ -41,6 +44,10 @@ pub struct QueuedResponse {
 impl QueuedResponse {
     /// Creates the response to an operation from its revision and result, or from its error.
     pub fn new(slot: OperationSlot, reply: Reply<(u64, pipeline_response::Result)>) -> Self {
+        let reply = match slot.authorization {
+            Some(mut authorization) => authorization.finish(reply),
+            None => reply,
+        };
         let reply = reply.and_then(|reply| match &reply.0 {
             (_, pipeline_response::Result::Get(get)) if get.value.len() as u64 > VALUE_BYTES_MAX => {
                 Err(Status::out_of_range(format!(

@@ -23,11 +23,11 @@ use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::kv::KvHandler;
-use super::refusal::refusal_status;
 use crate::config::Config;
 use crate::node_state::NodeState;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{Access, TXN};
+use crate::server::gate::refusal::refusal_status;
 use crate::server::memory::{Admitted, Permit, Purpose, Reply};
 use nezha_store::Store;
 use nezha_store::txn;
@@ -292,7 +292,7 @@ impl TxnHandler {
         prepared: PreparedTxn,
         call: &CallContext,
     ) -> Result<ApplyResult, Status> {
-        let command = command::txn(prepared.txn, &prepared.values);
+        let command = command::txn(call.caller, prepared.txn, &prepared.values);
         // Two copies of large values would exceed the budget.
         drop(prepared.values);
         if command.size() > BODY_LEN_MAX {

@@ -1,9 +1,9 @@
 //! Serves the watch streams of both APIs on this member. `src/watch/` provides their events.
 
+mod context;
 mod stream;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -22,10 +22,12 @@ use crate::server::gate::methods::WATCH;
 use crate::server::memory::response_writer::ResponseWriter;
 use crate::server::memory::{Permit, Purpose};
 use crate::watch::Watcher;
+use context::StreamContext;
 use nezha_store::Store;
-use stream::{StreamContext, WatchStream};
+use stream::WatchStream;
 
-pub use stream::{EventMemory, read_error};
+pub use context::EventMemory;
+pub use stream::read_error;
 
 /// Memory of a watcher with the task of its call, in bytes.
 const WATCHER_BYTES: u64 = 4 << 10;
@@ -49,7 +51,7 @@ impl WatchHandler {
         raft: RaftHandle,
     ) -> Self {
         Self {
-            context: StreamContext::new(config, node.clone()),
+            context: StreamContext::new(config, node.clone(), gate.clone()),
             node,
             gate,
             store,
@@ -63,20 +65,16 @@ impl WatchHandler {
     pub async fn watch(
         self: Arc<Self>,
         requests: Streaming<WatchRequest>,
-        call: CallContext,
+        mut call: CallContext,
     ) -> Result<Body, Status> {
-        self.gate.admit(&WATCH, &WatchRequest::default(), &call)?;
+        self.gate
+            .admit(&WATCH, &WatchRequest::default(), &mut call)
+            .await?;
         let (watcher, permit) = self.open(&call, 0).await?;
         let (mut writer, body) = ResponseWriter::new(call.account.clone());
         tokio::spawn(async move {
             let closed = writer.closed();
-            let stream = WatchStream::new(&self.context, &call.account, watcher, &mut writer);
-            let requests = requests.map(|request| {
-                let request = request?;
-                self.gate
-                    .admit(&WATCH, &request, &call.operation(Duration::ZERO, None))?;
-                Ok(request)
-            });
+            let stream = WatchStream::new(&self.context, &call, watcher, &mut writer);
             // Polled only after it has woken this task, and not for each event.
             let mut interrupted = FuturesUnordered::from_iter([self.interrupted(&call)]);
             let status = tokio::select! {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -11,13 +10,17 @@ use nezha_api::errors;
 use nezha_api::etcd::watch_create_request::FilterType;
 use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
-use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
-use tonic::Status;
+use tonic::{Code, Status};
 
-use crate::config::Config;
+use super::context::{EventMemory, StreamContext};
 use crate::node_state::{NodeState, REVISION_WAIT};
+use crate::server::api::etcd;
+use crate::server::gate::auth::Authorization;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::key_ranges::watch_range;
+use crate::server::gate::methods::WATCH;
 use crate::server::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::server::memory::{Account, Count, Counted, Permit, Purpose, UNCOUNTED_BYTES_MAX};
 use crate::watch::{EncodedEvent, EventReader, KeyRange, ReadError, Update, Watch, WatchId, Watcher};
@@ -30,51 +33,12 @@ const EVENTS_BYTES_MAX: usize = RESPONSE_BYTES_MAX + 1 - (1 << 10);
 const FRAGMENTED_BYTES_MIN: usize = 1 << 20;
 /// Events from the cache count at most this many bytes for a stream that sends them quickly.
 const SHARED_BYTES: u64 = 96 << 10;
-/// Events from the cache count for a stream if it needs longer to send them, because the cache may drop them.
-const SLOW_AFTER: Duration = Duration::from_secs(1);
 /// Maximum wait for the memory of a new watch. Other connections are cut off within this time.
 const MEMORY_WAIT: Duration = Duration::from_secs(3);
 /// Memory of a watch without its keys, in bytes.
 const WATCH_BYTES: usize = 1 << 10;
 /// Interval at which a due progress notification checks whether this member has reached its revision.
 const PROGRESS_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Settings and limits that all streams of a member share.
-pub(super) struct StreamContext {
-    node: Arc<NodeState>,
-    /// For each cached revision, a counter of references: each stream that sends it slowly holds one.
-    slow_streams: Mutex<BTreeMap<u64, Weak<()>>>,
-    progress_interval: Duration,
-}
-
-impl StreamContext {
-    pub(super) fn new(config: &Config, node: Arc<NodeState>) -> Self {
-        Self {
-            node,
-            slow_streams: Mutex::default(),
-            progress_interval: config.watch_progress_interval,
-        }
-    }
-
-    /// Runs while a stream sends a cached revision of `bytes`. The slow streams each count an equal part.
-    async fn count_if_slow(&self, revision: u64, bytes: u64, permit: &Permit) -> Infallible {
-        let own_bytes = permit.bytes();
-        sleep(SLOW_AFTER).await;
-        let streams = {
-            let mut all = self.slow_streams.lock();
-            let streams = all.get(&revision).and_then(Weak::upgrade).unwrap_or_default();
-            all.insert(revision, Arc::downgrade(&streams));
-            if all.len().is_power_of_two() {
-                all.retain(|_, streams| streams.strong_count() > 0);
-            }
-            streams
-        };
-        loop {
-            permit.resize(own_bytes + bytes / Arc::strong_count(&streams) as u64);
-            sleep(SLOW_AFTER).await;
-        }
-    }
-}
 
 /// Converts an error of a watcher to the error for the client.
 pub fn read_error(node: &NodeState, error: ReadError) -> Status {
@@ -86,33 +50,20 @@ pub fn read_error(node: &NodeState, error: ReadError) -> Status {
     }
 }
 
-/// Counts the events that a watcher has loaded.
-#[derive(Default)]
-pub struct EventMemory(Option<Permit>);
-
-impl EventMemory {
-    /// Counts the next events as `bytes`, and releases the previous ones. Returns `None` if the memory is not
-    /// free. The caller then rewinds its watcher and calls [`EventMemory::wait`], so it waits without events.
-    pub fn try_admit(&mut self, account: &Account, bytes: u64) -> Option<Permit> {
-        // Reuses the permit for up to twice its size, because the events may be larger after a wait.
-        self.0.take_if(|permit| bytes > 2 * permit.bytes());
-        match &self.0 {
-            Some(permit) => permit.resize(bytes),
-            None => self.0 = account.try_acquire(Purpose::Response, bytes),
-        }
-        self.0.clone()
-    }
-
-    /// Reserves `bytes` for the next events. Errors: OVERLOADED if the connection is cut off.
-    pub async fn wait(&mut self, account: &Account, bytes: u64) -> Result<(), Status> {
-        self.0 = Some(account.acquire_until(Purpose::Response, bytes, None).await?);
-        Ok(())
-    }
+/// Formats a refusal as etcd does in `cancel_reason`. Its Go client compares this text.
+fn refusal_text(status: Status) -> String {
+    let status = etcd::convert(status);
+    format!(
+        "rpc error: code = {:?} desc = {}",
+        status.code(),
+        status.message()
+    )
 }
 
 /// Options of a watch that concern only its responses.
 struct WatchOptions {
     fragment: bool,
+    authorization: Authorization,
     _counted: (Permit, Counted),
 }
 
@@ -128,7 +79,10 @@ struct DueProgress {
 
 pub(super) struct WatchStream<'a> {
     context: &'a StreamContext,
+    call: &'a CallContext,
     account: &'a Account,
+    /// The number of revocations for which all watches were checked.
+    revocations: u64,
     /// Whether the last new watch had no memory. Further ones then do not wait for it.
     lacks_memory: bool,
     watcher: Watcher,
@@ -149,13 +103,15 @@ pub(super) struct WatchStream<'a> {
 impl<'a> WatchStream<'a> {
     pub(super) fn new(
         context: &'a StreamContext,
-        account: &'a Account,
+        call: &'a CallContext,
         watcher: Watcher,
         writer: &'a mut ResponseWriter,
     ) -> Self {
         Self {
             context,
-            account,
+            call,
+            account: &call.account,
+            revocations: context.node.store.auth().revocations(),
             lacks_memory: false,
             watcher,
             writer,
@@ -178,12 +134,14 @@ impl<'a> WatchStream<'a> {
         let period = self.context.progress_interval;
         let mut notifications = interval_at(Instant::now() + period, period);
         notifications.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let auth = self.context.node.store.auth();
         let mut wants_notifications = false;
         loop {
             let is_progress_due = !self.requested.is_empty() || self.periodic.is_some();
             tokio::select! {
                 Some(request) = requests.next() => wants_notifications |= self.handle(request?).await?,
                 () = self.watcher.changed() => {}
+                () = auth.wait_revocation(self.revocations) => self.cancel_revoked().await?,
                 _ = notifications.tick(), if wants_notifications => {
                     self.periodic = self.periodic.or(Some(self.due_progress()));
                 }
@@ -198,15 +156,29 @@ impl<'a> WatchStream<'a> {
 
     /// Returns whether the request asks for progress notifications.
     async fn handle(&mut self, request: WatchRequest) -> Result<bool, Status> {
+        let admit = async {
+            let mut call = self.call.operation(Duration::ZERO, None);
+            self.context.gate.admit(&WATCH, &request, &mut call).await
+        };
+        // Boxed, so that an idle stream stays small.
+        let authorization = match Box::pin(admit).await {
+            Ok(authorization) => Ok(authorization),
+            Err(status) if status.code() == Code::PermissionDenied => Err(refusal_text(status)),
+            Err(status) if status.code() == Code::Unauthenticated && self.call.is_etcd => {
+                Err(refusal_text(status))
+            }
+            Err(status) => return Err(status),
+        };
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let memory = self.reserve(&create).await;
                 let revision = self.announce_revision();
-                let added = self.add(&create, revision, memory);
+                let added =
+                    authorization.and_then(|allowed| Ok(self.add(&create, revision, allowed, memory)?));
                 let response = WatchResponse {
                     created: true,
                     canceled: added.is_err(),
-                    cancel_reason: added.err().unwrap_or_default().to_owned(),
+                    cancel_reason: added.clone().err().unwrap_or_default(),
                     ..self.response(added.unwrap_or(NO_WATCH), revision)
                 };
                 self.start(&response, 0).await?;
@@ -226,7 +198,7 @@ impl<'a> WatchStream<'a> {
 
     /// Reserves the memory of a new watch.
     async fn reserve(&mut self, request: &WatchCreateRequest) -> Option<Permit> {
-        let bytes = (WATCH_BYTES + 2 * request.key.len() + request.range_end.len()) as u64;
+        let bytes = (WATCH_BYTES + 3 * request.key.len() + 2 * request.range_end.len()) as u64;
         let until = Instant::now()
             + if self.lacks_memory {
                 Duration::ZERO
@@ -247,6 +219,7 @@ impl<'a> WatchStream<'a> {
         &mut self,
         request: &WatchCreateRequest,
         revision: u64,
+        authorization: Authorization,
         memory: Option<Permit>,
     ) -> Result<WatchId, &'static str> {
         let start_revision = match u64::try_from(request.start_revision) {
@@ -254,12 +227,8 @@ impl<'a> WatchStream<'a> {
             Ok(start) => start,
             Err(_) => return Err("etcdserver: mvcc: required revision has been compacted"),
         };
-        let key: &[u8] = if request.key.is_empty() {
-            &[0]
-        } else {
-            &request.key
-        };
-        let range = KeyRange::new(key, &request.range_end);
+        let (key, range_end) = watch_range(request);
+        let range = KeyRange::new(&key, &range_end);
         if range.is_empty() {
             return Err("mvcc: watcher range is empty");
         }
@@ -292,6 +261,7 @@ impl<'a> WatchStream<'a> {
             .extend(request.progress_notify.then_some((id, false)));
         let options = WatchOptions {
             fragment: request.fragment,
+            authorization,
             _counted: (memory, self.account.count(Count::Watches, 1)),
         };
         self.watches.insert(id, options);
@@ -320,6 +290,25 @@ impl<'a> WatchStream<'a> {
         self.start(&response, 0).await
     }
 
+    /// Cancels the watches that have lost their permission. Errors: the stream has no valid user.
+    async fn cancel_revoked(&mut self) -> Result<(), Status> {
+        self.revocations = self.context.node.store.auth().revocations();
+        planted!("watch-outlives-permission" => return Ok(()));
+        for id in Vec::from_iter(self.watches.keys().copied()) {
+            let watch = self.watches.get_mut(&id).expect("each id occurs once");
+            match watch.authorization.recheck() {
+                Ok(()) => tokio::task::consume_budget().await,
+                Err(status) if status.code() == Code::PermissionDenied => {
+                    self.cancel(id, 0, refusal_text(status)).await?;
+                }
+                // etcd's Go client logs in again and resumes its watches only after this code.
+                Err(status) if self.call.is_etcd => return Err(Status::unavailable(status.message())),
+                Err(status) => return Err(status),
+            }
+        }
+        Ok(())
+    }
+
     /// Runs one round of the watcher.
     async fn send_events(&mut self) -> Result<(), Status> {
         let (context, mut memory) = (self.context, EventMemory::default());
@@ -330,6 +319,13 @@ impl<'a> WatchStream<'a> {
             .await
             .map_err(|e| read_error(&context.node, e))?
         {
+            // After the events were selected, so that none of them follows a revocation.
+            if self.revocations != context.node.store.auth().revocations() {
+                self.cancel_revoked().await?;
+                if !self.watches.contains_key(&id) {
+                    continue;
+                }
+            }
             match update {
                 Update::Compacted(oldest) => self.cancel(id, oldest, String::new()).await?,
                 Update::Events(events) if events.memory_bytes as u64 <= UNCOUNTED_BYTES_MAX => {

@@ -229,3 +229,20 @@ async fn forwarded_calls_of_one_client_share_an_account_until_it_is_cut_off() {
     drop(second);
     assert!(accountant.accounts.lock().is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn many_connections_give_a_user_no_advantage() {
+    let all @ [large, waiter, many @ ..] = &accounts::<50>();
+    for account in many {
+        account.user_id.store(2, Ordering::Relaxed);
+        hold(account, MIB, 0);
+    }
+    // Far above the share of a connection, but within that of its user.
+    hold(large, 16 * MIB, 0);
+    for account in [large, waiter] {
+        account.user_id.store(3, Ordering::Relaxed);
+    }
+    acquire(waiter, 4 * MIB).await.unwrap();
+    let cut_off = cut_off(all);
+    assert!(cut_off.len() == 5 && cut_off[0] >= 2, "{cut_off:?}");
+}

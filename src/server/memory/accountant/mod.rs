@@ -57,9 +57,9 @@ pub struct Accountant {
     lease_bytes: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
 }
 
-/// Position in a queue: the bytes that the connection would hold, and the order of arrival. So the connection
-/// with the least memory is served first.
-type Position = (u64, u64);
+/// Position in a queue: whether the user is above its share, the bytes that the connection would hold, and
+/// the order of arrival. So the connection with the least memory is served first.
+type Position = (bool, u64, u64);
 
 #[derive(Default)]
 struct State {
@@ -350,6 +350,7 @@ impl Account {
         let counted_max = accountant.equal_share().max(accountant.budget / RESERVE_SHARE);
         let earlier = self.get(Count::Memory) + self.get(Count::WantedBytes) - bytes;
         let position = (
+            self.is_user_above_share.load(Ordering::Relaxed),
             earlier.max(SHARE_BYTES_MIN) + bytes.min(counted_max),
             state.arrivals,
         );

@@ -10,7 +10,9 @@ use tokio::time::Instant;
 use super::{Accountant, SHARE_BYTES_MIN, State, Waiter};
 use crate::metrics::CLIENT_CUTOFFS;
 use crate::server::memory::client::{Client, Count};
-use crate::server::memory::fair_share::{Cause, Demand, Shortage, flooding, max_min_share};
+use crate::server::memory::fair_share::{
+    Cause, Demand, Shortage, flooding, mark_users_above_share, max_min_share,
+};
 use crate::server::memory::ledger::Purpose;
 
 /// Time for which a computed share is used again, because computing it visits all connections.
@@ -19,6 +21,7 @@ const SHARE_LIFETIME: Duration = Duration::from_millis(50);
 impl Waiter {
     pub(super) fn demand(&self) -> Demand {
         Demand {
+            is_user_above_share: self.account.is_user_above_share.load(Ordering::Relaxed),
             held: self.account.get(Count::Memory),
             wanted: self.bytes,
             client: self.account.id,
@@ -56,18 +59,21 @@ impl Accountant {
             return;
         };
         let (excess, share) = (self.refresh().saturating_sub(self.budget), self.share());
+        let clients = self.clients();
+        mark_users_above_share(&clients, self.budget_without_leases());
         let mut state = self.state.lock();
         let served = state.served.take();
         let waiters = state.queues.iter().flat_map(BTreeMap::values);
         let shortage = Shortage {
             share,
+            share_min: SHARE_BYTES_MIN,
             excess,
             budget: self.budget,
             waiters: waiters.map(Waiter::demand).chain(served).collect(),
             is_moving: served.is_some(),
         };
         drop(state);
-        for (client, cause) in rounds.run(now, self.clients(), &shortage) {
+        for (client, cause) in rounds.run(now, clients, &shortage) {
             self.cut_off(&client, cause);
         }
     }

@@ -1,25 +1,33 @@
 //! Connects each method of `gate/methods.rs` to its handler.
 
 use std::collections::HashMap;
+use std::fmt::Debug;
 use std::sync::Arc;
 
+use futures::{StreamExt, TryFutureExt, stream};
+use http_body_util::{BodyExt, StreamBody};
 use nezha_api::etcd::{AlarmRequest, AlarmResponse, TxnRequest, TxnResponse};
 use tonic::Status;
+use tonic::body::Body;
 use tonic::codegen::http::Request;
 use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
 use super::grpc_call::{GrpcCall, ResponseFuture, UnaryResponse, request_limit, zero_copy_response};
 use crate::server::api::Services;
+use crate::server::api::etcd;
 use crate::server::api::health::HealthHandler;
 use crate::server::api::keep_alive;
 use crate::server::api::lock::LockCall;
 use crate::server::api::pipeline;
 use crate::server::api::txn::{TxnReply, admit_lists};
+use crate::server::gate::Gate;
+use crate::server::gate::auth::Authorization;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::methods::{self, Access, Method, Row};
 use crate::server::memory::Reply;
 use crate::server::memory::admission::{BodyKind, MessageLimit};
+use crate::server::memory::response_writer::trailers;
 
 /// The handler of one method.
 pub(super) struct Handler {
@@ -70,6 +78,24 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         LEADER_TRANSFER => cluster.leader_transfer,
         JOIN => cluster.join,
         ETCD_MEMBER_LIST => etcd_cluster.member_list,
+        AUTHENTICATE => auth.authenticate,
+        AUTH_STATUS => auth.status,
+        AUTH_ENABLE => auth.enable,
+        AUTH_DISABLE => auth.disable,
+        USER_ADD => auth.user_add,
+        USER_GET => auth.user_get,
+        USER_LIST => auth.user_list,
+        USER_DELETE => auth.user_delete,
+        USER_CHANGE_PASSWORD => auth.user_change_password,
+        USER_GRANT_ROLE => auth.user_grant_role,
+        USER_REVOKE_ROLE => auth.user_revoke_role,
+        ROLE_ADD => auth.role_add,
+        ROLE_GET => auth.role_get,
+        ROLE_LIST => auth.role_list,
+        ROLE_DELETE => auth.role_delete,
+        ROLE_GRANT_PERMISSION => auth.role_grant_permission,
+        ROLE_REVOKE_PERMISSION => auth.role_revoke_permission,
+        CAN => auth.can,
         STATUS => maintenance.status,
         GC_STATUS => maintenance.gc_status,
         HASH => maintenance.hash,
@@ -96,13 +122,15 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
     all.add(&methods::RANGE, |services, call| {
         let is_converted = call.is_converted();
         call.unary(move |request, call| async move {
-            services.gate.admit(&methods::RANGE, &request, &call)?;
-            Ok(match services.txn.range(request, call).await? {
-                TxnReply::Whole(read) if read.0.kvs.len() == 1 && !is_converted => {
-                    zero_copy_response(read, |range| &range.kvs[0].value)
-                }
-                reply => reply.into_response(),
-            })
+            let handler = |request, call| services.txn.range(request, call);
+            Ok(
+                match read(&services.gate, &methods::RANGE, request, call, handler).await? {
+                    TxnReply::Whole(read) if read.0.kvs.len() == 1 && !is_converted => {
+                        zero_copy_response(read, |range| &range.kvs[0].value)
+                    }
+                    reply => reply.into_response(),
+                },
+            )
         })
     });
     all.add(&methods::TXN, |services, call| {
@@ -114,12 +142,8 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
 
     all.add(&methods::SCAN, |services, call| {
         call.unary(|request, call| async move {
-            services.gate.admit(&methods::SCAN, &request, &call)?;
-            services
-                .kv
-                .scan(request, call)
-                .await
-                .map(TxnReply::<()>::Streamed)
+            let handler = |request, call| services.kv.scan(request, call).map_ok(TxnReply::<()>::Streamed);
+            read(&services.gate, &methods::SCAN, request, call, handler).await
         })
     });
     all.add(&methods::KEEP_ALIVE_STREAM, |services, call| {
@@ -141,11 +165,11 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
     all.add_lock(&methods::RESIGN, LockCall::resign);
     all.add(&methods::OBSERVE, |services, call| {
         call.unary(|request, mut call| async move {
-            services.gate.admit(&methods::OBSERVE, &request, &call)?;
             // An endless call must not keep its permit.
             call.permit = None;
-            let responses = LockCall::new(services, call).observe(request).await;
-            responses.map(TxnReply::<()>::Streamed)
+            let observe = |request, call| LockCall::new(services.clone(), call).observe(request);
+            let handler = |request, call| observe(request, call).map_ok(TxnReply::<()>::Streamed);
+            read(&services.gate, &methods::OBSERVE, request, call, handler).await
         })
     });
 
@@ -161,7 +185,7 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
             let head = tonic::Request::from_http(Request::from_parts(parts.clone(), ()));
             match services
                 .gate
-                .admit(&methods::STANDARD, &(), &CallContext::of_stream(&head))
+                .route(&methods::STANDARD, &(), &CallContext::of_stream(&head))
             {
                 Ok(_) => Box::pin(standard.clone().call(Request::from_parts(parts, body))),
                 Err(status) => Box::pin(async { Ok(status.into_http()) }),
@@ -202,17 +226,54 @@ impl Registry {
     /// Adds a unary method of locks or elections.
     fn add_lock<Q, A, F>(&mut self, method: &'static Method<Q>, handler: fn(LockCall, Q) -> F)
     where
-        Q: prost::Message + Default + 'static,
+        Q: prost::Message + Debug + Default + 'static,
         A: prost::Message + 'static,
         F: Future<Output = Reply<A>> + Send + 'static,
     {
         self.add(method, move |services, call| {
-            call.unary(move |request, call| async move {
-                services.gate.admit(method, &request, &call)?;
-                handler(LockCall::new(services, call), request).await
+            call.unary(move |request, mut call| async move {
+                let mut authorization = services.gate.admit(method, &request, &mut call).await?;
+                let waits = (method.access)(&request) == Access::Watch;
+                tokio::select! {
+                    biased;
+                    reply = handler(LockCall::new(services, call), request) => reply,
+                    status = authorization.revoked(), if waits => Err(status),
+                }
             })
         });
     }
+}
+
+/// Serves a read on this member. A streamed response ends if the caller loses its permission.
+async fn read<Q: Debug, A, F: Future<Output = Result<TxnReply<A>, Status>>>(
+    gate: &Gate,
+    method: &Method<Q>,
+    request: Q,
+    mut call: CallContext,
+    handler: impl FnOnce(Q, CallContext) -> F,
+) -> Result<TxnReply<A>, Status> {
+    let (mut authorization, is_etcd) = (gate.admit(method, &request, &mut call).await?, call.is_etcd);
+    Ok(match authorization.finish(handler(request, call).await)? {
+        TxnReply::Streamed(body) => TxnReply::Streamed(until_revoked(body, authorization, is_etcd)),
+        whole => whole,
+    })
+}
+
+fn until_revoked(body: Body, authorization: Authorization, is_etcd: bool) -> Body {
+    let frames = stream::unfold(Some((body, authorization)), move |state| async move {
+        let (mut body, mut authorization) = state?;
+        let frame = tokio::select! {
+            biased;
+            frame = body.frame() => authorization.recheck().and(Ok(frame?)),
+            status = authorization.revoked() => Err(status),
+        };
+        Some(match frame {
+            Ok(frame) => (frame, Some((body, authorization))),
+            Err(status) if is_etcd => (trailers(&etcd::convert(status)), None),
+            Err(status) => (trailers(&status), None),
+        })
+    });
+    Body::new(StreamBody::new(frames.fuse()))
 }
 
 /// The leader has the replicated alarms. This member adds its own problems to the list.
@@ -236,8 +297,8 @@ async fn txn(
     let Services { gate, txn, .. } = &*services;
     let _lists = admit_lists(&request, &call)?;
     if (methods::TXN.access)(&request) == Access::Local {
-        gate.admit(&methods::TXN, &request, &call)?;
-        return txn.read_only_txn(request, call).await;
+        let handler = |request, call| txn.read_only_txn(request, call);
+        return read(gate, &methods::TXN, request, call, handler).await;
     }
     let handler = |request, call| txn.txn(request, call);
     let reply = gate.serve(&methods::TXN, request, call, handler).await;

@@ -21,7 +21,7 @@ use tower::service_fn;
 use super::{ResponseFuture, Router, is_grpc, reject};
 use crate::raft::call_stream;
 use crate::server::gate::call_context::{CLIENT, CUT_OFF, LEADER_REVISION, Origin, REQUEST_BYTES};
-use crate::server::gate::methods::{RAFT_SERVICE, Row};
+use crate::server::gate::methods::{RAFT_SERVICE, is_for_new_nodes};
 use crate::server::gate::write_stream;
 use crate::server::memory::admission::{FORWARDED_WINDOW_BYTES, UnadmittedBytes};
 use crate::server::memory::response_body::OpenCall;
@@ -153,9 +153,7 @@ impl Service<Request<Body>> for PeerRouter {
         if path.starts_with(RAFT_SERVICE) {
             return self.port.serve(request);
         }
-        if !request.headers().contains_key(FROM_HEADER)
-            && Row::find(path).is_some_and(|row| row.permission.is_granted(Origin::NonMember))
-        {
+        if !request.headers().contains_key(FROM_HEADER) && is_for_new_nodes(path) {
             return self.clients.route(request, Origin::NonMember);
         }
         let (mut parts, body) = request.into_parts();

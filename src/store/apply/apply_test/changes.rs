@@ -8,11 +8,35 @@ fn each_kind_of_write_lists_its_changes() {
     Machine::each(|mut machine| {
         machine.grant(7);
         machine.append(Command::put(b"a", b"a long value, not inline"));
-        machine.append(command::put("a".into(), "2".into(), 0, Some(2)));
-        machine.append(command::put("a".into(), "not absent".into(), 0, Some(0)));
-        machine.append(command::put("a".into(), "no such lease".into(), 8, None));
+        machine.append(command::put(
+            Default::default(),
+            "a".into(),
+            "2".into(),
+            0,
+            Some(2),
+        ));
+        machine.append(command::put(
+            Default::default(),
+            "a".into(),
+            "not absent".into(),
+            0,
+            Some(0),
+        ));
+        machine.append(command::put(
+            Default::default(),
+            "a".into(),
+            "no such lease".into(),
+            8,
+            None,
+        ));
         machine.append(Command::delete(b"absent"));
-        machine.append(command::put("leased".into(), "1".into(), 7, None));
+        machine.append(command::put(
+            Default::default(),
+            "leased".into(),
+            "1".into(),
+            7,
+            None,
+        ));
         machine.append_txn(txn(vec![], vec![put("c", "1"), put("b", "1")], vec![]));
         machine.append(Command::delete(b"c"));
         machine
@@ -55,10 +79,17 @@ fn each_kind_of_write_lists_its_changes() {
 #[test]
 fn plain_writes_have_the_compact_form() {
     assert_eq!(
-        command::put("k".into(), "v".into(), 0, None),
+        command::put(Default::default(), "k".into(), "v".into(), 0, None),
         Command::put(b"k", b"v")
     );
-    assert_eq!(command::delete(&"k".into(), None), Command::delete(b"k"));
+    assert_eq!(
+        command::delete(Default::default(), &"k".into(), None),
+        Command::delete(b"k")
+    );
     // The etcd API accepts a delete of a longer key than a record may have.
-    assert!(!command::delete(&vec![0; 9000].into(), None).request().is_empty());
+    assert!(
+        !command::delete(Default::default(), &vec![0; 9000].into(), None)
+            .request()
+            .is_empty()
+    );
 }

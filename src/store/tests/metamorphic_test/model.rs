@@ -222,9 +222,9 @@ fn log_id_at(term: u64, index: u64) -> LogId {
 fn encode(write: &Write) -> Command {
     let values = match write {
         Write::OneKey(key, Some(value), required) => {
-            return command::put(key.clone(), value.clone(), 0, *required);
+            return command::put(Default::default(), key.clone(), value.clone(), 0, *required);
         }
-        Write::OneKey(key, None, required) => return command::delete(key, *required),
+        Write::OneKey(key, None, required) => return command::delete(Default::default(), key, *required),
         Write::History(request) => return command::request(request.clone()),
         Write::Puts(values) => values,
     };
@@ -238,7 +238,7 @@ fn encode(write: &Write) -> Command {
         success: (0..values.len() as u32).map(put).collect(),
         ..Txn::default()
     };
-    command::txn(txn, values)
+    command::txn(Default::default(), txn, values)
 }
 
 fn key(rng: &mut StdRng) -> Bytes {

@@ -11,7 +11,7 @@ use super::bisect::{DifferingKey, first_inconsistency};
 use super::members::members;
 use crate::args::Format;
 use crate::context::Context;
-use crate::error::{CliError, Exit, cause};
+use crate::error::{CliError, Exit, cause, check_access};
 use crate::output::{format_bytes, format_table, print, print_json, print_json_list};
 
 /// Shown by `kvctl check replicas --help`.
@@ -97,6 +97,7 @@ async fn compare(
             .collect(),
     };
     let results = comparer.hashes(range).await;
+    check_access(&results)?;
     let comparison = compare_hashes(&results);
     let mut inconsistency = None;
     if comparison == HashComparison::Inconsistent {
@@ -269,7 +270,7 @@ impl ReplicasReport {
             text.push_str(&format!("First key that differs: {key} ({difference})\n"));
         } else if self.comparison == HashComparison::Inconsistent {
             text.push_str(
-                "No key differs now: the history, leases or alarms differ, or the data has changed.\n",
+                "No key differs now: the history, leases, alarms or users differ, or the data has changed.\n",
             );
         }
         text

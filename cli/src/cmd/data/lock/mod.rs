@@ -25,7 +25,7 @@ Waits for the lock, runs COMMAND, releases the lock, and exits with the exit cod
 lock in the order of their requests; `etcdctl lock` uses the same locks. --timeout limits only the wait
 (exit code 5); without it, kvctl waits without a limit.
 COMMAND receives the variables KVCTL_LOCK_KEY, a key that exists while it owns the lock, and
-KVCTL_LOCK_REVISION, a fencing token that is higher for each later owner.
+KVCTL_LOCK_REVISION, a fencing token that is higher for each later owner. It does not inherit KVCTL_PASSWORD.
 
 The lock is lost if its key is deleted, or if kvctl cannot renew its lease. kvctl then sends SIGTERM to
 COMMAND, and SIGKILL a fifth of the TTL later (at most 10s), before the lease can expire. kvctl then exits \

@@ -10,6 +10,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
 use crate::error::CliError;
+use crate::password::PASSWORD_VARIABLE;
 
 /// Receives SIGINT and SIGTERM, which then no longer end kvctl.
 pub struct Signals {
@@ -46,6 +47,7 @@ impl Process {
     pub fn spawn(command: &[OsString], variables: [(&str, String); 2]) -> Result<Process, CliError> {
         let mut builder = Command::new(&command[0]);
         builder.args(&command[1..]).envs(variables);
+        builder.env_remove(PASSWORD_VARIABLE);
         // Signals to a group also reach the children of a script. But only the group of kvctl can read from
         // its terminal.
         let has_group = OpenOptions::new().read(true).open("/dev/tty").is_err();

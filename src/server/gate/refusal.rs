@@ -1,4 +1,4 @@
-//! Errors for commands that apply has refused.
+//! Errors for commands that apply has refused, and for callers without a permission.
 
 use nezha_api::errors::{self, Reason};
 use nezha_api::etcd::AlarmType;
@@ -6,11 +6,12 @@ use tonic::Status;
 
 use crate::node_state::CORRUPT_ALARM;
 
-use nezha_store::txn::Refusal;
+use nezha_store::txn::{AuthError, Refusal};
 
 /// Returns the error for a command that has changed nothing.
 pub fn refusal_status(refusal: Refusal) -> Status {
     let (reason, text) = match refusal {
+        Refusal::Auth(error) => return auth_status(error),
         Refusal::Conflict => (
             Reason::Overloaded,
             "the compared values changed too often; nothing was changed, retry",
@@ -77,4 +78,18 @@ pub fn refusal_status(refusal: Refusal) -> Status {
         ),
     };
     errors::refused(reason, text)
+}
+
+/// Returns the error for a refused caller, or for a refused change of users or roles.
+pub fn auth_status(error: AuthError) -> Status {
+    let reason = match error {
+        AuthError::UserRequired => Reason::UserRequired,
+        AuthError::InvalidToken => Reason::InvalidToken,
+        AuthError::PermissionDenied => Reason::PermissionDenied,
+        AuthError::LoginFailed => Reason::LoginFailed,
+        AuthError::Disabled => Reason::AuthDisabled,
+        AuthError::Invalid(_) => Reason::InvalidAuthRequest,
+        _ => Reason::InvalidAuthState,
+    };
+    errors::refused(reason, &error.to_string())
 }

@@ -3,6 +3,7 @@
 import functools
 import re
 
+from calls.auth import AUTH
 from servers import ROOT
 
 # The request messages of the calls.
@@ -454,7 +455,7 @@ LAST = [
 # Named calls. The path `sleep` only waits for a number of seconds. `open`, `next` and `close` are methods of
 # `Gateway`. `next two` reads two messages in any order: the progress notification of etcd may overtake
 # `created`.
-FIXED = KEYS + TRANSACTIONS + DUPLICATES + COMPARES + SERVER + LEASES + WATCHES + LOCKS + ALARMS + GATEWAY + LAST
+FIXED = KEYS + TRANSACTIONS + DUPLICATES + COMPARES + SERVER + LEASES + WATCHES + LOCKS + ALARMS + GATEWAY + AUTH + LAST
 
 # Calls that end the process of etcd 3.5.16. Only Nezha receives them.
 CRASHES = [

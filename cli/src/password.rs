@@ -1,0 +1,94 @@
+//! The user of a command, and passwords. No option takes a password, because `ps` shows arguments.
+
+use std::io::{self, IsTerminal};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use nezha_api::client::Credentials;
+
+use crate::error::CliError;
+
+/// Environment variable with the password of --user. Child processes do not inherit it.
+pub const PASSWORD_VARIABLE: &str = "KVCTL_PASSWORD";
+
+/// A shorter new password causes a warning.
+const ADVISED_BYTES_MIN: usize = 8;
+
+/// Options of the login.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Login options")]
+pub struct LoginArgs {
+    /// Log in as this user [default: the common name of --cert]
+    #[arg(long, global = true, value_name = "NAME")]
+    #[arg(env = "KVCTL_USER", hide_env_values = true)]
+    user: Option<String>,
+    /// File whose first line is the password of --user [default: KVCTL_PASSWORD, or else a prompt]
+    #[arg(long, global = true, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+}
+
+impl LoginArgs {
+    /// Returns the credentials of --user. May block at a prompt.
+    pub fn credentials(&self) -> Result<Option<Credentials>, CliError> {
+        let Some(name) = self.user.as_deref().filter(|name| !name.is_empty()) else {
+            return match self.password_file {
+                Some(_) => Err(CliError::Usage("--password-file needs --user".into())),
+                None => Ok(None),
+            };
+        };
+        let sources = "--password-file or KVCTL_PASSWORD";
+        check_name(name, sources)?;
+        let text = match (&self.password_file, std::env::var(PASSWORD_VARIABLE)) {
+            (Some(file), _) => read_file(file)?,
+            (None, Ok(text)) => text,
+            (None, Err(_)) => prompt(format!("Password of {name}: "), sources)?,
+        };
+        Ok(Some(Credentials::new(name, first_line(&text)?)))
+    }
+}
+
+/// Reads the new password of a user from `file`, a prompt or stdin.
+pub fn read_new(name: &str, file: Option<&Path>) -> Result<String, CliError> {
+    let sources = "--new-password-file or stdin";
+    check_name(name, sources)?;
+    let text = if let Some(file) = file {
+        read_file(file)?
+    } else if io::stdin().is_terminal() {
+        let text = prompt(format!("New password of {name}: "), sources)?;
+        if text != prompt("Repeat the new password: ".into(), sources)? {
+            return Err(CliError::Usage("the passwords differ".into()));
+        }
+        text
+    } else {
+        let line = io::stdin().lines().next().transpose();
+        line.map_err(CliError::io("read stdin"))?.unwrap_or_default()
+    };
+    let password = first_line(&text)?;
+    if password.len() < ADVISED_BYTES_MIN {
+        nezha_api::errln!("warning: a password of fewer than {ADVISED_BYTES_MIN} bytes is easy to guess");
+    }
+    Ok(password.to_owned())
+}
+
+/// Rejects NAME:PASSWORD, the form of etcdctl, without printing it.
+fn check_name(name: &str, sources: &str) -> Result<(), CliError> {
+    if name.contains(':') {
+        let cause = "NAME:PASSWORD is not accepted, because other processes can read arguments";
+        return Err(CliError::Usage(format!("{cause}; use {sources}")));
+    }
+    Ok(())
+}
+
+fn prompt(text: String, sources: &str) -> Result<String, CliError> {
+    rpassword::prompt_password(text)
+        .map_err(|error| CliError::Usage(format!("cannot prompt for the password: {error}; use {sources}")))
+}
+
+fn read_file(file: &Path) -> Result<String, CliError> {
+    std::fs::read_to_string(file).map_err(CliError::io(format!("read {}", file.display())))
+}
+
+fn first_line(text: &str) -> Result<&str, CliError> {
+    let line = text.lines().next().filter(|line| !line.is_empty());
+    line.ok_or_else(|| CliError::Usage("the password must not be empty".into()))
+}

@@ -1,0 +1,26 @@
+//! Formats the messages that contain passwords, hashes or tokens without these fields.
+
+use std::fmt;
+
+use crate::etcd::{
+    AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest, AuthenticateResponse,
+};
+use crate::log::Secret;
+
+macro_rules! debug_only {
+    ($message:ident: $($field:ident),*) => {
+        impl fmt::Debug for $message {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.debug_struct(stringify!($message))
+                    $(.field(stringify!($field), &self.$field))*
+                    .finish_non_exhaustive()
+            }
+        }
+    };
+}
+
+debug_only!(AuthenticateRequest: name);
+debug_only!(AuthenticateResponse: header);
+debug_only!(AuthUserAddRequest: name, options);
+debug_only!(AuthUserChangePasswordRequest: name);
+debug_only!(Secret:);

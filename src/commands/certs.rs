@@ -1,0 +1,87 @@
+//! `kvd certs`: creates and renews the certificates of members and users.
+
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context;
+use clap::Args;
+use nezha_api::outln;
+use nezha_transport::{ADMIN_NAME, Authority, MEMBER_NAME, is_host, member_options};
+
+use crate::config::name_problem;
+
+/// Options of `kvd certs`.
+#[derive(Debug, Args)]
+pub struct CertsOptions {
+    /// Members, each with all host names and IP addresses at which clients and members reach it
+    #[arg(value_name = "NAME=HOST,...", value_parser = parse_member)]
+    members: Vec<Member>,
+    /// Directory of the CA and the certificates; created if missing
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// Users that get a client certificate, in addition to root
+    #[arg(long = "user", value_name = "NAME,...", value_delimiter = ',', value_parser = parse_name)]
+    users: Vec<String>,
+    /// Validity of the certificates in days
+    #[arg(long, value_name = "N", default_value_t = 365)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=3650))]
+    days: u64,
+}
+
+#[derive(Debug, Clone)]
+struct Member {
+    name: String,
+    /// Separated by commas.
+    hosts: String,
+}
+
+fn parse_name(name: &str) -> Result<String, String> {
+    // The certificate of NAME-key would replace the key of NAME.
+    if name == MEMBER_NAME || name.ends_with("-key") {
+        return Err(format!(
+            "{MEMBER_NAME} and names that end in -key are reserved; choose another name"
+        ));
+    }
+    name_problem(name).map_or_else(|| Ok(name.to_owned()), Err)
+}
+
+fn parse_member(text: &str) -> Result<Member, String> {
+    let parts = text
+        .split_once('=')
+        .filter(|(_, hosts)| hosts.split(',').all(is_host));
+    let (name, hosts) = parts.ok_or("expected NAME=HOST,... without ports, and a space between members")?;
+    let (name, hosts) = (parse_name(name)?, hosts.to_owned());
+    Ok(Member { name, hosts })
+}
+
+/// Writes new certificates and keys, and prints the options that use them. Keeps an existing CA.
+///
+/// Errors: a file cannot be written; the CA is incomplete, or expires before the certificates.
+pub fn write_certificates(options: &CertsOptions) -> anyhow::Result<()> {
+    let [ca, members, users] = ["ca.pem", "members", "users"].map(|name| options.dir.join(name));
+    for dir in [&members, &users] {
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {} (--dir)", dir.display()))?;
+    }
+    let valid_until = SystemTime::now() + Duration::from_hours(24 * options.days);
+    let authority = Authority::open(&options.dir, valid_until)?;
+    for Member { name, hosts } in &options.members {
+        let hosts: Vec<&str> = hosts.split(',').collect();
+        let issued = authority.issue_until(MEMBER_NAME, &hosts, valid_until)?;
+        let (cert, key) = issued.write(&members, name)?;
+        let files = member_options(&cert, &key, &ca).join(" ");
+        outln!("Options of kvd for member {name}:\n  {files} --peer-cert-allowed-cn={MEMBER_NAME}");
+    }
+    for name in options.users.iter().map(String::as_str).chain([ADMIN_NAME]) {
+        let (cert, key) = authority
+            .issue_until(name, &[], valid_until)?
+            .write(&users, name)?;
+        let (ca, cert, key) = (ca.display(), cert.display(), key.display());
+        outln!("Options of kvctl for user {name}:\n  --cacert={ca} --cert={cert} --key={key}");
+    }
+    outln!(
+        "Copy to each machine only the files in its options. Keep ca-key.pem secret.\n\
+         The certificates expire at {}. Run this command again to renew them.",
+        humantime::format_rfc3339_seconds(valid_until)
+    );
+    Ok(())
+}

@@ -1,0 +1,62 @@
+//! Options of tokens and of the audit log.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgAction, Args};
+
+/// Options of tokens and of the audit log.
+#[derive(Debug, Clone, PartialEq, Args)]
+#[command(next_help_heading = "Users")]
+pub struct AuthOptions {
+    /// When tokens expire. simple: if unused for --auth-token-ttl. jwt[,ttl=DURATION]: at a fixed time after
+    /// the login. etcd's options for keys are ignored, because the cluster signs with its own key
+    #[arg(long, value_name = "TYPE", default_value = "simple", value_parser = parse_token_type)]
+    pub auth_token: TokenType,
+    /// Lifetime of a token
+    #[arg(long, value_name = "SECONDS", default_value = "300")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    pub auth_token_ttl: u32,
+    /// File to which administrative calls, logins and refusals are appended, as JSON lines
+    #[arg(long, value_name = "FILE")]
+    pub audit_log: Option<PathBuf>,
+    /// Also record each write in --audit-log, with its keys but without values
+    #[arg(long, value_name = "BOOL", default_value = "false")]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub audit_writes: bool,
+}
+
+/// The value of `--auth-token`.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct TokenType {
+    /// Whether each use extends a token.
+    pub is_sliding: bool,
+    /// Replaces `--auth-token-ttl`.
+    pub ttl: Option<Duration>,
+}
+
+fn parse_token_type(text: &str) -> Result<TokenType, String> {
+    let mut items = text.split(',');
+    let is_sliding = match items.next() {
+        Some("simple") => true,
+        Some("jwt") => false,
+        _ => return Err("must start with simple or jwt".to_owned()),
+    };
+    let mut ttl = None;
+    for item in items {
+        match item.split_once('=') {
+            Some(("ttl", text)) => {
+                let parsed = humantime::parse_duration(text).ok();
+                let valid = parsed.filter(|ttl| (1..=u32::MAX.into()).contains(&ttl.as_secs()));
+                ttl = Some(valid.ok_or("ttl must be a duration of at least 1s, such as 10m")?);
+            }
+            Some(("pub-key" | "priv-key" | "sign-method", _)) => {}
+            _ => {
+                return Err(format!(
+                    "unknown option '{item}'; known: ttl, pub-key, priv-key, sign-method"
+                ));
+            }
+        }
+    }
+    Ok(TokenType { is_sliding, ttl })
+}

@@ -1,0 +1,248 @@
+//! Serves the calls about users and roles, for both APIs.
+
+mod passwords;
+
+use std::sync::Arc;
+
+use nezha_api::etcd::*;
+use nezha_api::log::auth_change::Change;
+use nezha_api::log::request::Request;
+use nezha_api::log::{AuthChange, Secret, UserPassword};
+use nezha_api::v1::{CanRequest, CanResponse};
+use nezha_store::system::auth::{Action, AuthState, Caller, ROOT, User};
+use nezha_store::txn::AuthError;
+use nezha_store::{Store, command};
+use prost::Message;
+use tonic::Status;
+
+use super::kv::KvHandler;
+use crate::node_state::NodeState;
+use crate::server::gate::auth::Authorizer;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::refusal::{auth_status, refusal_status};
+use crate::server::memory::{Admitted, Purpose, Reply};
+use passwords::Passwords;
+
+/// Implements `Auth` and `AuthService`.
+pub struct AuthHandler {
+    node: Arc<NodeState>,
+    store: Arc<Store>,
+    kv: Arc<KvHandler>,
+    authorizer: Arc<Authorizer>,
+    passwords: Passwords,
+}
+
+/// Defines the handlers that propose `$change(request)`.
+macro_rules! changes {
+    ($($handler:ident($request:ty) -> $response:ident = $change:expr;)*) => {$(
+        pub async fn $handler(&self, request: $request, call: CallContext) -> Reply<$response> {
+            let header = self.propose($change(request), call).await?;
+            Ok($response { header }.into())
+        }
+    )*};
+}
+
+fn enable_with_new_key(_: AuthEnableRequest) -> Change {
+    let bytes = rand::random::<[u8; 32]>().to_vec().into();
+    Change::Enable(Secret { bytes })
+}
+
+fn find_user<'a>(state: &'a AuthState, name: &str) -> Result<&'a User, AuthError> {
+    state.users.get(name).ok_or(AuthError::UserNotFound)
+}
+
+impl AuthHandler {
+    pub fn new(
+        kv: Arc<KvHandler>,
+        authorizer: Arc<Authorizer>,
+        node: Arc<NodeState>,
+        store: Arc<Store>,
+    ) -> Self {
+        Self {
+            passwords: Passwords::new(&node.name),
+            node,
+            store,
+            kv,
+            authorizer,
+        }
+    }
+
+    changes! {
+        enable(AuthEnableRequest) -> AuthEnableResponse = enable_with_new_key;
+        disable(AuthDisableRequest) -> AuthDisableResponse = Change::Disable;
+        user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse = Change::DeleteUser;
+        user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse = Change::GrantRole;
+        user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse = Change::RevokeRole;
+        role_add(AuthRoleAddRequest) -> AuthRoleAddResponse = Change::AddRole;
+        role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse = Change::DeleteRole;
+        role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse =
+            Change::GrantPermission;
+        role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse =
+            Change::RevokePermission;
+    }
+
+    pub async fn user_add(
+        &self,
+        request: AuthUserAddRequest,
+        call: CallContext,
+    ) -> Reply<AuthUserAddResponse> {
+        let (name, mut hash) = (request.name, None);
+        if !request.options.unwrap_or_default().no_password {
+            hash = Some(
+                self.passwords
+                    .hash(&name, request.password, &request.hashed_password, &call)
+                    .await?,
+            );
+        }
+        let header = self
+            .propose(Change::AddUser(UserPassword { name, hash }), call)
+            .await?;
+        Ok(AuthUserAddResponse { header }.into())
+    }
+
+    pub async fn user_change_password(
+        &self,
+        request: AuthUserChangePasswordRequest,
+        call: CallContext,
+    ) -> Reply<AuthUserChangePasswordResponse> {
+        let name = request.name;
+        let hash = Some(
+            self.passwords
+                .hash(&name, request.password, &request.hashed_password, &call)
+                .await?,
+        );
+        let header = self
+            .propose(Change::ChangePassword(UserPassword { name, hash }), call)
+            .await?;
+        Ok(AuthUserChangePasswordResponse { header }.into())
+    }
+
+    async fn propose(&self, change: Change, call: CallContext) -> Result<Option<ResponseHeader>, Status> {
+        let command = command::request_of(call.caller, Request::Auth(AuthChange { change: Some(change) }));
+        let result = self.kv.write(command, call).await?.map_err(refusal_status)?;
+        Ok(Some(self.node.etcd_header(result.revision)))
+    }
+
+    /// Checks a password, and returns a token. Writes no log entry.
+    ///
+    /// It also works without a leader, so that operators can diagnose an outage. The token has the revision
+    /// at which the hash was read, so each member that has a newer password refuses it.
+    pub async fn authenticate(
+        &self,
+        login: AuthenticateRequest,
+        call: CallContext,
+    ) -> Reply<AuthenticateResponse> {
+        let caught_up = self.authorizer.catch_up(&call).await;
+        let (settings, (user_id, hash)) = {
+            let state = self.store.auth().state();
+            let user = state
+                .users
+                .get(&login.name)
+                .map(|user| (user.id, user.password_hash.clone()));
+            (state.settings.clone(), user.unwrap_or_default())
+        };
+        let key = settings
+            .token_key
+            .ok_or_else(|| auth_status(AuthError::Disabled))?;
+        let caller = Caller {
+            user_id,
+            login_revision: settings.revision,
+        };
+        let is_correct = self
+            .passwords
+            .verify(login, hash.unwrap_or_default(), &call)
+            .await?;
+        if !is_correct || self.store.auth().check(caller, &[], None).is_err() {
+            // A member that lags may not have this password yet.
+            return caught_up.and(Err(auth_status(AuthError::LoginFailed)));
+        }
+        let (header, token) = (
+            Some(self.node.local_etcd_header()),
+            self.authorizer.tokens.issue(&key, caller),
+        );
+        Ok(AuthenticateResponse { header, token }.into())
+    }
+
+    pub async fn status(&self, _: AuthStatusRequest, call: CallContext) -> Reply<AuthStatusResponse> {
+        self.read(call, |header, state| {
+            let (enabled, auth_revision) = (state.settings.enabled, state.settings.revision);
+            Ok(AuthStatusResponse {
+                header,
+                enabled,
+                auth_revision,
+            })
+        })
+        .await
+    }
+
+    pub async fn user_get(&self, get: AuthUserGetRequest, call: CallContext) -> Reply<AuthUserGetResponse> {
+        self.read(call, |header, state| {
+            let roles = find_user(state, &get.name)?.roles.clone();
+            Ok(AuthUserGetResponse { header, roles })
+        })
+        .await
+    }
+
+    pub async fn user_list(&self, _: AuthUserListRequest, call: CallContext) -> Reply<AuthUserListResponse> {
+        self.read(call, |header, state| {
+            let users = state.users.keys().cloned().collect();
+            Ok(AuthUserListResponse { header, users })
+        })
+        .await
+    }
+
+    pub async fn role_get(&self, get: AuthRoleGetRequest, call: CallContext) -> Reply<AuthRoleGetResponse> {
+        self.read(call, |header, state| {
+            let mut perm = state
+                .roles
+                .get(&get.role)
+                .ok_or(AuthError::RoleNotFound)?
+                .permissions
+                .clone();
+            if get.role == ROOT {
+                perm = vec![Permission {
+                    perm_type: permission::Type::Readwrite.into(),
+                    key: "".into(),
+                    range_end: "\0".into(),
+                }];
+            }
+            Ok(AuthRoleGetResponse { header, perm })
+        })
+        .await
+    }
+
+    pub async fn role_list(&self, _: AuthRoleListRequest, call: CallContext) -> Reply<AuthRoleListResponse> {
+        self.read(call, |header, state| {
+            let roles = state.roles.keys().cloned().collect();
+            Ok(AuthRoleListResponse { header, roles })
+        })
+        .await
+    }
+
+    pub async fn can(&self, can: CanRequest, call: CallContext) -> Reply<CanResponse> {
+        super::kv::validate::key(&can.key)?;
+        let action = if can.write { Action::Write } else { Action::Read };
+        self.read(call, |header, state| {
+            Ok(CanResponse {
+                header,
+                roles: state.roles_allowing(find_user(state, &can.user)?, action, &can.key),
+                enabled: state.settings.enabled,
+            })
+        })
+        .await
+    }
+
+    /// Reads users and roles linearizably.
+    async fn read<A: Message>(
+        &self,
+        call: CallContext,
+        read: impl FnOnce(Option<ResponseHeader>, &AuthState) -> Result<A, AuthError>,
+    ) -> Reply<A> {
+        let header = self.node.etcd_header(self.node.read_point(false, &call).await?);
+        // Waits while memory is short. The size is known only after the read.
+        let permit = call.account.acquire(Purpose::Response, 1, call.deadline).await?;
+        let response = read(Some(header), &self.store.auth().state()).map_err(auth_status)?;
+        permit.resize(response.encoded_len() as u64);
+        Ok(Admitted(response, Some(permit)))
+    }
+}

@@ -1,0 +1,81 @@
+//! The state that all watch streams share, and the memory of the events that they send.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use tonic::Status;
+
+use crate::config::Config;
+use crate::node_state::NodeState;
+use crate::server::gate::Gate;
+use crate::server::memory::{Account, Permit, Purpose};
+
+/// Events from the cache count for a stream if it needs longer to send them, because the cache may drop them.
+const SLOW_AFTER: Duration = Duration::from_secs(1);
+
+/// Settings and limits that all streams of a member share.
+pub(super) struct StreamContext {
+    pub(super) node: Arc<NodeState>,
+    pub(super) gate: Arc<Gate>,
+    /// For each cached revision, a counter of references: each stream that sends it slowly holds one.
+    slow_streams: Mutex<BTreeMap<u64, Weak<()>>>,
+    pub(super) progress_interval: Duration,
+}
+
+impl StreamContext {
+    pub(super) fn new(config: &Config, node: Arc<NodeState>, gate: Arc<Gate>) -> Self {
+        Self {
+            node,
+            gate,
+            slow_streams: Mutex::default(),
+            progress_interval: config.watch_progress_interval,
+        }
+    }
+
+    /// Runs while a stream sends a cached revision of `bytes`. The slow streams each count an equal part.
+    pub(super) async fn count_if_slow(&self, revision: u64, bytes: u64, permit: &Permit) -> Infallible {
+        let own_bytes = permit.bytes();
+        sleep(SLOW_AFTER).await;
+        let streams = {
+            let mut all = self.slow_streams.lock();
+            let streams = all.get(&revision).and_then(Weak::upgrade).unwrap_or_default();
+            all.insert(revision, Arc::downgrade(&streams));
+            if all.len().is_power_of_two() {
+                all.retain(|_, streams| streams.strong_count() > 0);
+            }
+            streams
+        };
+        loop {
+            permit.resize(own_bytes + bytes / Arc::strong_count(&streams) as u64);
+            sleep(SLOW_AFTER).await;
+        }
+    }
+}
+
+/// Counts the events that a watcher has loaded.
+#[derive(Default)]
+pub struct EventMemory(Option<Permit>);
+
+impl EventMemory {
+    /// Counts the next events as `bytes`, and releases the previous ones. Returns `None` if the memory is not
+    /// free. The caller then rewinds its watcher and calls [`EventMemory::wait`], so it waits without events.
+    pub fn try_admit(&mut self, account: &Account, bytes: u64) -> Option<Permit> {
+        // Reuses the permit for up to twice its size, because the events may be larger after a wait.
+        self.0.take_if(|permit| bytes > 2 * permit.bytes());
+        match &self.0 {
+            Some(permit) => permit.resize(bytes),
+            None => self.0 = account.try_acquire(Purpose::Response, bytes),
+        }
+        self.0.clone()
+    }
+
+    /// Reserves `bytes` for the next events. Errors: OVERLOADED if the connection is cut off.
+    pub async fn wait(&mut self, account: &Account, bytes: u64) -> Result<(), Status> {
+        self.0 = Some(account.acquire_until(Purpose::Response, bytes, None).await?);
+        Ok(())
+    }
+}

@@ -1,0 +1,115 @@
+//! Creates the line of a call in the audit log.
+
+use std::fmt::Debug;
+use std::ops::Bound;
+use std::time::SystemTime;
+
+use nezha_api::errors::{ApiError, Reason};
+use nezha_store::system::auth::Need;
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+
+use crate::logging::audit::{AuditLog, Class};
+use crate::server::memory::Client;
+
+/// Maximum number of ranges in the line of a successful call, and in other lines.
+const RANGES_MAX: usize = 1024;
+const FAILED_RANGES_MAX: usize = 4;
+/// Longer keys are truncated, in bytes.
+const KEY_BYTES_MAX: usize = 256;
+/// Maximum number of characters of a request.
+const REQUEST_CHARS_MAX: usize = 512;
+
+/// The fields of a line that are known before the call runs.
+pub(super) struct AuditRecord {
+    method: &'static str,
+    user: String,
+    /// Only of requests that cannot have values.
+    request: Option<String>,
+    /// Whether the call has no line yet, and needs one even if it is not refused.
+    pub(super) is_due: bool,
+}
+
+impl AuditRecord {
+    /// Creates the record of a call. `is_due`: it is a write that needs a line.
+    pub(super) fn new(
+        method: &'static str,
+        user: &str,
+        request: &dyn Debug,
+        needs: &[Need],
+        is_due: bool,
+    ) -> Self {
+        let (user, has_request) = match needs {
+            [Need::Login(name)] => (name.as_str(), true),
+            _ => (user, matches!(needs, [Need::Root])),
+        };
+        Self {
+            method,
+            user: format!("{user:.255}"),
+            request: has_request.then(|| format!("{:.REQUEST_CHARS_MAX$}", format!("{request:?}"))),
+            is_due: is_due || has_request,
+        }
+    }
+
+    /// Writes the line if it is due, or if `error` is a refusal.
+    pub(super) fn write(&mut self, log: &AuditLog, client: &Client, needs: &[Need], error: Option<&Status>) {
+        let code = error.map_or(Code::Ok, Status::code);
+        let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
+        if !std::mem::take(&mut self.is_due) && !is_refused {
+            return;
+        }
+        let class = match needs {
+            // The client has chosen the name.
+            [Need::Login(_)] if error.is_some() => Class::RateLimited(client.host().to_owned()),
+            [Need::Root] if !is_refused => Class::Admin,
+            [] | [Need::Keys(..) | Need::Lease(..), ..] if !is_refused => Class::Write,
+            _ => Class::RateLimited(format!("{is_refused} {} {}", client.host(), self.user)),
+        };
+        // A canceled write, or one with an unknown outcome, may take effect.
+        let may_succeed = matches!(code, Code::Ok | Code::Cancelled | Code::DeadlineExceeded);
+        let ranges_max = if may_succeed {
+            RANGES_MAX
+        } else {
+            FAILED_RANGES_MAX
+        };
+        log.record(class, || {
+            let result = match error {
+                None => "OK",
+                Some(_) if code == Code::Cancelled => "CANCELED",
+                Some(error) => ApiError::from_status(error)
+                    .reason
+                    .map_or("FAILED", Reason::as_str),
+            };
+            let keys = needs.iter().filter_map(describe);
+            json!({
+                "time": humantime::format_rfc3339_millis(SystemTime::now()).to_string(),
+                "user": self.user,
+                "address": client.address,
+                "method": self.method,
+                "result": result,
+                "keys": Vec::from_iter(keys.take(ranges_max)),
+                "omitted_keys": needs.len().saturating_sub(ranges_max),
+                "request": self.request,
+            })
+        });
+    }
+}
+
+fn describe(need: &Need) -> Option<Value> {
+    let text = |bound: &Bound<bytes::Bytes>| match bound {
+        Bound::Included(key) | Bound::Excluded(key) => {
+            key[..key.len().min(KEY_BYTES_MAX)].escape_ascii().to_string()
+        }
+        Bound::Unbounded => "\\x00".to_owned(),
+    };
+    Some(match need {
+        Need::Keys(access, range) if matches!(range.end, Bound::Included(_)) => {
+            json!({"access": access, "key": text(&range.start)})
+        }
+        Need::Keys(access, range) => {
+            json!({"access": access, "key": text(&range.start), "range_end": text(&range.end)})
+        }
+        Need::Lease(access, id) => json!({"access": access, "lease": format!("{id:x}")}),
+        _ => return None,
+    })
+}

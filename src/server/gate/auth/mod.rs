@@ -1,0 +1,270 @@
+//! Identifies the caller of each call, checks its permissions, and records the call in the audit log.
+//!
+//! `Auth::check` of the store decides. A call that has passed holds an [`Authorization`], which repeats the
+//! check after a read and during a stream. Apply repeats it for writes.
+
+mod audit;
+mod tokens;
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use nezha_store::system::auth::{Action, Auth, AuthState, Caller, Need};
+use nezha_store::txn::{AuthError, CommandError, Refusal};
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::call_context::{CallContext, Origin};
+use super::methods::{Access, GC_STATUS, Method};
+use super::refusal::auth_status;
+use crate::config::AuthOptions;
+use crate::logging::audit::AuditLog;
+use crate::node_state::NodeState;
+use crate::server::memory::Account;
+use audit::AuditRecord;
+use tokens::Tokens;
+
+/// Maximum time for which a call waits until this member has the current users and roles.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
+
+/// Checks the calls of one member.
+pub struct Authorizer {
+    node: Arc<NodeState>,
+    pub tokens: Tokens,
+    pub audit_log: Option<AuditLog>,
+    audits_writes: bool,
+    started_empty: bool,
+}
+
+/// Returns the user whose name is in the certificate of a connection.
+fn certificate_user(state: &AuthState, account: &Account) -> Caller {
+    let user = state.users.get(&account.name);
+    user.map_or(Caller::ANONYMOUS, |user| Caller::without_login(user.id))
+}
+
+impl Authorizer {
+    pub fn new(node: Arc<NodeState>, options: &AuthOptions, audit_log: Option<AuditLog>) -> Self {
+        Self {
+            tokens: Tokens::new(options, node.raft.identity().cluster_id),
+            started_empty: node.store.index().revision() == 1,
+            node,
+            audit_log,
+            audits_writes: options.audit_writes,
+        }
+    }
+
+    fn auth(&self) -> &Auth {
+        self.node.store.auth()
+    }
+
+    /// Sets the caller of `call`, and checks its permissions. This member may lag, so it catches up before it
+    /// refuses a call, and before it allows one that needs the role `root`: apply checks only some of these.
+    ///
+    /// Errors: USER_REQUIRED, INVALID_TOKEN, PERMISSION_DENIED; those of [`Authorizer::catch_up`].
+    pub async fn authorize<Q: Debug>(
+        self: &Arc<Self>,
+        method: &Method<Q>,
+        request: &Q,
+        call: &mut CallContext,
+    ) -> Result<Authorization, Status> {
+        if let Some(authorization) = self.try_authorize(method, request, call) {
+            return Ok(authorization);
+        }
+        // Boxed, so that the future of other calls stays small.
+        let caught_up = Box::pin(async {
+            // Records a refusal even if the client cancels the call during the wait.
+            let mut attempt = self.prepare(method, request, call);
+            attempt.refusal = attempt.check().err();
+            attempt.start_record(method, request, call);
+            let caught_up = self.catch_up(call).await;
+            attempt.record = None;
+            caught_up
+        })
+        .await;
+        let mut authorization = self.prepare(method, request, call);
+        let checked = authorization.check();
+        // A new member lacks the users until it has caught up. GC_STATUS shows why it lags.
+        let is_state_unknown = self.started_empty
+            && !self.node.is_ready()
+            && !self.auth().is_enabled()
+            && self.node.leader_info().leader.is_some()
+            && authorization.needs_root()
+            && !authorization.is_leader_write
+            && !std::ptr::eq(&method.row, &GC_STATUS.row);
+        authorization.start_record(method, request, call);
+        authorization.refusal = checked.err();
+        match (checked, caught_up) {
+            (Err(AuthError::PermissionDenied), Err(status)) => Err(status),
+            (Err(error), _) => Err(auth_status(error)),
+            (Ok(()), Err(status)) if is_state_unknown => authorization.finish(Err(status)),
+            (Ok(()), _) => Ok(authorization),
+        }
+    }
+
+    /// Like [`Authorizer::authorize`], but returns `None` instead of waiting or refusing.
+    pub fn try_authorize<Q: Debug>(
+        self: &Arc<Self>,
+        method: &Method<Q>,
+        request: &Q,
+        call: &mut CallContext,
+    ) -> Option<Authorization> {
+        let mut authorization = self.prepare(method, request, call);
+        let is_newer =
+            |(caller, _): (Caller, _)| caller.login_revision > self.auth().state().settings.revision;
+        if authorization.needs_root() && !(self.node.is_ready() && self.auth().state().users.is_empty())
+            || call.token().and_then(tokens::claims).is_some_and(is_newer)
+        {
+            return None;
+        }
+        authorization.check().ok()?;
+        authorization.start_record(method, request, call);
+        Some(authorization)
+    }
+
+    /// Waits until this member has applied all acknowledged changes. Errors: those of a linearizable read.
+    pub async fn catch_up(&self, call: &CallContext) -> Result<(), Status> {
+        let mut call = call.clone();
+        // A client must not skip the wait with a short deadline.
+        call.deadline = Instant::now() + CATCH_UP_WAIT;
+        self.node.read_point(false, &call).await.map(drop)
+    }
+
+    /// Identifies the caller, and returns an authorization that is not checked yet.
+    fn prepare<Q>(
+        self: &Arc<Self>,
+        method: &Method<Q>,
+        request: &Q,
+        call: &mut CallContext,
+    ) -> Authorization {
+        if let Some(token) = call.token() {
+            let caller = self.tokens.verify(&self.auth().state().settings, token);
+            call.caller = caller.unwrap_or(Caller::INVALID);
+            // The later operations of this call do not depend on the expiry of the token.
+            call.token.take_if(|_| caller.is_some());
+        } else if call.caller == Caller::ANONYMOUS && !call.account.name.is_empty() {
+            call.caller = certificate_user(&self.auth().state(), &call.account);
+        }
+        if ![Caller::ANONYMOUS, Caller::MEMBER, Caller::INVALID].contains(&call.caller) {
+            call.account.user_id.store(call.caller.user_id, Ordering::Relaxed);
+        }
+        Authorization {
+            authorizer: self.clone(),
+            account: call.account.clone(),
+            caller: call.caller,
+            needs: (method.needs)(request),
+            revocations: 0,
+            is_leader_write: (method.access)(request) == Access::LeaderWrite,
+            refusal: None,
+            record: None,
+        }
+    }
+}
+
+/// The permission of one call or watch to run.
+pub struct Authorization {
+    authorizer: Arc<Authorizer>,
+    account: Account,
+    caller: Caller,
+    needs: Vec<Need>,
+    /// [`Auth::revocations`] before the last successful check.
+    revocations: u64,
+    is_leader_write: bool,
+    /// Recorded when the authorization is dropped.
+    refusal: Option<AuthError>,
+    /// Only on the member that the client has called, if it has an audit log.
+    record: Option<Box<AuditRecord>>,
+}
+
+impl Authorization {
+    fn needs_root(&self) -> bool {
+        matches!(self.needs[..], [Need::Root]) && self.caller != Caller::MEMBER
+    }
+
+    fn check(&mut self) -> Result<(), AuthError> {
+        let auth = self.authorizer.auth();
+        let revocations = auth.revocations();
+        match auth.check(self.caller, &self.needs, None) {
+            Ok(()) => self.revocations = revocations,
+            Err(CommandError::Refused(Refusal::Auth(error))) => return Err(error),
+            Err(error) => unreachable!("a check without leases reads no index: {error:?}"),
+        }
+        Ok(())
+    }
+
+    /// Checks the permissions again if any were revoked. Errors: as [`Authorizer::authorize`].
+    pub fn recheck(&mut self) -> Result<(), Status> {
+        if self.revocations == self.authorizer.auth().revocations() {
+            return Ok(());
+        }
+        // The user may be newer than the call.
+        if self.caller == Caller::ANONYMOUS {
+            self.caller = certificate_user(&self.authorizer.auth().state(), &self.account);
+        }
+        self.check()
+            .map_err(auth_status)
+            .inspect_err(|status| self.record(Some(status)))
+    }
+
+    /// Waits until the caller has lost a permission that the call needs, and returns the error.
+    pub async fn revoked(&mut self) -> Status {
+        loop {
+            self.authorizer.auth().wait_revocation(self.revocations).await;
+            if let Err(status) = self.recheck() {
+                return status;
+            }
+        }
+    }
+
+    /// Records the result of the call, and returns it. A read is checked again, because it may have waited
+    /// for its read index or for memory, and may then have seen writes that follow a revocation.
+    pub fn finish<T>(&mut self, result: Result<T, Status>) -> Result<T, Status> {
+        let writes = |need: &Need| matches!(need, Need::Keys(Action::Write, _));
+        if !self.is_leader_write && !self.needs.iter().any(writes) {
+            self.recheck()?;
+        }
+        self.record(result.as_ref().err());
+        result
+    }
+
+    fn start_record<Q: Debug>(&mut self, method: &Method<Q>, request: &Q, call: &CallContext) {
+        if self.authorizer.audit_log.is_some() && call.origin == Origin::Client {
+            let user = self.authorizer.auth().state().name(self.caller).cloned();
+            let is_due = self.is_leader_write && self.authorizer.audits_writes;
+            let (path, user) = (method.row.path(call.is_etcd), user.unwrap_or_default());
+            self.record = Some(Box::new(AuditRecord::new(
+                path,
+                &user,
+                request,
+                &self.needs,
+                is_due,
+            )));
+        } else if self.is_leader_write {
+            // The keys would keep the values of the request in memory.
+            self.needs = Vec::new();
+        }
+    }
+
+    /// Writes the line of the call to the audit log, if it needs one.
+    fn record(&mut self, error: Option<&Status>) {
+        if let (Some(record), Some(log)) = (&mut self.record, &self.authorizer.audit_log) {
+            record.write(log, &self.account, &self.needs, error);
+        }
+    }
+}
+
+impl Drop for Authorization {
+    /// A client must not hide a call by canceling it.
+    fn drop(&mut self) {
+        if let Some(error) = self.refusal.filter(|_| self.record.is_some()) {
+            // The line has space for only a few ranges, so allowed ones must not displace the others.
+            let (auth, caller) = (self.authorizer.auth(), self.caller);
+            self.needs
+                .retain(|need| auth.check(caller, std::slice::from_ref(need), None).is_err());
+            self.record(Some(&auth_status(error)));
+        } else if self.record.as_ref().is_some_and(|record| record.is_due) {
+            self.record(Some(&Status::cancelled("")));
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! The permissions that the rows of `methods.rs` name.
+
+use bytes::Bytes;
+use nezha_api::etcd::alarm_request::AlarmAction;
+use nezha_api::etcd::watch_request::RequestUnion;
+use nezha_api::{etcd, v1};
+use nezha_store::system::auth::{Action, Need};
+
+use super::key_ranges::{lock_range, scan_range, watch_range};
+
+pub(super) fn anybody<Q>(_: &Q) -> Vec<Need> {
+    vec![Need::Nothing]
+}
+
+pub(super) fn any_user<Q>(_: &Q) -> Vec<Need> {
+    Vec::new()
+}
+
+pub(super) fn root<Q>(_: &Q) -> Vec<Need> {
+    vec![Need::Root]
+}
+
+pub(super) fn read_key(key: &Bytes) -> Vec<Need> {
+    vec![Need::read(key, &Bytes::new())]
+}
+
+pub(super) fn write_key(key: &Bytes, reads: bool) -> Vec<Need> {
+    Need::write(key, &Bytes::new(), reads)
+}
+
+/// The handler refuses an invalid range.
+pub(super) fn scan(request: &v1::ScanRequest) -> Vec<Need> {
+    Vec::from_iter(scan_range(request).map(|range| Need::Keys(Action::Read, range)))
+}
+
+/// As in etcd, a stream opens without a user, and each of its watches is checked.
+pub(super) fn watch(request: &etcd::WatchRequest) -> Vec<Need> {
+    let Some(RequestUnion::CreateRequest(create)) = &request.request_union else {
+        return anybody(request);
+    };
+    let (key, range_end) = watch_range(create);
+    vec![Need::read(&key, &range_end)]
+}
+
+pub(super) fn write_lease(id: i64) -> Vec<Need> {
+    vec![Need::Lease(Action::Write, id)]
+}
+
+pub(super) fn time_to_live(request: &etcd::LeaseTimeToLiveRequest) -> Vec<Need> {
+    Vec::from_iter(request.keys.then_some(Need::Lease(Action::Read, request.id)))
+}
+
+pub(super) fn write_lock(name: &Bytes) -> Vec<Need> {
+    let (key, range_end) = lock_range(name);
+    Need::write(&key, &range_end, true)
+}
+
+pub(super) fn read_leader(request: &etcd::LeaderRequest) -> Vec<Need> {
+    let (key, range_end) = lock_range(&request.name);
+    vec![Need::read(&key, &range_end)]
+}
+
+/// The handler refuses a request without a leader.
+pub(super) fn write_leader(leader: &Option<etcd::LeaderKey>) -> Vec<Need> {
+    leader
+        .as_ref()
+        .map_or_else(Vec::new, |leader| write_key(&leader.key, true))
+}
+
+pub(super) fn alarm(request: &etcd::AlarmRequest) -> Vec<Need> {
+    Vec::from_iter((request.action() != AlarmAction::Get).then_some(Need::Root))
+}
