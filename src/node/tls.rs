@@ -55,10 +55,9 @@ pub fn without_client_auth(tls: &PortTls) -> PortTls {
 
 /// Warns if the peer port accepts the certificates of clients, which then bypass all permissions.
 pub fn warn_if_clients_are_members(client: &PortTls, peer: &PortTls) {
-    let ca = |options: &AcceptorOptions| std::fs::read(options.trusted_ca_file.as_ref()?).ok();
     if let (PortTls::Files(client), PortTls::Files(peer)) = (client, peer)
         && peer.allowed_names == AllowedNames::default()
-        && ca(peer).is_some_and(|peer| Some(peer) == ca(client))
+        && peer.shares_ca_with(client)
     {
         tracing::warn!("both ports trust one CA, so clients can act as members; set --peer-cert-allowed-cn");
     }

@@ -21,7 +21,7 @@ pub fn run_as(server: &Kvd, user: &str, line: &str) -> Output {
     kvctl(&Vec::from_iter(line.split(' ')), &env, b"")
 }
 
-/// Starts a node with the users root and alice, who has its own prefix. Authentication is off.
+/// Starts a node with the users root and alice, who has one prefix. Authentication is off.
 pub fn with_users(options: &str) -> Kvd {
     let server = Kvd::start_with(options);
     let run = |line: &str| run_as(&server, "", line);

@@ -3,7 +3,7 @@
 //! The tasks that wait run a *round* twice a second. A round measures the progress of each connection: the
 //! bytes of messages since the previous round. Pings and other frames are no progress.
 //!
-//! Users share the memory in the same way as connections, so that more connections give a user no advantage.
+//! Users share the memory in the same way as connections, but each connection keeps its minimum share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

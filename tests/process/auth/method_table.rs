@@ -50,7 +50,7 @@ const REJECTED: &[Case] = &[
     ("MaintenanceService/Purge", ROOT, r#"{"log_index":1}"#),
 ];
 
-/// Requests that succeed in this order. The lease 1 has a key below its prefix.
+/// Requests that succeed in this order. The lease 1 has a key that `alice` may write.
 #[rustfmt::skip]
 const VALID: &[Case] = &[
     ("KvService/Put", WRITE, KEY),

@@ -1,12 +1,13 @@
 //! Reloads certificate, key, CAs and revocations of a port when their files have changed.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustls::ServerConfig;
 
 use super::{AcceptorOptions, Contents, TlsAcceptor};
-use crate::TlsError;
+use crate::{TlsError, files};
 
 /// Minimum interval between two readings of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,25 +32,25 @@ impl TlsAcceptor {
     /// Loads changed files. If they are invalid, the previous ones remain in use. Blocking.
     fn reload(&self) {
         let Some(options) = &self.options else { return };
-        let reloaded = options.read().and_then(|contents| {
-            self.load_changed(options, contents.clone()).inspect_err(|_| {
-                // Perhaps only one of certificate and key has been replaced yet. New CAs and revocations
-                // must not wait for the other one.
-                let previous = self.loaded.lock().contents.clone();
-                if let Some(Contents { cert, key, .. }) = previous {
-                    let _ = self.load_changed(
-                        options,
-                        Contents {
-                            cert,
-                            key,
-                            ..contents
-                        },
-                    );
-                }
-            })
-        });
-        if let Err(error) = reloaded {
-            tracing::warn!(%error, "invalid certificate files, using the previous ones");
+        let Err(error) = options
+            .read()
+            .and_then(|contents| self.load_changed(options, contents))
+        else {
+            return;
+        };
+        tracing::warn!(%error, "invalid certificate files, using the previous ones");
+        // New CAs and revocations must not wait until the other files are valid.
+        let read = |file: &Option<PathBuf>| files::read(file.as_ref()?).ok();
+        for (trusted_ca, crl) in [
+            (read(&options.trusted_ca_file), None),
+            (None, read(&options.crl_file)),
+        ] {
+            let Some(mut contents) = self.loaded.lock().contents.clone() else {
+                return;
+            };
+            contents.trusted_ca = trusted_ca.or(contents.trusted_ca);
+            contents.crl = crl.or(contents.crl);
+            let _ = self.load_changed(options, contents);
         }
     }
 

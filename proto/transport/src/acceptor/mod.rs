@@ -53,6 +53,14 @@ struct Contents {
 }
 
 impl AcceptorOptions {
+    /// Whether both ports trust a common CA. Blocking.
+    pub fn shares_ca_with(&self, other: &Self) -> bool {
+        let read = |file: &PathBuf| files::certificates(file, &files::read(file).ok()?).ok();
+        let [own, others] =
+            [self, other].map(|port| port.trusted_ca_file.as_ref().and_then(read).unwrap_or_default());
+        own.iter().any(|ca| others.contains(ca))
+    }
+
     fn read(&self) -> Result<Contents, TlsError> {
         let read = |file: &Option<PathBuf>| file.as_deref().map(files::read).transpose();
         Ok(Contents {
