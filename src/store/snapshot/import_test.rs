@@ -32,8 +32,11 @@ fn filled(mut node: Node) -> Node {
         alarm: AlarmType::Nospace.into(),
     };
     let commands = [
-        command::request(Request::SetHistoryLimit(limit)),
-        command::request(Request::LeaseGrant(LeaseGrant { id: -1, ttl: 60 })),
+        command::request_of(Default::default(), Request::SetHistoryLimit(limit)),
+        command::request_of(
+            Default::default(),
+            Request::LeaseGrant(LeaseGrant { id: -1, ttl: 60 }),
+        ),
         command::put(
             Default::default(),
             "a".into(),
@@ -43,7 +46,7 @@ fn filled(mut node: Node) -> Node {
         ),
         Command::put(b"b", b"old"),
         Command::put(b"b", b"new"),
-        command::request(Request::Alarm(alarm)),
+        command::request_of(Default::default(), Request::Alarm(alarm)),
     ];
     node.append(1, Payload::Membership("members".into()));
     for (index, command) in (2..).zip(commands) {
