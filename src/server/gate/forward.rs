@@ -1,5 +1,6 @@
 //! Sends a call to the peer port of the leader, and converts the errors of the connection.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -288,10 +289,17 @@ fn no_response(node: &str, leader: &LeaderHint, access: Access) -> Status {
     errors::outcome_unknown(node, &cause)
 }
 
+/// Whether the connection has closed before it has taken the request, for example after a GOAWAY. hyper
+/// cancels only such requests.
+fn is_unsent(status: &Status) -> bool {
+    let mut sources = std::iter::successors(status.source(), |&error| error.source());
+    sources.any(|error| error.downcast_ref().is_some_and(hyper::Error::is_canceled))
+}
+
 /// Returns the error for a call that failed with `status` on the way to `leader`.
 fn connection_error(node: &str, term: u64, leader: &LeaderHint, access: Access, status: &Status) -> Status {
     // The request has not reached the leader.
-    if errors::is_safe_to_retry(status) {
+    if errors::is_safe_to_retry(status) || is_unsent(status) {
         return errors::not_leader(node, term, Some(leader.clone()));
     }
     if status.code() == Code::Unimplemented {
