@@ -291,6 +291,8 @@ impl Transfer {
             match self.next_chunk(chunks).await {
                 Ok(Some(data)) => {
                     (chunks, bytes) = (chunks + 1, bytes + data.len());
+                    // A sender that reconnects during the write must continue after this chunk.
+                    self.progress = Progress::Staged(chunks);
                     import = self.stage(import, data).await?;
                 }
                 Ok(None) => break,

@@ -23,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::chunker::CHUNK_BYTES;
 use super::send_window::WINDOW_CHUNKS;
-use super::{SnapshotResponses, TransferLimits, TransferTimeouts, response};
+use super::{SnapshotResponses, TransferLimits, TransferTimeouts, chunk_checksum, part, response};
 use crate::raft::log::catch_up_limiter::CatchUpLimiter;
 use crate::raft::log::purge_limit::PurgeLimit;
 use crate::raft::network::NetworkFactory;
@@ -121,6 +121,42 @@ fn a_transfer_continues_after_each_disconnect() {
         let all: Vec<u64> = arrived.concat();
         assert_eq!(all, (0..CHUNKS).collect::<Vec<_>>());
         assert_eq!(member.stores(), vec![2], "staged once: store 2 replaced store 1");
+    });
+}
+
+/// Regression: the sender repeated the chunk that the receiver was writing, and the transfer failed.
+#[test]
+fn a_new_connection_continues_after_the_chunk_that_is_being_written() {
+    // Sleeps in this test wait until all tasks are idle, because they share one thread.
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().max_blocking_threads(1).build().unwrap();
+    runtime.block_on(async {
+        let member = Member::new(receiver(), TIMEOUTS, 3, &[]);
+        let connect = async || {
+            let (parts, stream) = mpsc::channel(2);
+            let header = peer::SnapshotHeader {
+                vote: Some(types::codec::vote_to_peer(&vote(3))),
+                ..Default::default()
+            };
+            parts.try_send(Ok(part(Part::Header(header)))).unwrap();
+            let responses = member
+                .clone()
+                .accept(1, Box::pin(ReceiverStream::new(stream)))
+                .await;
+            (parts, responses.unwrap().next().await.unwrap().unwrap().progress)
+        };
+        let (parts, _) = connect().await;
+        // The only blocking thread opens the staged store, and then stands for a slow disk.
+        tokio::task::spawn_blocking(|| {}).await.unwrap();
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || released.recv());
+        let chunk = peer::SnapshotChunk {
+            checksum: chunk_checksum(0, b""),
+            ..Default::default()
+        };
+        parts.try_send(Ok(part(Part::Chunk(chunk)))).unwrap();
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        assert_eq!(connect().await.1, Some(Progress::Staged(1)));
     });
 }
 
