@@ -23,6 +23,8 @@ import machine
 from machine import ROOT
 
 LOGS = ROOT / "target/test"
+# Number of lines of a failed section that the summary repeats.
+FAILURE_LINES = 20
 # The release build, which the process tests start.
 PROGRAMS = ROOT / "target/release"
 # The fault harness, the simulation, and a kvd with planted bugs.
@@ -364,7 +366,11 @@ def side_by_side(lanes, options, began):
 
 
 def conclude(sections, began):
-    """Prints the seconds of each section, and the number of passed and failed tests."""
+    """Prints why sections have failed, the seconds of each section, and the number of passed and failed tests."""
+    # CI may keep only the end of the output.
+    for section in sections:
+        if section.passed is False:
+            print(f"=== end of {section.log}", *section.output().splitlines()[-FAILURE_LINES:], "", sep="\n")
     print(f"{'section':<12}{'compiling':>10}{'testing':>10}  seconds")
     counts = [0, 0]
     for section in sections:

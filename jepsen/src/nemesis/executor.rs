@@ -18,6 +18,8 @@ use nezha_checker::history::Fault;
 const TICK: Duration = Duration::from_millis(50);
 /// How long a fault waits for an available member or a leader before it is skipped.
 const POSTPONED_MAX: Duration = Duration::from_secs(12);
+/// Maximum number of further attempts for a kind of fault that a schedule has not injected.
+const MISSING_ATTEMPTS: usize = 3;
 /// Time limit until a restarted member installs a snapshot.
 const INSTALL_PATIENCE: Duration = Duration::from_secs(12);
 /// Pause before a refused membership change is retried.
@@ -157,6 +159,35 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             if fault.at < started.elapsed() {
                 let why = "it could not be injected before the end";
                 self.report.skipped.push(format!("{}: {why}", fault.kind.name()));
+            }
+        }
+    }
+
+    /// Injects and undoes each kind of `schedule` that has not happened yet, one at a time. On a busy
+    /// machine, other faults can postpone a kind until the end. Call it after [`Executor::heal`].
+    pub fn inject_missing(&mut self, schedule: &Schedule) {
+        for kind in FaultKind::all() {
+            let planned = schedule.faults.iter().filter(|fault| fault.kind == kind);
+            for fault in planned.cycle().take(MISSING_ATTEMPTS) {
+                let is_done = self.report.done.get(kind.name()).is_some_and(|count| *count > 0);
+                if is_done || !self.report.findings.is_empty() || !self.report.harness_failures.is_empty() {
+                    break;
+                }
+                let single = Schedule {
+                    seed: schedule.seed,
+                    faults: vec![PlannedFault {
+                        at: Duration::ZERO,
+                        ..fault.clone()
+                    }],
+                };
+                let extra = if kind == FaultKind::KillAtInstall {
+                    INSTALL_PATIENCE
+                } else {
+                    REFUSED_PAUSE
+                };
+                self.wait_for_leader();
+                self.run(&single, fault.duration + extra, &AtomicBool::new(false));
+                self.heal();
             }
         }
     }

@@ -320,3 +320,13 @@ fn an_end_counts_from_when_it_was_looked_for_last() {
         assert_eq!(told.findings.len(), findings, "{:?}", told.findings);
     }
 }
+
+/// Regression: a run on a busy machine was invalid, because its time ended before one kind was injected.
+#[test]
+fn a_missing_kind_is_injected_once_after_the_schedule() {
+    let (mut nemesis, _, _) = executor(Fake::of(3));
+    let schedule = Schedule::draw(1, &[FaultKind::RemoveLive], Duration::from_secs(20));
+    nemesis.inject_missing(&schedule);
+    let (fake, report) = nemesis.finish();
+    assert_eq!((report.done["remove-live"], fake.running.len()), (1, 3));
+}

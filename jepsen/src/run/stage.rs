@@ -83,6 +83,7 @@ pub fn play<V: TargetCluster, A: Api>(
     nemesis.run(&context.schedule, duration, &AtomicBool::new(false));
     console.say("repairing all faults");
     nemesis.heal();
+    nemesis.inject_missing(&context.schedule);
     let converged = converge::wait(runtime, &mut nemesis, asking);
     let text = |time: Option<Duration>| {
         time.map_or("never".to_owned(), |time| format!("{:.1} s", time.as_secs_f64()))
