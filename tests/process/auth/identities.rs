@@ -120,11 +120,12 @@ fn mistake_14_failed_logins_are_slow_and_repeated_ones_are_cheap() {
         let other = alice.at(&cluster.nodes[0]);
         // The guesses of one connection wait for each other, and so do those for one name.
         for guesses in [
-            [(&alice, "root"), (&alice, "absent")],
-            [(&alice, "alice"), (&other, "alice")],
+            [(&alice, "root", "first"), (&alice, "absent", "first")],
+            [(&alice, "alice", "first"), (&other, "alice", "second")],
         ] {
             let started = Instant::now();
-            let replies = join_all(guesses.map(|(session, name)| session.authenticate(name, "guess"))).await;
+            let replies = guesses.map(|(session, name, guess)| session.authenticate(name, guess));
+            let replies = join_all(replies).await;
             assert!(replies.iter().all(Result::is_err), "{replies:?}");
             assert!(started.elapsed() >= 2 * FAILURE_DELAY, "{replies:?}");
         }
@@ -141,6 +142,25 @@ fn mistake_14_failed_logins_are_slow_and_repeated_ones_are_cheap() {
         );
         // Background tasks may append a few entries.
         assert!(cluster.status(0).await.last_log_index < before + 50);
+    });
+}
+
+/// Regression: such logins filled the queues of their address, and correct ones failed with OVERLOADED.
+#[test]
+fn unknown_names_and_an_outdated_password_do_not_lock_out_their_address() {
+    scenario(Cluster::new(1), async |cluster, root, _| {
+        root.add_user("bob").await;
+        let login = async |name: String, password| {
+            let session = Session::anonymous(&cluster.nodes[0]);
+            verdict(&session.authenticate(&name, password).await).to_owned()
+        };
+        let names = (0..150)
+            .map(|n| format!("absent-{n}"))
+            .chain(vec!["bob".to_owned(); 20]);
+        let logins = names.map(|name| login(name, "outdated"));
+        let mut verdicts = join_all(logins.chain([login("bob".to_owned(), PASSWORD)])).await;
+        verdicts.dedup();
+        assert_eq!(verdicts, [LOGIN_FAILED, OK]);
     });
 }
 

@@ -1,16 +1,21 @@
 //! Hashes and verifies passwords with bcrypt, and limits the CPU time and the guesses that a client gets.
 //!
 //! A login waits in four queues: of its connection, of its user name on its host, of its host, and of the
-//! threads. A failure keeps the first two for [`FAILURE_DELAY`]. A cached password skips the last two. So a
-//! client that guesses delays the same user on the same host, but cannot lock it out on other hosts.
+//! threads. A failure keeps the first two for [`FAILURE_DELAY`]. A cached result skips the last two.
+//!
+//! Clients behind one address must not lock each other out. So an unknown name uses no thread, a repeated
+//! wrong password does not keep the queue of its name, and a host has a second queue for names that have
+//! failed. Only new guesses for a name delay that name, and only on their host.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use lru::LruCache;
 use nezha_api::errors;
 use nezha_api::etcd::AuthenticateRequest;
 use nezha_api::log::Secret;
@@ -18,7 +23,7 @@ use nezha_store::system::auth::NAME_BYTES_MAX;
 use nezha_store::txn::AuthError;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
 
 use crate::server::api::keyed_mutex::KeyedMutex;
@@ -38,15 +43,23 @@ const FAILURE_DELAY: Duration = Duration::from_millis(500);
 const QUEUE_WAIT: Duration = Duration::from_secs(5);
 /// bcrypt uses at most 1/n of the cores, and at least one.
 const CORES_PER_THREAD: usize = 4;
+/// Maximum number of entries in the cache of failures.
+const FAILURES_MAX: NonZero<usize> = NonZero::new(16_384).expect("it is above zero");
+
+/// An HMAC with the key of the caches. Clients cannot compute it, so comparisons need no constant time.
+type Digest = [u8; 32];
 
 pub(super) struct Passwords {
     node: String,
     connections: KeyedMutex<ClientId>,
     names: KeyedMutex<String>,
-    hosts: KeyedMutex<String>,
+    /// By host, and by whether the name has failed on it.
+    hosts: KeyedMutex<(String, bool)>,
     threads: Arc<Semaphore>,
-    /// For each user name, the HMAC of the hash and the password of its last successful login.
-    verified: Mutex<BTreeMap<String, hmac::Tag>>,
+    /// For each user name, the digest of its last successful login.
+    verified: Mutex<BTreeMap<String, Digest>>,
+    /// The digests of failed logins, and those of their pairs of host and name.
+    failures: Mutex<LruCache<Digest, ()>>,
     /// Exists only in the memory of this process.
     cache_key: hmac::Key,
 }
@@ -89,13 +102,10 @@ fn decode_hash(base64: &str) -> Option<String> {
         .then_some(hash)
 }
 
-/// Blocking. Takes the same time without a valid hash, so that it does not show which users exist.
+/// Blocking, unless `hash` is empty.
 fn is_correct(password: &str, hash: &Secret) -> bool {
-    let Ok(is_equal) = bcrypt::verify(password, str::from_utf8(&hash.bytes).unwrap_or_default()) else {
-        std::hint::black_box(bcrypt::hash(password, COST).ok());
-        return false;
-    };
-    is_equal && (1..=PASSWORD_BYTES_MAX).contains(&password.len())
+    (1..=PASSWORD_BYTES_MAX).contains(&password.len())
+        && bcrypt::verify(password, str::from_utf8(&hash.bytes).unwrap_or_default()).unwrap_or(false)
 }
 
 impl Passwords {
@@ -108,6 +118,7 @@ impl Passwords {
             hosts: KeyedMutex::default(),
             threads: Arc::new(Semaphore::new((cores / CORES_PER_THREAD).max(1))),
             verified: Mutex::default(),
+            failures: Mutex::new(LruCache::new(FAILURES_MAX)),
             cache_key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
         }
     }
@@ -129,9 +140,11 @@ impl Passwords {
             if password.len() < PASSWORD_BYTES_MIN {
                 tracing::warn!(user, "short password; use at least {PASSWORD_BYTES_MIN} bytes");
             }
-            // New passwords have their own queue, so that they wait for at most one login of each host.
+            // New passwords have their own queue, so that they wait for at most two logins of each host.
             let hashed = self
-                .run("", call.deadline, move || bcrypt::hash(password, COST))
+                .run(Default::default(), call.deadline, move || {
+                    bcrypt::hash(password, COST)
+                })
                 .await?;
             hashed.map_err(|error| errors::internal(&self.node, &error.to_string(), false))?
         };
@@ -149,40 +162,59 @@ impl Passwords {
     ) -> Result<bool, Status> {
         let (AuthenticateRequest { name, password }, host) = (login, network(call.account.host()));
         let until = call.deadline.min(Instant::now() + QUEUE_WAIT);
-        let locks = [
-            self.wait(until, self.connections.lock(call.account.id)).await?,
-            self.wait(until, self.names.lock(format!("{host} {name:.NAME_BYTES_MAX$}")))
-                .await?,
-        ];
-        let cached = [&[hash.bytes.len() as u8], &hash.bytes[..], password.as_bytes()].concat();
-        let tag = self.verified.lock().get(&name).copied();
-        if tag.is_some_and(|tag| hmac::verify(&self.cache_key, &cached, tag.as_ref()).is_ok()) {
+        let short_name = format!("{name:.NAME_BYTES_MAX$}");
+        let source = format!("{host} {short_name}");
+        let connection_lock = self.wait(until, self.connections.lock(call.account.id)).await?;
+        let name_lock = self.wait(until, self.names.lock(source.clone())).await?;
+        let short_password = &password.as_bytes()[..password.len().min(PASSWORD_BYTES_MAX + 1)];
+        let attempt = self.digest(&[short_name.as_bytes(), &hash.bytes, short_password]);
+        if self.verified.lock().get(&name) == Some(&attempt) {
             return Ok(true);
         }
-        let mut locks = DelayedRelease(Some(locks));
+        if self.failures.lock().get(&attempt).is_some() {
+            drop(name_lock);
+            sleep(FAILURE_DELAY).await;
+            return Ok(false);
+        }
+        let (started, source) = (Instant::now(), self.digest(&[source.as_bytes()]));
+        let queue = (host, self.failures.lock().contains(&source));
+        let mut locks = DelayedRelease(Some([connection_lock, name_lock]));
+        // Recorded first, so that a canceled login also counts as a failure of this name.
+        self.failures.lock().put(source, ());
         let is_correct = self
-            .run(&host, until, move || is_correct(&password, &hash))
+            .run(queue, until, move || is_correct(&password, &hash))
             .await?;
         if is_correct {
-            self.verified
-                .lock()
-                .insert(name, hmac::sign(&self.cache_key, &cached));
+            self.failures.lock().pop(&source);
+            self.verified.lock().insert(name, attempt);
         } else {
-            sleep(FAILURE_DELAY).await;
+            self.failures.lock().put(attempt, ());
+            // A whole number of delays hides the time of bcrypt, which would show that the user exists.
+            let delays = started.elapsed().div_duration_f64(FAILURE_DELAY) as u32 + 1;
+            sleep_until(started + FAILURE_DELAY * delays).await;
         }
         locks.0 = None;
         Ok(is_correct)
     }
 
+    fn digest(&self, parts: &[&[u8]]) -> Digest {
+        let mut context = hmac::Context::with_key(&self.cache_key);
+        for part in parts {
+            context.update(&part.len().to_le_bytes());
+            context.update(part);
+        }
+        context.sign().as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+
     /// Runs bcrypt on a blocking thread.
     async fn run<T: Send + 'static>(
         &self,
-        host: &str,
+        queue: (String, bool),
         until: Instant,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let slots = (
-            self.wait(until, self.hosts.lock(host.to_owned())).await?,
+            self.wait(until, self.hosts.lock(queue)).await?,
             self.wait(until, self.threads.clone().acquire_owned()).await?,
         );
         // The thread holds the slots, because it continues if the client disconnects.
