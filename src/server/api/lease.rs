@@ -129,7 +129,10 @@ impl LeaseHandler {
             let grant = command::request_of(call.caller, LogRequest::LeaseGrant(LeaseGrant { id, ttl }));
             call.account.accountant().refresh();
             let lessor = self.lessor.clone();
-            let (owner, pending) = self.quota.admit(&call.account, ttl, lessor.lease_count())?;
+            let user_id = self.store.auth().is_enabled().then_some(call.caller.user_id);
+            let (owner, pending) = self
+                .quota
+                .admit(&call.account, user_id, ttl, lessor.lease_count())?;
             let done = move |result: &CommandResult| {
                 lessor.granted(id, ttl, result.log_index, owner);
                 drop(pending);

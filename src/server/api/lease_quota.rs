@@ -75,10 +75,12 @@ impl LeaseQuota {
         self.counters.lock().get(&client.address).map_or(0, references) < FEW_LEASES
     }
 
-    /// Admits a lease of `client` for `ttl` seconds, in addition to `count` leases. Errors: LIMIT_EXCEEDED.
+    /// Admits a lease of `client` for `ttl` seconds, in addition to `count` leases. `user_id` is `None` while
+    /// authentication is off. Errors: LIMIT_EXCEEDED.
     pub fn admit(
         &self,
         client: &Client,
+        user_id: Option<u64>,
         ttl: i64,
         count: usize,
     ) -> Result<(LeaseOwner, PendingGrant), Status> {
@@ -102,9 +104,9 @@ impl LeaseQuota {
             );
             Err(errors::refused(Reason::LimitExceeded, &text))
         };
-        let (host, name) = match client.user() {
-            0 => (client.host().to_owned(), client.host()),
-            user => (format!("user {user}"), "this user"),
+        let (host, name) = match user_id {
+            None => (client.host().to_owned(), client.host()),
+            Some(user) => (format!("user {user}"), "this user"),
         };
         let owner = LeaseOwner {
             connection: admit(&client.address, "this connection", CONNECTION_DIVISOR)?,
@@ -127,7 +129,7 @@ mod tests {
     fn grant_all(quota: &LeaseQuota, leases: &mut Vec<LeaseOwner>, address: &str, ttl: i64) -> usize {
         let account = Accountant::new("", 0, Duration::ZERO).open(address.to_owned(), String::new());
         let before = leases.len();
-        while let Ok((owner, _)) = quota.admit(&account, ttl, leases.len()) {
+        while let Ok((owner, _)) = quota.admit(&account, None, ttl, leases.len()) {
             leases.push(owner);
         }
         leases.len() - before
@@ -157,7 +159,9 @@ mod tests {
     fn grants_in_flight_count() {
         let quota = LeaseQuota::new(1600);
         let account = Accountant::new("", 0, Duration::ZERO).open("a:1".to_owned(), String::new());
-        let pending = Vec::from_iter(std::iter::from_fn(|| quota.admit(&account, LONG_TTL, 1500).ok()));
+        let pending = Vec::from_iter(std::iter::from_fn(|| {
+            quota.admit(&account, None, LONG_TTL, 1500).ok()
+        }));
         assert_eq!(pending.len(), 75);
     }
 

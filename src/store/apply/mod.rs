@@ -259,7 +259,8 @@ fn apply_entry(
             return Ok(result);
         }
         Request::LeaseGrant(grant) => {
-            lease::grant(&mut batch.system, grant, entry.log_id.index, caller.user_id)?
+            let user_id = if auth.is_enabled() { caller.user_id } else { 0 };
+            lease::grant(&mut batch.system, grant, entry.log_id.index, user_id)?
         }
         Request::LeaseRevoke(revoke) => {
             for key in lease::revoke(&mut batch.system, revoke)? {

@@ -27,7 +27,7 @@ pub struct Lease {
     /// Sum of the lengths of its keys in bytes.
     #[prost(uint64, tag = "5")]
     pub key_bytes: u64,
-    /// Id of the user that has requested the lease; 0: none.
+    /// Id of the user that has requested the lease; 0 if authentication was off.
     #[prost(uint64, tag = "6")]
     pub user_id: u64,
     /// The last user that has passed the check for attaching a key, and so may write all keys.

@@ -116,7 +116,7 @@ fn mistake_06_a_lease_needs_the_right_for_all_its_keys() {
             root.grant_lease(id).await;
         }
         alice.grant_lease(4).await;
-        alice.put("a/shared", 1).await;
+        root.put("a/shared", 1).await;
         root.put("b/key", 1).await;
         root.put("a/readable", 2).await;
         let list = alice.ok("Lease/LeaseLeases", "{}").await;
@@ -158,12 +158,19 @@ fn a_user_cannot_take_the_empty_lease_of_another_one() {
     scenario(Cluster::new(1), async |cluster, root, alice| {
         root.add_user("bob").await;
         let bob = Session::anonymous(&cluster.nodes[0]).login("bob").await;
-        bob.grant_lease(1).await;
-        alice
-            .check("KV/Put", json!({"key": "<a/key>", "lease": 1}), DENIED)
-            .await;
-        alice.check("Lease/LeaseRevoke", json!({"ID": 1}), DENIED).await;
-        bob.ok("Lease/LeaseRevoke", json!({"ID": 1})).await;
+        for owner in [&bob, &root] {
+            owner.grant_lease(1).await;
+            alice
+                .check("KV/Put", json!({"key": "<a/key>", "lease": 1}), DENIED)
+                .await;
+            alice.check("Lease/LeaseRevoke", json!({"ID": 1}), DENIED).await;
+            owner.ok("Lease/LeaseRevoke", json!({"ID": 1})).await;
+        }
+        // A session survives the moment at which authentication is enabled.
+        root.ok("Auth/AuthDisable", "{}").await;
+        alice.with_token("none").grant_lease(1).await;
+        root.ok("Auth/AuthEnable", "{}").await;
+        alice.login("alice").await.put("a/key", 1).await;
     });
 }
 

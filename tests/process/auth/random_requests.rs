@@ -100,6 +100,8 @@ impl Generator<'_> {
 
     fn lease(&mut self, access: Text) -> u64 {
         let id = pick(self.rng, &LEASES);
+        // An empty lease belongs to root, and has no key to read.
+        self.is_allowed &= access == READ || self.stored.iter().any(|stored| number(&stored["lease"]) == id);
         for (key, stored) in KEYS.iter().zip(self.stored) {
             self.is_allowed &= number(&stored["lease"]) != id || self.model.allows(access, key, "");
         }

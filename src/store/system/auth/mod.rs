@@ -73,10 +73,7 @@ impl Auth {
                 (Need::Lease(action, id), Some(rows)) => match lease::get(rows, *id)? {
                     None => true,
                     // Another user could otherwise attach a key, and keep the owner from renewing its lease.
-                    Some(lease) if lease.keys == 0 => {
-                        let owner = self.state().permissions(Caller::without_login(lease.user_id));
-                        lease.user_id == caller.user_id || owner.map_or(true, |owner| owner.is_root)
-                    }
+                    Some(lease) if lease.keys == 0 => [0, caller.user_id].contains(&lease.user_id),
                     Some(lease) if (*action, lease.writer_id, lease.writer_revision) == writer => true,
                     Some(_) => permissions
                         .keys(*action)
