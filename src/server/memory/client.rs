@@ -1,7 +1,7 @@
 //! Identity and activity of one client connection.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SetOnce};
@@ -85,8 +85,6 @@ pub struct Client {
     pub name: String,
     /// See [`Client::user`].
     pub user_id: AtomicU64,
-    /// Whether its user held more than its share in the last round of `fair_share`.
-    pub(super) is_user_above_share: AtomicBool,
     /// Why the connection must end. Only the accountant sets it.
     pub cut_off: SetOnce<String>,
     /// Has [`UPLOAD_BYTES_MAX`] permits.
@@ -119,7 +117,6 @@ impl Client {
             address,
             name,
             user_id: AtomicU64::new(0),
-            is_user_above_share: AtomicBool::new(false),
             cut_off: SetOnce::new(),
             uploads: Arc::new(Semaphore::new(UPLOAD_BYTES_MAX as usize)),
             proposals: Arc::new(Semaphore::new(PROPOSED_BYTES_MAX as usize)),

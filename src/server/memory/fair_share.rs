@@ -3,11 +3,10 @@
 //! The tasks that wait run a *round* twice a second. A round measures the progress of each connection: the
 //! bytes of messages since the previous round. Pings and other frames are no progress.
 //!
-//! Users share the memory in the same way as connections, but each connection keeps its minimum share.
+//! Users share the memory in the same way as connections, so that more connections give a user no advantage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -83,9 +82,9 @@ pub fn max_min_share(mut held: Vec<u64>, mut budget: u64) -> u64 {
     budget / shares
 }
 
-/// Marks the connections of the users that hold more than their share of `budget`. The connections without a
-/// user count as one user.
-pub fn mark_users_above_share(clients: &[Arc<Client>], budget: u64) {
+/// Returns the users that hold more than their share of `budget`. The connections without a user count as one
+/// user.
+pub fn users_above_share(clients: &[Arc<Client>], budget: u64) -> BTreeSet<u64> {
     let mut held = BTreeMap::new();
     for client in clients {
         *held.entry(client.user()).or_insert(0) += client.get(Count::Memory);
@@ -93,10 +92,8 @@ pub fn mark_users_above_share(clients: &[Arc<Client>], budget: u64) {
     // The user with the least memory is never above its share, and so neither is the only one.
     let least = held.values().copied().min().unwrap_or(0);
     let share = max_min_share(held.values().copied().collect(), budget).max(least);
-    for client in clients {
-        let is_above = held.get(&client.user()).is_some_and(|held| *held > share);
-        client.is_user_above_share.store(is_above, Ordering::Relaxed);
-    }
+    held.retain(|_, held| *held > share);
+    held.into_keys().collect()
 }
 
 /// Returns the connections with the most buffers, so that the others have at most `bytes_max`.
@@ -125,8 +122,9 @@ pub struct Demand {
 pub struct Shortage {
     /// Bytes that one connection may keep.
     pub share: u64,
-    /// Bytes that a connection may keep even if its user is above its share.
-    pub share_min: u64,
+    /// Bytes of an idle connection, which it may keep even if its user is above its share.
+    pub idle_bytes: u64,
+    pub users_above_share: BTreeSet<u64>,
     /// Bytes by which the budget is exceeded.
     pub excess: u64,
     /// Memory for all clients, in bytes.
@@ -180,8 +178,8 @@ impl Rounds {
             .max(smallest.map_or(u64::MAX, |waiter| waiter.held));
         // The large connections of other users are then spared.
         let has_user_above = clients.iter().any(|client| {
-            client.is_user_above_share.load(Ordering::Relaxed)
-                && client.get(Count::Memory) > shortage.share_min
+            shortage.users_above_share.contains(&client.user())
+                && client.get(Count::Memory) > shortage.idle_bytes
         });
         let mut candidates = Vec::new();
         for client in clients {
@@ -205,10 +203,10 @@ impl Rounds {
             let seconds = held as f64 / (rate + RATE_MIN);
             // While the queue moves, a connection that transfers all its memory within a second is only busy.
             let is_busy = shortage.is_moving && seconds < 1.0;
-            let is_user_above = client.is_user_above_share.load(Ordering::Relaxed);
+            let is_user_above = shortage.users_above_share.contains(&client.user());
             if held > held_max && !is_busy && (is_user_above || !has_user_above) {
                 candidates.push((Cause::AboveShare, seconds, held, client));
-            } else if held > shortage.share_min && !is_busy && is_user_above && !waiter.is_user_above_share {
+            } else if held > shortage.idle_bytes && !is_busy && is_user_above && !waiter.is_user_above_share {
                 candidates.push((Cause::AboveUserShare, seconds, held, client));
             } else if now >= at + STALLED_AFTER && waiter.held <= shortage.budget / 2 {
                 candidates.push((Cause::Stalled, seconds, held, client));

@@ -37,6 +37,10 @@ impl Activity {
         self.client.get().map_or(0, |client| client.get(count))
     }
 
+    fn user(&self) -> u64 {
+        self.client.get().map_or(0, |client| client.user())
+    }
+
     fn has_recent_call(&self, now: Instant) -> bool {
         self.last_call.lock().is_some_and(|last| now < last + IDLE_AFTER)
     }
@@ -99,15 +103,18 @@ impl Connections {
         );
     }
 
-    /// Removes a connection if the limit is reached, from the address with the most connections: the oldest
-    /// idle one, or else the newest one that is not new. If many are new, takes the oldest of them instead.
+    /// Removes a connection if the limit is reached, from the user and then the address with the most
+    /// connections: the oldest idle one, or else the newest one that is not new. If many are new, takes the
+    /// oldest of them instead.
     fn take_replaced(&self) -> Option<Connection> {
         let mut open = self.open.lock();
         if open.len() < self.max {
             return None;
         }
         let (now, mut by_address) = (Instant::now(), BTreeMap::<IpAddr, usize>::new());
+        let mut by_user = BTreeMap::<u64, usize>::new();
         for connection in open.values() {
+            *by_user.entry(connection.activity.user()).or_default() += 1;
             *by_address.entry(connection.from.ip()).or_default() += 1;
         }
         let is_new = |connection: &Connection| now < connection.accepted + IDLE_AFTER;
@@ -135,7 +142,12 @@ impl Connections {
                 (4, -number)
             };
             let is_stranger = !activity.is_member.load(Ordering::Relaxed);
-            (is_stranger, by_address[&connection.from.ip()], rank)
+            (
+                is_stranger,
+                by_user.get(&activity.user()),
+                by_address[&connection.from.ip()],
+                rank,
+            )
         })?;
         let number = *number;
         open.remove(&number)
@@ -162,6 +174,18 @@ mod tests {
         let from = SocketAddr::from(([10, 0, 0, host], 1));
         connections.add(from, activity, std::future::pending()).await;
         connections.open.lock().keys().copied().collect()
+    }
+
+    /// Regression: a user with many addresses replaced the connections of another user.
+    #[tokio::test(start_paused = true)]
+    async fn the_user_with_the_most_connections_loses_one() {
+        let mut all = Connections::new(5);
+        for (host, user) in [(1, 2), (1, 2), (2, 3), (3, 3), (4, 3)] {
+            let client = Arc::clone(&Account::internal());
+            client.user_id.store(user, Ordering::Relaxed);
+            add(&mut all, host, |activity| activity.client.set(client).unwrap()).await;
+        }
+        assert_eq!(add(&mut all, 5, |_| {}).await, [1, 2, 4, 5, 6]);
     }
 
     /// Regression: next to leaked connections with a watch each, a busy client lost each new connection.

@@ -246,3 +246,15 @@ async fn many_connections_give_a_user_no_advantage() {
     let cut_off = cut_off(all);
     assert!(cut_off.len() == 5 && cut_off[0] >= 2, "{cut_off:?}");
 }
+
+/// Regression: a user kept the whole budget in connections within their minimum share.
+#[tokio::test(start_paused = true)]
+async fn small_connections_count_for_the_share_of_their_user() {
+    let [waiter, many @ ..] = &accounts::<513>();
+    for account in many {
+        account.user_id.store(2, Ordering::Relaxed);
+        hold(account, SHARE_BYTES_MIN, 0);
+    }
+    waiter.user_id.store(3, Ordering::Relaxed);
+    acquire(waiter, 4 * MIB).await.unwrap();
+}

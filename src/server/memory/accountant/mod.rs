@@ -2,7 +2,7 @@
 
 mod shares;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -68,6 +68,8 @@ struct State {
     arrivals: u64,
     /// The smallest of the tasks that were served since the last round.
     served: Option<Demand>,
+    /// As of the last round.
+    users_above_share: BTreeSet<u64>,
 }
 
 struct Waiter {
@@ -194,7 +196,7 @@ impl Accountant {
             };
             let waiter = state.queues[grant.purpose as usize].remove(&position);
             let waiter = waiter.expect("the position is from this queue");
-            let size = waiter.demand();
+            let size = waiter.demand(&state);
             state.served = Some(state.served.map_or(size, |other| other.min(size)));
             served.push((
                 waiter.account.enter(&mut state, grant, waiter.bytes),
@@ -350,7 +352,7 @@ impl Account {
         let counted_max = accountant.equal_share().max(accountant.budget / RESERVE_SHARE);
         let earlier = self.get(Count::Memory) + self.get(Count::WantedBytes) - bytes;
         let position = (
-            self.is_user_above_share.load(Ordering::Relaxed),
+            state.users_above_share.contains(&self.user()),
             earlier.max(SHARE_BYTES_MIN) + bytes.min(counted_max),
             state.arrivals,
         );

@@ -7,11 +7,11 @@ use std::time::Duration;
 use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
-use super::{Accountant, SHARE_BYTES_MIN, State, Waiter};
+use super::{Accountant, CONNECTION_BYTES, SHARE_BYTES_MIN, State, Waiter};
 use crate::metrics::CLIENT_CUTOFFS;
 use crate::server::memory::client::{Client, Count};
 use crate::server::memory::fair_share::{
-    Cause, Demand, Shortage, flooding, mark_users_above_share, max_min_share,
+    Cause, Demand, Shortage, flooding, max_min_share, users_above_share,
 };
 use crate::server::memory::ledger::Purpose;
 
@@ -19,9 +19,9 @@ use crate::server::memory::ledger::Purpose;
 const SHARE_LIFETIME: Duration = Duration::from_millis(50);
 
 impl Waiter {
-    pub(super) fn demand(&self) -> Demand {
+    pub(super) fn demand(&self, state: &State) -> Demand {
         Demand {
-            is_user_above_share: self.account.is_user_above_share.load(Ordering::Relaxed),
+            is_user_above_share: state.users_above_share.contains(&self.account.user()),
             held: self.account.get(Count::Memory),
             wanted: self.bytes,
             client: self.account.id,
@@ -60,16 +60,21 @@ impl Accountant {
         };
         let (excess, share) = (self.refresh().saturating_sub(self.budget), self.share());
         let clients = self.clients();
-        mark_users_above_share(&clients, self.budget_without_leases());
+        let users_above_share = users_above_share(&clients, self.budget_without_leases());
         let mut state = self.state.lock();
+        state.users_above_share.clone_from(&users_above_share);
         let served = state.served.take();
         let waiters = state.queues.iter().flat_map(BTreeMap::values);
         let shortage = Shortage {
             share,
-            share_min: SHARE_BYTES_MIN,
+            idle_bytes: CONNECTION_BYTES,
+            users_above_share,
             excess,
             budget: self.budget,
-            waiters: waiters.map(Waiter::demand).chain(served).collect(),
+            waiters: waiters
+                .map(|waiter| waiter.demand(&state))
+                .chain(served)
+                .collect(),
             is_moving: served.is_some(),
         };
         drop(state);
