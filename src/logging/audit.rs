@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, mpsc};
 use std::time::{Duration, Instant};
 
@@ -24,20 +23,49 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 const FLUSH_WAIT: Duration = Duration::from_secs(2);
 
 /// Decides which lines are dropped first.
-#[derive(PartialEq)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
     /// An administrative call that was allowed.
     Admin,
-    /// A write that was allowed.
-    Write,
+    /// A write that was allowed, with its user.
+    Write(String),
     /// A login or a refusal, with its source. Any client can cause them, and must not fill the disk.
     RateLimited(String),
 }
 
+/// The size of the lines that wait for the thread, in bytes.
+#[derive(Default)]
+struct Backlog {
+    bytes: usize,
+    by_class: BTreeMap<Class, usize>,
+}
+
+impl Backlog {
+    /// A user or source may use only as much as stays free, so that it cannot displace the lines of others.
+    fn has_space(&self, class: &Class) -> bool {
+        match class {
+            Class::Admin => self.bytes < QUEUE_BYTES_MAX,
+            _ => self.bytes + self.by_class.get(class).unwrap_or(&0) < QUEUE_BYTES_MAX / 2,
+        }
+    }
+
+    fn add(&mut self, class: Class, bytes: usize) {
+        self.bytes += bytes;
+        *self.by_class.entry(class).or_default() += bytes;
+    }
+
+    fn remove(&mut self, class: Class, bytes: usize) {
+        self.bytes -= bytes;
+        if let Some(queued) = self.by_class.remove(&class).filter(|queued| *queued > bytes) {
+            self.by_class.insert(class, queued - bytes);
+        }
+    }
+}
+
 /// The audit log of a member.
 pub struct AuditLog {
-    lines: mpsc::Sender<String>,
-    queued_bytes: Arc<AtomicUsize>,
+    lines: mpsc::Sender<(Class, String)>,
+    backlog: Arc<Mutex<Backlog>>,
     /// The start of the current window, and the number of lines of each source in it.
     window: Mutex<(Instant, BTreeMap<String, u32>)>,
 }
@@ -61,40 +89,43 @@ impl AuditLog {
     pub fn start(path: &Path) -> io::Result<Self> {
         open(path)?;
         LazyLock::force(&AUDIT_LINES_DROPPED);
-        let ((lines, queue), queued_bytes) = (mpsc::channel::<String>(), Arc::<AtomicUsize>::default());
-        let (path, queued) = (path.to_owned(), queued_bytes.clone());
+        let (lines, queue) = mpsc::channel::<(Class, String)>();
+        let backlog = Arc::<Mutex<Backlog>>::default();
+        let (path, queued) = (path.to_owned(), backlog.clone());
         std::thread::Builder::new()
             .name("audit".to_owned())
             .spawn(move || {
-                while let Ok(mut text) = queue.recv() {
-                    text.extend(queue.try_iter());
+                while let Ok(first) = queue.recv() {
+                    let batch = Vec::from_iter([first].into_iter().chain(queue.try_iter()));
+                    let text = String::from_iter(batch.iter().map(|(_, line)| line.as_str()));
                     if let Err(error) = append(&path, &text) {
-                        AUDIT_LINES_DROPPED.inc_by(text.lines().count() as u64);
+                        AUDIT_LINES_DROPPED.inc_by(batch.len() as u64);
                         tracing::error!(file = %path.display(), %error, "writing the audit log failed");
                     }
-                    queued.fetch_sub(text.len(), Ordering::Relaxed);
+                    for (class, line) in batch {
+                        queued.lock().remove(class, line.len());
+                    }
                     std::thread::sleep(WRITE_INTERVAL);
                 }
             })?;
         Ok(Self {
             lines,
-            queued_bytes,
+            backlog,
             window: Mutex::new((Instant::now(), BTreeMap::new())),
         })
     }
 
     /// Queues the result of `line`, or counts it as dropped.
     pub fn record(&self, class: Class, line: impl FnOnce() -> serde_json::Value) {
-        let bytes_max = QUEUE_BYTES_MAX / if class == Class::Admin { 1 } else { 2 };
-        if self.queued_bytes.load(Ordering::Relaxed) >= bytes_max || !self.is_within_rate(class) {
+        if !self.backlog.lock().has_space(&class) || !self.is_within_rate(&class) {
             return AUDIT_LINES_DROPPED.inc();
         }
         let line = format!("{}\n", line());
-        self.queued_bytes.fetch_add(line.len(), Ordering::Relaxed);
-        let _ = self.lines.send(line);
+        self.backlog.lock().add(class.clone(), line.len());
+        let _ = self.lines.send((class, line));
     }
 
-    fn is_within_rate(&self, class: Class) -> bool {
+    fn is_within_rate(&self, class: &Class) -> bool {
         let Class::RateLimited(source) = class else {
             return true;
         };
@@ -102,7 +133,7 @@ impl AuditLog {
         if window.0.elapsed() >= WINDOW {
             *window = (Instant::now(), BTreeMap::new());
         }
-        let lines = window.1.entry(source).or_default();
+        let lines = window.1.entry(source.clone()).or_default();
         *lines += 1;
         *lines <= SOURCE_LINES_MAX
     }
@@ -110,8 +141,31 @@ impl AuditLog {
     /// Waits until the queued lines are written, for at most [`FLUSH_WAIT`].
     pub async fn flush(&self) {
         let started = Instant::now();
-        while self.queued_bytes.load(Ordering::Relaxed) > 0 && started.elapsed() < FLUSH_WAIT {
+        while self.backlog.lock().bytes > 0 && started.elapsed() < FLUSH_WAIT {
             tokio::time::sleep(WRITE_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: on a slow disk, the writes of one user displaced the lines of all other users.
+    #[test]
+    fn a_user_that_fills_the_queue_leaves_space_for_others() {
+        let (mut backlog, flooding) = (Backlog::default(), Class::Write("alice".into()));
+        while backlog.has_space(&flooding) {
+            backlog.add(flooding.clone(), 1 << 20);
+        }
+        for other in [
+            Class::Admin,
+            Class::Write("bob".into()),
+            Class::RateLimited("alice".into()),
+        ] {
+            assert!(backlog.has_space(&other));
+        }
+        backlog.remove(flooding, backlog.bytes);
+        assert!(backlog.by_class.is_empty());
     }
 }

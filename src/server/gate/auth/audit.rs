@@ -62,7 +62,7 @@ impl AuditRecord {
             // The client has chosen the name.
             [Need::Login(_)] if error.is_some() => Class::RateLimited(client.host().to_owned()),
             [Need::Root] if !is_refused => Class::Admin,
-            [] | [Need::Keys(..) | Need::Lease(..), ..] if !is_refused => Class::Write,
+            [] | [Need::Keys(..) | Need::Lease(..), ..] if !is_refused => Class::Write(self.user.clone()),
             _ => Class::RateLimited(format!("{is_refused} {} {}", client.host(), self.user)),
         };
         // A canceled write, or one with an unknown outcome, may take effect.

@@ -240,6 +240,9 @@ impl Authorization {
                 &self.needs,
                 is_due,
             )));
+            if self.is_leader_write {
+                self.needs.iter_mut().for_each(Need::copy_keys);
+            }
         } else if self.is_leader_write {
             // The keys would keep the values of the request in memory.
             self.needs = Vec::new();

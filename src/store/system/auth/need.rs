@@ -67,6 +67,15 @@ impl Need {
         needs
     }
 
+    /// Replaces the keys by copies, so that they do not keep the values of their request in memory.
+    pub fn copy_keys(&mut self) {
+        if let Need::Keys(_, range) = self {
+            for bound in [&mut range.start, &mut range.end] {
+                *bound = bound.as_ref().map(|key| Bytes::copy_from_slice(key));
+            }
+        }
+    }
+
     /// Returns the needs of a delete.
     pub fn delete(delete: &DeleteRangeRequest) -> Vec<Self> {
         Need::write(&delete.key, &delete.range_end, delete.prev_kv)
