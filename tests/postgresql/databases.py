@@ -25,6 +25,9 @@ GROUPS = {node: 5441 + index for index, node in enumerate(NODES)}
 # not cause two primaries.
 TIMES = {"ttl": 20, "loop_wait": 2, "retry_timeout": 6}
 
+# The default of --auth-token-ttl.
+TOKEN_SECONDS = 300
+
 # The log line of urllib3 for each response of the store.
 RESPONSE = re.compile(r'"(?:GET|POST) (/version|/v3/\S+) HTTP/1.1" (\d+)')
 # The store has no leader or is slow; or a put uses a lease that has expired. Or a token has expired on a
@@ -152,6 +155,10 @@ class Databases:
         for response, count in responses.items():
             if not EXPECTED_STATUS.fullmatch(response):
                 yield f"the store refused {count} calls: {response}"
+        # A token can expire once in its lifetime on each of the three members, for a call and for a watch.
+        expired = sum(count for response, count in responses.items() if response.endswith(" 401"))
+        if expired > (time.monotonic() - self.began) // TOKEN_SECONDS * len(NODES) * 3 * 2:
+            yield f"the store refused {expired} tokens, more than can have expired"
         # Each node needs one watch, and another one after each failed call. If a watch ends, Patroni starts
         # the next one at once.
         watches, limit = responses["/v3/watch 200"], 30 + time.monotonic() - self.began

@@ -167,6 +167,8 @@ async fn revoked_certificates_are_rejected_by_both_sides() {
     let acceptor = TlsAcceptor::new(server).unwrap();
     request(Some(&acceptor), Some(setup.client())).await.unwrap();
     setup.ca.revoke(&[&revoked], &crl).unwrap();
+    // Regression: another file that was unreadable kept the port from loading the list.
+    std::fs::remove_file(setup.path("server-key.pem")).unwrap();
     tokio::time::sleep(Duration::from_millis(1100)).await;
     expect(
         Some(&acceptor),

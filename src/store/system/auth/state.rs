@@ -179,3 +179,24 @@ fn replace<'a, R: Row>(
     };
     Ok((name, old.unwrap_or_default()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the cache kept a copy of a large role for each combination of roles.
+    #[test]
+    fn the_cache_starts_again_at_its_limit() {
+        let mut cache = PermissionCache::default();
+        for (id, ranges, cached) in [(2, 0, 1), (3, 0, 2), (4, PermissionCache::RANGES_MAX + 1, 1)] {
+            let user = User {
+                id,
+                roles: vec![id.to_string()],
+                ..User::default()
+            };
+            cache.ranges = ranges;
+            cache.insert(&user, &Arc::new(AuthState::default().merge(&user.roles)));
+            assert_eq!(cache.by_user.len(), cached);
+        }
+    }
+}
