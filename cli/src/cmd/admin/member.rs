@@ -224,6 +224,7 @@ async fn add(context: &Context, args: AddArgs) -> Result<(), CliError> {
         print_line(&format!("  {start_command}"))?;
     }
     let Member { name, id, .. } = &member;
+    nezha_api::errln!("if the other members have TLS options or --insecure, {name} needs them too");
     let promotion = (!member.read_replica).then(|| format!("promote it with: kvctl member promote {name}"));
     let next_step = |separator| {
         promotion
