@@ -27,6 +27,7 @@ use super::failures::PeerFailures;
 use super::identity::PeerIdentity;
 use super::inflights::Inflights;
 use super::read_calls::ReadCalls;
+use super::scoped_stream::scoped;
 use crate::metrics::{PEER_ROUND_TRIP_SECONDS, PEER_SEND_FAILURES};
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::log::purge_limit::PurgeLimit;
@@ -284,9 +285,11 @@ impl PeerClient {
                 ))
             }
         });
+        let (outbound, guard) = scoped(Box::pin(outbound));
         let inbound = match self.open_append_stream(outbound).await {
             Ok(inbound) => inbound,
             Err(error) => {
+                drop(guard);
                 self.pause_after_failure(&error).await;
                 return Err(error);
             }
@@ -301,8 +304,8 @@ impl PeerClient {
             );
         }
         let this = &*self;
-        let responses = stream::unfold(Some((inbound, inflights)), move |state| async move {
-            let (mut inbound, inflights) = state?;
+        let responses = stream::unfold(Some((inbound, inflights, guard)), move |state| async move {
+            let (mut inbound, inflights, guard) = state?;
             // No timeout, because a large entry may take any time. The connection ends if the peer is lost.
             match inbound.message().await {
                 Ok(None) => None,
@@ -311,7 +314,7 @@ impl PeerClient {
                         if result.is_ok() {
                             this.streams_without_progress.store(0, Ordering::Relaxed);
                         }
-                        Some((Ok(result), Some((inbound, inflights))))
+                        Some((Ok(result), Some((inbound, inflights, guard))))
                     }
                     Err(error) => Some((Err(this.network_error(error)), None)),
                 },
@@ -546,22 +549,5 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::raft::raft_test::log_id;
-
-    #[test]
-    fn an_append_has_no_commit_of_a_later_leader() {
-        for (commit_term, is_sent) in [(4, true), (5, true), (6, false)] {
-            let request = AppendEntriesRequest {
-                vote: Vote::new_committed(5, 1),
-                prev_log_id: Some(log_id(4, 8)),
-                entries: Vec::new(),
-                leader_commit: Some(log_id(commit_term, 9)),
-            };
-            let contact = LeaderContact::new(&openraft::Config::default());
-            let sent = append_to_peer(request, &PurgeLimit::new(0), &contact);
-            assert_eq!(sent.leader_commit.is_some(), is_sent, "term {commit_term}");
-        }
-    }
-}
+#[path = "client_test.rs"]
+mod tests;

@@ -11,6 +11,7 @@ mod inflights;
 mod read_calls;
 pub mod read_index;
 mod read_quorum;
+mod scoped_stream;
 mod server;
 
 pub(in crate::raft) use client::NetworkFactory;

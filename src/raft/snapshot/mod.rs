@@ -16,7 +16,7 @@ mod send_window;
 mod sender;
 
 #[cfg(test)]
-mod transfer_test;
+pub(super) mod transfer_test;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

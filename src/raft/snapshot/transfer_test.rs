@@ -38,7 +38,7 @@ const VALUE_BYTES: usize = 100_000;
 const CHUNKS: u64 = (VALUES as usize * VALUE_BYTES).div_ceil(CHUNK_BYTES) as u64;
 
 /// Long enough for a busy machine. They expire only if a test fails.
-const TIMEOUTS: TransferTimeouts = TransferTimeouts {
+pub(in crate::raft) const TIMEOUTS: TransferTimeouts = TransferTimeouts {
     keep_alive: Duration::from_millis(100),
     progress: Duration::from_secs(60),
     idle: Duration::from_secs(150),
@@ -61,17 +61,22 @@ fn receiver() -> MemberAddrs {
     MemberAddrs::open(CrashFs::new(), Arc::default())
 }
 
-/// Sends a new snapshot in one call, as openraft does.
-async fn send(node: &mut MemberAddrs, addr: &str, limits: TransferLimits) -> Result<Vote, String> {
-    let snapshot = node.machine.get_current_snapshot().await.unwrap().unwrap();
-    let mut network = NetworkFactory::new(
+/// Returns the network of member 1.
+pub(in crate::raft) fn network(limits: TransferLimits) -> NetworkFactory {
+    NetworkFactory::new(
         identity(1),
         80 << 20,
         limits,
         nezha_api::client::Dialer::default(),
         PurgeLimit::new(0),
         crate::raft::leader_contact::LeaderContact::new(&openraft::Config::default()),
-    );
+    )
+}
+
+/// Sends a new snapshot in one call, as openraft does.
+async fn send(node: &mut MemberAddrs, addr: &str, limits: TransferLimits) -> Result<Vote, String> {
+    let snapshot = node.machine.get_current_snapshot().await.unwrap().unwrap();
+    let mut network = network(limits);
     let peer = types::MemberAddrs {
         peer_addr: addr.to_owned(),
         ..types::MemberAddrs::default()
@@ -84,7 +89,7 @@ async fn send(node: &mut MemberAddrs, addr: &str, limits: TransferLimits) -> Res
     sent.map(|response| response.vote).map_err(|e| format!("{e:?}"))
 }
 
-fn unlimited(timeouts: TransferTimeouts) -> TransferLimits {
+pub(in crate::raft) fn unlimited(timeouts: TransferTimeouts) -> TransferLimits {
     TransferLimits::new(0, timeouts, CatchUpLimiter::new())
 }
 
