@@ -247,3 +247,12 @@ fn mistake_16_a_user_without_a_password_never_logs_in() {
         wait_logged(&cluster.nodes[0], "short password").await;
     });
 }
+
+/// Regression: bcrypt gives both passwords the same hash.
+#[test]
+fn a_zero_byte_does_not_match_the_empty_password() {
+    scenario(Cluster::new(1), async |_, root, alice| {
+        root.ok("Auth/UserAdd", json!({"name": "locked"})).await;
+        assert_eq!(verdict(&alice.authenticate("locked", "\0").await), LOGIN_FAILED);
+    });
+}

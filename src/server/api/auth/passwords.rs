@@ -3,9 +3,8 @@
 //! A login waits in four queues: of its connection, of its user name on its host, of its host, and of the
 //! threads. A failure keeps the first two for [`FAILURE_DELAY`]. A cached result skips the last two.
 //!
-//! Clients behind one address must not lock each other out. So an unknown name uses no thread, a repeated
-//! wrong password does not keep the queue of its name, and a host has a second queue for names that have
-//! failed. Only new guesses for a name delay that name, and only on their host.
+//! Clients must not lock each other out. So an unknown name needs no bcrypt, a repeated wrong password does
+//! not keep the queue of its name, and the names that have failed on their host share one thread.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,6 +14,7 @@ use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use futures::future::OptionFuture;
 use lru::LruCache;
 use nezha_api::errors;
 use nezha_api::etcd::AuthenticateRequest;
@@ -55,11 +55,13 @@ pub(super) struct Passwords {
     names: KeyedMutex<String>,
     /// By host, and by whether the name has failed on it.
     hosts: KeyedMutex<(String, bool)>,
+    /// Held while bcrypt runs for a name that has failed on its host.
+    retries: Arc<tokio::sync::Mutex<()>>,
     threads: Arc<Semaphore>,
     /// For each user name, the digest of its last successful login.
     verified: Mutex<BTreeMap<String, Digest>>,
     /// The digests of failed logins, and those of their pairs of host and name.
-    failures: Mutex<LruCache<Digest, ()>>,
+    failures: Arc<Mutex<LruCache<Digest, ()>>>,
     /// Exists only in the memory of this process.
     cache_key: hmac::Key,
 }
@@ -104,7 +106,9 @@ fn decode_hash(base64: &str) -> Option<String> {
 
 /// Blocking, unless `hash` is empty.
 fn is_correct(password: &str, hash: &Secret) -> bool {
+    // bcrypt repeats the password and a zero byte, so a zero byte has the hash of the empty password.
     (1..=PASSWORD_BYTES_MAX).contains(&password.len())
+        && !password.contains('\0')
         && bcrypt::verify(password, str::from_utf8(&hash.bytes).unwrap_or_default()).unwrap_or(false)
 }
 
@@ -116,9 +120,10 @@ impl Passwords {
             connections: KeyedMutex::default(),
             names: KeyedMutex::default(),
             hosts: KeyedMutex::default(),
+            retries: Arc::default(),
             threads: Arc::new(Semaphore::new((cores / CORES_PER_THREAD).max(1))),
             verified: Mutex::default(),
-            failures: Mutex::new(LruCache::new(FAILURES_MAX)),
+            failures: Arc::new(Mutex::new(LruCache::new(FAILURES_MAX))),
             cache_key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
         }
     }
@@ -136,11 +141,13 @@ impl Passwords {
             decode_hash(base64).ok_or_else(|| invalid(text))?
         } else if password.len() > PASSWORD_BYTES_MAX {
             return Err(invalid("password too long: limit 72 bytes"));
+        } else if password.contains('\0') {
+            return Err(invalid("password contains a zero byte; choose another one"));
         } else {
             if password.len() < PASSWORD_BYTES_MIN {
                 tracing::warn!(user, "short password; use at least {PASSWORD_BYTES_MIN} bytes");
             }
-            // New passwords have their own queue, so that they wait for at most two logins of each host.
+            // New passwords have their own queue, so that they wait for at most one login of each host.
             let hashed = self
                 .run(Default::default(), call.deadline, move || {
                     bcrypt::hash(password, COST)
@@ -179,11 +186,13 @@ impl Passwords {
         let (started, source) = (Instant::now(), self.digest(&[source.as_bytes()]));
         let queue = (host, self.failures.lock().contains(&source));
         let mut locks = DelayedRelease(Some([connection_lock, name_lock]));
-        // Recorded first, so that a canceled login also counts as a failure of this name.
-        self.failures.lock().put(source, ());
-        let is_correct = self
-            .run(queue, until, move || is_correct(&password, &hash))
-            .await?;
+        let failures = self.failures.clone();
+        let check = move || {
+            // Recorded first, so that a canceled login also counts as a failure of this name.
+            failures.lock().put(source, ());
+            is_correct(&password, &hash)
+        };
+        let is_correct = self.run(queue, until, check).await?;
         if is_correct {
             self.failures.lock().pop(&source);
             self.verified.lock().insert(name, attempt);
@@ -209,12 +218,17 @@ impl Passwords {
     /// Runs bcrypt on a blocking thread.
     async fn run<T: Send + 'static>(
         &self,
-        queue: (String, bool),
+        (host, is_retry): (String, bool),
         until: Instant,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let slots = (
-            self.wait(until, self.hosts.lock(queue)).await?,
+            self.wait(until, self.hosts.lock((host, is_retry))).await?,
+            self.wait(
+                until,
+                OptionFuture::from(is_retry.then(|| self.retries.clone().lock_owned())),
+            )
+            .await?,
             self.wait(until, self.threads.clone().acquire_owned()).await?,
         );
         // The thread holds the slots, because it continues if the client disconnects.
