@@ -12,8 +12,11 @@ use nezha_api::etcd::{
 use nezha_api::log::request::Request as LogRequest;
 use nezha_api::log::{LeaseGrant, LeaseRevoke};
 use nezha_api::peer::{RenewRequest, RenewResponse};
+use tokio::sync::Semaphore;
+use tokio::time::timeout_at;
 use tonic::Status;
 
+use super::keyed_mutex::KeyedMutex;
 use super::kv::KvHandler;
 use super::lease_quota::LeaseQuota;
 use crate::node_state::NodeState;
@@ -25,7 +28,7 @@ use nezha_store::Store;
 use nezha_store::command;
 use nezha_store::index::{IndexError, IndexView};
 use nezha_store::system::SystemBatch;
-use nezha_store::system::auth::{Action, Need};
+use nezha_store::system::auth::{Action, Caller, Need};
 use nezha_store::txn::{AuthError, CommandResult, Refusal};
 
 /// TTL in a `RenewResponse` of a lease that the caller may not renew.
@@ -36,6 +39,8 @@ const ITEM_BYTES: u64 = 64;
 const LEASE_BYTES: u64 = 512;
 /// Leases may take this fraction (1/n) of the memory for clients.
 const LEASE_SHARE: u64 = 4;
+/// Maximum number of threads that check the permissions of keep-alives.
+const RENEWAL_THREADS_MAX: usize = 16;
 
 /// Returns whether the caller may access all keys of a lease.
 type MayAccess<'a> = dyn FnMut(Action, i64) -> Result<bool, IndexError> + 'a;
@@ -47,6 +52,22 @@ pub struct LeaseHandler {
     kv: Arc<KvHandler>,
     lessor: Arc<Lessor>,
     quota: LeaseQuota,
+    /// Each user may use one of the threads.
+    renewing_users: KeyedMutex<u64>,
+    renewal_threads: Arc<Semaphore>,
+}
+
+/// Returns whether `caller` has `need` in the state of `rows`. Blocking.
+fn is_allowed(
+    store: &Store,
+    caller: Caller,
+    need: Need,
+    rows: &mut SystemBatch<'_>,
+) -> Result<bool, IndexError> {
+    match store.auth().check(caller, &[need], Some(rows)) {
+        Ok(()) => Ok(true),
+        Err(error) => error.into_refusal().map(|_| false),
+    }
 }
 
 impl LeaseHandler {
@@ -67,11 +88,47 @@ impl LeaseHandler {
         });
         Self {
             quota: LeaseQuota::new(accountant.budget / LEASE_SHARE / LEASE_BYTES),
+            renewing_users: KeyedMutex::default(),
+            renewal_threads: Arc::new(Semaphore::new(RENEWAL_THREADS_MAX)),
             kv,
             lessor,
             node,
             store,
         }
+    }
+
+    /// Waits until this leader has loaded all leases.
+    async fn wait_loaded(&self, call: &CallContext) -> Result<(), Status> {
+        match timeout_at(call.deadline, self.lessor.wait_loaded()).await {
+            Ok(true) => Ok(()),
+            _ => Err(self.node.not_leader()),
+        }
+    }
+
+    /// Returns for each lease whether the caller may renew it. Uses no reader thread, because the leases
+    /// would expire behind long reads.
+    async fn may_renew(&self, ids: Vec<i64>, call: &CallContext) -> Result<Vec<bool>, Status> {
+        let (node, store, caller) = (&self.node, self.store.clone(), call.caller);
+        if store.auth().is_root(caller) {
+            return Ok(vec![true; ids.len()]);
+        }
+        self.wait_loaded(call).await?;
+        let slots = async {
+            let own = self.renewing_users.lock(caller.user_id).await;
+            (own, self.renewal_threads.clone().acquire_owned().await)
+        };
+        let slots = timeout_at(call.deadline, slots).await;
+        let slots = slots.map_err(|_| errors::timed_out(&node.name, "earlier keep-alives"))?;
+        let checking = self.store.executor().spawn_blocking(move || {
+            let (_slots, super_version) = (slots, store.super_version());
+            let mut rows = SystemBatch::new(super_version.index());
+            // All checks read this view.
+            rows.view()?;
+            let check = |id| is_allowed(&store, caller, Need::Lease(Action::Write, id), &mut rows);
+            ids.into_iter().map(check).collect::<Result<_, IndexError>>()
+        });
+        let checked = checking.await.map_err(|_| errors::stopping(&node.name))?;
+        checked.map_err(|error| node.store_error(&error.into()))
     }
 
     /// Reads the leases on the leader. The permissions are checked in the same view.
@@ -81,22 +138,16 @@ impl LeaseHandler {
         read: impl FnOnce(&dyn IndexView, &mut MayAccess<'_>) -> Result<T, IndexError> + Send + 'static,
     ) -> Result<T, Status> {
         let node = &self.node;
-        let loaded = tokio::time::timeout_at(call.deadline, self.lessor.wait_loaded()).await;
-        if loaded != Ok(true) {
-            return Err(node.not_leader());
-        }
+        self.wait_loaded(call).await?;
         let (store, caller) = (self.store.clone(), call.caller);
         let read = move |is_canceled: &dyn Fn() -> bool| {
             let super_version = store.super_version();
             let mut rows = SystemBatch::new(super_version.index());
-            read(&*rows.view()?, &mut |action, id| match store.auth().check(
-                caller,
-                &[Need::Lease(action, id)],
-                Some(&mut rows),
-            ) {
-                _ if is_canceled() => Err(IndexError::Canceled),
-                Ok(()) => Ok(true),
-                Err(error) => error.into_refusal().map(|_| false),
+            read(&*rows.view()?, &mut |action, id| {
+                if is_canceled() {
+                    return Err(IndexError::Canceled);
+                }
+                is_allowed(&store, caller, Need::Lease(action, id), &mut rows)
             })
         };
         self.kv
@@ -111,12 +162,9 @@ impl LeaseHandler {
             let text = format!("is {} s, limit {TTL_MAX} s", request.ttl);
             return Err(errors::invalid_request("TTL", &text));
         }
-        if !self.quota.has_few_leases(&call.account) {
+        if !self.quota.has_few_leases(&call.account) || !self.store.auth().is_root(call.caller) {
             // A new leader must first count the existing leases.
-            let loaded = tokio::time::timeout_at(call.deadline, self.lessor.wait_loaded()).await;
-            if loaded != Ok(true) {
-                return Err(self.node.not_leader());
-            }
+            self.wait_loaded(&call).await?;
         }
         let is_chosen = request.id != 0;
         let ttl = request.ttl.max(TTL_MIN);
@@ -129,10 +177,12 @@ impl LeaseHandler {
             let grant = command::request_of(call.caller, LogRequest::LeaseGrant(LeaseGrant { id, ttl }));
             call.account.accountant().refresh();
             let lessor = self.lessor.clone();
-            let user_id = self.store.auth().is_enabled().then_some(call.caller.user_id);
-            let (owner, pending) = self
-                .quota
-                .admit(&call.account, user_id, ttl, lessor.lease_count())?;
+            let user = self
+                .store
+                .auth()
+                .is_enabled()
+                .then(|| lessor.user_counter(call.caller.user_id));
+            let (owner, pending) = self.quota.admit(&call.account, user, ttl, lessor.lease_count())?;
             let done = move |result: &CommandResult| {
                 lessor.granted(id, ttl, result.log_index, owner);
                 drop(pending);
@@ -152,7 +202,14 @@ impl LeaseHandler {
     }
 
     /// Ends a lease and deletes its keys.
-    pub async fn revoke(&self, request: LeaseRevokeRequest, call: CallContext) -> Reply<LeaseRevokeResponse> {
+    pub async fn revoke(
+        &self,
+        request: LeaseRevokeRequest,
+        mut call: CallContext,
+    ) -> Reply<LeaseRevokeResponse> {
+        if !self.store.auth().is_root(call.caller) {
+            self.kv.admit_range_write(1, &mut call).await?;
+        }
         let id = request.id;
         let revoke = command::request_of(
             call.caller,
@@ -197,15 +254,7 @@ impl LeaseHandler {
         let node = &self.node;
         // Before the renewal: if a lease ends later, its deletes have a higher revision.
         let header = Some(node.local_etcd_header());
-        let is_allowed: Vec<bool> = if self.store.auth().is_root(call.caller) {
-            vec![true; request.ids.len()]
-        } else {
-            let ids = request.ids.clone();
-            self.view(&call, move |_, may| {
-                ids.iter().map(|id| may(Action::Write, *id)).collect()
-            })
-            .await?
-        };
+        let is_allowed = self.may_renew(request.ids.clone(), &call).await?;
         // No lease has the id 0.
         let allowed_or = |numbers: &[i64], other| {
             let numbers = numbers.iter().zip(&is_allowed);

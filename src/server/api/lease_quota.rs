@@ -24,8 +24,8 @@ const SESSION_TTL_MAX: i64 = 60;
 struct Reserve {
     /// The host leaves 1/n of the leases that are available to it.
     host_divisor: u64,
-    /// 1/n of all leases stay free. A new leader does not know the owners, and applies only this reserve to
-    /// the existing leases.
+    /// 1/n of all leases stay free. A new leader does not know the addresses, and applies only this reserve
+    /// to the existing leases.
     total_divisor: u64,
 }
 
@@ -75,12 +75,12 @@ impl LeaseQuota {
         self.counters.lock().get(&client.address).map_or(0, references) < FEW_LEASES
     }
 
-    /// Admits a lease of `client` for `ttl` seconds, in addition to `count` leases. `user_id` is `None` while
-    /// authentication is off. Errors: LIMIT_EXCEEDED.
+    /// Admits a lease of `client` for `ttl` seconds, in addition to `count` leases. `user` is the counter of
+    /// its user; `None` while authentication is off. Errors: LIMIT_EXCEEDED.
     pub fn admit(
         &self,
         client: &Client,
-        user_id: Option<u64>,
+        user: Option<Arc<()>>,
         ttl: i64,
         count: usize,
     ) -> Result<(LeaseOwner, PendingGrant), Status> {
@@ -91,11 +91,12 @@ impl LeaseQuota {
         }
         let (count, limit) = (count as u64 + references(&self.pending), self.leases_max);
         let free = limit.saturating_sub(count);
-        let mut admit = |address: &str, name: &str, divisor: u64| {
-            let counter = counters.entry(address.to_owned()).or_default();
-            let owned = references(counter);
+        let mut counter_of = |address: &str| counters.entry(address.to_owned()).or_default().clone();
+        let admit = |counter: Arc<()>, name: &str, divisor: u64| {
+            // Without the reference for the new lease.
+            let owned = references(&counter) - 1;
             if free > limit / reserve.total_divisor && free * divisor > owned + free {
-                return Ok(counter.clone());
+                return Ok(counter);
             }
             let text = format!(
                 "too many leases: {count}, of which {name} has requested {owned}; limit {limit} \
@@ -104,13 +105,13 @@ impl LeaseQuota {
             );
             Err(errors::refused(Reason::LimitExceeded, &text))
         };
-        let (host, name) = match user_id {
-            None => (client.host().to_owned(), client.host()),
-            Some(user) => (format!("user {user}"), "this user"),
+        let (host, name) = match user {
+            None => (counter_of(client.host()), client.host()),
+            Some(user) => (user, "this user"),
         };
         let owner = LeaseOwner {
-            connection: admit(&client.address, "this connection", CONNECTION_DIVISOR)?,
-            host: admit(&host, name, reserve.host_divisor)?,
+            connection: admit(counter_of(&client.address), "this connection", CONNECTION_DIVISOR)?,
+            host: admit(host, name, reserve.host_divisor)?,
         };
         Ok((owner, self.pending.clone()))
     }

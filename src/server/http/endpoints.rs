@@ -214,7 +214,7 @@ impl Service<Request<Body>> for HttpEndpoints {
             let Some(member) = member.get().filter(|_| path == "/metrics") else {
                 return Ok(respond(member.get(), path, query).await);
             };
-            let _own_slot = call.account().readers.acquire().await;
+            let _own_slot = call.account().slots.readers.acquire().await;
             Ok(match member.metrics(scrapes.acquire_owned().await).await {
                 Ok(metrics) => typed(StatusCode::OK, TEXT_FORMAT, metrics),
                 Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),

@@ -22,7 +22,7 @@ const FORWARDED_BYTES_MAX: usize = 32 << 20;
 const SHARED_STREAM_BYTES_MAX: usize = 512 << 10;
 /// Maximum number of proposals of one connection for which apply reads key ranges. Their cost does not depend
 /// on their size, and the writes of all other clients wait for them.
-const RANGE_WRITES_MAX: usize = 8;
+pub const RANGE_WRITES_MAX: usize = 8;
 /// Maximum number of tasks of one connection in each queue of the accountant. Further tasks wait outside,
 /// where they cost no CPU time.
 const QUEUED_MAX: usize = 32;
@@ -75,6 +75,24 @@ pub enum Count {
     Watches,
 }
 
+/// Limits the expensive calls of one connection, or of all connections of one user. Clones share the limits.
+#[derive(Debug, Clone)]
+pub struct Slots {
+    /// Has [`READERS_MAX`] permits.
+    pub readers: Arc<Semaphore>,
+    /// Has [`RANGE_WRITES_MAX`] permits.
+    pub range_writes: Arc<Semaphore>,
+}
+
+impl Default for Slots {
+    fn default() -> Self {
+        Self {
+            readers: Arc::new(Semaphore::new(READERS_MAX)),
+            range_writes: Arc::new(Semaphore::new(RANGE_WRITES_MAX)),
+        }
+    }
+}
+
 /// A connection of a client.
 #[derive(Debug)]
 pub struct Client {
@@ -91,8 +109,7 @@ pub struct Client {
     pub uploads: Arc<Semaphore>,
     /// Has [`PROPOSED_BYTES_MAX`] permits.
     pub proposals: Arc<Semaphore>,
-    /// Slots of reader threads.
-    pub readers: Arc<Semaphore>,
+    pub slots: Slots,
     /// Slots of threads that compute a hash.
     pub hashes: Arc<Semaphore>,
     /// Has [`FORWARDED_BYTES_MAX`] permits.
@@ -101,8 +118,6 @@ pub struct Client {
     pub shared_stream_bytes: Semaphore,
     /// Slots of forwarded calls.
     pub forwarded: Semaphore,
-    /// Has [`RANGE_WRITES_MAX`] permits.
-    pub range_writes: Arc<Semaphore>,
     /// The hash of each read whose streamed response has expired recently, and the time of the expiry.
     pub expired_reads: Mutex<Vec<(u64, Instant)>>,
     /// Slots in the queues of the accountant.
@@ -120,12 +135,11 @@ impl Client {
             cut_off: SetOnce::new(),
             uploads: Arc::new(Semaphore::new(UPLOAD_BYTES_MAX as usize)),
             proposals: Arc::new(Semaphore::new(PROPOSED_BYTES_MAX as usize)),
-            readers: Arc::new(Semaphore::new(READERS_MAX)),
+            slots: Slots::default(),
             hashes: Arc::new(Semaphore::new(HASHES_MAX)),
             forwarded_bytes: Semaphore::new(FORWARDED_BYTES_MAX),
             shared_stream_bytes: Semaphore::new(SHARED_STREAM_BYTES_MAX),
             forwarded: Semaphore::new(FORWARDED_MAX),
-            range_writes: Arc::new(Semaphore::new(RANGE_WRITES_MAX)),
             expired_reads: Mutex::default(),
             queued: std::array::from_fn(|_| Semaphore::new(QUEUED_MAX)),
             counts: Default::default(),

@@ -13,7 +13,9 @@ pub mod response_body;
 pub mod response_writer;
 
 pub use accountant::{Account, Accountant, CONNECTION_BYTES, Permit, SCAN_THREADS_MAX, SHARE_BYTES_MIN};
-pub use client::{Client, ClientId, Count, Counted, PROPOSED_BYTES_MAX, READERS_MAX};
+pub use client::{
+    Client, ClientId, Count, Counted, PROPOSED_BYTES_MAX, RANGE_WRITES_MAX, READERS_MAX, Slots,
+};
 pub use fair_share::Cause;
 pub use ledger::Purpose;
 

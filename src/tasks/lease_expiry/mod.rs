@@ -268,6 +268,11 @@ impl Lessor {
         state.timers.set_owner(id, owner);
     }
 
+    /// Returns the counter of which each lease of a user holds a reference, also those of earlier leaders.
+    pub fn user_counter(&self, user_id: u64) -> Arc<()> {
+        self.state.lock().timers.user_counter(user_id)
+    }
+
     /// Removes the timer of a lease that the log entry `revoke_index` has revoked.
     pub fn revoked(&self, id: i64, revoke_index: u64) {
         self.state.lock().timers.remove(id, revoke_index);

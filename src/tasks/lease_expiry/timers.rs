@@ -1,6 +1,6 @@
 //! Expiry timers of leases.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const MANY_LEASES: usize = 1000;
 /// Number of queues. They take turns, so that many expired leases of one client do not delay those of others.
 const QUEUES: u8 = 3;
 
-/// Counters of references for the connection and for the host that have requested a lease.
+/// Counters of references for the connection and for the host or user that have requested a lease.
 #[derive(Clone, Default)]
 pub struct LeaseOwner {
     pub connection: Arc<()>,
@@ -28,6 +28,8 @@ pub(super) struct Timers {
     by_expiry: BTreeSet<(u8, Option<Instant>, i64)>,
     /// Number of keep-alives in progress by lease.
     renewals: HashMap<i64, u32>,
+    /// Counters of references, by the id of the user. Each lease of the user holds one.
+    users: BTreeMap<u64, Arc<()>>,
 }
 
 struct Timer {
@@ -77,6 +79,14 @@ impl Timers {
         };
         self.by_expiry.insert(timer.position(id));
         self.by_id.insert(id, timer);
+        if lease.user_id != 0 {
+            let (connection, host) = (Arc::default(), self.user_counter(lease.user_id));
+            self.set_owner(id, LeaseOwner { connection, host });
+        }
+    }
+
+    pub(super) fn user_counter(&mut self, user_id: u64) -> Arc<()> {
+        self.users.entry(user_id).or_default().clone()
     }
 
     /// Keeps `owner` until the lease ends.
@@ -234,6 +244,25 @@ pub(super) fn seconds_to_duration(seconds: i64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Regression: each new leader gave a user a new quota, until this user had all leases.
+    #[test]
+    fn a_loaded_lease_counts_for_its_user() {
+        let mut timers = Timers::default();
+        let counter = timers.user_counter(2);
+        let unused = Arc::strong_count(&counter);
+        timers.insert(
+            1,
+            &Lease {
+                user_id: 2,
+                ..Lease::default()
+            },
+            Instant::now(),
+        );
+        assert_eq!(Arc::strong_count(&counter), unused + 1);
+        timers.clear();
+        assert_eq!(Arc::strong_count(&counter), unused);
+    }
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -8,6 +8,7 @@ mod method_table;
 pub(crate) mod random_requests;
 pub(crate) mod replicated_users;
 mod session;
+mod shared_threads;
 pub(crate) mod streams;
 
 use serde_json::json;

@@ -8,12 +8,14 @@ mod scan;
 pub mod validate;
 mod write;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_api::errors;
 use nezha_api::etcd::AlarmType;
 use nezha_vlog::Command;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::Status;
@@ -23,6 +25,7 @@ use crate::node_state::NodeState;
 use crate::raft::RaftHandle;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::refusal::refusal_status;
+use crate::server::memory::Slots;
 use crate::space::{WriteController, WriteStallCause};
 use nezha_store::Store;
 use nezha_store::txn::Refusal;
@@ -61,8 +64,10 @@ pub struct KvHandler {
     proposals: [Arc<Semaphore>; 2],
     /// Slots of threads that read value files and scan the index.
     readers: Arc<Semaphore>,
-    /// Further slots, for the first read of each connection.
+    /// Further slots, for the first read of each connection or user.
     first_readers: Arc<Semaphore>,
+    /// By the id of the user.
+    user_slots: Mutex<BTreeMap<u64, Slots>>,
     index_lookups: IndexLookups,
 }
 
@@ -92,6 +97,7 @@ impl KvHandler {
             index_lookups: IndexLookups::spawn(store.clone()),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             first_readers: Arc::new(Semaphore::new(READERS_MAX)),
+            user_slots: Mutex::default(),
             node,
             write_controller,
             limits: KvLimits {
@@ -105,6 +111,19 @@ impl KvHandler {
             store,
             raft,
         }
+    }
+
+    /// Returns the slots of the user of `call`, so that more connections give it no advantage. With the role
+    /// `root`, and without authentication, each connection has its own.
+    fn slots(&self, call: &CallContext) -> Slots {
+        if self.store.auth().is_root(call.caller) {
+            return call.account.slots.clone();
+        }
+        self.user_slots
+            .lock()
+            .entry(call.caller.user_id)
+            .or_default()
+            .clone()
     }
 
     /// Maximum value size in bytes.

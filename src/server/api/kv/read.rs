@@ -211,8 +211,9 @@ impl KvHandler {
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let slots = async {
-            let own = call.account.readers.clone().acquire_owned().await;
-            let is_first = call.account.readers.available_permits() + 1 == READERS_MAX;
+            let readers = self.slots(call).readers;
+            let own = readers.clone().acquire_owned().await;
+            let is_first = readers.available_permits() + 1 == READERS_MAX;
             let shared = if is_first {
                 &self.first_readers
             } else {

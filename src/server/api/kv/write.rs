@@ -15,7 +15,7 @@ use crate::metrics::{PROPOSALS_FAILED, PROPOSALS_PENDING};
 use crate::raft::WriteError;
 use crate::server::gate::call_context::CallContext;
 use crate::server::gate::refusal::refusal_status;
-use crate::server::memory::{PROPOSED_BYTES_MAX, Reply};
+use crate::server::memory::{PROPOSED_BYTES_MAX, RANGE_WRITES_MAX, Reply};
 use nezha_store::ApplyResult;
 use nezha_store::command;
 use nezha_store::command::WriteResult;
@@ -120,6 +120,22 @@ impl KvHandler {
             done(result.map_err(|error| self.proposal_error(error)));
         };
         raft.propose(command, respond).await;
+    }
+
+    /// Waits until `call` may propose a command for which apply reads key ranges, and each key at most
+    /// `passes` times. Errors: TIMED_OUT.
+    pub async fn admit_range_write(&self, passes: usize, call: &mut CallContext) -> Result<(), Status> {
+        let slots = self
+            .slots(call)
+            .range_writes
+            .acquire_many_owned(passes.min(RANGE_WRITES_MAX) as u32);
+        let timed_out = |_| errors::timed_out(&self.node.name, "earlier writes of this connection or user");
+        call.range_write = timeout_at(call.deadline, slots)
+            .await
+            .map_err(timed_out)?
+            .ok()
+            .map(Arc::new);
+        Ok(())
     }
 
     /// Waits until earlier proposals have left space for `command`. Errors: OVERLOADED.

@@ -19,7 +19,6 @@ use nezha_api::etcd::{
     TxnResponse,
 };
 use nezha_vlog::format::BODY_LEN_MAX;
-use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::kv::KvHandler;
@@ -111,17 +110,6 @@ fn returned_ranges(txn: &TxnRequest) -> Vec<RangeRequest> {
     ranges
 }
 
-/// Whether a transaction compares or deletes a range of keys, in any branch.
-fn scans_in_apply(txn: &TxnRequest) -> bool {
-    let mut operations = txn.success.iter().chain(&txn.failure);
-    txn.compare.iter().any(|compare| !compare.range_end.is_empty())
-        || operations.any(|operation| match &operation.request {
-            Some(TxnOperation::RequestDeleteRange(delete)) => !delete.range_end.is_empty(),
-            Some(TxnOperation::RequestTxn(nested)) => scans_in_apply(nested),
-            _ => false,
-        })
-}
-
 /// Why a transaction has failed.
 enum Failure {
     Refused(Refusal),
@@ -196,10 +184,8 @@ impl TxnHandler {
 
     /// Runs a transaction that writes, and whose structure is valid.
     async fn write(self: &Arc<Self>, request: TxnRequest, mut call: CallContext) -> Reply<TxnResponse> {
-        if scans_in_apply(&request) {
-            let slot = timeout_at(call.deadline, call.account.range_writes.clone().acquire_owned()).await;
-            let timed_out = |_| errors::timed_out(&self.node.name, "the earlier writes of this connection");
-            call.range_write = slot.map_err(timed_out)?.ok().map(Arc::new);
+        if let passes @ 1.. = validate::range_overlap(&request) {
+            self.kv.admit_range_write(passes, &mut call).await?;
         }
         validate::sizes(&request, self.kv.value_bytes_max())?;
         let permit = self.admit_ranges(&request, &call).await?;

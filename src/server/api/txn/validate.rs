@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use nezha_api::errors::{self, invalid_request};
+use nezha_api::errors::{self, Reason, invalid_request};
 use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::{PutRequest, RangeRequest, RequestOp, TxnRequest};
@@ -17,13 +17,55 @@ use crate::server::api::kv;
 /// Maximum number of comparisons and operations in total: three lists with the highest limit that kvd
 /// accepts. Bounds the time for which a transaction blocks all others.
 const TOTAL_MAX: usize = 30_000;
+/// Maximum of [`range_overlap`]. Apply limits the keys that it reads, but cannot count the deleted keys that
+/// the index skips, because their number differs between members.
+const RANGE_OVERLAP_MAX: usize = 16;
 
 /// Validates a transaction whose lists have at most `max_txn_ops` comparisons or operations. A nested
 /// transaction may use only what its parents left of this limit.
 pub fn txn(txn: &TxnRequest, max_txn_ops: usize) -> Result<(), Status> {
     check_lists(txn, max_txn_ops, LEVELS_MAX, &mut 0)?;
     check_writes(&txn.success)?;
-    check_writes(&txn.failure).map(drop)
+    check_writes(&txn.failure)?;
+    let overlap = range_overlap(txn);
+    if overlap > RANGE_OVERLAP_MAX {
+        let text = format!(
+            "{overlap} compared or deleted ranges contain the same key, limit {RANGE_OVERLAP_MAX}; remove \
+             repeated ranges, or split the transaction"
+        );
+        return Err(errors::refused(Reason::LimitExceeded, &text));
+    }
+    Ok(())
+}
+
+/// Returns the highest number of compared or deleted ranges that contain the same key, in all branches.
+pub fn range_overlap(txn: &TxnRequest) -> usize {
+    let mut bounds = Vec::new();
+    visit_scanned_ranges(txn, &mut |start, end| match &end[..] {
+        [0] => bounds.push((start, 1)),
+        _ if start < end => bounds.extend([(start, 1), (end, -1)]),
+        _ => {}
+    });
+    bounds.sort_unstable();
+    let open = bounds.iter().scan(0_isize, |open, (_, change)| {
+        *open += change;
+        Some(open.cast_unsigned())
+    });
+    open.max().unwrap_or(0)
+}
+
+/// Visits `key` and `range_end` of each comparison and each delete.
+fn visit_scanned_ranges<'a>(txn: &'a TxnRequest, visit: &mut dyn FnMut(&'a Bytes, &'a Bytes)) {
+    for compare in &txn.compare {
+        visit(&compare.key, &compare.range_end);
+    }
+    for operation in txn.success.iter().chain(&txn.failure) {
+        match &operation.request {
+            Some(Request::RequestDeleteRange(delete)) => visit(&delete.key, &delete.range_end),
+            Some(Request::RequestTxn(nested)) => visit_scanned_ranges(nested, visit),
+            _ => {}
+        }
+    }
 }
 
 /// Validates a read of a range.
@@ -213,6 +255,28 @@ mod tests {
                 ..TxnRequest::default()
             }
         })
+    }
+
+    /// Regression: 500 comparisons of one prefix with 20,000 deleted keys stopped all writes for 9 s.
+    #[test]
+    fn many_ranges_are_rejected_only_if_they_overlap() {
+        let comparing = |end: fn(u8) -> Vec<u8>| {
+            let compare = (1..=100).map(|n| nezha_api::etcd::Compare {
+                key: vec![n].into(),
+                range_end: end(n).into(),
+                ..Default::default()
+            });
+            let request = TxnRequest {
+                compare: compare.collect(),
+                ..TxnRequest::default()
+            };
+            (range_overlap(&request), txn(&request, 128).is_ok())
+        };
+        assert_eq!(comparing(|_| vec![]), (0, true));
+        assert_eq!(comparing(|n| vec![n + 1]), (1, true));
+        assert_eq!(comparing(|n| vec![n + 16]), (16, true));
+        assert_eq!(comparing(|n| vec![n + 17]), (17, false));
+        assert_eq!(comparing(|_| vec![0]), (100, false));
     }
 
     /// Regression: no member could decode the log entry, or the leader could not encode it.

@@ -69,7 +69,7 @@ pub async fn to_grpc(
     let messages = if text.len() <= INLINE_BYTES_MAX && count_messages(&text) <= INLINE_MESSAGES_MAX {
         transcode(method, text)?
     } else {
-        let _own_slot = account.readers.acquire().await;
+        let _own_slot = account.slots.readers.acquire().await;
         // The thread holds the permits, because it continues if the client disconnects.
         let (method, permits) = (method.clone(), (permit.clone(), upload, PARSERS.acquire().await));
         let transcoded = tokio::task::spawn_blocking(move || (transcode(&method, text), permits)).await;
