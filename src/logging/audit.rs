@@ -14,8 +14,8 @@ use crate::metrics::AUDIT_LINES_DROPPED;
 
 /// Maximum size of the lines that wait for the thread, in bytes. Half of it is reserved for [`Class::Admin`].
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of lines of [`Class::RateLimited`] for each source in each [`WINDOW`].
-const SOURCE_LINES_MAX: u32 = 6_000;
+/// Maximum size of the lines of [`Class::RateLimited`] for each source in each [`WINDOW`], in bytes.
+const SOURCE_BYTES_MAX: usize = 2 << 20;
 const WINDOW: Duration = Duration::from_secs(60);
 /// Time for which lines are collected after each write.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
@@ -66,8 +66,8 @@ impl Backlog {
 pub struct AuditLog {
     lines: mpsc::Sender<(Class, String)>,
     backlog: Arc<Mutex<Backlog>>,
-    /// The start of the current window, and the number of lines of each source in it.
-    window: Mutex<(Instant, BTreeMap<String, u32>)>,
+    /// The start of the current window, and the bytes of each source in it.
+    window: Mutex<(Instant, BTreeMap<String, usize>)>,
 }
 
 fn open(path: &Path) -> io::Result<File> {
@@ -117,15 +117,21 @@ impl AuditLog {
 
     /// Queues the result of `line`, or counts it as dropped.
     pub fn record(&self, class: Class, line: impl FnOnce() -> serde_json::Value) {
-        if !self.backlog.lock().has_space(&class) || !self.is_within_rate(&class) {
+        if !self.backlog.lock().has_space(&class) || !self.consume_rate(&class, 0) {
             return AUDIT_LINES_DROPPED.inc();
         }
-        let line = format!("{}\n", line());
+        let mut fields = line();
+        let mut line = format!("{fields}\n");
+        if !self.consume_rate(&class, line.len()) {
+            fields["rate_limit_reached"] = true.into();
+            line = format!("{fields}\n");
+        }
         self.backlog.lock().add(class.clone(), line.len());
         let _ = self.lines.send((class, line));
     }
 
-    fn is_within_rate(&self, class: &Class) -> bool {
+    /// Counts `bytes`, and returns whether the source may write a further line.
+    fn consume_rate(&self, class: &Class, bytes: usize) -> bool {
         let Class::RateLimited(source) = class else {
             return true;
         };
@@ -133,9 +139,9 @@ impl AuditLog {
         if window.0.elapsed() >= WINDOW {
             *window = (Instant::now(), BTreeMap::new());
         }
-        let lines = window.1.entry(source.clone()).or_default();
-        *lines += 1;
-        *lines <= SOURCE_LINES_MAX
+        let written = window.1.entry(source.clone()).or_default();
+        *written += bytes;
+        *written < SOURCE_BYTES_MAX
     }
 
     /// Waits until the queued lines are written, for at most [`FLUSH_WAIT`].
@@ -150,6 +156,26 @@ impl AuditLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Regression: the limit counted lines of any length, and the file did not show the gap.
+    #[tokio::test]
+    async fn the_last_line_of_a_source_shows_that_it_has_reached_its_limit() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let log = AuditLog::start(file.path()).unwrap();
+        for _ in 0..3 {
+            let line = || serde_json::json!({"key": "k".repeat(SOURCE_BYTES_MAX / 2)});
+            log.record(Class::RateLimited("host".into()), line);
+        }
+        while log.backlog.lock().bytes > 0 {
+            log.flush().await;
+        }
+        let text = std::fs::read_to_string(file.path()).unwrap();
+        assert!(
+            text.lines()
+                .map(|line| line.contains("rate_limit_reached"))
+                .eq([false, true])
+        );
+    }
 
     /// Regression: on a slow disk, the writes of one user displaced the lines of all other users.
     #[test]

@@ -205,3 +205,26 @@ fn a_request_can_neither_hide_its_refused_key_nor_inflate_its_line() {
         assert!(text.lines().all(|line| line.len() < 1000), "{text}");
     });
 }
+
+/// Regression: the line showed a failure, and only the first four reads.
+#[test]
+fn a_write_whose_response_fails_is_recorded_with_its_key() {
+    let cluster = audited(Cluster::new(1)).with_options(&["--audit-writes"]);
+    scenario(cluster, async |cluster, _, alice| {
+        alice
+            .ok(
+                "KV/Put",
+                json!({"key": "<a/large>", "value": "A".repeat(1 << 20)}),
+            )
+            .await;
+        let mut success = vec![json!({"request_range": {"key": "<a/large>"}}); 127];
+        success.push(json!({"request_put": {"key": "<a/written>"}}));
+        alice
+            .call("KV/Txn", json!({"success": success}))
+            .await
+            .unwrap_err();
+        cluster.stop_all();
+        let lines = lines_with(&cluster.nodes[0], &json!({"result": "OUTCOME_UNKNOWN"}));
+        assert_eq!(lines[0]["keys"][0]["key"], "a/written");
+    });
+}

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::time::SystemTime;
 
 use nezha_api::errors::{ApiError, Reason};
-use nezha_store::system::auth::Need;
+use nezha_store::system::auth::{Action, Need};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -15,8 +15,8 @@ use crate::server::memory::Client;
 /// Maximum number of ranges in the line of a successful call, and in other lines.
 const RANGES_MAX: usize = 1024;
 const FAILED_RANGES_MAX: usize = 4;
-/// Longer keys are truncated, in bytes.
-const KEY_BYTES_MAX: usize = 256;
+/// Longer keys are truncated, in characters after escaping.
+const KEY_CHARS_MAX: usize = 256;
 /// Maximum number of characters of a request.
 const REQUEST_CHARS_MAX: usize = 512;
 
@@ -24,6 +24,8 @@ const REQUEST_CHARS_MAX: usize = 512;
 pub(super) struct AuditRecord {
     method: &'static str,
     user: String,
+    /// Also identifies a deleted user.
+    user_id: u64,
     /// Only of requests that cannot have values.
     request: Option<String>,
     /// Whether the call has no line yet, and needs one even if it is not refused.
@@ -34,7 +36,7 @@ impl AuditRecord {
     /// Creates the record of a call. `is_due`: it is a write that needs a line.
     pub(super) fn new(
         method: &'static str,
-        user: &str,
+        (user, user_id): (&str, u64),
         request: &dyn Debug,
         needs: &[Need],
         is_due: bool,
@@ -46,6 +48,7 @@ impl AuditRecord {
         Self {
             method,
             user: format!("{user:.255}"),
+            user_id,
             request: has_request.then(|| format!("{:.REQUEST_CHARS_MAX$}", format!("{request:?}"))),
             is_due: is_due || has_request,
         }
@@ -63,10 +66,15 @@ impl AuditRecord {
             [Need::Login(_)] if error.is_some() => Class::RateLimited(client.host().to_owned()),
             [Need::Root] if !is_refused => Class::Admin,
             [] | [Need::Keys(..) | Need::Lease(..), ..] if !is_refused => Class::Write(self.user.clone()),
-            _ => Class::RateLimited(format!("{is_refused} {} {}", client.host(), self.user)),
+            _ => {
+                let is_admin = self.request.is_some();
+                Class::RateLimited(format!("{is_refused} {is_admin} {} {}", client.host(), self.user))
+            }
         };
         // A canceled write, or one with an unknown outcome, may take effect.
-        let may_succeed = matches!(code, Code::Ok | Code::Cancelled | Code::DeadlineExceeded);
+        let error = error.map(ApiError::from_status);
+        let is_proposed = error.as_ref().is_some_and(|error| error.proposed == Some(true));
+        let may_succeed = is_proposed || matches!(code, Code::Ok | Code::Cancelled | Code::DeadlineExceeded);
         let ranges_max = if may_succeed {
             RANGES_MAX
         } else {
@@ -76,14 +84,22 @@ impl AuditRecord {
             let result = match error {
                 None => "OK",
                 Some(_) if code == Code::Cancelled => "CANCELED",
-                Some(error) => ApiError::from_status(error)
-                    .reason
-                    .map_or("FAILED", Reason::as_str),
+                Some(_) if is_proposed => Reason::OutcomeUnknown.as_str(),
+                Some(error) => error.reason.map_or("FAILED", Reason::as_str),
             };
-            let keys = needs.iter().filter_map(describe);
+            // Reads must not displace the changes.
+            let mut needs = Vec::from_iter(needs);
+            needs.sort_by_key(|need| match need {
+                Need::Lease(..) => 0,
+                Need::Keys(Action::Write, _) => 1,
+                _ => 2,
+            });
+            let keys = needs.iter().copied().filter_map(describe);
             json!({
                 "time": humantime::format_rfc3339_millis(SystemTime::now()).to_string(),
                 "user": self.user,
+                "user_id": self.user_id,
+                "certificate": client.name,
                 "address": client.address,
                 "method": self.method,
                 "result": result,
@@ -98,7 +114,7 @@ impl AuditRecord {
 fn describe(need: &Need) -> Option<Value> {
     let text = |bound: &Bound<bytes::Bytes>| match bound {
         Bound::Included(key) | Bound::Excluded(key) => {
-            key[..key.len().min(KEY_BYTES_MAX)].escape_ascii().to_string()
+            key.escape_ascii().take(KEY_CHARS_MAX).map(char::from).collect()
         }
         Bound::Unbounded => "\\x00".to_owned(),
     };

@@ -235,7 +235,14 @@ impl Authorization {
             let (path, user) = (method.row.path(call.is_etcd), user.unwrap_or_default());
             self.record = Some(Box::new(AuditRecord::new(
                 path,
-                &user,
+                (
+                    &user,
+                    if self.caller == Caller::INVALID {
+                        0
+                    } else {
+                        self.caller.user_id
+                    },
+                ),
                 request,
                 &self.needs,
                 is_due,
