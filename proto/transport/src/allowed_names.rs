@@ -32,9 +32,7 @@ impl AllowedNames {
         let is_valid_for = |host: &String| {
             ServerName::try_from(host.as_str()).is_ok_and(|name| verify_server_name(&parsed, &name).is_ok())
         };
-        let has_name = common_names(certificate)
-            .iter()
-            .any(|name| self.common_names.contains(name));
+        let has_name = common_name(certificate).is_some_and(|name| self.common_names.contains(&name));
         if has_name || self.hostnames.iter().any(is_valid_for) {
             return Ok(());
         }
@@ -42,20 +40,17 @@ impl AllowedNames {
     }
 }
 
-fn common_names(certificate: &CertificateDer<'_>) -> Vec<String> {
-    let Ok((_, certificate)) = X509Certificate::from_der(certificate) else {
-        return Vec::new();
-    };
-    let names = certificate.subject().iter_common_name();
-    names
-        .filter_map(|name| name.as_str().ok().map(str::to_owned))
-        .collect()
+/// Returns the last common name, so that a certificate has the same identity on both ports.
+fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
+    let name = certificate.subject().iter_common_name().last()?;
+    name.as_str().ok().map(str::to_owned)
 }
 
 /// Returns the common name in the certificate of the client of a connection.
 pub fn client_name<S>(stream: &TlsStream<S>) -> Option<String> {
     let certificate = stream.get_ref().1.peer_certificates()?.first()?;
-    common_names(certificate).into_iter().next()
+    common_name(certificate)
 }
 
 /// Accepts the client certificates that `inner` accepts or that are trusted themselves, if they have an

@@ -404,3 +404,24 @@ fn errors_for_unsupported_certificates_name_the_fix() {
     let error = TlsAcceptor::new(encrypted).err().unwrap().to_string();
     assert!(error.contains("openssl pkey -in"), "{error}");
 }
+
+/// Regression: a connection used the CAs and revocations of the time at which it was opened.
+#[tokio::test]
+async fn a_late_handshake_is_verified_with_the_current_files() {
+    let setup = Setup::new();
+    let acceptor = TlsAcceptor::new(setup.server()).unwrap();
+    let connector = TlsConnector::new(ConnectorOptions {
+        insecure_skip_verify: true,
+        ..setup.client()
+    })
+    .unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let (served, _) = listener.accept().await.unwrap();
+    let (accepted, _) = tokio::join!(async { acceptor.accept(served).await.map(drop) }, async {
+        std::fs::write(setup.path("ca.pem"), Authority::new("new CA").unwrap().pem()).unwrap();
+        tokio::time::sleep(Duration::from_millis(1100)).await;
+        connector.connect(stream, "localhost").await
+    });
+    accepted.unwrap_err();
+}

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::Semaphore;
@@ -196,9 +197,24 @@ impl TlsAcceptor {
     ///
     /// Errors: the client does not use TLS, has no valid certificate, or disconnected.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> io::Result<TlsStream<S>> {
-        let acceptor = tokio_rustls::TlsAcceptor::from(self.config().await);
+        let config = self.config().await;
+        let acceptor = tokio_rustls::TlsAcceptor::from(config.clone());
         match acceptor.accept(stream).into_fallible().await {
-            Ok(stream) => Ok(stream),
+            Ok(stream) => {
+                if Arc::ptr_eq(&config, &self.config().await) {
+                    return Ok(stream);
+                }
+                // A client may delay its handshake until after the revocation of its certificate.
+                let verifier = self.loaded.lock().verifier.clone();
+                if let (Some(verifier), Some([own, issuers @ ..])) =
+                    (verifier, stream.get_ref().1.peer_certificates())
+                {
+                    verifier
+                        .verify_client_cert(own, issuers, UnixTime::now())
+                        .map_err(io::Error::other)?;
+                }
+                Ok(stream)
+            }
             Err((error, mut stream)) => {
                 let closing = async {
                     stream.shutdown().await?;
