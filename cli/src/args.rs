@@ -28,7 +28,7 @@ Exit codes:
   10   not all replicas could be compared
   11   the lock was lost
   12   the source of an import was changed
-  13   the target of an import was changed
+  13   the target of an import or a revert was changed
   14   login failed, user required, or permission denied
   130  interrupted
 `lock` and `watch --exec` also pass on the exit code of their command.
@@ -149,6 +149,10 @@ pub enum Command {
     Watch(data::watch::WatchArgs),
     /// List the past versions of a key
     History(data::history::HistoryArgs),
+    /// List the keys with a prefix that have changed since a past time or revision
+    Diff(data::undo::diff::DiffArgs),
+    /// Restore the keys with a prefix to a past time or revision
+    Revert(data::undo::revert::RevertArgs),
     /// Drop the history before a revision
     Compact(data::compact::CompactArgs),
     /// Copy all keys and their leases from etcd into an empty cluster

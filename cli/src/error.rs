@@ -41,7 +41,7 @@ pub enum Exit {
     LockLost = 11,
     /// The source was changed or compacted during an import.
     SourceChanged = 12,
-    /// The target does not have exactly the imported keys.
+    /// The target does not have exactly the imported keys, or a revert has a conflict.
     TargetChanged = 13,
     /// Login failed, user required, or permission denied.
     Denied = 14,

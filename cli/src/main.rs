@@ -58,6 +58,7 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
         Command::Put(_)
         | Command::Compact(_)
         | Command::Import(_)
+        | Command::Revert(_)
         | Command::Del(_)
         | Command::Txn(_)
         | Command::Lock(_)
@@ -71,6 +72,7 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
         Command::Auth(command) => command.writes(),
         Command::Get(_)
         | Command::History(_)
+        | Command::Diff(_)
         | Command::Scan(_)
         | Command::Watch(_)
         | Command::Health(_)
@@ -85,7 +87,8 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
     if !matches!(cli.command, Command::Lock(_))
         && let Ok(interrupt) = signal(SignalKind::interrupt())
     {
-        tokio::spawn(exit_when_interrupted(interrupt, writes));
+        let progress = matches!(cli.command, Command::Revert(_)).then(|| progress.clone());
+        tokio::spawn(exit_when_interrupted(interrupt, progress, writes));
     }
     // The timeout limits only the start of these commands.
     if !matches!(cli.command, Command::Lock(_) | Command::Watch(_))
@@ -120,6 +123,8 @@ async fn run_command(
         Command::Del(args) => data::del::run(context, args).await,
         Command::Scan(args) => data::scan::run(context, args).await,
         Command::History(args) => data::history::run(context, args).await,
+        Command::Diff(args) => data::undo::diff::run(context, args).await,
+        Command::Revert(args) => data::undo::revert::run(context, args).await,
         Command::Compact(args) => data::compact::run(context, args).await,
         Command::Import(args) => data::import::run(context, args).await,
         Command::Txn(args) => data::txn::run(context, args).await,
@@ -162,12 +167,12 @@ fn timed_out(timeout: Duration, progress: &str) -> String {
 }
 
 /// Exits on Ctrl-C, also while the command is blocked by a full pipe.
-async fn exit_when_interrupted(mut interrupt: Signal, writes: bool) {
+async fn exit_when_interrupted(mut interrupt: Signal, progress: Option<Progress>, writes: bool) {
     if interrupt.recv().await.is_some() {
-        let note = if writes {
-            "; the request may still take effect"
-        } else {
-            ""
+        let note = match progress.and_then(|progress| progress.text()) {
+            Some(text) => format!("; {text}"),
+            None if writes => "; the request may still take effect".to_owned(),
+            None => String::new(),
         };
         nezha_api::errln!("\ninterrupted{note}");
         std::process::exit(Exit::Interrupted as i32);

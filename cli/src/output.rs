@@ -1,9 +1,10 @@
-//! Tables and JSON on stdout.
+//! Tables and JSON on stdout, and progress bars on stderr.
 
 use std::io::{self, Write};
 
 use comfy_table::Table;
 use comfy_table::presets::{NOTHING, UTF8_FULL_CONDENSED};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use nezha_api::etcd;
 use nezha_api::v1::{KeyMetadata, ResponseHeader, Row};
 use serde::Serialize;
@@ -99,6 +100,18 @@ pub fn format_table(format: Format, header: &[&str], rows: Vec<Vec<String>>) -> 
         text.push('\n');
     }
     text
+}
+
+/// Returns a bar that is visible only on a terminal, and disappears when it is dropped.
+pub fn progress_bar(context: &Context, template: &str, length: u64) -> ProgressBar {
+    if !context.stderr_is_terminal {
+        return ProgressBar::hidden();
+    }
+    let bar = ProgressBar::new(length).with_finish(ProgressFinish::AndClear);
+    if let Ok(style) = ProgressStyle::with_template(template) {
+        bar.set_style(style);
+    }
+    bar
 }
 
 /// The response header in JSON output.

@@ -223,6 +223,8 @@ fn every_help_has_examples() {
         &["auth", "can"],
         &["purge"],
         &["import"],
+        &["diff"],
+        &["revert"],
         &["gc", "status"],
         &["gc", "run"],
         &["gc", "pause"],

@@ -14,3 +14,4 @@ mod lease;
 mod login;
 mod support;
 mod txn;
+mod undo;

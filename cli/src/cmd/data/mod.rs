@@ -10,4 +10,5 @@ pub mod lock;
 pub mod put;
 pub mod scan;
 pub mod txn;
+pub mod undo;
 pub mod watch;

@@ -6,7 +6,7 @@ mod writer;
 use std::path::PathBuf;
 
 use clap::Args;
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use indicatif::ProgressBar;
 use nezha_api::client::{Client, ClientError, ClientOptions, ConnectorOptions, Dialer};
 use nezha_api::etcd::{KeyValue, RangeRequest};
 use serde::Serialize;
@@ -15,7 +15,7 @@ use super::del::select;
 use crate::args::{Endpoints, Format};
 use crate::context::Context;
 use crate::error::{CliError, Exit};
-use crate::output::{format_bytes, format_table, print, print_json};
+use crate::output::{format_bytes, format_table, print, print_json, progress_bar};
 use reader::{KeyCounts, Reader};
 use writer::Writer;
 
@@ -112,7 +112,8 @@ pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         .max(target_revision + 1);
     let writer = Writer::start(context, &source, revision).await?;
     context.progress.set(INCOMPLETE);
-    let bar = progress_bar(context, source_keys);
+    let template = "import: {bar:30} {pos} of {len} keys, {elapsed}, {msg}";
+    let bar = progress_bar(context, template, source_keys);
     let imported = copy(&source, source_revision, &target, writer, bar).await;
     let imported = imported.map_err(|error| CliError::Member {
         exit: error.exit(),
@@ -178,19 +179,6 @@ fn source_client(context: &Context, args: ImportArgs) -> Result<Client, ClientEr
         ..ClientOptions::default()
     };
     Client::connect(args.source.0, options)
-}
-
-/// Returns a bar that is visible only on a terminal, and disappears when it is dropped.
-fn progress_bar(context: &Context, keys: u64) -> ProgressBar {
-    if !context.stderr_is_terminal {
-        return ProgressBar::hidden();
-    }
-    let bar = ProgressBar::new(keys).with_finish(ProgressFinish::AndClear);
-    if let Ok(style) = ProgressStyle::with_template("import: {bar:30} {pos} of {len} keys, {elapsed}, {msg}")
-    {
-        bar.set_style(style);
-    }
-    bar
 }
 
 fn show(context: &Context, imported: &ImportJson) -> Result<(), CliError> {

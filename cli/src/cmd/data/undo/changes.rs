@@ -1,0 +1,155 @@
+//! Compares the keys of a prefix at two revisions, with bounded memory.
+
+use std::collections::VecDeque;
+
+use clap::Args;
+use indicatif::ProgressBar;
+use nezha_api::v1::{Row, ScanRequest};
+use nezha_api::{Client, ClientError};
+use prost::bytes::Bytes;
+
+use crate::context::Context;
+use crate::error::CliError;
+use crate::past::PastArgs;
+
+/// Limits of a page. Its last row may exceed the bytes.
+const PAGE_ROWS_MAX: u64 = 10_000;
+const PAGE_BYTES_MAX: u64 = 4 << 20;
+
+/// The keys and the past revision to compare.
+#[derive(Debug, Args)]
+#[command(mut_group("PastArgs", |group| group.required(true)))]
+pub struct ChangesArgs {
+    /// Only keys with this prefix; '' selects all keys
+    prefix: String,
+    #[command(flatten)]
+    past: PastArgs,
+}
+
+/// A key at both revisions. A row is `None` if the key does not exist.
+pub struct Change {
+    pub key: Bytes,
+    pub old: Option<Row>,
+    pub new: Option<Row>,
+}
+
+/// The changes of a prefix between two fixed revisions.
+pub struct Changes {
+    client: Client,
+    pub prefix: Bytes,
+    pub old_revision: u64,
+    new_revision: u64,
+}
+
+impl Changes {
+    /// Selects the changes up to the current revision. All reads are linearizable, so a lagging follower
+    /// first applies this revision.
+    pub async fn select(context: &Context, args: &ChangesArgs) -> Result<Changes, CliError> {
+        let prefix = Bytes::from(context.key(&args.prefix)?);
+        let old_revision = args.past.revision(context).await?;
+        if old_revision == 0 {
+            return Err(CliError::Usage(
+                "invalid revision 0: the first revision is 1".into(),
+            ));
+        }
+        let mut scan = context.client.scan(ScanRequest {
+            prefix: prefix.clone(),
+            keys_only: true,
+            limit_rows: 1,
+            ..ScanRequest::default()
+        });
+        scan.next().await?;
+        Ok(Changes {
+            client: context.client.clone(),
+            prefix,
+            old_revision,
+            new_revision: scan.position().revision,
+        })
+    }
+
+    /// Visits the keys that were added, were deleted or have another value, in key order. Reads only the
+    /// values of overwritten keys, and those of deleted keys if `deleted_values` is set.
+    pub async fn for_each(
+        &self,
+        deleted_values: bool,
+        bar: &ProgressBar,
+        mut visit: impl AsyncFnMut(Change) -> Result<(), CliError>,
+    ) -> Result<(), CliError> {
+        let needs_values = |change: &&Change| match (&change.old, &change.new) {
+            (Some(old), Some(new)) => old.metadata != new.metadata,
+            (old, _) => old.is_some() && deleted_values,
+        };
+        let mut compare = async |change: Change| {
+            bar.inc(1);
+            match (&change.old, &change.new) {
+                (Some(old), Some(new)) if old.value == new.value => Ok(()),
+                _ => visit(change).await,
+            }
+        };
+        let mut keys = self.cursors(Bytes::new(), Bytes::new(), true);
+        loop {
+            let mut next = self.next_key(&mut keys).await?;
+            // Consecutive keys that need values share one scan.
+            if let Some(first) = next.as_ref().filter(needs_values) {
+                let start = first.key.clone();
+                while next.as_ref().filter(needs_values).is_some() {
+                    bar.tick();
+                    next = self.next_key(&mut keys).await?;
+                }
+                let end = next.as_ref().map(|next| next.key.clone());
+                let mut values = self.cursors(start, end.unwrap_or_default(), false);
+                while let Some(change) = self.next_key(&mut values).await? {
+                    compare(change).await?;
+                }
+            }
+            let Some(change) = next else { return Ok(()) };
+            compare(change).await?;
+        }
+    }
+
+    fn cursors(&self, start: Bytes, end: Bytes, keys_only: bool) -> [Cursor; 2] {
+        [self.old_revision, self.new_revision].map(|revision| Cursor {
+            page: VecDeque::new(),
+            next_page: Some(ScanRequest {
+                prefix: self.prefix.clone(),
+                start: start.clone(),
+                end: end.clone(),
+                keys_only,
+                revision,
+                limit_rows: PAGE_ROWS_MAX,
+                limit_bytes: PAGE_BYTES_MAX,
+                ..ScanRequest::default()
+            }),
+        })
+    }
+
+    /// Returns the next key that exists at either revision.
+    async fn next_key(&self, [old, new]: &mut [Cursor; 2]) -> Result<Option<Change>, ClientError> {
+        let (old_key, new_key) = tokio::try_join!(old.peek(&self.client), new.peek(&self.client))?;
+        let Some(key) = old_key.into_iter().chain(new_key).min().cloned() else {
+            return Ok(None);
+        };
+        let [old, new] = [old, new].map(|cursor| cursor.page.pop_front_if(|row| row.key == key));
+        Ok(Some(Change { key, old, new }))
+    }
+}
+
+/// Reads a range in whole pages, because an open scan could expire while the other cursor advances.
+struct Cursor {
+    page: VecDeque<Row>,
+    next_page: Option<ScanRequest>,
+}
+
+impl Cursor {
+    async fn peek(&mut self, client: &Client) -> Result<Option<&Bytes>, ClientError> {
+        if let Some(mut request) = self.next_page.take_if(|_| self.page.is_empty()) {
+            let mut scan = client.scan(request.clone());
+            while let Some(row) = scan.next().await? {
+                self.page.push_back(row);
+            }
+            request.resume_key = scan.position().resume_key.clone();
+            self.next_page = (scan.more() == Some(true)).then_some(request);
+        }
+        Ok(self.page.front().map(|row| &row.key))
+    }
+}

@@ -1,0 +1,74 @@
+use clap::Args;
+use serde_json::json;
+
+use super::changes::{Change, Changes, ChangesArgs};
+use crate::args::Format;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::{print, print_line, progress_bar};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvctl diff user/ --at '10 minutes ago'
+  kvctl diff '' --revision 42 -w jsonl
+
+Lists each key that was added, modified or deleted, in key order. A key with the same value is unchanged,
+also if it has another lease. Exits with 0 whether or not keys have changed.
+The simple format is change, tab, key.
+JSON keys of a change: change, key, key_encoding, old_mod_revision, mod_revision; null if absent.";
+
+/// Arguments of `kvctl diff`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct DiffArgs {
+    #[command(flatten)]
+    changes: ChangesArgs,
+}
+
+/// Prints the changes as it finds them.
+pub async fn run(context: &Context, args: DiffArgs) -> Result<(), CliError> {
+    let changes = Changes::select(context, &args.changes).await?;
+    let bar = progress_bar(context, "diff: {pos} keys compared, {elapsed}", 0);
+    let mut is_first = true;
+    let show = async |change| {
+        let text = format_change(context, &change, std::mem::take(&mut is_first));
+        if context.stdout_is_terminal {
+            bar.suspend(|| print(text.as_bytes()))
+        } else {
+            print(text.as_bytes())
+        }
+    };
+    changes.for_each(false, &bar, show).await?;
+    drop(bar);
+    if context.table_format() == Format::Json {
+        print_line(if is_first { "[]" } else { "]" })?;
+    }
+    Ok(())
+}
+
+/// Returns whole lines, because the progress bar would overwrite an unfinished one.
+fn format_change(context: &Context, change: &Change, is_first: bool) -> String {
+    let [old, new] = [&change.old, &change.new].map(|row| Some(row.as_ref()?.metadata?.mod_revision));
+    let kind = match (old, new) {
+        (None, _) => "added",
+        (_, None) => "deleted",
+        _ => "modified",
+    };
+    let json = || {
+        let (key, encoding) = context.encoding.json(&change.key);
+        json!({
+            "change": kind, "key": key, "key_encoding": encoding, "old_mod_revision": old, "mod_revision": new
+        })
+    };
+    let key = context.encoding.encode(&change.key);
+    match context.table_format() {
+        Format::Simple => format!("{kind}\t{key}\n"),
+        Format::Table => {
+            let header = is_first.then_some("CHANGE   OLD REVISION     REVISION  KEY\n");
+            let [old, new] = [old, new].map(|cell| cell.map_or("-".into(), |cell| cell.to_string()));
+            format!("{}{kind:<8} {old:>12} {new:>12}  {key}\n", header.unwrap_or(""))
+        }
+        Format::Json => format!("{}{}\n", if is_first { '[' } else { ',' }, json()),
+        Format::Jsonl => format!("{}\n", json()),
+    }
+}

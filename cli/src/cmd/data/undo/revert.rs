@@ -1,0 +1,269 @@
+use std::io::{IsTerminal, stdin};
+
+use clap::Args;
+use indicatif::ProgressBar;
+use nezha_api::client::prefix_range;
+use nezha_api::errors::Reason;
+use nezha_api::etcd::compare::{CompareTarget, TargetUnion};
+use nezha_api::etcd::request_op::Request;
+use nezha_api::etcd::response_op::Response;
+use nezha_api::etcd::{Compare, PutRequest, RequestOp, TxnRequest};
+use nezha_api::{ClientError, errln};
+use prost::bytes::Bytes;
+use serde::Serialize;
+
+use super::changes::{Changes, ChangesArgs};
+use super::plan::{LeaseCache, Plan, Step};
+use crate::cmd::data::del::{delete_request, select};
+use crate::context::Context;
+use crate::error::{CliError, Exit};
+use crate::output::{progress_bar, show};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvctl revert user/ --at '10 minutes ago'
+  kvctl revert user/ --revision 42 --yes -w json
+
+Restores the old values with their leases, and deletes the added keys. Skips keys whose old lease has ended.
+First prints the plan to stderr, states whether it is atomic, and asks. --timeout includes the question.
+A plan above 16 MiB needs space for the old values in TMPDIR.
+
+Exits with 1 if the answer is no, and with 2 if there is neither a terminal nor --yes. Exits with 13 after a
+conflict: a key has changed or its lease has ended since the plan. All other keys are then reverted.
+JSON keys: reverted, skipped, conflicts, transactions, old_revision.";
+
+/// Limits of a transaction on each server, and the default of its `--max-txn-ops`.
+const TXN_BYTES_MAX: usize = 64 << 20;
+const TXN_KEYS_MAX: usize = 10_000;
+const TXN_KEYS_DEFAULT: usize = 128;
+/// Maximum size of a transaction with several keys if the revert is not atomic.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+
+/// Arguments of `kvctl revert`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct RevertArgs {
+    #[command(flatten)]
+    changes: ChangesArgs,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+}
+
+#[derive(Default, Serialize)]
+struct Outcome {
+    reverted: usize,
+    skipped: usize,
+    conflicts: usize,
+    transactions: usize,
+    old_revision: u64,
+}
+
+/// Reverts the keys. Each error states how many keys were written.
+pub async fn run(context: &Context, args: RevertArgs) -> Result<(), CliError> {
+    context.progress.set("nothing was changed");
+    revert(context, args).await.map_err(|error| {
+        let (exit, progress) = (error.exit(), context.progress.text().unwrap_or_default());
+        let text = match error {
+            // Omits the hint "nothing was changed", which refers only to the last request.
+            CliError::Client(error) if exit != Exit::Denied => format!("{error}\n{progress}"),
+            error => format!("{error}\n{progress}"),
+        };
+        CliError::Member { exit, text }
+    })
+}
+
+async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
+    let changes = Changes::select(context, &args.changes).await?;
+    let plan = Plan::build(context, &changes).await?;
+    let (old_revision, skipped) = (changes.old_revision, plan.skipped);
+    let (puts, deletes) = (plan.steps - plan.deletes, plan.deletes);
+    errln!("revert to revision {old_revision}: {puts} to restore, {deletes} to delete, {skipped} to skip");
+    let mut outcome = Outcome {
+        skipped,
+        old_revision,
+        ..Outcome::default()
+    };
+    if plan.steps > 0 {
+        let keys_max = probe_txn_keys(context, &changes.prefix, plan.steps).await?;
+        let bytes_max = if plan.steps == 1 || plan.steps == keys_max && plan.txn_bytes <= TXN_BYTES_MAX {
+            errln!("the revert is atomic: it needs one transaction");
+            TXN_BYTES_MAX
+        } else {
+            errln!(
+                "the revert is not atomic: it exceeds one transaction (64 MiB, or --max-txn-ops of kvd), so \
+                 clients can read a partly reverted state"
+            );
+            BATCH_BYTES_MAX
+        };
+        if !args.yes {
+            confirm()?;
+        }
+        execute(context, plan, keys_max, bytes_max, &mut outcome).await?;
+    }
+    let (reverted, conflicts) = (outcome.reverted, outcome.conflicts);
+    context.progress.set(format!(
+        "the revert has finished, and has written {reverted} keys"
+    ));
+    let text = format!("reverted: {reverted}, skipped: {skipped}, conflicts: {conflicts}");
+    show(context, &outcome, &text)?;
+    if conflicts > 0 {
+        return Err(CliError::Member {
+            exit: Exit::TargetChanged,
+            text: "keys with a conflict were not reverted; check them with `kvctl history`".into(),
+        });
+    }
+    Ok(())
+}
+
+/// Returns `keys` if a transaction may have so many keys, and otherwise a lower number that it may have. No
+/// call returns `--max-txn-ops`, so this sends transactions that only compare.
+async fn probe_txn_keys(context: &Context, prefix: &[u8], keys: usize) -> Result<usize, ClientError> {
+    let mut keys = keys.min(TXN_KEYS_MAX);
+    loop {
+        let probe = TxnRequest {
+            compare: vec![has_revision(prefix_range(prefix).0, 0); keys],
+            ..TxnRequest::default()
+        };
+        match context.client.txn(probe).await {
+            Err(error) if keys > 1 && error.reason() == Some(Reason::InvalidRequest) => {
+                keys = (keys / 2).min(TXN_KEYS_DEFAULT);
+            }
+            result => return result.map(|_| keys),
+        }
+    }
+}
+
+fn confirm() -> Result<(), CliError> {
+    if !stdin().is_terminal() {
+        let text = "cannot ask for confirmation: stdin is not a terminal; add --yes";
+        return Err(CliError::Usage(text.into()));
+    }
+    errln!("continue? [y/N]");
+    let mut answer = String::new();
+    stdin()
+        .read_line(&mut answer)
+        .map_err(CliError::io("read the answer"))?;
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CliError::ConditionNotMet("revert canceled".into())),
+    }
+}
+
+async fn execute(
+    context: &Context,
+    plan: Plan,
+    keys_max: usize,
+    bytes_max: usize,
+    outcome: &mut Outcome,
+) -> Result<(), CliError> {
+    let template = "revert: {bar:30} {pos} of {len} keys, {elapsed}";
+    let bar = progress_bar(context, template, plan.steps as u64);
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    for step in plan.into_steps() {
+        let step = step?;
+        if batch.len() == keys_max || bytes + step.txn_bytes() > bytes_max {
+            write(context, std::mem::take(&mut batch), &bar, outcome).await?;
+            bytes = 0;
+        }
+        bytes += step.txn_bytes();
+        batch.push(step);
+        bar.inc(1);
+    }
+    Ok(write(context, batch, &bar, outcome).await?)
+}
+
+/// Writes a batch in one transaction. After a conflict, it repeats the transaction without these keys.
+async fn write(
+    context: &Context,
+    mut batch: Vec<Step>,
+    bar: &ProgressBar,
+    outcome: &mut Outcome,
+) -> Result<(), ClientError> {
+    while !batch.is_empty() {
+        context.progress.set(outcome.incomplete(batch.len()));
+        let result = context.client.txn(transaction(&batch)).await;
+        if result.as_ref().is_ok_and(|response| response.succeeded) {
+            outcome.reverted += std::mem::take(&mut batch).len();
+            outcome.transactions += 1;
+        }
+        if !matches!(result, Err(ClientError::OutcomeUnknown { .. })) {
+            context.progress.set(outcome.incomplete(0));
+        }
+        let mut conflict = |step: Step, cause: &str| {
+            outcome.conflicts += 1;
+            bar.suspend(|| errln!("conflict {}: {cause}", context.encoding.encode(&step.key)));
+        };
+        let steps = std::mem::take(&mut batch);
+        match result {
+            Ok(response) => {
+                for (step, read) in steps.into_iter().zip(response.responses) {
+                    if let Some(Response::ResponseRange(read)) = read.response
+                        && read.kvs.first().map_or(0, |pair| pair.mod_revision as u64) == step.mod_revision
+                    {
+                        batch.push(step);
+                    } else {
+                        conflict(step, "the key has changed since the plan");
+                    }
+                }
+            }
+            Err(error) if error.reason() == Some(Reason::LeaseNotFound) => {
+                let mut leases = LeaseCache::default();
+                for step in steps {
+                    if leases.has_ended(&context.client, step.lease).await? {
+                        conflict(step, "its old lease has ended since the plan");
+                    } else {
+                        batch.push(step);
+                    }
+                }
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+impl Outcome {
+    /// Describes an unfinished revert. Names the revision, because that of a relative time would change.
+    fn incomplete(&self, unknown: usize) -> String {
+        format!(
+            "the revert is incomplete: {} keys are written, and {unknown} more have an unknown outcome; to \
+             finish it, run it again with --revision {}",
+            self.reverted, self.old_revision
+        )
+    }
+}
+
+/// Returns a transaction that writes all keys if none has changed, and otherwise reads their revisions.
+fn transaction(batch: &[Step]) -> TxnRequest {
+    let mut txn = TxnRequest::default();
+    let operation = |request| RequestOp {
+        request: Some(request),
+    };
+    for step in batch {
+        let mut range = select(step.key.to_vec(), false, None);
+        range.keys_only = true;
+        txn.compare
+            .push(has_revision(step.key.clone(), step.mod_revision));
+        txn.success.push(operation(match step.value.clone() {
+            Some(value) => Request::RequestPut(PutRequest {
+                key: step.key.clone(),
+                value,
+                lease: step.lease,
+                ..PutRequest::default()
+            }),
+            None => Request::RequestDeleteRange(delete_request(range.clone())),
+        }));
+        txn.failure.push(operation(Request::RequestRange(range)));
+    }
+    txn
+}
+
+fn has_revision(key: Bytes, mod_revision: u64) -> Compare {
+    Compare {
+        key,
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(mod_revision.cast_signed())),
+        ..Compare::default()
+    }
+}

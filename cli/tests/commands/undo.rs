@@ -1,0 +1,225 @@
+//! Goal: diff lists exactly the changes, and revert undoes them without overwriting a later write.
+//! Method: the real binary against a real kvd. `script` of util-linux provides the terminal for the question.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::process::{Command, Stdio};
+
+use nezha_api::client::{Client, ClientOptions, Condition};
+use serde_json::json;
+
+use crate::auth::{enable, run_as, with_users};
+use crate::support::{Kvd, Output, Server, command};
+
+/// Runs a command line that must end with `code`.
+#[track_caller]
+fn run(server: &Kvd, code: i32, line: &str) -> Output {
+    let output = run_as(server, "", line);
+    assert_eq!(output.code, Some(code), "{output:?}");
+    output
+}
+
+#[track_caller]
+fn contains(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "{part:?} is not in {text}");
+    }
+}
+
+/// Runs a revert on a terminal, and calls `answer` when it asks. Returns all its output.
+#[track_caller]
+fn ask(server: &Kvd, code: i32, args: &str, answer: impl FnOnce() -> &'static str) -> String {
+    let mut child = Command::new("script")
+        .args(["-qefc", &format!("exec \"$KVCTL\" revert {args}"), "/dev/null"])
+        .env("KVCTL", command(&[], &[]).get_program())
+        .envs([("KVCTL_ENDPOINTS", server.endpoint()), ("SHELL", "/bin/sh")])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let (mut output, mut text) = (BufReader::new(child.stdout.take().unwrap()), String::new());
+    while !text.contains("[y/N]") {
+        assert_ne!(output.read_line(&mut text).unwrap(), 0, "{text}");
+    }
+    child
+        .stdin
+        .as_mut()
+        .unwrap()
+        .write_all(answer().as_bytes())
+        .unwrap();
+    output.read_to_string(&mut text).unwrap();
+    assert_eq!(child.wait().unwrap().code(), Some(code), "{text}");
+    text
+}
+
+fn client(server: &Kvd) -> Client {
+    Client::connect([&server.endpoint], ClientOptions::default()).unwrap()
+}
+
+#[test]
+fn formats_and_confirmation() {
+    let server = Kvd::start();
+    server.insert(&[("a/1", "x"), ("a/2", "x"), ("a/3", "x")]);
+    server.insert(&[("a/1", "y"), ("a/3", "x"), ("a/4", "y"), ("b", "y")]);
+    run(&server, 0, "del a/2");
+    for line in [
+        "diff a/",
+        "revert a/ --yes",
+        "revert a/ --rev 0 --yes",
+        "revert --rev 4 --yes",
+    ] {
+        run(&server, 2, line);
+    }
+    run(&server, 4, "revert a/ --rev 99 --yes");
+    run(&server, 4, "revert a/ --at 2000-01-01T00:00:00Z --yes");
+    let refused = run(&server, 2, "revert a/ --rev 4").stderr;
+    contains(
+        &refused,
+        &[
+            "restore a/1\nrestore a/2\ndelete  a/4\n",
+            "is atomic",
+            "add --yes",
+        ],
+    );
+    for (code, answer) in [(1, "\n"), (130, "\x03")] {
+        contains(
+            &ask(&server, code, "a/ --rev 4", || answer),
+            &["nothing was changed"],
+        );
+    }
+    run(&server, 0, "diff a/ --rev 4").is(0, "modified\ta/1\ndeleted\ta/2\nadded\ta/4\n");
+    let table = run(&server, 0, "diff a/ --rev 4 -w table").words();
+    assert_eq!(
+        table[..2],
+        ["CHANGE OLD REVISION REVISION KEY", "modified 2 5 a/1"]
+    );
+    let deleted = json!({
+        "change": "deleted", "key": "a/2", "key_encoding": "utf8", "old_mod_revision": 3, "mod_revision": null
+    });
+    assert_eq!(run(&server, 0, "diff a/ --rev 4 -w json").json()[1], deleted);
+    assert_eq!(run(&server, 0, "diff a/2 --rev 4 -w jsonl").json(), deleted);
+    assert_eq!(
+        run(&server, 0, "revert a/ --rev 4 --yes -w json").json(),
+        json!({ "reverted": 3, "skipped": 0, "conflicts": 0, "transactions": 1, "old_revision": 4 })
+    );
+    run(&server, 0, "diff a/ --rev 4 -w json").is(0, "[]\n");
+    server.run(&["diff", "", "--rev", "4"]).is(0, "added\tb\n");
+}
+
+#[test]
+fn keys_that_change_before_the_answer_are_not_overwritten() {
+    let server = Kvd::start();
+    server.insert(&[("k1", "old"), ("k2", "old"), ("k3", "old"), ("k4", "old")]);
+    run(&server, 0, "del --prefix k");
+    server.insert(&[("k2", "bad"), ("k5", "bad")]);
+    let text = ask(&server, 13, "k --rev 5 -w jsonl", || {
+        server.insert(&[("k2", "new"), ("k3", "new"), ("k5", "new"), ("k6", "new")]);
+        "y\n"
+    });
+    contains(
+        &text,
+        &["conflict k2", "conflict k3", "conflict k5", r#""transactions":1"#],
+    );
+    run(&server, 0, "scan").is(0, "k1\told\nk2\tnew\nk3\tnew\nk4\told\nk5\tnew\nk6\tnew\n");
+}
+
+#[tokio::test]
+async fn keys_are_restored_only_with_their_leases() {
+    let server = Kvd::start();
+    let client = client(&server);
+    for id in 1..=3 {
+        client.lease_grant(3600, id).await.unwrap();
+        run(&server, 0, &format!("put k{id} v --lease {id}"));
+    }
+    run(&server, 0, "del --prefix k");
+    run(&server, 0, "lease revoke 1");
+    let text = ask(&server, 13, "k --rev 4", || {
+        run(&server, 0, "lease revoke 2");
+        "yes\n"
+    });
+    contains(&text, &["skip    k1", "conflict k2: its old lease"]);
+    assert_eq!(
+        run(&server, 0, "scan -w jsonl").json()["lease"],
+        "0000000000000003"
+    );
+}
+
+#[test]
+fn a_revert_survives_the_compaction_that_it_causes() {
+    let server = Kvd::start_with("--history-bytes-max=1MiB --max-txn-ops=1");
+    for value in ["old".to_owned(), "x".repeat(3 << 20)] {
+        server.insert(&[("k1", &value), ("k2", &value), ("k3", &value)]);
+    }
+    run(&server, 0, "revert k --rev 4 --yes");
+    run(&server, 0, "scan").is(0, "k1\told\nk2\told\nk3\told\n");
+    let again = run(&server, 4, "revert k --rev 4 --yes");
+    contains(&again.stderr, &["revision too old", "nothing was changed"]);
+}
+
+#[test]
+fn a_user_with_one_prefix_finishes_a_failed_revert() {
+    let server = with_users("--max-txn-ops=1");
+    server.insert(&[("app/1", "v"), ("app/2", "v")]);
+    run(&server, 0, "role grant-permission app read app/ --prefix");
+    run(&server, 0, "role grant-permission app readwrite app/1");
+    enable(&server);
+    let revert = || run_as(&server, "alice", "revert app/ --rev 1 --yes");
+    contains(
+        &revert().is(14, "").stderr,
+        &["1 keys are written, and 0 more", "--revision 1"],
+    );
+    run_as(
+        &server,
+        "root",
+        "role grant-permission app readwrite app/ --prefix",
+    );
+    assert_eq!(revert().text(), "reverted: 1, skipped: 0, conflicts: 0\n");
+    run_as(&server, "alice", "diff app/ --rev 1").is(0, "");
+}
+
+#[tokio::test]
+async fn random_reverts_equal_a_model() {
+    let seed =
+        std::env::var("NEZHA_SEED").map_or(RandomState::new().hash_one(0), |seed| seed.parse().unwrap());
+    println!("NEZHA_SEED={seed}");
+    let mut state = seed;
+    let mut below = |end: usize| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (state >> 33) as usize % end
+    };
+    let server = Kvd::start_with("--max-txn-ops=5");
+    let client = client(&server);
+    let (mut model, mut states) = (BTreeMap::new(), Vec::new());
+    for _ in 0..10 {
+        for _ in 0..20 {
+            let key = format!("{}{}", ["a", "k", "k", "k", "l"][below(5)], below(15));
+            let header = if let Some(&value) = ["", "x", "y"].get(below(4)) {
+                model.insert(key.clone(), value);
+                client.put(key, value, Condition::None).await.unwrap().header
+            } else {
+                model.remove(&key);
+                client.delete(key, Condition::None).await.unwrap().header
+            };
+            states.push((header.revision, model.clone()));
+        }
+        let (revision, old) = &states[below(states.len())];
+        let keys = old.keys().chain(model.keys()).filter(|key| key.starts_with('k'));
+        let mut diff = Vec::new();
+        for key in BTreeSet::from_iter(keys.cloned()) {
+            let kind = match old.get(&key).map(|&old| (old, model.insert(key.clone(), old))) {
+                Some((old, Some(new))) => (old != new).then_some("modified"),
+                Some((_, None)) => Some("deleted"),
+                None => model.remove(&key).map(|_| "added"),
+            };
+            diff.extend(kind.map(|kind| format!("{kind}\t{key}\n")));
+        }
+        run(&server, 0, &format!("diff k --rev {revision}")).is(0, &diff.concat());
+        let reverted = run(&server, 0, &format!("revert k --rev {revision} --yes -w json"));
+        assert_eq!(reverted.stderr.contains("not atomic"), diff.len() > 5);
+        assert_eq!(reverted.json()["transactions"].as_u64() > Some(1), diff.len() > 5);
+        let rows = model.iter().map(|(key, value)| format!("{key}\t{value}\n"));
+        run(&server, 0, "scan").is(0, &String::from_iter(rows));
+        run(&server, 0, &format!("diff k --rev {revision}")).is(0, "");
+    }
+}
