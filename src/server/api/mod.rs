@@ -5,7 +5,7 @@ pub mod cluster;
 pub mod etcd;
 pub mod health;
 pub mod keep_alive;
-mod keyed_mutex;
+pub mod keyed_mutex;
 pub mod kv;
 pub mod lease;
 mod lease_quota;

@@ -37,6 +37,9 @@ pub const RESPONSE_WINDOW_BYTES: u32 = 128 << 10;
 const MESSAGE_OVERHEAD_BYTES: u64 = 1 << 10;
 /// Maximum compression ratio of gzip.
 const GZIP_RATIO_MAX: u64 = 1032;
+/// A transaction, and any compressed request, is expensive to decode above these sizes, in bytes.
+const CHEAP_TXN_BYTES_MAX: u64 = 32 << 10;
+const CHEAP_INFLATED_BYTES_MAX: u64 = 1 << 20;
 
 /// Counts a request message while it arrives.
 pub struct Upload {
@@ -104,6 +107,7 @@ struct WaitingPermits {
     /// One permit per counted message, in order.
     permits: VecDeque<Permit>,
     taken: bool,
+    is_expensive: bool,
 }
 
 impl PermitSlot {
@@ -117,6 +121,11 @@ impl PermitSlot {
     /// Whether a handler has taken a permit, and so has received the request.
     pub fn was_taken(&self) -> bool {
         self.0.lock().taken
+    }
+
+    /// Whether the request is complete, and the next poll of its body starts an expensive decoding.
+    pub fn is_expensive(&self) -> bool {
+        self.0.lock().is_expensive
     }
 
     /// Adds the permit of the next message.
@@ -149,6 +158,8 @@ pub struct MessageLimit {
     pub too_large: fn(actual: u64, limit: u64) -> Status,
     /// Whether each message has a permit in the [`PermitSlot`]. Otherwise only a large unary one has.
     pub needs_permit: bool,
+    /// Whether a message may have many submessages.
+    pub has_lists: bool,
 }
 
 type Admission = (Option<Permit>, Option<Upload>);
@@ -178,6 +189,9 @@ pub struct AdmittedBody {
     /// Dropped when the message is admitted.
     pub unadmitted: Option<UnadmittedBytes>,
     has_ended: bool,
+    /// Whether the body yields once before its last frame; see [`PermitSlot::is_expensive`].
+    is_expensive: bool,
+    last_frame: Option<Frame<Bytes>>,
     state: BodyState,
     until: Instant,
     upload: Option<Upload>,
@@ -200,6 +214,8 @@ impl AdmittedBody {
             is_small_upload: false,
             unadmitted: None,
             has_ended: false,
+            is_expensive: false,
+            last_frame: None,
             state: BodyState::Prefix,
             until,
             upload: None,
@@ -237,6 +253,8 @@ impl AdmittedBody {
         // For gzip, the largest possible size: a decoded field keeps the whole message in memory.
         let ratio = if self.buffered[0] == 0 { 1 } else { GZIP_RATIO_MAX };
         let memory = (bytes * ratio).min(message_bytes_max);
+        self.is_expensive = self.limit.has_lists && memory > CHEAP_TXN_BYTES_MAX
+            || kind == BodyKind::Unary && ratio > 1 && memory > CHEAP_INFLATED_BYTES_MAX;
         let is_counted = self.limit.needs_permit || memory > UNCOUNTED_BYTES_MAX;
         let (purpose, is_upload) = match kind {
             BodyKind::Converted => {
@@ -386,15 +404,23 @@ impl HttpBody for AdmittedBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
-        let frame = this.poll_admitted(cx);
-        if frame.is_pending() {
-            this.count_buffered()?;
+        if let Some(frame) = this.last_frame.take() {
+            return Poll::Ready(Some(Ok(frame)));
         }
-        frame
+        match (this.poll_admitted(cx), &this.state) {
+            (Poll::Pending, _) => this.count_buffered()?,
+            (Poll::Ready(Some(Ok(frame))), BodyState::Open(0) | BodyState::Prefix) if this.is_expensive => {
+                (this.last_frame, this.is_expensive) = (Some(frame), false);
+                this.slot.0.lock().is_expensive = true;
+                cx.waker().wake_by_ref();
+            }
+            (frame, _) => return frame,
+        }
+        Poll::Pending
     }
 
     fn is_end_stream(&self) -> bool {
-        self.buffered.is_empty() && self.inner.is_end_stream()
+        self.buffered.is_empty() && self.last_frame.is_none() && self.inner.is_end_stream()
     }
 }
 

@@ -41,6 +41,7 @@ fn body(account: &Account, kind: BodyKind, bytes: &[u8], frame_bytes: usize, end
         kind,
         message_bytes_max: 20 << 20,
         too_large: |actual, limit| errors::value_too_large(actual as usize, limit as usize),
+        has_lists: false,
         needs_permit: true,
     };
     let (inner, until) = (Body::new(StreamBody::new(frames)), Instant::now() + 100 * WAIT);

@@ -23,6 +23,7 @@ use tonic::server::Grpc;
 use tonic::{Code, Status, Streaming};
 use tower::service_fn;
 
+use super::expensive_call;
 use crate::metrics::calls::CallMetrics;
 use crate::server::api::pipeline;
 use crate::server::api::txn::TxnReply;
@@ -75,6 +76,7 @@ pub(super) fn request_limit(size: Size, value_bytes_max: u64) -> MessageLimit {
         message_bytes_max,
         too_large,
         needs_permit: true,
+        has_lists: matches!(size, Size::Txn),
     };
     let small = |kind, bytes_max| MessageLimit {
         needs_permit: false,
@@ -227,12 +229,13 @@ impl GrpcCall {
             slot.fill(permit);
             limit.kind = BodyKind::Converted;
         }
-        let mut body = AdmittedBody::new(body, limit, self.account, slot.clone(), until);
+        let mut body = AdmittedBody::new(body, limit, self.account.clone(), slot.clone(), until);
         body.unadmitted = parts.extensions.remove();
         Box::pin(respond(
             service(Request::from_parts(parts, Body::new(body))),
             self.metrics,
             slot,
+            self.account,
         ))
     }
 }
@@ -301,8 +304,9 @@ async fn respond(
     response: ResponseFuture,
     call: CallMetrics,
     permit: PermitSlot,
+    account: Account,
 ) -> Result<Response<Body>, Infallible> {
-    let mut response = response.await?;
+    let mut response = expensive_call::run(response, &permit, &account).await?;
     let status = Status::from_header_map(response.headers());
     if let Some(status) = status.as_ref().and_then(|status| decode_error(status, &permit)) {
         call.finish(status.code());

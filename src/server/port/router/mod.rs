@@ -1,6 +1,7 @@
 //! Routes the calls of both ports to their handlers, and states where each call comes from.
 
 mod addressee;
+mod expensive_call;
 mod grpc_call;
 mod handlers;
 mod peer;
