@@ -118,16 +118,25 @@ impl LeaseHandler {
             (own, self.renewal_threads.clone().acquire_owned().await)
         };
         let slots = timeout_at(call.deadline, slots).await;
-        let slots = slots.map_err(|_| errors::timed_out(&node.name, "earlier keep-alives"))?;
+        let timed_out = |_| errors::timed_out(&node.name, "the permission check of keep-alives");
+        let slots = slots.map_err(timed_out)?;
+        let caller_waits = Arc::new(());
+        let waiting = Arc::downgrade(&caller_waits);
         let checking = self.store.executor().spawn_blocking(move || {
             let (_slots, super_version) = (slots, store.super_version());
             let mut rows = SystemBatch::new(super_version.index());
             // All checks read this view.
             rows.view()?;
-            let check = |id| is_allowed(&store, caller, Need::Lease(Action::Write, id), &mut rows);
+            let check = |id| {
+                if waiting.strong_count() == 0 {
+                    return Err(IndexError::Canceled);
+                }
+                is_allowed(&store, caller, Need::Lease(Action::Write, id), &mut rows)
+            };
             ids.into_iter().map(check).collect::<Result<_, IndexError>>()
         });
-        let checked = checking.await.map_err(|_| errors::stopping(&node.name))?;
+        let checked = timeout_at(call.deadline, checking).await.map_err(timed_out)?;
+        let checked = checked.map_err(|_| errors::stopping(&node.name))?;
         checked.map_err(|error| node.store_error(&error.into()))
     }
 

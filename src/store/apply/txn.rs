@@ -9,7 +9,6 @@ use nezha_api::log::{Put, Txn};
 use nezha_vlog::RecordRef;
 
 use super::batch::Batch;
-use crate::history::HistoryReader;
 use crate::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
 use crate::system::{alarm, lease};
 use crate::txn::{
@@ -226,15 +225,8 @@ impl TxnApplier<'_, '_> {
     fn range(&mut self, range: &RangeRequest) -> Result<OperationResult, IndexError> {
         // With a revision, the request reads a state before the transaction.
         let is_earlier = range.revision != 0;
-        let read = if range.range_end.is_empty() {
-            let entry = if is_earlier {
-                let revision = range.revision.cast_unsigned();
-                self.batch
-                    .index
-                    .with_view(|view| HistoryReader::new(view).get(&range.key, revision))??
-            } else {
-                self.batch.entry(&range.key)?
-            };
+        let read = if range.range_end.is_empty() && !is_earlier {
+            let entry = self.batch.entry(&range.key)?;
             let visit = |visitor: &mut Visitor<'_>| {
                 if let Some(entry) = entry {
                     // There is no other key.

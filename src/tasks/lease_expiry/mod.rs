@@ -268,7 +268,7 @@ impl Lessor {
         state.timers.set_owner(id, owner);
     }
 
-    /// Returns the counter of which each lease of a user holds a reference, also those of earlier leaders.
+    /// Returns the lease counter of a user. It includes the leases that earlier leaders have granted.
     pub fn user_counter(&self, user_id: u64) -> Arc<()> {
         self.state.lock().timers.user_counter(user_id)
     }

@@ -206,10 +206,11 @@ impl Timers {
         }
     }
 
-    /// Removes all leases. Keep-alives in progress remain.
+    /// Removes all leases. Keep-alives in progress remain, and the counters that grants in flight use.
     pub(super) fn clear(&mut self) {
         *self = Timers {
             renewals: std::mem::take(&mut self.renewals),
+            users: std::mem::take(&mut self.users),
             ..Timers::default()
         };
     }

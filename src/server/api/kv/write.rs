@@ -122,13 +122,13 @@ impl KvHandler {
         raft.propose(command, respond).await;
     }
 
-    /// Waits until `call` may propose a command for which apply reads key ranges, and each key at most
-    /// `passes` times. Errors: TIMED_OUT.
-    pub async fn admit_range_write(&self, passes: usize, call: &mut CallContext) -> Result<(), Status> {
+    /// Waits until `call` may propose a command for which apply reads many keys. A range has a `cost` of 1.
+    /// Errors: TIMED_OUT.
+    pub async fn admit_range_write(&self, cost: usize, call: &mut CallContext) -> Result<(), Status> {
         let slots = self
             .slots(call)
             .range_writes
-            .acquire_many_owned(passes.min(RANGE_WRITES_MAX) as u32);
+            .acquire_many_owned(cost.min(RANGE_WRITES_MAX) as u32);
         let timed_out = |_| errors::timed_out(&self.node.name, "earlier writes of this connection or user");
         call.range_write = timeout_at(call.deadline, slots)
             .await

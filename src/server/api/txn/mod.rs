@@ -37,6 +37,8 @@ pub use read::TxnReply;
 
 /// Maximum number of attempts of a transaction whose compared values change while it is proposed.
 const ATTEMPTS_MAX: usize = 64;
+/// Number of comparisons and operations that count like a delete of a range.
+const ITEMS_PER_SLOT: usize = 512;
 /// Lists up to this size are never refused, and ranges up to this size are not read in advance, in bytes.
 const SMALL_BYTES: u64 = 256 << 10;
 
@@ -108,6 +110,16 @@ fn returned_ranges(txn: &TxnRequest) -> Vec<RangeRequest> {
         }
     }
     ranges
+}
+
+/// Returns the number of comparisons and operations, in all branches.
+fn count_items(txn: &TxnRequest) -> usize {
+    let operations = txn.success.iter().chain(&txn.failure);
+    let counts = operations.map(|operation| match &operation.request {
+        Some(TxnOperation::RequestTxn(nested)) => 1 + count_items(nested),
+        _ => 1,
+    });
+    txn.compare.len() + counts.sum::<usize>()
 }
 
 /// Why a transaction has failed.
@@ -184,12 +196,14 @@ impl TxnHandler {
 
     /// Runs a transaction that writes, and whose structure is valid.
     async fn write(self: &Arc<Self>, request: TxnRequest, mut call: CallContext) -> Reply<TxnResponse> {
-        if let passes @ 1.. = validate::range_overlap(&request) {
-            self.kv.admit_range_write(passes, &mut call).await?;
-        }
         validate::sizes(&request, self.kv.value_bytes_max())?;
         let permit = self.admit_ranges(&request, &call).await?;
+        if let cost @ 1.. = validate::range_overlap(&request).max(count_items(&request) / ITEMS_PER_SLOT) {
+            self.kv.admit_range_write(cost, &mut call).await?;
+        }
         let result = self.write_txn(request, &call).await?;
+        // The response may wait for a slow client.
+        call.range_write = None;
         let response = self.txn_response(result, permit, &call).await;
         response.map_err(|status| errors::response_failed(&self.node.name, &status))
     }
