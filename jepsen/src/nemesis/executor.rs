@@ -19,7 +19,7 @@ const TICK: Duration = Duration::from_millis(50);
 /// How long a fault waits for an available member or a leader before it is skipped.
 const POSTPONED_MAX: Duration = Duration::from_secs(12);
 /// Maximum number of further attempts for a kind of fault that a schedule has not injected.
-const MISSING_ATTEMPTS: usize = 3;
+const EXTRA_ATTEMPTS_MAX: usize = 3;
 /// Time limit until a restarted member installs a snapshot.
 const INSTALL_PATIENCE: Duration = Duration::from_secs(12);
 /// Pause before a refused membership change is retried.
@@ -168,7 +168,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
     pub fn inject_missing(&mut self, schedule: &Schedule) {
         for kind in FaultKind::all() {
             let planned = schedule.faults.iter().filter(|fault| fault.kind == kind);
-            for fault in planned.cycle().take(MISSING_ATTEMPTS) {
+            for fault in planned.cycle().take(EXTRA_ATTEMPTS_MAX) {
                 let is_done = self.report.done.get(kind.name()).is_some_and(|count| *count > 0);
                 if is_done || !self.report.findings.is_empty() || !self.report.harness_failures.is_empty() {
                     break;

@@ -17,13 +17,14 @@ use http_body::{Body as HttpBody, Frame};
 use nezha_api::errors;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::UNCOUNTED_BYTES_MAX;
 use super::accountant::{Account, Permit};
-use super::client::{Count, Counted, UPLOAD_BYTES_MAX};
+use super::client::{Client, Count, Counted, UPLOAD_BYTES_MAX};
 use super::ledger::Purpose;
 
 /// Size of the prefix of a gRPC message: compression flag and length.
@@ -37,9 +38,19 @@ pub const RESPONSE_WINDOW_BYTES: u32 = 128 << 10;
 const MESSAGE_OVERHEAD_BYTES: u64 = 1 << 10;
 /// Maximum compression ratio of gzip.
 const GZIP_RATIO_MAX: u64 = 1032;
-/// A transaction, and any compressed request, is expensive to decode above these sizes, in bytes.
+/// A larger transaction may be expensive to decode, in bytes.
 const CHEAP_TXN_BYTES_MAX: u64 = 32 << 10;
-const CHEAP_INFLATED_BYTES_MAX: u64 = 1 << 20;
+
+/// Waits until a stream of `client` may inflate a message. Only one stream does so in each round of the
+/// scheduler, so that they cannot keep Raft from running.
+fn pace_inflation(client: Arc<Client>) -> JoinHandle<()> {
+    static INFLATING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    // In a task, because a stream that is not polled would keep the locks.
+    tokio::spawn(async move {
+        let _locks = (client.inflating.lock().await, INFLATING.lock().await);
+        tokio::task::yield_now().await;
+    })
+}
 
 /// Counts a request message while it arrives.
 pub struct Upload {
@@ -158,8 +169,8 @@ pub struct MessageLimit {
     pub too_large: fn(actual: u64, limit: u64) -> Status,
     /// Whether each message has a permit in the [`PermitSlot`]. Otherwise only a large unary one has.
     pub needs_permit: bool,
-    /// Whether a message may have many submessages.
-    pub has_lists: bool,
+    /// Whether the message is a transaction, which may have many submessages.
+    pub is_txn: bool,
 }
 
 type Admission = (Option<Permit>, Option<Upload>);
@@ -189,9 +200,11 @@ pub struct AdmittedBody {
     /// Dropped when the message is admitted.
     pub unadmitted: Option<UnadmittedBytes>,
     has_ended: bool,
-    /// Whether the body yields once before its last frame; see [`PermitSlot::is_expensive`].
+    /// Whether the body yields before the last frame of the current message.
     is_expensive: bool,
     last_frame: Option<Frame<Bytes>>,
+    /// Ends when a stream may deliver `last_frame`.
+    pacing: Option<JoinHandle<()>>,
     state: BodyState,
     until: Instant,
     upload: Option<Upload>,
@@ -216,6 +229,7 @@ impl AdmittedBody {
             has_ended: false,
             is_expensive: false,
             last_frame: None,
+            pacing: None,
             state: BodyState::Prefix,
             until,
             upload: None,
@@ -253,8 +267,7 @@ impl AdmittedBody {
         // For gzip, the largest possible size: a decoded field keeps the whole message in memory.
         let ratio = if self.buffered[0] == 0 { 1 } else { GZIP_RATIO_MAX };
         let memory = (bytes * ratio).min(message_bytes_max);
-        self.is_expensive = self.limit.has_lists && memory > CHEAP_TXN_BYTES_MAX
-            || kind == BodyKind::Unary && ratio > 1 && memory > CHEAP_INFLATED_BYTES_MAX;
+        self.is_expensive = ratio > 1 || self.limit.is_txn && memory > CHEAP_TXN_BYTES_MAX;
         let is_counted = self.limit.needs_permit || memory > UNCOUNTED_BYTES_MAX;
         let (purpose, is_upload) = match kind {
             BodyKind::Converted => {
@@ -404,6 +417,10 @@ impl HttpBody for AdmittedBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
+        if let Some(pacing) = &mut this.pacing {
+            let _ = ready!(pacing.poll_unpin(cx));
+            this.pacing = None;
+        }
         if let Some(frame) = this.last_frame.take() {
             return Poll::Ready(Some(Ok(frame)));
         }
@@ -411,7 +428,11 @@ impl HttpBody for AdmittedBody {
             (Poll::Pending, _) => this.count_buffered()?,
             (Poll::Ready(Some(Ok(frame))), BodyState::Open(0) | BodyState::Prefix) if this.is_expensive => {
                 (this.last_frame, this.is_expensive) = (Some(frame), false);
-                this.slot.0.lock().is_expensive = true;
+                if this.limit.kind == BodyKind::Stream {
+                    this.pacing = Some(pace_inflation(Arc::clone(&this.account)));
+                } else {
+                    this.slot.0.lock().is_expensive = true;
+                }
                 cx.waker().wake_by_ref();
             }
             (frame, _) => return frame,

@@ -41,7 +41,7 @@ fn body(account: &Account, kind: BodyKind, bytes: &[u8], frame_bytes: usize, end
         kind,
         message_bytes_max: 20 << 20,
         too_large: |actual, limit| errors::value_too_large(actual as usize, limit as usize),
-        has_lists: false,
+        is_txn: false,
         needs_permit: true,
     };
     let (inner, until) = (Body::new(StreamBody::new(frames)), Instant::now() + 100 * WAIT);
@@ -175,4 +175,19 @@ async fn unread_forwarded_requests_are_counted_and_limited() {
     let unadmitted = Vec::from_iter((0..100).flat_map(|_| UnadmittedBytes::count(&large, 16 << 20, 4 << 20)));
     assert_eq!((unadmitted.len(), large.get(Count::Memory)), (16, BUDGET));
     assert!(UnadmittedBytes::count(&small, 1 << 20, 4 << 20).is_ok());
+}
+
+/// Regression: streams inflated all their buffered messages at once, and caused an election.
+#[tokio::test]
+async fn a_stream_lets_other_tasks_run_before_each_compressed_message() {
+    let compressed = [1, 0, 0, 0, 1, 0];
+    let mut stream = body(&account(), BodyKind::Stream, &compressed.repeat(3), 100, true);
+    for _ in 0..3 {
+        let other = tokio::spawn(async {});
+        assert_eq!(
+            stream.frame().await.unwrap().unwrap().into_data().unwrap(),
+            compressed[..]
+        );
+        assert!(other.is_finished());
+    }
 }

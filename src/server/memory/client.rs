@@ -110,6 +110,8 @@ pub struct Client {
     /// Has [`PROPOSED_BYTES_MAX`] permits.
     pub proposals: Arc<Semaphore>,
     pub slots: Slots,
+    /// Held by the stream that inflates the next compressed message.
+    pub(super) inflating: tokio::sync::Mutex<()>,
     /// Slots of threads that compute a hash.
     pub hashes: Arc<Semaphore>,
     /// Has [`FORWARDED_BYTES_MAX`] permits.
@@ -136,6 +138,7 @@ impl Client {
             uploads: Arc::new(Semaphore::new(UPLOAD_BYTES_MAX as usize)),
             proposals: Arc::new(Semaphore::new(PROPOSED_BYTES_MAX as usize)),
             slots: Slots::default(),
+            inflating: tokio::sync::Mutex::default(),
             hashes: Arc::new(Semaphore::new(HASHES_MAX)),
             forwarded_bytes: Semaphore::new(FORWARDED_BYTES_MAX),
             shared_stream_bytes: Semaphore::new(SHARED_STREAM_BYTES_MAX),

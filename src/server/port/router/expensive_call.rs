@@ -6,14 +6,19 @@
 use std::future::poll_fn;
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::server::api::keyed_mutex::KeyedMutex;
 use crate::server::memory::admission::PermitSlot;
 use crate::server::memory::{Client, ClientId};
+
+/// A call returns to the async workers if all its polls together have taken less.
+const CHEAP_TIME_MAX: Duration = Duration::from_millis(1);
 
 /// Each poll of an expensive call waits in these queues, so that clients take turns.
 struct Queues {
@@ -40,7 +45,11 @@ impl Wake for NotifyWaker {
 }
 
 /// Runs `call`. Continues it on a blocking thread when `slot` reports an expensive request.
-pub(super) async fn run<F: Future + Unpin>(mut call: F, slot: &PermitSlot, client: &Client) -> F::Output {
+pub(super) async fn run<T: Send + 'static>(
+    mut call: BoxFuture<'static, T>,
+    slot: &PermitSlot,
+    client: &Client,
+) -> T {
     let inline = poll_fn(|cx| match call.poll_unpin(cx) {
         Poll::Pending if slot.is_expensive() => Poll::Ready(None),
         other => other.map(Some),
@@ -54,9 +63,9 @@ pub(super) async fn run<F: Future + Unpin>(mut call: F, slot: &PermitSlot, clien
     }
 }
 
-async fn run_blocking<F: Future + Unpin>(mut call: F, client: &Client) -> F::Output {
+async fn run_blocking<T: Send + 'static>(mut call: BoxFuture<'static, T>, client: &Client) -> T {
     let woken = Arc::<NotifyWaker>::default();
-    let waker = Waker::from(woken.clone());
+    let mut spent = Duration::ZERO;
     loop {
         let slots = (
             QUEUES.connections.lock(client.id).await,
@@ -66,19 +75,27 @@ async fn run_blocking<F: Future + Unpin>(mut call: F, client: &Client) -> F::Out
                 .await,
             QUEUES.threads.acquire().await,
         );
-        let poll = || call.poll_unpin(&mut Context::from_waker(&waker));
-        if let Poll::Ready(output) = tokio::task::block_in_place(poll) {
-            return output;
+        let waker = Waker::from(woken.clone());
+        let polling = tokio::task::spawn_blocking(move || {
+            let (_slots, started) = (slots, Instant::now());
+            let polled = call.poll_unpin(&mut Context::from_waker(&waker));
+            (polled, call, started.elapsed())
+        });
+        match polling.await {
+            Ok((Poll::Ready(output), ..)) => return output,
+            Ok((Poll::Pending, pending, time)) => (call, spent) = (pending, spent + time),
+            // The process is ending.
+            Err(_) => return std::future::pending().await,
         }
-        drop(slots);
+        if spent < CHEAP_TIME_MAX {
+            return call.await;
+        }
         woken.0.notified().await;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use bytes::Bytes;
     use http_body_util::{BodyExt, Full};
     use tonic::body::Body;
@@ -96,7 +113,7 @@ mod tests {
             message_bytes_max: 1 << 20,
             too_large: |_, _| unreachable!(),
             needs_permit: true,
-            has_lists: true,
+            is_txn: true,
         };
         let message = Body::new(Full::new(Bytes::from([&[1, 0, 0, 1, 0][..], &[0; 256]].concat())));
         let body = AdmittedBody::new(
@@ -110,10 +127,11 @@ mod tests {
             body.collect().await.unwrap();
             let (heartbeat, received) = std::sync::mpsc::channel();
             tokio::spawn(async move { heartbeat.send(()) });
-            received.recv_timeout(Duration::from_secs(60)).unwrap();
+            received.recv_timeout(Duration::from_secs(60))
         });
         tokio::spawn(async move { run(call, &slot, &account).await })
             .await
+            .unwrap()
             .unwrap();
     }
 }

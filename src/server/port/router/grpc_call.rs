@@ -76,7 +76,7 @@ pub(super) fn request_limit(size: Size, value_bytes_max: u64) -> MessageLimit {
         message_bytes_max,
         too_large,
         needs_permit: true,
-        has_lists: matches!(size, Size::Txn),
+        is_txn: matches!(size, Size::Txn),
     };
     let small = |kind, bytes_max| MessageLimit {
         needs_permit: false,
