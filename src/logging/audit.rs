@@ -41,7 +41,7 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// A user or source may use only as much as stays free, so that it cannot displace the lines of others.
+    /// A class may queue at most as many bytes as remain free, so that it cannot displace other classes.
     fn has_space(&self, class: &Class) -> bool {
         match class {
             Class::Admin => self.bytes < QUEUE_BYTES_MAX,

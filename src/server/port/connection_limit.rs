@@ -16,6 +16,8 @@ use crate::server::memory::{Client, Count};
 /// A connection without open calls is idle if its last call has arrived this long ago. A younger
 /// connection is new: it may be a probe or a member that has not sent its call yet.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
+/// A connection without a user counts this many times, so that strangers displace few connections of users.
+const ANONYMOUS_WEIGHT: usize = 16;
 
 /// What decides whether a connection is replaced.
 #[derive(Default)]
@@ -114,7 +116,8 @@ impl Connections {
         let (now, mut by_address) = (Instant::now(), BTreeMap::<IpAddr, usize>::new());
         let mut by_user = BTreeMap::<u64, usize>::new();
         for connection in open.values() {
-            *by_user.entry(connection.activity.user()).or_default() += 1;
+            let user = connection.activity.user();
+            *by_user.entry(user).or_default() += if user == 0 { ANONYMOUS_WEIGHT } else { 1 };
             *by_address.entry(connection.from.ip()).or_default() += 1;
         }
         let is_new = |connection: &Connection| now < connection.accepted + IDLE_AFTER;
@@ -186,6 +189,7 @@ mod tests {
             add(&mut all, host, |activity| activity.client.set(client).unwrap()).await;
         }
         assert_eq!(add(&mut all, 5, |_| {}).await, [1, 2, 4, 5, 6]);
+        assert_eq!(add(&mut all, 5, |_| {}).await, [1, 2, 4, 5, 7], "without a user");
     }
 
     /// Regression: next to leaked connections with a watch each, a busy client lost each new connection.

@@ -3,8 +3,8 @@
 //! A login waits in four queues: of its connection, of its user name on its host, of its host, and of the
 //! threads. A failure keeps the first two for [`FAILURE_DELAY`]. A cached result skips the last two.
 //!
-//! Clients must not lock each other out. So an unknown name needs no bcrypt, a repeated wrong password does
-//! not keep the queue of its name, and the names that have failed on their host share one thread.
+//! Clients must not lock each other out. So unknown names skip bcrypt, a repeated wrong password releases the
+//! lock of its name immediately, and all logins that follow several guesses share one thread.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -43,6 +43,8 @@ const FAILURE_DELAY: Duration = Duration::from_millis(500);
 const QUEUE_WAIT: Duration = Duration::from_secs(5);
 /// bcrypt uses at most 1/n of the cores, and at least one.
 const CORES_PER_THREAD: usize = 4;
+/// After this number of wrong passwords for a name on one host, further logins count as guesses.
+const MISTAKES_MAX: u32 = 3;
 /// Maximum number of entries in the cache of failures.
 const FAILURES_MAX: NonZero<usize> = NonZero::new(16_384).expect("it is above zero");
 
@@ -53,15 +55,15 @@ pub(super) struct Passwords {
     node: String,
     connections: KeyedMutex<ClientId>,
     names: KeyedMutex<String>,
-    /// By host, and by whether the name has failed on it.
+    /// By host, and by whether the login counts as a guess.
     hosts: KeyedMutex<(String, bool)>,
-    /// Held while bcrypt runs for a name that has failed on its host.
-    retries: Arc<tokio::sync::Mutex<()>>,
+    /// Held while bcrypt runs for a guess.
+    guesses: Arc<tokio::sync::Mutex<()>>,
     threads: Arc<Semaphore>,
     /// For each user name, the digest of its last successful login.
     verified: Mutex<BTreeMap<String, Digest>>,
-    /// The digests of failed logins, and those of their pairs of host and name.
-    failures: Arc<Mutex<LruCache<Digest, ()>>>,
+    /// Numbers of failures, by the digest of a login, and by that of its host and name.
+    failures: Arc<Mutex<LruCache<Digest, u32>>>,
     /// Exists only in the memory of this process.
     cache_key: hmac::Key,
 }
@@ -120,7 +122,7 @@ impl Passwords {
             connections: KeyedMutex::default(),
             names: KeyedMutex::default(),
             hosts: KeyedMutex::default(),
-            retries: Arc::default(),
+            guesses: Arc::default(),
             threads: Arc::new(Semaphore::new((cores / CORES_PER_THREAD).max(1))),
             verified: Mutex::default(),
             failures: Arc::new(Mutex::new(LruCache::new(FAILURES_MAX))),
@@ -184,12 +186,13 @@ impl Passwords {
             return Ok(false);
         }
         let (started, source) = (Instant::now(), self.digest(&[source.as_bytes()]));
-        let queue = (host, self.failures.lock().contains(&source));
+        let mistakes = self.failures.lock().get(&source).copied().unwrap_or(0);
+        let queue = (host, mistakes >= MISTAKES_MAX);
         let mut locks = DelayedRelease(Some([connection_lock, name_lock]));
         let failures = self.failures.clone();
         let check = move || {
             // Recorded first, so that a canceled login also counts as a failure of this name.
-            failures.lock().put(source, ());
+            failures.lock().put(source, mistakes.saturating_add(1));
             is_correct(&password, &hash)
         };
         let is_correct = self.run(queue, until, check).await?;
@@ -197,8 +200,8 @@ impl Passwords {
             self.failures.lock().pop(&source);
             self.verified.lock().insert(name, attempt);
         } else {
-            self.failures.lock().put(attempt, ());
-            // A whole number of delays hides the time of bcrypt, which would show that the user exists.
+            self.failures.lock().put(attempt, 1);
+            // Rounds the response time up, so that it is the same for an unknown user.
             let delays = started.elapsed().div_duration_f64(FAILURE_DELAY) as u32 + 1;
             sleep_until(started + FAILURE_DELAY * delays).await;
         }
@@ -218,15 +221,15 @@ impl Passwords {
     /// Runs bcrypt on a blocking thread.
     async fn run<T: Send + 'static>(
         &self,
-        (host, is_retry): (String, bool),
+        (host, is_guess): (String, bool),
         until: Instant,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let slots = (
-            self.wait(until, self.hosts.lock((host, is_retry))).await?,
+            self.wait(until, self.hosts.lock((host, is_guess))).await?,
             self.wait(
                 until,
-                OptionFuture::from(is_retry.then(|| self.retries.clone().lock_owned())),
+                OptionFuture::from(is_guess.then(|| self.guesses.clone().lock_owned())),
             )
             .await?,
             self.wait(until, self.threads.clone().acquire_owned()).await?,
