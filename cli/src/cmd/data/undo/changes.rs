@@ -15,6 +15,8 @@ use crate::past::PastArgs;
 /// Limits of a page. Its last row may exceed the bytes.
 const PAGE_ROWS_MAX: u64 = 10_000;
 const PAGE_BYTES_MAX: u64 = 4 << 20;
+/// A scan of values continues over this many other keys, because a new scan costs a round trip.
+const GAP_KEYS_MAX: usize = 32;
 
 /// The keys and the past revision to compare.
 #[derive(Debug, Args)]
@@ -67,8 +69,8 @@ impl Changes {
         })
     }
 
-    /// Visits the keys that were added, were deleted or have another value, in key order. Reads only the
-    /// values of overwritten keys, and those of deleted keys if `deleted_values` is set.
+    /// Visits the keys that were added, were deleted or have another value, in key order. Reads values only
+    /// near overwritten keys, and near deleted keys if `deleted_values` is set.
     pub async fn for_each(
         &self,
         deleted_values: bool,
@@ -89,10 +91,14 @@ impl Changes {
         let mut keys = self.cursors(Bytes::new(), Bytes::new(), true);
         loop {
             let mut next = self.next_key(&mut keys).await?;
-            // Consecutive keys that need values share one scan.
             if let Some(first) = next.as_ref().filter(needs_values) {
                 let start = first.key.clone();
-                while next.as_ref().filter(needs_values).is_some() {
+                let mut gap = 0;
+                while let Some(change) = &next {
+                    gap = if needs_values(&change) { 0 } else { gap + 1 };
+                    if gap > GAP_KEYS_MAX {
+                        break;
+                    }
                     bar.tick();
                     next = self.next_key(&mut keys).await?;
                 }

@@ -49,6 +49,8 @@ pub struct Plan {
     pub deletes: usize,
     /// Number of keys without a step, because their old lease has ended.
     pub skipped: usize,
+    /// Number of steps whose key has a lease, before or after the revert.
+    pub leased: usize,
     pub txn_bytes: usize,
 }
 
@@ -62,9 +64,11 @@ impl Plan {
             steps: 0,
             deletes: 0,
             skipped: 0,
+            leased: 0,
             txn_bytes: 0,
         };
         let add = async |Change { key, old, new }| {
+            let current = new.and_then(|row| row.metadata).unwrap_or_default();
             let step = Step {
                 key,
                 lease: old
@@ -73,7 +77,7 @@ impl Plan {
                     .unwrap_or_default()
                     .lease,
                 value: old.map(|row| row.value),
-                mod_revision: new.and_then(|row| row.metadata).unwrap_or_default().mod_revision,
+                mod_revision: current.mod_revision,
             };
             let key = context.encoding.encode(&step.key);
             if leases.has_ended(&context.client, step.lease).await? {
@@ -85,6 +89,7 @@ impl Plan {
                 let action = if step.value.is_some() { "restore" } else { "delete" };
                 bar.suspend(|| errln!("{action:<7} {key}"));
             }
+            plan.leased += usize::from(step.lease != 0 || current.lease != 0);
             plan.push(&step).map_err(CliError::io(USE_FILE))
         };
         changes.for_each(true, &bar, add).await?;

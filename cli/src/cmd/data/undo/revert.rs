@@ -25,7 +25,7 @@ Examples:
   kvctl revert user/ --revision 42 --yes -w json
 
 Restores the old values with their leases, and deletes the added keys. Skips keys whose old lease has ended.
-First prints the plan to stderr, states whether it is atomic, and asks. --timeout includes the question.
+First prints the plan to stderr, states whether it is atomic, and asks. --timeout includes this wait.
 A plan above 16 MiB needs space for the old values in TMPDIR.
 
 Exits with 1 if the answer is no, and with 2 if there is neither a terminal nor --yes. Exits with 13 after a
@@ -67,6 +67,9 @@ pub async fn run(context: &Context, args: RevertArgs) -> Result<(), CliError> {
         let text = match error {
             // Omits the hint "nothing was changed", which refers only to the last request.
             CliError::Client(error) if exit != Exit::Denied => format!("{error}\n{progress}"),
+            error if exit == Exit::Denied => {
+                format!("{error}\n{progress}\nkeys with the leases of other users may need the role root")
+            }
             error => format!("{error}\n{progress}"),
         };
         CliError::Member { exit, text }
@@ -79,6 +82,12 @@ async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
     let (old_revision, skipped) = (changes.old_revision, plan.skipped);
     let (puts, deletes) = (plan.steps - plan.deletes, plan.deletes);
     errln!("revert to revision {old_revision}: {puts} to restore, {deletes} to delete, {skipped} to skip");
+    if plan.leased > 0 {
+        errln!(
+            "warning: {} of these keys have leases; if they are locks, their owners change",
+            plan.leased
+        );
+    }
     let mut outcome = Outcome {
         skipped,
         old_revision,
@@ -87,7 +96,7 @@ async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
     if plan.steps > 0 {
         let keys_max = probe_txn_keys(context, &changes.prefix, plan.steps).await?;
         let bytes_max = if plan.steps == 1 || plan.steps == keys_max && plan.txn_bytes <= TXN_BYTES_MAX {
-            errln!("the revert is atomic: it needs one transaction");
+            errln!("the revert is atomic: all keys without a conflict change in one revision");
             TXN_BYTES_MAX
         } else {
             errln!(
@@ -116,8 +125,8 @@ async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns `keys` if a transaction may have so many keys, and otherwise a lower number that it may have. No
-/// call returns `--max-txn-ops`, so this sends transactions that only compare.
+/// Returns a batch size that the server accepts, at most `keys`. No call returns `--max-txn-ops`, so this
+/// sends transactions that only compare.
 async fn probe_txn_keys(context: &Context, prefix: &[u8], keys: usize) -> Result<usize, ClientError> {
     let mut keys = keys.min(TXN_KEYS_MAX);
     loop {
