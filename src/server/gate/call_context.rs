@@ -197,8 +197,7 @@ impl CallContext {
 
     /// Returns the token that the gate has not verified yet.
     pub fn token(&self) -> Option<&str> {
-        let text = self.token.as_ref()?.to_str().unwrap_or_default();
-        Some(text.strip_prefix("Bearer ").unwrap_or(text))
+        self.token.as_ref().map(token_text)
     }
 
     /// Whether the call may be forwarded to the leader. Calls are forwarded only once.
@@ -238,12 +237,18 @@ impl CallContext {
     }
 }
 
-fn token_of(headers: &HeaderMap) -> Option<HeaderValue> {
+pub(super) fn token_of(headers: &HeaderMap) -> Option<HeaderValue> {
     let token = headers.get("token").or_else(|| headers.get("authorization"));
     let mut token = token.filter(|token| !token.is_empty())?.clone();
     // `Debug` then hides it.
     token.set_sensitive(true);
     Some(token)
+}
+
+/// Returns the token in the value of a header.
+pub(super) fn token_text(header: &HeaderValue) -> &str {
+    let text = header.to_str().unwrap_or_default();
+    text.strip_prefix("Bearer ").unwrap_or(text)
 }
 
 fn forwarded_caller(metadata: &MetadataMap) -> Option<Caller> {

@@ -7,7 +7,7 @@ use futures::future::select_all;
 use serde_json::json;
 
 use super::scenario;
-use super::session::encode;
+use super::session::{OK, encode};
 use crate::harness::cluster::Cluster;
 
 /// Regression: keep-alives waited for a reader thread, and their leases expired.
@@ -29,13 +29,24 @@ fn keep_alives_and_other_users_overtake_the_reads_of_many_connections() {
             let sessions = Vec::from_iter(
                 (0..70).map(|_| alice.at(&cluster.nodes[0]).with_header("grpc-timeout", "60S")),
             );
+            for session in &sessions {
+                session.check_get("a/", OK).await;
+            }
+            let tasks = format!("/proc/{}/task", cluster.nodes[0].process().pid());
+            let threads = || std::fs::read_dir(&tasks).unwrap().count();
+            let busy_threads = threads() + 32;
             let reads = select_all(
                 sessions
                     .iter()
                     .map(|session| Box::pin(session.call("KV/Txn", &request))),
             );
             let others = async {
-                tokio::time::sleep(Duration::from_millis(500)).await;
+                // Waits until the reads run, and then until the member starts no further thread.
+                let mut before = 0;
+                while before < busy_threads || threads() > before {
+                    before = threads();
+                    tokio::time::sleep(Duration::from_millis(500)).await;
+                }
                 alice.ok("Lease/LeaseKeepAlive", json!({"ID": 1})).await;
                 root.ok("KV/Range", json!({"key": "<b/>", "range_end": "<b0>"}))
                     .await;

@@ -170,7 +170,8 @@ impl Passwords {
         call: &CallContext,
     ) -> Result<bool, Status> {
         let (AuthenticateRequest { name, password }, host) = (login, network(call.account.host()));
-        let until = call.deadline.min(Instant::now() + QUEUE_WAIT);
+        // With a short deadline, a client could test whether bcrypt runs, and so whether a user exists.
+        let until = Instant::now() + QUEUE_WAIT;
         let short_name = format!("{name:.NAME_BYTES_MAX$}");
         let source = format!("{host} {short_name}");
         let connection_lock = self.wait(until, self.connections.lock(call.account.id)).await?;

@@ -15,8 +15,9 @@ use nezha_store::system::auth::{Action, Auth, AuthState, Caller, Need};
 use nezha_store::txn::{AuthError, CommandError, Refusal};
 use tokio::time::Instant;
 use tonic::Status;
+use tonic::codegen::http::HeaderMap;
 
-use super::call_context::{CallContext, Origin};
+use super::call_context::{CallContext, Origin, token_of, token_text};
 use super::methods::{Access, GC_STATUS, Method};
 use super::refusal::auth_status;
 use crate::config::AuthOptions;
@@ -57,6 +58,22 @@ impl Authorizer {
 
     fn auth(&self) -> &Auth {
         self.node.store.auth()
+    }
+
+    /// Sets the user of a new connection, so that its first request already uses the memory of this user.
+    pub fn identify_connection(&self, account: &Account, headers: &HeaderMap) {
+        if account.user() != 0 || !self.auth().is_enabled() {
+            return;
+        }
+        let state = self.auth().state();
+        let caller = match token_of(headers) {
+            Some(token) => self
+                .tokens
+                .verify(&state.settings, token_text(&token))
+                .unwrap_or_default(),
+            None => certificate_user(&state, account),
+        };
+        account.user_id.store(caller.user_id, Ordering::Relaxed);
     }
 
     /// Sets the caller of `call`, and checks its permissions. This member may lag, so it catches up before it

@@ -165,6 +165,12 @@ impl Router {
     }
 
     fn serve(&mut self, request: Request<Body>, origin: Origin) -> ResponseFuture {
+        if let (Some(open), Some(call)) = (self.open.get(), request.extensions().get::<OpenCall>())
+            && origin == Origin::Client
+        {
+            let authorizer = &open.services.gate.authorizer;
+            authorizer.identify_connection(call.account(), request.headers());
+        }
         if !is_grpc(&request) {
             let is_gateway = request.uri().path().starts_with("/v3");
             return match self.open.get() {
