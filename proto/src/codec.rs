@@ -112,6 +112,11 @@ pub fn check_submessages(count: usize) -> Result<(), Status> {
     Ok(())
 }
 
+/// Counts the submessages in an encoded transaction, up to about [`SUBMESSAGES_MAX`].
+pub fn count_txn_submessages(txn: &[u8]) -> Result<usize, DecodeError> {
+    count_submessages(txn, OF_TXN)
+}
+
 /// Counts the submessages in an encoded message, whose fields `nested` lead to further lists. Stops above
 /// [`SUBMESSAGES_MAX`].
 fn count_submessages(message: &[u8], nested: &'static [u32]) -> Result<usize, DecodeError> {

@@ -14,6 +14,7 @@ use bytes::{Buf, Bytes};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
+use nezha_api::codec::count_txn_submessages;
 use nezha_api::errors;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
@@ -38,8 +39,18 @@ pub const RESPONSE_WINDOW_BYTES: u32 = 128 << 10;
 const MESSAGE_OVERHEAD_BYTES: u64 = 1 << 10;
 /// Maximum compression ratio of gzip.
 const GZIP_RATIO_MAX: u64 = 1032;
-/// A larger transaction may be expensive to decode, in bytes.
-const CHEAP_TXN_BYTES_MAX: u64 = 32 << 10;
+/// Limits of a transaction that is cheap to decode.
+const CHEAP_TXN_BYTES_MAX: usize = 32 << 10;
+const CHEAP_SUBMESSAGES_MAX: usize = 256;
+
+/// Whether a transaction of `bytes`, which starts with `received`, is certainly cheap to decode.
+fn is_cheap_txn(bytes: usize, received: &[u8]) -> bool {
+    let has_few_submessages =
+        |txn| count_txn_submessages(txn).is_ok_and(|count| count <= CHEAP_SUBMESSAGES_MAX);
+    // A submessage has at least two bytes.
+    bytes <= 2 * CHEAP_SUBMESSAGES_MAX
+        || bytes <= CHEAP_TXN_BYTES_MAX && received.get(..bytes).is_some_and(has_few_submessages)
+}
 
 /// Waits until a stream of `client` may inflate a message. Only one stream does so in each round of the
 /// scheduler, so that they cannot keep Raft from running.
@@ -267,7 +278,8 @@ impl AdmittedBody {
         // For gzip, the largest possible size: a decoded field keeps the whole message in memory.
         let ratio = if self.buffered[0] == 0 { 1 } else { GZIP_RATIO_MAX };
         let memory = (bytes * ratio).min(message_bytes_max);
-        self.is_expensive = ratio > 1 || self.limit.is_txn && memory > CHEAP_TXN_BYTES_MAX;
+        self.is_expensive =
+            ratio > 1 || self.limit.is_txn && !is_cheap_txn(bytes as usize, &self.buffered[PREFIX_BYTES..]);
         let is_counted = self.limit.needs_permit || memory > UNCOUNTED_BYTES_MAX;
         let (purpose, is_upload) = match kind {
             BodyKind::Converted => {

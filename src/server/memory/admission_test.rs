@@ -191,3 +191,13 @@ async fn a_stream_lets_other_tasks_run_before_each_compressed_message() {
         assert!(other.is_finished());
     }
 }
+
+/// Regression: small transactions with 16,000 empty comparisons each caused an election.
+#[test]
+fn a_transaction_is_cheap_only_if_it_is_known_to_have_few_submessages() {
+    let many = [0x0a, 0].repeat(1000);
+    let one = [&[0x0a, 0x80, 0x10][..], &[0; 2048]].concat();
+    assert!(!is_cheap_txn(many.len(), &many));
+    assert!(is_cheap_txn(one.len(), &one));
+    assert!(!is_cheap_txn(one.len(), &one[..100]));
+}
