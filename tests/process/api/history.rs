@@ -9,7 +9,8 @@ use nezha_api::v1::{Consistency, HistoryStatus, ScanRequest};
 use serde_json::Value;
 
 use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
-use crate::harness::collection::{collect, fill, fill_value, logged, with_small_segments};
+use crate::harness::collection::{collect, fill, fill_value, with_small_segments};
+use crate::harness::membership::wait_logged;
 use crate::harness::process::{kvd, program, run};
 use crate::harness::{block_on, eventually, random};
 use crate::integrity::replicas::check_replicas;
@@ -150,7 +151,7 @@ fn every_member_has_the_past_after_gc_a_snapshot_a_restart_and_a_recovery() {
         cluster.nodes[joiner].start();
         cluster.wait_serving().await;
         cluster.wait_caught_up().await;
-        assert!(logged(&cluster, joiner, "installed a snapshot") > 0);
+        wait_logged(&cluster.nodes[joiner], "installed a snapshot").await;
         cluster.kill_and_check();
         cluster.start_all();
         cluster.wait_serving().await;

@@ -17,6 +17,7 @@ use crate::harness::collection::{
 };
 use crate::harness::ledger::Ledger;
 use crate::harness::load::Load;
+use crate::harness::membership::wait_logged;
 use crate::harness::verify::{assert_holds_on_every_node, assert_same_on_every_node};
 use crate::harness::{block_on, eventually, random};
 
@@ -170,6 +171,9 @@ fn one_lags(name: &str, default_seed: u64, bound: &str, by_snapshot: bool) {
         cluster.wait_serving().await;
         cluster.wait_caught_up().await;
         assert_filled(&cluster, seed, 60, 20).await;
+        if by_snapshot {
+            wait_logged(&cluster.nodes[away], "installed a snapshot").await;
+        }
         let installed = logged(&cluster, away, "installed a snapshot");
         assert_eq!(installed > 0, by_snapshot, "bound {bound}");
         // A snapshot transfer pins the log for a minute. After catching up from the log alone, nothing is

@@ -17,6 +17,7 @@ use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::collection::{
     assert_filled, collect, collect_all, fill, jobs, logged, with_small_segments,
 };
+use crate::harness::membership::wait_logged;
 use crate::harness::verify::assert_same_on_every_node;
 use crate::harness::{block_on, eventually, random, retry};
 
@@ -346,7 +347,7 @@ fn the_leader_keeps_no_log_for_a_removed_receiver_of_a_snapshot() {
             .unwrap();
         cluster.nodes[joiner].start();
         cluster.wait_caught_up().await;
-        assert!(logged(&cluster, joiner, INSTALLED) > 0);
+        wait_logged(&cluster.nodes[joiner], INSTALLED).await;
         cluster.nodes[joiner].kill();
         conn.remove_member(&cluster.nodes[joiner].name).await.unwrap();
         fill(&cluster, seed, 50, 2..=10).await;

@@ -143,6 +143,7 @@ fn a_transfer_resumes_after_a_network_partition() {
                 1,
                 "the transfer must not start again"
             );
+            logged(&cluster, away, "installed a snapshot", 1).await;
             assert_eq!(count(&cluster, away, "installed a snapshot"), 1);
             // The transfer must resume with chunks that the receiver has already staged.
             let resumed = log(&cluster, leader);
@@ -180,6 +181,7 @@ fn a_receiver_that_was_killed_gets_another_snapshot() {
             count(&cluster, leader, "unknown snapshot transfer") >= 1,
             "the receiver must reject the lost transfer as unknown"
         );
+        logged(&cluster, away, "installed a snapshot", 1).await;
         assert_eq!(count(&cluster, away, "installed a snapshot"), 1);
         let dir = cluster.nodes[away].dir.clone();
         eventually("deletion of the old store", SERVING_PATIENCE, || async {
