@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "etcd/election.proto",
         "etcd/lock.proto",
         "nezha/v1/auth.proto",
+        "nezha/v1/backup.proto",
         "nezha/v1/kv.proto",
         "nezha/v1/history.proto",
         "nezha/v1/watch.proto",

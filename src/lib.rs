@@ -27,6 +27,7 @@ mod test_seeds;
 mod watch;
 
 pub use commands::certs::{CertsOptions, write_certificates};
+pub use commands::check_backup::{CheckBackupOptions, check_backup};
 pub use commands::local::{LocalOptions, run_local};
 pub use commands::offline::{DumpFormat, OfflineError, Recovered, check, dump, recover};
 pub use config::{Config, Options};

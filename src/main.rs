@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 use nezha::{
-    CertsOptions, Config, DumpFormat, LocalOptions, NodeParts, OfflineError, Options, Recovered,
-    SecretsOptions, exit,
+    CertsOptions, CheckBackupOptions, Config, DumpFormat, LocalOptions, NodeParts, OfflineError, Options,
+    Recovered, SecretsOptions, exit,
 };
 use rustix::fs::Mode;
 
@@ -36,6 +36,8 @@ Examples:
     kvd --auto-tls --peer-auto-tls --insecure
   Accept only clients with a certificate:
     kvd --client-cert-auth --cert-file server.crt --key-file server.key --trusted-ca-file ca.crt
+  Restore a backup (add the option on each empty member):
+    kvd ... --restore-from s3://backups/nezha --restore-at 2026-12-24T18:30:00Z
   Check the files of a stopped node:
     kvd check /var/lib/nezha
 
@@ -49,9 +51,9 @@ directory belongs to another node or cluster, was wiped, or is an older copy; 14
 use; 15 port in use; 16 the leader's log contradicts a committed entry.";
 
 const RECOVER: &str = "\
-Use this if a majority of the members is lost permanently, or to start a cluster from a backup.
-All data and revisions are kept. Stop the member first, and keep a copy of the directory: the
-member cannot return to its old cluster.
+Use this if a majority of the members is lost permanently. Stop the member first, and keep a copy
+of the directory: the member cannot return to its old cluster. All keys keep their revisions. The
+revision of the store rises and the history is compacted, so that each watching client reads again.
 
 Examples:
   kvd recover /var/lib/nezha
@@ -112,7 +114,19 @@ enum KvdCommand {
     Check(Offline),
     /// Make a stopped member, or a copy of its directory, the only member of a new cluster
     #[command(after_help = RECOVER)]
-    Recover(Offline),
+    Recover {
+        #[command(flatten)]
+        offline: Offline,
+        /// Keep the revision and the history. Watches of the old cluster may then miss changes
+        #[arg(long)]
+        keep_revision: bool,
+    },
+    /// Restore a backup into a temporary directory, and compare it with the state hashes of its cluster
+    #[command(
+        after_help = "Example:\n  kvd check-backup s3://backups/nezha\n\nExit codes: 0 no problems; 2 no \
+                      backup found; 12 corrupt or missing files, or another hash."
+    )]
+    CheckBackup(CheckBackupOptions),
     /// Print the contents of the files of a stopped node
     #[command(after_help = "Example:\n  kvd dump demo/n1 --json | less")]
     Dump(Offline),
@@ -141,7 +155,11 @@ fn main() {
         Some(KvdCommand::Local(options)) => nezha::run_local(&options),
         Some(KvdCommand::Certs(options)) => exit_code(nezha::write_certificates(&options)),
         Some(KvdCommand::Check(offline)) => check(&offline),
-        Some(KvdCommand::Recover(offline)) => recover(&offline),
+        Some(KvdCommand::Recover {
+            offline,
+            keep_revision,
+        }) => recover(&offline, keep_revision),
+        Some(KvdCommand::CheckBackup(options)) => nezha::check_backup(&options),
         Some(KvdCommand::Dump(offline)) => dump(&offline),
         Some(KvdCommand::FillSecrets(options)) => exit_code(nezha::fill_secrets(&options)),
     };
@@ -170,8 +188,8 @@ fn check(offline: &Offline) -> i32 {
     if report.is_sound() { 0 } else { exit::DATA_REFUSED }
 }
 
-fn recover(offline: &Offline) -> i32 {
-    let recovered = match nezha::recover(&offline.dir) {
+fn recover(offline: &Offline, keeps_revision: bool) -> i32 {
+    let recovered = match nezha::recover(&offline.dir, keeps_revision) {
         Ok(recovered) => recovered,
         Err(error) => return refuse(&error),
     };
@@ -185,11 +203,12 @@ fn recover(offline: &Offline) -> i32 {
         cluster_id,
         old_cluster_id,
         last_index,
+        revision,
         ..
     } = recovered;
     nezha_api::outln!(
         "{name} is now the only member of the new cluster {cluster_id}, with every write up to log index \
-         {last_index}.\n\
+         {last_index}.\nIts revision is {revision}.\n\
          Start it with the same options as before. Members of the old cluster {old_cluster_id} cannot join: \
          give each an\n\
          empty data directory and a new name, and add it with `kvctl member add`. With --auto-membership,\n\

@@ -64,6 +64,10 @@ const NAMES: &[&str] = &[
     "write-lost-on-transfer",
     // A snapshot lacks its last batch of values.
     "snapshot-misses-last",
+    // A restored cluster continues with the revision of the backup.
+    "restore-keeps-revision",
+    // A missing log file of a backup is not reported.
+    "backup-gap-hidden",
     // A scan uses a new SuperVersion for each chunk.
     "scan-two-revisions",
     // Each member measures the time of all leases from their grant on, and uses it when it becomes the

@@ -8,6 +8,7 @@ pub mod errors;
 mod print_macros;
 mod redacted;
 pub mod replicas;
+pub mod time;
 pub mod version;
 
 pub use client::{Client, ClientError, ClientOptions};

@@ -17,6 +17,7 @@ impl Config {
         (self.client_tls, self.peer_tls) = self.tls_options.clone().check()?;
         self.history = self.history_options.check()?;
         self.bootstrap = self.choose_bootstrap()?;
+        self.restore.check(&self.bootstrap)?;
         self.check_read_replica()?;
         self.check_cluster_size()?;
         self.check_addresses()?;

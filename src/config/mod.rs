@@ -11,6 +11,7 @@ mod history;
 mod membership;
 mod memory;
 mod options;
+mod restore;
 mod sources;
 mod tls;
 
@@ -22,6 +23,7 @@ pub use auth::AuthOptions;
 pub use history::{HISTORY_BYTES_MIN, HistoryConfig, HistoryMode, Retention};
 pub use membership::{Bootstrap, InitialClusterState, SizeSource, split_ordinal};
 pub use options::{Config, GcMode, LogFormat, parse_bytes};
+pub use restore::RestoreOptions;
 pub use sources::Options;
 pub use tls::PortTls;
 

@@ -11,6 +11,7 @@ use super::addresses::{MetricsUrl, parse_listen_addr, parse_name};
 use super::auth::AuthOptions;
 use super::history::{HistoryConfig, HistoryOptions};
 use super::membership::{Bootstrap, InitialClusterState, SizeSource, parse_cluster_state, parse_size_source};
+use super::restore::RestoreOptions;
 use super::tls::{PortTls, TlsOptions};
 use super::{MIB, VALUE_BYTES_CEILING};
 
@@ -216,6 +217,9 @@ pub struct Config {
     /// Which past revisions the cluster keeps while this node is the leader.
     #[arg(skip)]
     pub history: HistoryConfig,
+    /// The backup from which a new cluster starts.
+    #[command(flatten)]
+    pub restore: RestoreOptions,
     /// Tokens and the audit log.
     #[command(flatten)]
     pub auth: AuthOptions,

@@ -5,3 +5,4 @@ pub mod changes;
 pub mod cluster_size;
 pub mod kubernetes;
 pub mod member_client;
+pub mod restore;

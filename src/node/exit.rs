@@ -8,7 +8,9 @@ use thiserror::Error;
 
 use crate::membership::bootstrap::BootstrapError;
 use crate::membership::kubernetes::KubernetesError;
+use crate::membership::restore::RestoreError;
 use crate::raft::{AdminError, StartError};
+use nezha_backup::BackupError;
 use nezha_store::data_dir::DataDirError;
 use nezha_store::index::IndexError;
 use nezha_store::{StoreError, caused_by_no_space};
@@ -44,6 +46,9 @@ pub enum NodeError {
     /// Log, index or values.
     #[error("{0}{next}", next = next_step(.0))]
     Store(#[from] StoreError),
+    /// `--restore-from` failed.
+    #[error("restoring the backup failed: {0}")]
+    Restore(#[from] RestoreError),
     /// Raft did not start.
     #[error(transparent)]
     Raft(#[from] StartError),
@@ -137,6 +142,7 @@ impl NodeError {
                 | BootstrapError::RoleMismatch { .. },
             ) => USAGE,
             Self::InsecurePeerPort(_) | Self::Tls(_) | Self::Kubernetes(_) => USAGE,
+            Self::Restore(error) => restore_exit(error),
             Self::Bootstrap(_) => WRONG_DIRECTORY,
             Self::Store(error) if error.is_no_space() => NO_SPACE,
             // An I/O error does not mean that the data is corrupt.
@@ -170,12 +176,23 @@ fn next_step(error: &StoreError) -> String {
     }
 }
 
+pub(crate) fn restore_exit(error: &RestoreError) -> i32 {
+    match error {
+        RestoreError::Backup(BackupError::Invalid { .. }) => USAGE,
+        RestoreError::Backup(error) if error.is_corruption() => DATA_REFUSED,
+        RestoreError::Store(error) if error.is_no_space() => NO_SPACE,
+        RestoreError::Store(StoreError::Index(IndexError::UnsupportedLevel(_))) => DATA_REFUSED,
+        RestoreError::Backup(_) | RestoreError::Store(_) => OTHER,
+    }
+}
+
 pub(crate) fn data_dir_exit(error: &DataDirError) -> i32 {
     match error {
         DataDirError::Locked { .. } => LOCKED,
         DataDirError::Corruption { .. } | DataDirError::UnknownVersion { .. } => DATA_REFUSED,
         DataDirError::Missing { .. }
         | DataDirError::Recovering { .. }
+        | DataDirError::Restoring { .. }
         | DataDirError::OtherNode { .. }
         | DataDirError::OtherCluster { .. } => WRONG_DIRECTORY,
         error if caused_by_no_space(error) => NO_SPACE,

@@ -41,7 +41,7 @@ pub use parts::NodeParts;
 pub use serve::run_process;
 
 use exit::NodeError;
-use opening::{OpenedDir, gc_settings, open_data_dir, open_store, raft_settings};
+use opening::{OpenedDir, gc_settings, open_data_dir, open_store, raft_settings, restore_backup};
 use ports::{Port, check_peer_port, listen, open_port};
 use signals::StopSignals;
 
@@ -190,6 +190,7 @@ impl Node {
         let contents = match (&found, &removed) {
             (Some(_), _) => DirContents::Member,
             (None, Some(_)) => DirContents::RemovedMember,
+            (None, None) if config.restore.restore_from.is_some() => DirContents::EmptyForRestore,
             (None, None) => DirContents::Empty,
         };
         let peer_port = PeerPort::new(
@@ -266,11 +267,13 @@ impl Node {
                 } else {
                     bootstrap::establish(dialer, &config, &data, &node).await?
                 };
+                restore_backup(&config, &parts, dialer, &data, &new.identity).await?;
                 (new.identity, Some(new.others))
             }
         };
         addressee.get_or_init(|| identity.clone());
         let (store, writer) = open_store(&config, &parts, &data).await?;
+        let store = Arc::new(store);
         let peers = Arc::new(data.peers().map_err(BootstrapError::from)?);
         let is_new = is_new_store(&store);
         let peer_identity = Arc::new(PeerIdentity::new(&identity, peers, executor));

@@ -14,8 +14,9 @@ use super::NodeParts;
 use crate::config::{Config, GcMode, MIB};
 use crate::membership::bootstrap;
 use crate::membership::bootstrap::{BootstrapError, auto_join};
+use crate::membership::restore::restore;
 use crate::node::exit::NodeError;
-use crate::raft::RaftSettings;
+use crate::raft::{OfflineStore, RaftSettings};
 use crate::tasks::gc;
 use nezha_store::Executor;
 use nezha_store::data_dir::{DataDir, Identity};
@@ -75,6 +76,12 @@ pub(super) async fn open_data_dir(
     let executor = &parts.platform.executor;
     let data = run_blocking(executor, "opening the data directory", move || open(fs, &dir)).await?;
     let data = Arc::new(data.map_err(BootstrapError::from)?);
+    if config.restore.restore_from.is_some() {
+        data.discard_unfinished_restore().map_err(BootstrapError::from)?;
+        if let Ok(Some(_)) = data.identity() {
+            tracing::warn!("ignoring --restore-from: the data directory is not empty");
+        }
+    }
     let (identity, removed) = match bootstrap::existing_identity(config, &data)? {
         Some(old) if checks_removal && auto_join::was_removed(dialer, config, &old).await => {
             (None, Some(old))
@@ -136,7 +143,7 @@ pub(super) async fn open_store(
     config: &Config,
     parts: &NodeParts,
     data: &Arc<DataDir>,
-) -> Result<(Arc<Store>, nezha_vlog::Writer), NodeError> {
+) -> Result<(Store, nezha_vlog::Writer), NodeError> {
     let log = nezha_vlog::Options::default()
         .with_segment_bytes(config.log_segment_bytes)
         .with_cache_bytes(config.log_cache_bytes);
@@ -162,7 +169,27 @@ pub(super) async fn open_store(
         recovered.last.map_or(0, |last| last.index),
     );
     tracing::info!(case = ?recovered.case, segments, last, "log opened");
-    Ok((Arc::new(store), writer))
+    Ok((store, writer))
+}
+
+/// Restores the backup of `--restore-from`, if the member with this new identity must do so.
+pub(super) async fn restore_backup(
+    config: &Config,
+    parts: &NodeParts,
+    dialer: &Dialer,
+    data: &Arc<DataDir>,
+    identity: &Identity,
+) -> Result<(), NodeError> {
+    if let Some(target) = bootstrap::backup_to_restore(config, identity)
+        && let Some(voters) = bootstrap::initial_members(dialer, config, identity).await?
+    {
+        let (store, writer) = open_store(config, parts, data).await?;
+        let (target, options, id) = (target.to_owned(), config.restore.clone(), identity.node_id);
+        let work = move || restore(&target, &options, OfflineStore::new(store, writer), (id, voters));
+        run_blocking(&parts.platform.executor, "restoring the backup", work).await??;
+        data.finish_recovery().map_err(BootstrapError::from)?;
+    }
+    Ok(())
 }
 
 pub(super) fn raft_settings(config: &Config, message_bytes_max: usize) -> RaftSettings {

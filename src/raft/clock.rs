@@ -50,7 +50,7 @@ impl LogClock {
         elapsed.is_none_or(|elapsed| Duration::from_millis(elapsed) >= CLOCK_INTERVAL)
     }
 
-    /// Proposes the time, unless the history is off and stays off.
+    /// Proposes the time, if the history or a continuous backup needs it.
     pub(super) async fn propose(self: &Arc<Self>, raft: &Raft, store: &Store) {
         let _proposing = self.proposing.lock().await;
         if !self.is_due(store) {
@@ -61,6 +61,8 @@ impl LogClock {
             Request::ClockMs(clock_ms)
         } else if bytes_max > 0 {
             Request::SetHistoryLimit(SetHistoryLimit { bytes_max, clock_ms })
+        } else if store.backups().has_chain() {
+            Request::ClockMs(clock_ms)
         } else {
             return self.logged_ms.store(clock_ms, Ordering::Release);
         };

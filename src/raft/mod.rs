@@ -23,11 +23,13 @@ mod raft_test;
 pub use handle::status::{MemberDisk, MemberInfo, RaftStatus};
 pub use handle::{Purgeable, RaftHandle};
 pub use log::conflict::EXIT_CONFLICT;
-pub use log::force_new_cluster::force_new_cluster;
+pub use log::offline_store::OfflineStore;
 pub use log::writer::EXIT_LOG_FAILED;
 pub use network::{EXIT_REFUSED, PeerIdentity, PeerServer, call_stream};
 pub use openraft::ServerState;
 pub use settings::RaftSettings;
+pub use snapshot::ChunkWriter;
+pub use types::codec::{decode_entries, encode_entries};
 pub use types::errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
 pub use types::{MemberAddrs, NodeId};
 

@@ -46,6 +46,13 @@ impl Space {
         self.pressure.map_or(SpaceState::Calm, |pressure| pressure.state)
     }
 
+    /// Returns the bytes by which the files can grow before writes are delayed or rejected.
+    pub fn spare_bytes(&self, is_leader: bool) -> u64 {
+        let limited = self.pressure.filter(|_| is_leader);
+        let below_limit = limited.map(|pressure| pressure.slow_bytes.saturating_sub(pressure.file_bytes));
+        self.disk.available_bytes().min(below_limit.unwrap_or(u64::MAX))
+    }
+
     /// Returns the condition that the space limit sets.
     fn stall_condition(&self) -> WriteStallCondition {
         let Some(pressure) = self.pressure else {

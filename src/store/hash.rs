@@ -163,34 +163,44 @@ impl Store {
                 // Apply has resumed too early.
                 return Err(HashError::AlreadyApplied { applied });
             }
-            let result = RangeHash {
-                applied_index: applied,
-                revision: check_revision(options.revision, view.state()).map_err(HashError::Refused)?,
-                compacted: view.state().compacted(),
-                ..RangeHash::default()
-            };
             let keep_going = RefCell::new(keep_going);
-            let mut hasher = RangeHasher {
-                super_version: &super_version,
-                options,
-                is_canceled: &|| !keep_going.borrow_mut()(),
-                hash: StateHash::default(),
-                result,
-            };
-            hasher.add_keys(view)?;
-            if options.history_start != 0 && view.state().history.is_on() {
-                hasher.add_history(view)?;
-            }
-            if let Some(start) = &options.system_start {
-                hasher.add_system(view, start)?;
-            }
-            Ok(RangeHash {
-                digest: hasher.hash.finish(),
-                ..hasher.result
-            })
+            hash_view(&super_version, view, options, &|| !keep_going.borrow_mut()())
         });
         hashed.map_err(StoreError::from)?
     }
+}
+
+/// Hashes a view of the index of `super_version`, whatever its log index is.
+pub(crate) fn hash_view(
+    super_version: &SuperVersion,
+    view: &dyn IndexView,
+    options: &HashOptions,
+    is_canceled: &dyn Fn() -> bool,
+) -> Result<RangeHash, HashError> {
+    let result = RangeHash {
+        applied_index: view.state().applied.map_or(0, |id| id.index),
+        revision: check_revision(options.revision, view.state()).map_err(HashError::Refused)?,
+        compacted: view.state().compacted(),
+        ..RangeHash::default()
+    };
+    let mut hasher = RangeHasher {
+        super_version,
+        options,
+        is_canceled,
+        hash: StateHash::default(),
+        result,
+    };
+    hasher.add_keys(view)?;
+    if options.history_start != 0 && view.state().history.is_on() {
+        hasher.add_history(view)?;
+    }
+    if let Some(start) = &options.system_start {
+        hasher.add_system(view, start)?;
+    }
+    Ok(RangeHash {
+        digest: hasher.hash.finish(),
+        ..hasher.result
+    })
 }
 
 struct RangeHasher<'a> {

@@ -39,8 +39,8 @@ use tokio::sync::Notify;
 
 use crate::data_dir::{DataDir, io_error};
 use crate::index::{Engine, Index, IndexEntry};
-use crate::system::Alarms;
 use crate::system::auth::{Auth, AuthState};
+use crate::system::{Alarms, Backups};
 
 #[cfg(any(test, debug_assertions))]
 pub use apply::apply_entries;
@@ -56,7 +56,7 @@ pub use index::consistency::{Inconsistency, LogFacts, check_order, check_segment
 pub use marks::{CorruptFile, Difference, Marks};
 pub use read::super_version::SuperVersion;
 pub use read::value_reader::{ValueReader, ValueRow};
-pub use snapshot::export::export;
+pub use snapshot::export::{export, export_with_hash};
 pub use snapshot::import::SnapshotImport;
 pub use snapshot::pins::{SnapshotPin, SnapshotPins};
 pub use snapshot::stager::StagedSnapshot;
@@ -112,6 +112,7 @@ pub struct Store {
     super_version: ArcSwap<SuperVersion>,
     /// Copy of the alarms of the live index, so that async workers can check them for each write.
     alarms: ArcSwap<Alarms>,
+    backups: ArcSwap<Backups>,
     auth: Auth,
     remote_records: RemoteRecords,
     /// Notified by [`Store::set_difference`].
@@ -184,6 +185,7 @@ impl Store {
             log,
             next_value_segment: AtomicU64::new(first_free_value_segment(&super_version)),
             alarms: ArcSwap::from_pointee(Alarms::read(super_version.index())?),
+            backups: ArcSwap::from_pointee(Backups::read(super_version.index())?),
             super_version: ArcSwap::from_pointee(super_version),
             remote_records,
             difference_changed: Notify::new(),
@@ -219,6 +221,11 @@ impl Store {
     /// Returns the active alarms. Never blocks.
     pub fn alarms(&self) -> Arc<Alarms> {
         self.alarms.load_full()
+    }
+
+    /// Returns the progress of backups. Never blocks.
+    pub fn backups(&self) -> Arc<Backups> {
+        self.backups.load_full()
     }
 
     /// Returns the users and roles.
@@ -340,6 +347,7 @@ impl Store {
         }
         let super_version = staged.super_version();
         let alarms = Alarms::read(super_version.index())?;
+        let backups = Backups::read(super_version.index())?;
         let auth = AuthState::read(super_version.index())?;
         let purged = self.log.purged();
         assert!(
@@ -355,6 +363,7 @@ impl Store {
         self.next_value_segment
             .fetch_max(first_free_value_segment(&super_version), Ordering::Relaxed);
         self.alarms.store(Arc::new(alarms));
+        self.backups.store(Arc::new(backups));
         self.auth.replace(auth);
         let old = self.super_version.swap(super_version);
         self.obsolete_files().push(old, Vec::new());

@@ -1,1 +1,26 @@
-//! Backups.
+//! Backup files of Nezha, in a folder or in an S3 bucket. `kvctl backup` writes them, and kvd restores them.
+//!
+//! A file contains a snapshot or log entries, and never changes. A **chain** is a folder whose log files
+//! follow each other. The names of the files state their positions, so that a listing is the [`Catalog`].
+#![forbid(unsafe_code)]
+
+#[macro_use(planted)]
+extern crate nezha_vlog;
+
+mod catalog;
+#[cfg(test)]
+mod catalog_test;
+mod error;
+mod file;
+mod format;
+#[cfg(test)]
+mod format_test;
+mod lock;
+mod target;
+
+pub use catalog::{Catalog, RestorePoint, Span};
+pub use error::BackupError;
+pub use file::{BackupFile, EXTENSION, Header, chain_name};
+pub use format::{FileWriter, Item};
+pub use lock::TargetLock;
+pub use target::Target;

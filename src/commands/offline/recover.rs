@@ -6,10 +6,8 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::OfflineError;
-use crate::raft::force_new_cluster;
+use crate::raft::{MemberAddrs, OfflineStore};
 use nezha_store::data_dir::{DataDir, Identity};
-use nezha_store::index::{RocksEngine, RocksOptions};
-use nezha_store::{Store, StoreOptions};
 
 /// Result of [`recover`].
 #[derive(Debug, Serialize)]
@@ -24,14 +22,17 @@ pub struct Recovered {
     pub old_cluster_id: String,
     /// Last log index of the member. All writes up to it are kept, with their revisions.
     pub last_index: u64,
+    /// Revision of the new cluster.
+    pub revision: u64,
 }
 
-/// Makes the member in `dir` the only member of a new cluster, with all its data, revisions and history.
+/// Makes the member in `dir` the only member of a new cluster, with all its keys. Unless `keeps_revision`,
+/// raises the revision and drops the history, so that the watches of the old cluster are canceled.
 ///
 /// After a crash at any point, kvd refuses to start until this has been run again.
 /// Errors: `NoNode` if `dir` contains no data of a member; errors of the store. Blocking: opens the store,
-/// some syncs.
-pub fn recover(dir: &Path) -> Result<Recovered, OfflineError> {
+/// and applies its log.
+pub fn recover(dir: &Path, keeps_revision: bool) -> Result<Recovered, OfflineError> {
     let data = Arc::new(DataDir::open_existing(dir)?);
     let Some(old) = data.identity_to_recover()? else {
         return Err(OfflineError::NoNode {
@@ -40,13 +41,18 @@ pub fn recover(dir: &Path) -> Result<Recovered, OfflineError> {
         });
     };
     data.make_private()?;
-    let engine = Arc::new(RocksEngine::new(&RocksOptions::default()));
-    let (store, writer, _) = Store::open(data.clone(), engine, StoreOptions::default())?;
+    let store = OfflineStore::open(data.clone())?;
+    let last = store.store.log().last_log_id();
     // Change the identity first, so that the member cannot disturb its old cluster or another recovered copy.
     // If opening the store has failed, the directory still belongs to the old cluster.
     let new = Identity::fresh(rand::random_range(1..=u64::MAX), old.node_id, &old.name);
     data.begin_recovery(&new)?;
-    let last = force_new_cluster(&store, writer, new.node_id, &new.name)?;
+    // The member records its addresses when it starts.
+    let node = MemberAddrs {
+        name: new.name.clone(),
+        ..MemberAddrs::default()
+    };
+    let revision = store.force_new_cluster(new.node_id, [(new.node_id, node)].into(), keeps_revision)?;
     data.finish_recovery()?;
     Ok(Recovered {
         name: new.name,
@@ -54,5 +60,6 @@ pub fn recover(dir: &Path) -> Result<Recovered, OfflineError> {
         cluster_id: format!("{:016x}", new.cluster_id),
         old_cluster_id: format!("{:016x}", old.cluster_id),
         last_index: last.map_or(0, |last| last.index),
+        revision,
     })
 }

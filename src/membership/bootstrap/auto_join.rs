@@ -101,7 +101,7 @@ pub async fn establish(
         };
         let reason = match (formed, is_complete) {
             (Some(Ok(identity)), Ok(())) => {
-                return create_identity(data, identity, stated_others(config, initial));
+                return create_identity(config, data, identity, stated_others(config, initial));
             }
             (Some(Ok(_)), Err(problem)) | (Some(Err(Obstacle::Undecided(problem))), _) => {
                 format!("cannot determine whether the cluster exists: {problem}")
@@ -140,6 +140,9 @@ pub async fn establish(
             old_id = removed.node_id,
             "deleting the data of the removed member"
         );
+    }
+    if config.restore.restore_from.is_some() {
+        tracing::warn!("ignoring --restore-from: the cluster is running");
     }
     data.reset(&identity, configured_hash(config))?;
     tracing::info!(

@@ -104,12 +104,17 @@ impl<'a> Formation<'a> {
         })
     }
 
+    fn creates_empty_cluster(&self) -> bool {
+        self.node_id == 1 && self.config.restore.restore_from.is_none()
+    }
+
     fn config_hash(&self) -> u32 {
         config_hash(self.members, &self.config.cluster_token)
     }
 
     async fn check_may_create(&self) -> Result<(), Obstacle> {
         let source = match &self.config.initial_cluster_state {
+            _ if self.config.restore.restore_from.is_some() => None,
             InitialClusterState::New => None,
             InitialClusterState::Existing => Some("--initial-cluster-state".to_owned()),
             InitialClusterState::ConfigMap(name) => {
@@ -121,7 +126,7 @@ impl<'a> Formation<'a> {
         if let Some(source) = source {
             return Err(Obstacle::Exists(format!(
                 "all initial members are empty, but {source} has the state `existing`. Next: restore their \
-                 data; or set the state to `new` for an empty cluster"
+                 data (--restore-from); or set the state to `new` for an empty cluster"
             )));
         }
         match self.members.first() {
@@ -152,6 +157,11 @@ impl<'a> Formation<'a> {
                 // Not final, because the name may still lead to the previous address of the member.
                 Ok(other) if other.name != name => {
                     undecided = Some(format!("'{}' responds at {addr}, expected '{name}'", other.name));
+                }
+                Ok(other) if other.expects_restore && self.creates_empty_cluster() => {
+                    undecided = Some(format!(
+                        "{name} has --restore-from. Next: also set it on this member"
+                    ));
                 }
                 Ok(other) => match self.check_response(addr, &other) {
                     Ok(()) => cluster_ids.extend((other.cluster_id != 0).then_some(other.cluster_id)),

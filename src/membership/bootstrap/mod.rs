@@ -94,15 +94,28 @@ pub async fn establish(
         Bootstrap::Join(endpoints) => join(dialer, config, endpoints, node.incarnation).await?,
         Bootstrap::None => return Err(no_cluster(config)),
     };
-    create_identity(data, identity, others)
+    create_identity(config, data, identity, others)
+}
+
+/// Returns the backup that a node with this new identity must restore. Only the first member reads it.
+pub fn backup_to_restore<'c>(config: &'c Config, identity: &Identity) -> Option<&'c str> {
+    config
+        .restore
+        .restore_from
+        .as_deref()
+        .filter(|_| identity.node_id == 1)
 }
 
 fn create_identity(
+    config: &Config,
     data: &DataDir,
     identity: Identity,
     others: Vec<String>,
 ) -> Result<Established, BootstrapError> {
-    data.create_identity(&identity)?;
+    match backup_to_restore(config, &identity) {
+        Some(_) => data.begin_restore(&identity)?,
+        None => data.create_identity(&identity)?,
+    }
     tracing::info!(
         cluster = format!("{:016x}", identity.cluster_id),
         node = identity.node_id,

@@ -2,7 +2,7 @@
 
 pub mod catch_up_limiter;
 pub mod conflict;
-pub mod force_new_cluster;
+pub mod offline_store;
 pub mod purge_limit;
 #[cfg(test)]
 mod purge_test;

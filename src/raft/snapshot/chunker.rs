@@ -57,12 +57,7 @@ impl SnapshotStream {
         let applied = super_version.index().state().applied.map_or(0, |id| id.index);
         let pin = store.snapshot_pins().pin(applied, &super_version);
         let (state_tx, state_rx) = oneshot::channel();
-        let (chunk_tx, chunks) = mpsc::channel(CHUNKS_AHEAD);
-        let mut out = ChunkWriter {
-            executor: store.executor().clone(),
-            chunks: chunk_tx,
-            chunk: Vec::new(),
-        };
+        let (mut out, chunks) = ChunkWriter::new(store.executor().clone(), CHUNK_BYTES);
         store.executor().spawn_detached(move || {
             // Sending fails only if the transfer was aborted.
             let on_state = |state: &AppliedState| {
@@ -111,9 +106,10 @@ pub(super) fn snapshot_meta(state: &AppliedState) -> io::Result<SnapshotMeta> {
     })
 }
 
-/// Passes written bytes to a [`SnapshotStream`]. Blocks while its channel is full, and fails once it is
-/// dropped.
-struct ChunkWriter {
+/// Passes written bytes to a channel, in chunks. Blocks while the channel is full, and fails once it is
+/// closed.
+pub struct ChunkWriter {
+    chunk_bytes: usize,
     executor: Executor,
     chunks: mpsc::Sender<io::Result<Bytes>>,
     /// The incomplete chunk.
@@ -121,6 +117,18 @@ struct ChunkWriter {
 }
 
 impl ChunkWriter {
+    /// Creates a writer, and the receiver of its chunks. Only a flush sends less than `chunk_bytes`.
+    pub fn new(executor: Executor, chunk_bytes: usize) -> (Self, mpsc::Receiver<io::Result<Bytes>>) {
+        let (chunks, receiver) = mpsc::channel(CHUNKS_AHEAD);
+        let writer = ChunkWriter {
+            chunk_bytes,
+            executor,
+            chunks,
+            chunk: Vec::new(),
+        };
+        (writer, receiver)
+    }
+
     fn send(&self, chunk: io::Result<Bytes>) -> io::Result<()> {
         let chunks = self.chunks.clone();
         let sent = self.executor.block_on(async move { chunks.send(chunk).await });
@@ -130,10 +138,10 @@ impl ChunkWriter {
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.chunk.len() == CHUNK_BYTES {
+        if self.chunk.len() == self.chunk_bytes {
             self.flush()?;
         }
-        let free = CHUNK_BYTES - self.chunk.len();
+        let free = self.chunk_bytes - self.chunk.len();
         self.chunk.reserve_exact(free);
         self.chunk.write(&bytes[..bytes.len().min(free)])
     }

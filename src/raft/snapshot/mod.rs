@@ -28,6 +28,7 @@ use crate::raft::log::catch_up_limiter::CatchUpLimiter;
 use crate::space::rate_limiter::{RateLimiter, UNBOUNDED};
 
 pub(super) use builder::SnapshotBuilder;
+pub use chunker::ChunkWriter;
 pub(super) use chunker::{Snapshot, SnapshotData, SnapshotStream};
 pub(super) use receiver::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses};
 pub(super) use sender::{SnapshotSender, SnapshotTransport};

@@ -225,6 +225,26 @@ pub(crate) fn entry_from_peer(entry: peer::Entry) -> io::Result<Entry> {
     Ok(Entry { log_id, payload })
 }
 
+/// Encodes entries of the log for a backup, in the form in which a member receives them.
+pub fn encode_entries(entries: Vec<vlog::Entry>) -> io::Result<Bytes> {
+    let entries = entries
+        .into_iter()
+        .map(|entry| entry_from_vlog(entry).map(entry_to_peer));
+    let entries = entries.collect::<Result<_, _>>()?;
+    Ok(peer::Entries { entries }.encode_to_vec().into())
+}
+
+/// Decodes the result of [`encode_entries`]. Errors: `InvalidData`, also if a record is corrupt.
+pub fn decode_entries(bytes: Bytes) -> io::Result<Vec<vlog::Entry>> {
+    let entries = peer::Entries::decode(bytes)
+        .map_err(invalid_data)?
+        .entries
+        .into_iter();
+    entries
+        .map(|entry| entry_from_peer(entry).map(entry_to_vlog))
+        .collect()
+}
+
 /// Checks that the log ids are consecutive after `prev`, and not newer than `vote`. openraft and the log rely
 /// on this.
 pub(crate) fn check_sequence(vote: &Vote, prev: Option<&LogId>, ids: &[LogId]) -> io::Result<()> {

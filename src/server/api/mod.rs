@@ -1,6 +1,7 @@
 //! The handlers of both APIs.
 
 mod auth;
+mod backup;
 pub mod cluster;
 pub mod etcd;
 pub mod health;
@@ -30,6 +31,7 @@ use crate::server::gate::call_context::CallContext;
 use crate::server::memory::{Accountant, ClientId, Purpose};
 use crate::tasks::{OwnHash, Tasks};
 use auth::AuthHandler;
+use backup::BackupHandler;
 use cluster::ClusterHandler;
 use etcd::{EtcdCluster, EtcdMaintenance};
 use keyed_mutex::KeyedMutex;
@@ -51,6 +53,7 @@ pub struct Services {
     pub leases: LeaseHandler,
     pub watches: Arc<WatchHandler>,
     pub auth: AuthHandler,
+    pub backups: BackupHandler,
     /// Limits the new waiters that look for their predecessor: one at a time for each connection and lock.
     /// Each reads all keys of the lock, so thousands of them would otherwise occupy all cores.
     new_waiters: KeyedMutex<(ClientId, Bytes)>,
@@ -130,6 +133,7 @@ impl Services {
                 raft.clone(),
             )),
             auth: AuthHandler::new(kv.clone(), authorizer, node.clone(), store.clone()),
+            backups: BackupHandler::new(kv.clone(), tasks.gc.write_controller().clone()),
             new_waiters: Default::default(),
             cluster: ClusterHandler::new(node.clone(), tasks, raft.clone()),
             etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls, raft.clone()),

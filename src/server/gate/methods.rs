@@ -83,6 +83,16 @@ methods! {
     REVISION_AT(v1::RevisionAtRequest): ["/nezha.v1.HistoryService/RevisionAt"],
         Client, Small, any_user, |_| Local;
 
+    // It returns no more than STATUS does. A backup polls it, and each call of root has an audit line.
+    GET_POSITION(v1::GetPositionRequest): ["/nezha.v1.BackupService/GetPosition"],
+        Client, Small, any_user, |_| Local;
+    READ_SNAPSHOT(v1::ReadSnapshotRequest): ["/nezha.v1.BackupService/ReadSnapshot"],
+        Client, Small, root, |_| Local;
+    READ_LOG(v1::ReadLogRequest): ["/nezha.v1.BackupService/ReadLog"],
+        Client, Small, root, |_| Local;
+    RECORD_BACKUP(v1::RecordBackupRequest): ["/nezha.v1.BackupService/RecordBackup"],
+        Both, Small, root, |_| LeaderWrite;
+
     LEASE_GRANT(etcd::LeaseGrantRequest):
         ["/etcdserverpb.Lease/LeaseGrant", "/nezha.v1.LeaseService/Grant"] json ["lease/grant"],
         Both, Small, any_user, |_| LeaderWrite, shared if |_| true;

@@ -122,8 +122,7 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Raises the revision of a store without keys to at least `revision`, and drops the whole history, so
-    /// that the revisions in the history stay consecutive. Needs its own batch.
+    /// Like [`Batch::force_revision`], for a client. The store must have no keys.
     pub(super) fn bump_revision(&mut self, revision: u64) -> Result<(), CommandError> {
         alarm::check(&mut self.system, false)?;
         if revision > BUMPED_REVISION_MAX {
@@ -132,11 +131,17 @@ impl Batch<'_> {
         if self.state.keys > 0 {
             return Err(Refusal::NotEmpty.into());
         }
+        self.force_revision(revision);
+        Ok(())
+    }
+
+    /// Raises the revision to at least `revision`, and drops the whole history, so that the revisions in the
+    /// history stay consecutive. Needs its own batch.
+    pub(super) fn force_revision(&mut self, revision: u64) {
         self.state.revision = self.state.revision.max(revision);
         self.shrink_history(0);
         let history = &mut self.state.history;
         (history.compacted, history.start_ms) = (self.state.revision, history.time_ms);
-        Ok(())
     }
 
     /// Gives the changes of the current revision their own bucket, so that the caller can drop all older

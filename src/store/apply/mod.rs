@@ -24,7 +24,7 @@ use super::command::DecodedCommand;
 use super::index::feature_level;
 use super::index::{Index, IndexError};
 use super::system::auth::{self, Auth};
-use super::system::{Alarms, alarm, lease};
+use super::system::{Alarms, Backups, alarm, backup, lease};
 use super::txn::{CommandError, CommandResult, PinnedView, RangeRead, Refusal, TxnResult};
 use super::{Store, SuperVersion, command};
 
@@ -106,8 +106,10 @@ impl Store {
         if requests
             .iter()
             .flatten()
-            .any(|(_, request)| matches!(**request, Request::Alarm(_)))
+            .any(|(_, request)| matches!(**request, Request::Alarm(_) | Request::Backup(_)))
         {
+            self.backups
+                .store(Arc::new(Backups::read(super_version.index())?));
             self.alarms.store(Arc::new(Alarms::read(super_version.index())?));
         }
         Ok(results)
@@ -155,9 +157,9 @@ fn records(entry: &Entry) -> &[RecordRef] {
 fn needs_own_batch(request: Option<&Request>, responds: &dyn Fn() -> bool) -> bool {
     match request {
         Some(Request::Txn(txn)) => txn::reads_committed_index(txn, responds),
-        Some(Request::LeaseRevoke(_) | Request::SetHistoryLimit(_)) => true,
+        Some(Request::LeaseRevoke(_) | Request::SetHistoryLimit(_) | Request::ForceRevision(_)) => true,
         Some(Request::Compact(_) | Request::BumpRevision(_) | Request::Auth(_)) => true,
-        Some(Request::LeaseGrant(_) | Request::LeaseCheckpoint(_)) => false,
+        Some(Request::LeaseGrant(_) | Request::LeaseCheckpoint(_) | Request::Backup(_)) => false,
         Some(Request::Alarm(_) | Request::RaiseFeatureLevel(_) | Request::ClockMs(_)) | None => false,
     }
 }
@@ -273,6 +275,8 @@ fn apply_entry(
         Request::SetHistoryLimit(limit) => batch.set_history_limit(limit)?,
         Request::Compact(revision) => batch.compact(*revision)?,
         Request::BumpRevision(revision) => batch.bump_revision(*revision)?,
+        Request::ForceRevision(revision) => batch.force_revision(*revision),
+        Request::Backup(progress) => backup::apply(&mut batch.system, progress)?,
         Request::RaiseFeatureLevel(raise) => {
             // The leader has not asked a member that was added in the meantime.
             if batch.state.membership_log_id.map_or(0, |id| id.index) != raise.membership_index {

@@ -110,6 +110,15 @@ pub enum DataDirError {
         /// The directory.
         dir: PathBuf,
     },
+    /// A restore was interrupted, or has failed.
+    #[error(
+        "the restore into {} is incomplete. Next: start kvd with --restore-from, or delete the directory",
+        dir.display()
+    )]
+    Restoring {
+        /// The directory.
+        dir: PathBuf,
+    },
     /// The directory already has an identity.
     #[error("{} already has an identity", dir.display())]
     Exists {
@@ -131,7 +140,7 @@ fn holder_text(holder: Option<u32>) -> String {
 }
 
 /// Returns a function that adds the action and the file to an error.
-pub(crate) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+pub fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.to_path_buf();
     move |source| DataDirError::Io { action, path, source }
 }

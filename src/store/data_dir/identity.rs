@@ -70,6 +70,9 @@ struct IdentityFile {
     first_cluster_id: u64,
     /// Whether `kvd recover` has started and not finished.
     is_recovering: bool,
+    /// Whether a restore has started and not finished. No other member knows the identity until then.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_restoring: bool,
 }
 
 impl DataDir {
@@ -79,6 +82,9 @@ impl DataDir {
     pub fn identity(&self) -> Result<Option<Identity>, DataDirError> {
         match self.read_identity()? {
             Some(file) if file.is_recovering => Err(DataDirError::Recovering {
+                dir: self.path.clone(),
+            }),
+            Some(file) if file.is_restoring => Err(DataDirError::Restoring {
                 dir: self.path.clone(),
             }),
             found => Ok(found.map(|file| file.identity)),
@@ -102,6 +108,7 @@ impl DataDir {
             identity: identity.clone(),
             first_cluster_id: old.map_or(identity.cluster_id, |old| old.first_cluster_id),
             is_recovering,
+            is_restoring: false,
         })
     }
 
@@ -111,7 +118,10 @@ impl DataDir {
 
     /// Like [`DataDir::identity`], but also returns the identity of an interrupted recovery.
     pub fn identity_to_recover(&self) -> Result<Option<Identity>, DataDirError> {
-        Ok(self.read_identity()?.map(|file| file.identity))
+        match self.read_identity()? {
+            Some(file) if file.is_recovering => Ok(Some(file.identity)),
+            _ => self.identity(),
+        }
     }
 
     /// Replaces the identity by that of a new cluster, and removes the records of the old members. The
@@ -121,21 +131,46 @@ impl DataDir {
         Peers::remove(self.fs.as_ref(), &self.path)
     }
 
-    /// Removes the marker of an unfinished recovery.
+    /// Removes the marker of an unfinished recovery or restore.
     pub fn finish_recovery(&self) -> Result<(), DataDirError> {
-        let identity = self.identity_to_recover()?;
-        identity.map_or(Ok(()), |identity| self.write_identity(&identity, false))
+        let file = self.read_identity()?;
+        file.map_or(Ok(()), |file| self.write_identity(&file.identity, false))
+    }
+
+    /// Like [`DataDir::create_identity`], but the directory cannot be used until
+    /// [`DataDir::finish_recovery`].
+    pub fn begin_restore(&self, identity: &Identity) -> Result<(), DataDirError> {
+        self.create(identity, true)
+    }
+
+    /// Deletes the data and the identity of an unfinished restore, if there is one.
+    pub fn discard_unfinished_restore(&self) -> Result<(), DataDirError> {
+        if let Err(DataDirError::Restoring { .. }) = self.identity() {
+            self.remove_data()?;
+            let path = self.path.join(IDENTITY);
+            self.fs.remove(&path).map_err(io_error("remove", &path))?;
+        }
+        Ok(())
     }
 
     /// Writes the identity of a new directory; durable on return.
     pub fn create_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
+        self.create(identity, false)
+    }
+
+    fn create(&self, identity: &Identity, is_restoring: bool) -> Result<(), DataDirError> {
         identity.validate()?;
         if self.identity()?.is_some() {
             return Err(DataDirError::Exists {
                 dir: self.path.clone(),
             });
         }
-        self.write_identity(identity, false)?;
+        self.write_identity_file(&IdentityFile {
+            identity: identity.clone(),
+            first_cluster_id: identity.cluster_id,
+            is_recovering: false,
+            is_restoring,
+        })?;
         self.sync_parent()
     }
 
@@ -146,6 +181,17 @@ impl DataDir {
     /// removed that identity, so the node repeats this call when another member responds at its start.
     pub fn reset(&self, identity: &Identity, config_hash: Option<u32>) -> Result<(), DataDirError> {
         identity.validate()?;
+        self.remove_data()?;
+        self.write_identity_file(&IdentityFile {
+            identity: identity.clone(),
+            first_cluster_id: config_hash.map_or(identity.cluster_id, |hash| u64::from(hash) << 32),
+            is_recovering: false,
+            is_restoring: false,
+        })?;
+        self.sync_parent()
+    }
+
+    fn remove_data(&self) -> Result<(), DataDirError> {
         while let Some(name) = self.find_data()? {
             let path = self.path.join(&name);
             let removed = if DATA_FILES.contains(&name.as_str()) {
@@ -156,15 +202,7 @@ impl DataDir {
             removed.map_err(io_error("remove", &path))?;
         }
         // Old data must never appear with the new identity.
-        self.fs
-            .sync_dir(&self.path)
-            .map_err(io_error("sync", &self.path))?;
-        self.write_identity_file(&IdentityFile {
-            identity: identity.clone(),
-            first_cluster_id: config_hash.map_or(identity.cluster_id, |hash| u64::from(hash) << 32),
-            is_recovering: false,
-        })?;
-        self.sync_parent()
+        self.fs.sync_dir(&self.path).map_err(io_error("sync", &self.path))
     }
 
     /// Syncs the parent directory. The process that created the directory may have been killed before it was

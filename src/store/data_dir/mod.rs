@@ -27,8 +27,7 @@ use std::sync::Arc;
 
 use nezha_vlog::fs::{Fs, OsFs, create_dir_durable};
 
-pub(crate) use error::io_error;
-pub use error::{DataDirError, REPLACE_NODE};
+pub use error::{DataDirError, REPLACE_NODE, io_error};
 pub use identity::Identity;
 use lock::{LOCK, lock};
 pub use marks_file::MarksFile;

@@ -43,6 +43,15 @@ impl Store {
         pinned
     }
 
+    /// Returns the length of the [`Store::pinned_segments`], in bytes.
+    pub fn pinned_bytes(&self) -> u64 {
+        let (pinned, super_version) = (self.pinned_segments(), self.super_version());
+        pinned
+            .into_keys()
+            .filter_map(|id| super_version.segment_bytes(id))
+            .sum()
+    }
+
     /// Deletes all obsolete files that are not pinned: rewritten segments, replaced stores, and incomplete
     /// snapshots.
     ///

@@ -52,6 +52,8 @@ pub fn needed_by(request: &Request) -> u32 {
         | Request::SetHistoryLimit(_)
         | Request::Compact(_)
         | Request::BumpRevision(_)
+        | Request::ForceRevision(_)
+        | Request::Backup(_)
         | Request::RaiseFeatureLevel(_) => FIRST,
     }
 }

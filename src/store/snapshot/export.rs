@@ -10,6 +10,7 @@ use nezha_vlog::encode_record;
 
 use super::format::{Change, FrameWriter, Item, KeyMeta, Row};
 use crate::error::StoreError;
+use crate::hash::{HashOptions, hash_view};
 use crate::history::HistoryReader;
 use crate::index::{AppliedState, IndexEntry, IndexView, SYSTEM_END, ScanRange, ValueLocation};
 use crate::read::super_version::SuperVersion;
@@ -38,6 +39,49 @@ pub fn export(
 ) -> io::Result<()> {
     let view = super_version.index().view().map_err(failed)?;
     on_state(view.state());
+    let values = ValueReader::local(Arc::clone(super_version));
+    write_view(super_version, &*view, values, out).map(drop)
+}
+
+/// Like [`export`], for a backup: reads corrupt records from other members, and returns the state hash.
+///
+/// The state hash is that of [`crate::Store::hash`] without values, and then the checksum of the snapshot,
+/// which covers the checksum of each value. So values are read only once.
+pub fn export_with_hash(
+    super_version: &Arc<SuperVersion>,
+    out: impl Write,
+    on_state: impl FnOnce(&AppliedState),
+    is_canceled: &dyn Fn() -> bool,
+) -> io::Result<Bytes> {
+    let view = super_version.index().view().map_err(failed)?;
+    on_state(view.state());
+    let checksum = write_view(
+        super_version,
+        &*view,
+        ValueReader::new(Arc::clone(super_version)),
+        out,
+    )?;
+    let everything = HashOptions {
+        range: ScanRange::all(),
+        applied_index: 0,
+        wait_until: std::time::Instant::now(),
+        keys_only: true,
+        keys_max: 0,
+        revision: 0,
+        history_start: 1,
+        system_start: Some(Bytes::new()),
+    };
+    let hash = hash_view(super_version, &*view, &everything, is_canceled).map_err(io::Error::other)?;
+    Ok([&hash.digest[..], &checksum.to_le_bytes()].concat().into())
+}
+
+/// Returns the checksum of the snapshot.
+fn write_view(
+    super_version: &SuperVersion,
+    view: &dyn IndexView,
+    values: ValueReader,
+    out: impl Write,
+) -> io::Result<u32> {
     // A copy of wrong keys could replace correct keys, and then outvote the last correct member.
     if let Some(difference) = super_version.marks().difference() {
         let reason = difference.description;
@@ -45,10 +89,10 @@ pub fn export(
     }
     let mut exporter = Exporter {
         frames: FrameWriter::start(out)?,
-        values: ValueReader::local(Arc::clone(super_version)),
+        values,
         changes: VecDeque::new(),
     };
-    exporter.write_all(&*view)?;
+    exporter.write_all(view)?;
     exporter.frames.finish()
 }
 

@@ -198,10 +198,10 @@ impl<W: Write> FrameWriter<W> {
         self.out.write_all(&checksum)
     }
 
-    /// Writes the end of the snapshot, and flushes the output.
-    pub(super) fn finish(mut self) -> io::Result<()> {
+    /// Writes the end of the snapshot, flushes the output, and returns the last checksum.
+    pub(super) fn finish(mut self) -> io::Result<u32> {
         self.write(&Item::End(()), &[])?;
-        self.out.flush()
+        self.out.flush().map(|()| self.checksum.finalize())
     }
 }
 

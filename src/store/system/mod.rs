@@ -6,12 +6,14 @@
 
 pub(crate) mod alarm;
 pub mod auth;
+pub(crate) mod backup;
 pub(crate) mod lease;
 mod row;
 
 use crate::index::IndexError;
 
 pub use alarm::Alarms;
+pub use backup::Backups;
 pub use lease::Lease;
 pub use row::{RowText, SystemBatch};
 
@@ -21,13 +23,14 @@ use row::{Row, invalid_row};
 type Describe = fn(&[u8], &[u8]) -> Option<RowText>;
 
 /// All tables, by id. The ids are part of the formats of index, snapshots and hashes.
-const TABLES: [(u8, Describe); 6] = [
+const TABLES: [(u8, Describe); 7] = [
     table::<Alarms>(),
     table::<Lease>(),
     table::<lease::LeaseKey>(),
     table::<auth::Settings>(),
     table::<auth::User>(),
     table::<auth::Role>(),
+    table::<Backups>(),
 ];
 
 const fn table<R: Row>() -> (u8, Describe) {

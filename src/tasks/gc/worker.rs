@@ -35,7 +35,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Minimum size of an active log segment that a requested run seals, in bytes.
 const ROTATED_BYTES_MIN: u64 = 4 << 20;
 /// Maximum time that a requested run waits until it can include this segment.
-const ROTATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// A continuous backup releases the log within 5 s.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(6);
 /// Niceness of the threads that copy: foreground threads get the processor first.
 const NICENESS: i32 = 10;
 
@@ -382,7 +383,22 @@ impl GcWorker {
         if space.disk.is_short() {
             lagging_bytes_max = lagging_bytes_max.min(space.disk.reserve_bytes);
         }
-        self.raft.purgeable(lagging_bytes_max)
+        let mut purgeable = self.raft.purgeable(lagging_bytes_max);
+        // A backup loses its log before space is short, so that a dead target never delays a write.
+        let garbage_max = space
+            .pressure
+            .map_or(u64::MAX, |pressure| pressure.allowed_bytes() / 2);
+        let backup_bytes_max = lagging_bytes_max
+            .min(garbage_max)
+            .min(space.disk.available_bytes());
+        let log = self.store.log();
+        for index in self.store.backups().log_indices(self.store.executor().clock_ms()) {
+            let is_complete = log.purged().is_none_or(|purged| purged.index <= index);
+            if is_complete && log.bytes_since(index) <= backup_bytes_max {
+                purgeable.index = purgeable.index.min(index);
+            }
+        }
+        purgeable
     }
 
     /// Purges the Raft log if it is longer than the log that is kept for a lagging member. A new member then

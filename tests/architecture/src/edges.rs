@@ -13,6 +13,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "nezha-gc",
             "nezha-vlog",
             "nezha-api",
+            "nezha-backup",
             "nezha-transport",
         ],
     ),
@@ -23,7 +24,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("nezha-transport", &[]),
     ("nezha-ycsb", &["nezha-api"]),
     ("nezha-ycsb-etcd", &["nezha-api", "nezha-ycsb"]),
-    ("kvctl", &["nezha-api", "nezha-ycsb"]),
+    ("nezha-backup", &["nezha-api", "nezha-vlog"]),
+    ("kvctl", &["nezha-api", "nezha-backup", "nezha-ycsb"]),
     (
         "nezha-baselines",
         &["nezha", "nezha-store", "nezha-gc", "nezha-vlog"],

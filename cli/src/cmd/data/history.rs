@@ -6,7 +6,8 @@ use crate::args::Format;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{format_bytes, format_table, lease_id, print, print_json_list};
-use crate::past::{PastArgs, format_time};
+use crate::past::PastArgs;
+use nezha_api::time::format_time;
 
 const EXAMPLES: &str = "\
 Examples:

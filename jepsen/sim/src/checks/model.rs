@@ -172,6 +172,7 @@ impl Model {
             Request::ClockMs(_) | Request::SetHistoryLimit(_) | Request::Compact(_) => {}
             Request::Alarm(_) => unreachable!("simulated clients do not change alarms"),
             Request::Auth(_) => unreachable!("simulated clients do not change users"),
+            Request::Backup(_) | Request::ForceRevision(_) => unreachable!("simulations have no backups"),
             Request::BumpRevision(_) => unreachable!("simulated clients do not bump the revision"),
         }
     }

@@ -1,6 +1,7 @@
 //! The public methods of the client, one file for each subject.
 
 pub(crate) mod auth;
+pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod etcd;
 pub(crate) mod history;

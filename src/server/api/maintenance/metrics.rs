@@ -177,6 +177,18 @@ impl MaintenanceHandler {
         let index = store.index();
         let (state, cache) = (index.state(), index.cache_stats());
         let (disk_bytes, disk) = (store.disk_bytes()?, store.disk_space()?);
+        let backups = store.backups();
+        let times = [
+            ("continuous", backups.continuous_ms),
+            ("single", backups.single_ms),
+        ];
+        let times = times.into_iter().filter(|(_, time_ms)| *time_ms > 0);
+        to.gauges(
+            "nezha_backup_timestamp_seconds",
+            "Newest time that a backup can restore.",
+            "kind",
+            &Vec::from_iter(times.map(|(kind, time_ms)| (kind, time_ms as f64 / 1000.0))),
+        );
         to.gauge(
             "nezha_alarms",
             "Number of alarms that clients have activated.",

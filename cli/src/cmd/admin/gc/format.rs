@@ -1,7 +1,7 @@
 use nezha_api::v1::{GcJob, GcSpace, GcStatusResponse, HistoryStatus};
 
 use crate::output::format_bytes;
-use crate::past::format_time;
+use nezha_api::time::format_time;
 
 /// Formats the gc status of a member as one line.
 pub fn summary(status: &GcStatusResponse) -> String {

@@ -8,7 +8,7 @@ use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, cause};
 use crate::output::{HeaderJson, format_bytes, format_table, print, print_json_list};
-use crate::past::format_time;
+use nezha_api::time::format_time;
 
 /// Shown by `kvctl gc status --help`.
 pub const EXAMPLES: &str = "\

@@ -1,0 +1,258 @@
+//! Finds the states that the files of a target can restore, and the files that are no longer needed.
+
+use futures::TryStreamExt;
+use nezha_api::time::format_time;
+use nezha_api::v1::LogPosition;
+
+use crate::error::BackupError;
+use crate::file::{BackupFile, EXTENSION, Header, cluster_of};
+use crate::target::Target;
+
+/// The state to restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestorePoint {
+    /// The newest state.
+    End,
+    /// The state with this revision.
+    Revision(u64),
+    /// The state at this time, in milliseconds since 1970.
+    Time(u64),
+}
+
+/// Consecutive states that can be restored: a snapshot, and the files of its chain that follow without a gap.
+#[derive(Debug)]
+pub struct Span<'c> {
+    /// At least one, oldest first.
+    pub snapshots: Vec<&'c BackupFile>,
+    /// The log after the first snapshot.
+    logs: Vec<&'c BackupFile>,
+    /// Whether the chain has later log files, but not the next one.
+    pub is_broken: bool,
+}
+
+impl<'c> Span<'c> {
+    /// Returns the oldest state.
+    pub fn start(&self) -> &'c LogPosition {
+        self.snapshots[0].end()
+    }
+
+    /// Returns the file with the newest state.
+    pub fn last(&self) -> &'c BackupFile {
+        self.logs.last().unwrap_or(&self.snapshots[0])
+    }
+
+    /// Returns the length of all files.
+    pub fn bytes(&self) -> u64 {
+        self.snapshots
+            .iter()
+            .chain(&self.logs)
+            .map(|file| file.bytes)
+            .sum()
+    }
+
+    /// Returns `snapshot` and the following log files, up to the first file whose end `is_enough`.
+    pub fn files_from(
+        &self,
+        snapshot: &BackupFile,
+        is_enough: impl Fn(&LogPosition) -> bool,
+    ) -> Vec<BackupFile> {
+        let mut files = vec![snapshot.clone()];
+        let covered = self
+            .logs
+            .partition_point(|log| log.end().index <= snapshot.end().index);
+        for log in &self.logs[covered..] {
+            if files.last().is_some_and(|last| is_enough(last.end())) {
+                break;
+            }
+            files.push((*log).clone());
+        }
+        files
+    }
+}
+
+/// The files of a target. Memory: about 350 bytes for each file.
+#[derive(Debug)]
+pub struct Catalog {
+    target: Target,
+    /// By chain, and then by the log index at which they start. A snapshot precedes the log after it.
+    files: Vec<BackupFile>,
+}
+
+impl Catalog {
+    pub(crate) fn new(target: &Target, mut files: Vec<BackupFile>) -> Catalog {
+        fn order(file: &BackupFile) -> (&str, u64, bool) {
+            let end = file.end().index;
+            (
+                &file.header.chain,
+                file.header.after.unwrap_or(end),
+                !file.is_snapshot(),
+            )
+        }
+        files.sort_by(|a, b| order(a).cmp(&order(b)));
+        let target = target.clone();
+        Catalog { target, files }
+    }
+
+    /// Lists the chains of a folder, without single backups.
+    pub async fn of_chains(target: &Target) -> Result<Catalog, BackupError> {
+        let mut files = Vec::new();
+        // Other folders may be large or unreadable, such as lost+found.
+        for folder in target
+            .store
+            .list_with_delimiter(Some(&target.root))
+            .await?
+            .common_prefixes
+        {
+            let Some(chain) = folder.filename().filter(|name| cluster_of(name).is_some()) else {
+                continue;
+            };
+            let mut listing = target.store.list(Some(&folder));
+            while let Some(meta) = listing.try_next().await? {
+                let header = meta
+                    .location
+                    .filename()
+                    .and_then(|name| Header::from_path(chain, name));
+                files.extend(header.map(|header| BackupFile::new(meta, header)));
+            }
+        }
+        Ok(Catalog::new(target, files))
+    }
+
+    /// Lists a target, and reads the header of each single backup.
+    ///
+    /// Errors: `Invalid` if it has no snapshot; `Corruption` of such a header.
+    pub async fn read(target: &Target) -> Result<Catalog, BackupError> {
+        let (mut files, singles) = match target.as_file().await? {
+            Some(file) => (Vec::new(), vec![file]),
+            None => {
+                let mut singles = target
+                    .store
+                    .list_with_delimiter(Some(&target.root))
+                    .await?
+                    .objects;
+                singles.retain(|meta| meta.location.as_ref().ends_with(EXTENSION));
+                (Catalog::of_chains(target).await?.files, singles)
+            }
+        };
+        for meta in singles {
+            let mut file = BackupFile::new(meta, Header::default());
+            file.header = target.read_header(&file).await?;
+            files.push(file);
+        }
+        if !files.iter().any(BackupFile::is_snapshot) {
+            let reason = "no backup found. Next: check the path, or wait for the first snapshot";
+            return Err(target.invalid(reason));
+        }
+        Ok(Catalog::new(target, files))
+    }
+
+    /// Returns all files, by chain.
+    pub fn files(&self) -> &[BackupFile] {
+        &self.files
+    }
+
+    fn chains(&self) -> impl Iterator<Item = &[BackupFile]> {
+        self.files.chunk_by(|a, b| a.header.chain == b.header.chain)
+    }
+
+    /// Returns the spans, by the time of their end.
+    pub fn spans(&self) -> Vec<Span<'_>> {
+        let mut spans: Vec<Span<'_>> = self.chains().flat_map(spans_of).collect();
+        spans.sort_by_key(|span| span.last().end().time_ms);
+        spans
+    }
+
+    /// Errors: `MissingFiles` if `span` is broken.
+    pub fn check(&self, span: &Span<'_>) -> Result<(), BackupError> {
+        if !span.is_broken {
+            return Ok(());
+        }
+        Err(BackupError::MissingFiles {
+            file: self.target.name_of(span.last()),
+            time: format_time(span.last().end().time_ms),
+        })
+    }
+
+    /// Returns the snapshot and the log files that a restore of `point` needs, from the newest span that has
+    /// it.
+    ///
+    /// Errors: `Invalid` if no span has the point; `MissingFiles` if that is the cause.
+    pub fn plan(&self, point: RestorePoint) -> Result<Vec<BackupFile>, BackupError> {
+        let compare = |position: &LogPosition| match point {
+            RestorePoint::End => std::cmp::Ordering::Less,
+            RestorePoint::Revision(revision) => position.revision.cmp(&revision),
+            RestorePoint::Time(time_ms) => position.time_ms.cmp(&time_ms),
+        };
+        let mut earlier = None;
+        for span in self.spans().into_iter().rev() {
+            let Some(snapshot) = span.snapshots.iter().rfind(|file| compare(file.end()).is_le()) else {
+                continue;
+            };
+            let files = span.files_from(snapshot, |end| compare(end).is_ge());
+            if point == RestorePoint::End {
+                return self.check(&span).map(|()| files);
+            }
+            if files.last().is_some_and(|last| compare(last.end()).is_ge()) {
+                return Ok(files);
+            }
+            earlier.get_or_insert(span);
+        }
+        let mut nearest = "all its states are newer".to_owned();
+        if let Some(span) = earlier {
+            self.check(&span)?;
+            let (revision, time) = (span.last().end().revision, format_time(span.last().end().time_ms));
+            nearest = format!("the newest state before it is revision {revision} at {time}");
+        }
+        Err(self.target.invalid(format!(
+            "the backup lacks the requested state; {nearest}. Next: choose one from `kvctl backup list`"
+        )))
+    }
+
+    /// Returns the files that no state from `since_ms` on needs, snapshots first: an interrupted deletion
+    /// then breaks no span. `chain` is the one that is being written.
+    pub fn obsolete_files(&self, since_ms: u64, chain: &str) -> Vec<&BackupFile> {
+        let newest = self.spans().last().map(|span| span.last().header.chain.as_str());
+        let mut obsolete = Vec::new();
+        for files in self.chains() {
+            let name = files[0].header.chain.as_str();
+            let is_old = |file: &BackupFile| file.end().time_ms < since_ms;
+            if name != chain && Some(name) != newest && files.iter().all(is_old) {
+                obsolete.extend(files);
+            } else if let Some(kept) = files.iter().rfind(|file| file.is_snapshot() && is_old(file)) {
+                obsolete.extend(files.iter().filter(|file| file.end().index < kept.end().index));
+            }
+        }
+        obsolete.sort_by_key(|file| !file.is_snapshot());
+        obsolete
+    }
+}
+
+/// Returns the spans of one chain.
+fn spans_of(files: &[BackupFile]) -> Vec<Span<'_>> {
+    let mut spans: Vec<Span<'_>> = Vec::new();
+    // The log file with the highest end so far. A snapshot may lie within it.
+    let mut last_log: Option<&BackupFile> = None;
+    for file in files {
+        let index = file.end().index;
+        let reached = spans.last().map(|span| span.last().end().index);
+        match (file.header.after, spans.last_mut()) {
+            (None, Some(span)) if Some(index) <= reached => span.snapshots.push(file),
+            (None, _) => spans.push(Span {
+                snapshots: vec![file],
+                logs: Vec::from_iter(last_log.filter(|log| log.end().index > index)),
+                is_broken: false,
+            }),
+            (after, _) if after > reached && !planted!("backup-gap-hidden") => {}
+            (_, Some(span)) if Some(index) > reached => span.logs.push(file),
+            _ => {}
+        }
+        if !file.is_snapshot() && last_log.is_none_or(|log| log.end().index < index) {
+            last_log = Some(file);
+        }
+    }
+    let last_after = files.iter().filter_map(|file| file.header.after).max();
+    for span in &mut spans {
+        span.is_broken = last_after > Some(span.last().end().index);
+    }
+    spans
+}

@@ -1,0 +1,87 @@
+use nezha_api::v1::LogPosition;
+
+use crate::RestorePoint::{End, Revision, Time};
+use crate::{BackupFile, Catalog, Header, RestorePoint, Target};
+
+/// Parses files such as `a5`, a snapshot of chain a, and `a5-9`, a log file. Index, revision and time are
+/// equal.
+fn catalog(files: &str) -> Catalog {
+    let file = |text: &str| {
+        let (chain, numbers) = text.split_at(1);
+        let mut numbers = numbers.rsplit('-').map(|number| number.parse().unwrap());
+        let index = numbers.next().unwrap();
+        let end = LogPosition {
+            index,
+            revision: index,
+            time_ms: index,
+            ..LogPosition::default()
+        };
+        let (chain, after) = (chain.to_owned(), numbers.next());
+        BackupFile {
+            path: format!("backups/{text}").into(),
+            bytes: 1,
+            header: Header { chain, after, end },
+        }
+    };
+    Catalog::new(
+        &Target::new("/backups").unwrap(),
+        files.rsplit(' ').map(file).collect(),
+    )
+}
+
+fn names<'f>(files: impl IntoIterator<Item = &'f BackupFile>) -> String {
+    Vec::from_iter(files.into_iter().map(|file| file.path.filename().unwrap())).join(" ")
+}
+
+fn plan(files: &str, point: RestorePoint) -> String {
+    let plan = catalog(files).plan(point);
+    plan.map_or_else(|error| error.to_string(), |files| names(&files))
+}
+
+#[test]
+fn a_plan_starts_at_the_newest_snapshot_before_its_point() {
+    let files = "a1-3 a3-6 a5 a6-9 a9-12 a10 a12-15 b20 b20-25";
+    assert_eq!(plan(files, Revision(5)), "a5");
+    assert_eq!(plan(files, Revision(9)), "a5 a3-6 a6-9");
+    assert_eq!(plan(files, Time(13)), "a10 a9-12 a12-15");
+    assert_eq!(plan(files, End), "b20 b20-25");
+    assert!(plan(files, Time(4)).contains("all its states are newer"));
+    assert!(plan(files, Time(17)).contains("before it is revision 15"));
+    assert!(plan(files, Time(26)).contains("before it is revision 25"));
+}
+
+#[test]
+fn a_single_backup_does_not_hide_a_chain() {
+    assert_eq!(plan("a1 a1-9 b5", End), "a1 a1-9");
+    assert_eq!(plan("a1 a1-9 b5", Time(6)), "a1 a1-9");
+}
+
+#[test]
+fn log_files_of_two_writers_may_overlap() {
+    assert_eq!(plan("a1 a1-8 a2-4 a4-9 a8-12", End), "a1 a1-8 a4-9 a8-12");
+}
+
+#[test]
+fn missing_log_files_break_a_span() {
+    let broken = |files| Vec::from_iter(catalog(files).spans().iter().map(|span| span.is_broken));
+    assert_eq!(broken("a1 a1-4 a6-9"), [true]);
+    assert_eq!(broken("a1 a4-6"), [true]);
+    assert_eq!(broken("a1 a1-4 a6 a6-9"), [true, false]);
+    assert_eq!(
+        broken("a1 a1-4 a6"),
+        [false, false],
+        "the log has not reached a6 yet"
+    );
+    assert!(plan("a1 a1-4 a6-9", End).contains("missing after /backups/a1-4"));
+    assert_eq!(plan("a1 a1-4 a6-9", Time(4)), "a1 a1-4");
+}
+
+#[test]
+fn retention_keeps_each_time_within_it_and_the_newest_snapshot() {
+    let catalog = catalog("a1 a1-4 b5 b5-8 b8-12 b10 b12-15 b14 c20-22");
+    let obsolete = |since_ms| names(catalog.obsolete_files(since_ms, "c"));
+    assert_eq!(obsolete(4), "");
+    assert_eq!(obsolete(9), "a1 a1-4");
+    assert_eq!(obsolete(11), "a1 b5 a1-4 b5-8");
+    assert_eq!(obsolete(99), "a1 b5 b10 a1-4 b5-8 b8-12");
+}

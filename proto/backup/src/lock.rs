@@ -1,0 +1,124 @@
+//! Lets one continuous backup at a time write to a target.
+//!
+//! A folder has a file lock. On S3, the owner rewrites an object regularly, and another process takes over
+//! if the object stays unchanged. This needs neither equal clocks nor conditional writes. Two processes may
+//! write for a short time. That is safe, because files never change, and log files may overlap.
+
+use std::fs::{self, File, TryLockError};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use object_store::{Error, ObjectStoreExt};
+use tokio::time::sleep;
+
+use crate::error::BackupError;
+use crate::file::Header;
+use crate::target::Target;
+
+const LOCK: &str = "LOCK";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time without a renewal after which the lock on S3 is free.
+const EXPIRY: Duration = Duration::from_secs(8);
+
+/// The lock of a target, for one process.
+pub struct TargetLock {
+    target: Target,
+    /// Start of the content of the object while this process owns it.
+    owner: String,
+    /// The locked file of a folder.
+    file: Option<File>,
+}
+
+impl TargetLock {
+    /// Creates a lock that is not acquired yet.
+    pub fn new(target: Target) -> TargetLock {
+        TargetLock {
+            target,
+            owner: format!("{:032x}", rand::random::<u128>()),
+            file: None,
+        }
+    }
+
+    /// Waits until this process owns the lock. Calls `on_wait` if another process owns it.
+    pub async fn acquire(&mut self, on_wait: impl FnOnce()) -> Result<(), BackupError> {
+        let mut on_wait = Some(on_wait);
+        let mut last_seen = (Bytes::new(), Instant::now());
+        while !self.try_acquire(&mut last_seen).await? {
+            if let Some(on_wait) = on_wait.take() {
+                on_wait();
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn try_acquire(&mut self, last_seen: &mut (Bytes, Instant)) -> Result<bool, BackupError> {
+        if let Some(folder) = &self.target.local_path {
+            self.file = None;
+            self.file = lock_folder(folder)?;
+            return Ok(self.file.is_some());
+        }
+        if let Some(content) = self.other_owner().await? {
+            if content != last_seen.0 {
+                *last_seen = (content, Instant::now());
+            }
+            if last_seen.1.elapsed() < EXPIRY {
+                return Ok(false);
+            }
+        }
+        self.renew().await.map(|()| true)
+    }
+
+    /// Renews the lock until another process has taken it.
+    pub async fn wait_lost(&self) -> Result<(), BackupError> {
+        loop {
+            sleep(RENEWAL_INTERVAL).await;
+            if self.file.is_none() {
+                if self.other_owner().await?.is_some() {
+                    return Ok(());
+                }
+                self.renew().await?;
+            }
+        }
+    }
+
+    /// Returns the content of the object if another process has written it.
+    async fn other_owner(&self) -> Result<Option<Bytes>, BackupError> {
+        let content = match self.target.store.get(&self.target.join(LOCK)).await {
+            Err(Error::NotFound { .. }) => return Ok(None),
+            found => found?.bytes().await?,
+        };
+        Ok(Some(content).filter(|content| !content.starts_with(self.owner.as_bytes())))
+    }
+
+    async fn renew(&self) -> Result<(), BackupError> {
+        let content = format!("{} {}\n", self.owner, rand::random::<u64>());
+        self.target
+            .store
+            .put(&self.target.join(LOCK), content.into())
+            .await?;
+        Ok(())
+    }
+}
+
+/// Locks a folder, and deletes the incomplete files of its chains. Returns `None` if it is locked.
+fn lock_folder(folder: &Path) -> std::io::Result<Option<File>> {
+    nezha_vlog::fs::create_dir_durable(&nezha_vlog::fs::OsFs, folder)?;
+    let file = File::create(folder.join(LOCK))?;
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => return Ok(None),
+        locked => locked?,
+    }
+    for chain in fs::read_dir(folder)?.flatten() {
+        for entry in fs::read_dir(chain.path()).into_iter().flatten().flatten() {
+            if let Some((name, _)) = entry.file_name().to_string_lossy().split_once('#')
+                && Header::from_path(&chain.file_name().to_string_lossy(), name).is_some()
+            {
+                fs::remove_file(entry.path())?;
+            }
+        }
+    }
+    Ok(Some(file))
+}

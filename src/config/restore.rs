@@ -1,0 +1,59 @@
+//! The options that start a new cluster from a backup.
+
+use clap::{ArgAction, Args};
+use nezha_api::time::parse_time;
+use nezha_backup::RestorePoint;
+
+use super::error::ConfigError;
+use super::membership::Bootstrap;
+
+/// The backup to restore, and its state.
+#[derive(Debug, Clone, PartialEq, Args)]
+pub struct RestoreOptions {
+    /// Create the cluster with the data of this backup: a file, a folder, or s3://BUCKET/PATH. Set it on all
+    /// members of --initial-cluster; the one whose name sorts first reads it. A member with data ignores it
+    #[arg(long, value_name = "TARGET", help_heading = "Restore")]
+    pub restore_from: Option<String>,
+    /// Restore the state at this time, to within a second, such as 2026-12-24T18:30:00Z [default: the newest]
+    #[arg(long, value_name = "TIME", value_parser = parse_time, help_heading = "Restore")]
+    restore_at: Option<u64>,
+    /// Restore the state at this revision
+    #[arg(
+        long,
+        value_name = "N",
+        conflicts_with = "restore_at",
+        help_heading = "Restore"
+    )]
+    restore_revision: Option<u64>,
+    /// Keep the revision and the history of the backup. Watches of the old cluster then miss changes without
+    /// an error
+    #[arg(long, value_name = "BOOL", default_value = "false", help_heading = "Restore")]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub restore_keep_revision: bool,
+}
+
+impl RestoreOptions {
+    /// Returns the state to restore.
+    pub fn point(&self) -> RestorePoint {
+        let revision = self.restore_revision.map(RestorePoint::Revision);
+        revision
+            .or(self.restore_at.map(RestorePoint::Time))
+            .unwrap_or(RestorePoint::End)
+    }
+
+    pub(super) fn check(&self, bootstrap: &Bootstrap) -> Result<(), ConfigError> {
+        match &self.restore_from {
+            None if self.point() != RestorePoint::End || self.restore_keep_revision => {
+                Err(ConfigError::Missing {
+                    option: "restore-from",
+                })
+            }
+            Some(target) if !matches!(bootstrap, Bootstrap::InitialCluster(_)) => {
+                let reason =
+                    "a restore creates a cluster; set --initial-cluster and --initial-cluster-state new";
+                Err(ConfigError::invalid("restore-from", target, reason))
+            }
+            _ => Ok(()),
+        }
+    }
+}

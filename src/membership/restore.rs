@@ -1,0 +1,215 @@
+//! `--restore-from`: the first member of a new cluster reads a backup into its empty store.
+//!
+//! It then replaces the members by those of `--initial-cluster`. They elect it, because only it has a log,
+//! and receive its snapshot.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use nezha_api::log::request::Request;
+use nezha_api::time::format_time;
+use nezha_api::v1::LogPosition;
+use nezha_backup::{BackupError, BackupFile, Catalog, Item, RestorePoint, Target};
+use nezha_store::{StoreError, command};
+use nezha_vlog::{Entry, Payload};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use crate::config::RestoreOptions;
+use crate::raft::{MemberAddrs, NodeId, OfflineStore, decode_entries};
+
+/// Interval of reports about the progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Error of a restore.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// The backup cannot be read, or lacks the requested state.
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    /// Writing the store failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// Restores the backup at `target`, for member `id` of a cluster of `voters`. Blocking; needs a runtime.
+pub fn restore(
+    target: &str,
+    options: &RestoreOptions,
+    mut store: OfflineStore,
+    (id, voters): (NodeId, BTreeMap<NodeId, MemberAddrs>),
+) -> Result<(), RestoreError> {
+    let report = |percent| tracing::info!(from = target, percent, "restoring a backup");
+    report(0);
+    let (target, point) = (Target::new(target)?, options.point());
+    let files = Handle::current().block_on(Catalog::read(&target))?.plan(point)?;
+    let mut reader = BackupReader::new(&target, &files, &report);
+    reader.install_snapshot(&mut store)?;
+    reader.replay_log(&mut store, point, u64::MAX)?;
+    let (state, end) = (store.store.index().state(), files[files.len() - 1].end());
+    let time_ms = match point {
+        RestorePoint::Revision(revision) if revision != state.revision => {
+            let (target, reason) = (
+                target.to_string(),
+                format!("an import has skipped revision {revision}"),
+            );
+            return Err(BackupError::Invalid { target, reason }.into());
+        }
+        RestorePoint::Time(time_ms) => time_ms,
+        RestorePoint::Revision(_) | RestorePoint::End => end.time_ms,
+    };
+    let new_revision = store.force_new_cluster(id, voters, options.restore_keep_revision)?;
+    tracing::info!(
+        old_cluster = format!("{:016x}", end.cluster_id),
+        time = format_time(time_ms),
+        revision = state.revision,
+        keys = state.keys,
+        new_revision,
+        "restored a backup"
+    );
+    Ok(())
+}
+
+/// Reads a snapshot and the log files after it into an empty store. Blocking: every method.
+pub struct BackupReader<'a> {
+    target: &'a Target,
+    /// The current file and the later ones.
+    files: &'a [BackupFile],
+    items: mpsc::Receiver<Result<Item, BackupError>>,
+    /// Offset of the last data frame in the current file.
+    offset: u64,
+    /// Length of the earlier files, and of all files.
+    read_bytes: u64,
+    total_bytes: u64,
+    report: &'a dyn Fn(u64),
+    reported_at: Instant,
+}
+
+impl<'a> BackupReader<'a> {
+    /// Starts to read `files` on the current runtime. `report` regularly receives the progress in percent.
+    pub fn new(target: &'a Target, files: &'a [BackupFile], report: &'a dyn Fn(u64)) -> Self {
+        Self {
+            target,
+            files,
+            items: target.read(files.to_vec()),
+            offset: 0,
+            read_bytes: 0,
+            total_bytes: files.iter().map(|file| file.bytes).sum(),
+            report,
+            reported_at: Instant::now(),
+        }
+    }
+
+    fn next_item(&mut self) -> Result<Item, BackupError> {
+        let item = self
+            .items
+            .blocking_recv()
+            .expect("each file ends with an item or an error")?;
+        if let Item::Data { offset, .. } = item {
+            self.offset = offset;
+        }
+        if self.reported_at.elapsed() >= PROGRESS_INTERVAL {
+            self.reported_at = Instant::now();
+            (self.report)((self.read_bytes + self.offset) * 100 / self.total_bytes);
+        }
+        Ok(item)
+    }
+
+    fn corrupt(&self, reason: impl ToString) -> RestoreError {
+        RestoreError::Backup(BackupError::Corruption {
+            file: self.target.name_of(&self.files[0]),
+            offset: self.offset,
+            reason: reason.to_string(),
+        })
+    }
+
+    fn import_error(&self, error: StoreError) -> RestoreError {
+        match error {
+            StoreError::InvalidSnapshot { .. } => self.corrupt(error),
+            error => error.into(),
+        }
+    }
+
+    /// Checks that the store has the state that the cluster had at the `end` of the file, and starts the next
+    /// file.
+    fn end_file(&mut self, store: &OfflineStore, end: LogPosition) -> Result<(), RestoreError> {
+        let found = store.store.index().state().position(end.cluster_id, end.time_ms);
+        if found != end {
+            return Err(self.corrupt(format!("it restores {found:?}, but the cluster had {end:?}")));
+        }
+        self.read_bytes += self.files[0].bytes;
+        (self.files, self.offset) = (&self.files[1..], 0);
+        Ok(())
+    }
+
+    /// Installs the first file, and returns the state hash that it contains.
+    pub fn install_snapshot(&mut self, store: &mut OfflineStore) -> Result<Bytes, RestoreError> {
+        let mut import = store.store.import()?;
+        loop {
+            match self.next_item()? {
+                Item::Data { data, .. } => {
+                    import.write_all(&data).map_err(|error| match error.downcast() {
+                        Ok(error) => self.import_error(error),
+                        Err(error) => BackupError::Io(error).into(),
+                    })?
+                }
+                Item::End { header, state_hash } => {
+                    store.install(import).map_err(|error| self.import_error(error))?;
+                    return self.end_file(store, header.end).map(|()| state_hash);
+                }
+            }
+        }
+    }
+
+    /// Applies the log files up to `point`, and at most up to `last_index`. Both lie in the last file, which
+    /// is still verified to its end.
+    pub fn replay_log(
+        mut self,
+        store: &mut OfflineStore,
+        point: RestorePoint,
+        mut last_index: u64,
+    ) -> Result<(), RestoreError> {
+        let (revision_max, time_max) = match point {
+            RestorePoint::End => (u64::MAX, u64::MAX),
+            RestorePoint::Revision(revision) => (revision, u64::MAX),
+            RestorePoint::Time(time_ms) => (u64::MAX, time_ms),
+        };
+        while let Some(file) = self.files.first() {
+            let mut entries = match self.next_item()? {
+                Item::Data { data, .. } => decode_entries(data).map_err(|error| self.corrupt(error))?,
+                Item::End { header, .. } if header.end.index > last_index => break,
+                Item::End { header, .. } => {
+                    self.end_file(store, header.end)?;
+                    continue;
+                }
+            };
+            if file.end().time_ms > time_max
+                && let Some(late) = entries.iter().find(|entry| clock_of(entry) > Some(time_max))
+            {
+                last_index = last_index.min(late.log_id.index.saturating_sub(1));
+            }
+            // The file may overlap the snapshot or the previous file.
+            let wanted = store.store.applied_index() + 1..=last_index;
+            entries.retain(|entry| wanted.contains(&entry.log_id.index));
+            store.replay(entries, revision_max)?;
+            if store.store.index().revision() >= revision_max {
+                last_index = store.store.applied_index();
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the time that `entry` states for the entries after it, in milliseconds since 1970.
+fn clock_of(entry: &Entry) -> Option<u64> {
+    let Payload::Command(command) = &entry.payload else {
+        return None;
+    };
+    match command::decode_request(&Bytes::copy_from_slice(command.request()), entry.log_id.index).ok()? {
+        (_, Request::ClockMs(clock_ms)) => Some(clock_ms),
+        (_, Request::SetHistoryLimit(limit)) => Some(limit.clock_ms),
+        _ => None,
+    }
+}

@@ -1,0 +1,191 @@
+//! Changes a store while Raft does not run: replays a backup, and starts a new cluster with its data.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use nezha_api::log::auth_change::Change;
+use nezha_api::log::request::Request;
+use nezha_api::log::{AuthChange, Secret};
+use nezha_store::data_dir::{DataDir, io_error};
+use nezha_store::index::{RocksEngine, RocksOptions};
+use nezha_store::{ApplyContext, SnapshotImport, Store, StoreError, StoreOptions, command};
+use nezha_vlog::{Entry, LogId, Payload, Seq, Vote, Writer};
+
+use crate::raft::types::codec::{encode_membership, max_node_id};
+use crate::raft::types::{MemberAddrs, Membership, NodeId};
+
+/// The start of 2026, in milliseconds since 1970.
+const EPOCH_MS: u64 = 1_767_225_600_000;
+/// Increase of a revision that is already above the clock, as etcd advises.
+const REVISION_BUMP: u64 = 1_000_000_000;
+/// Maximum number of entries that one call applies.
+const APPLY_ENTRIES_MAX: u64 = 4096;
+
+/// Returns a revision above all that the lost cluster and earlier restores of it have reached: the
+/// microseconds since 2026. No cluster commits a million revisions per second.
+fn raised_revision(revision: u64, clock_ms: u64) -> u64 {
+    // JSON parsers are exact only up to 2^53.
+    let micros = clock_ms
+        .saturating_sub(EPOCH_MS)
+        .saturating_mul(1000)
+        .min(1 << 52);
+    if micros > revision {
+        micros
+    } else {
+        revision + REVISION_BUMP
+    }
+}
+
+/// A store whose log this thread writes. Blocking: every method.
+pub struct OfflineStore {
+    /// The store.
+    pub store: Store,
+    writer: Writer,
+}
+
+impl OfflineStore {
+    /// Takes the results of [`Store::open`].
+    pub fn new(store: Store, writer: Writer) -> Self {
+        Self { store, writer }
+    }
+
+    /// Opens or creates the store in `data`, with default settings.
+    pub fn open(data: Arc<DataDir>) -> Result<Self, StoreError> {
+        let engine = Arc::new(RocksEngine::new(&RocksOptions::default()));
+        let (store, writer, _) = Store::open(data, engine, StoreOptions::default())?;
+        Ok(Self { store, writer })
+    }
+
+    fn log_error(&self, error: nezha_vlog::Error) -> StoreError {
+        StoreError::log(&self.store.data().log_dir(), error)
+    }
+
+    /// Makes a submission to the log durable.
+    fn sync(&mut self, submitted: Result<Seq, nezha_vlog::Error>) -> Result<(), StoreError> {
+        let seq = submitted.map_err(|error| self.log_error(error))?;
+        while self.store.log().durable_seq() < seq {
+            if self
+                .writer
+                .flush()
+                .map_err(|error| self.log_error(error))?
+                .is_none()
+            {
+                let failed = io_error("write", self.store.data().path());
+                return Err(failed(io::ErrorKind::StorageFull.into()).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Installs a snapshot in a store with an empty log.
+    pub fn install(&mut self, import: SnapshotImport) -> Result<(), StoreError> {
+        let staged = import.finish()?;
+        self.store.install(&staged)?;
+        self.sync(self.store.log().purge(staged.applied(), Box::new(|_| {})))
+    }
+
+    /// Appends entries, and applies the log until the store has `revision_max`. Removes the later entries.
+    pub fn replay(&mut self, entries: Vec<Entry>, revision_max: u64) -> Result<(), StoreError> {
+        let log = self.store.log().clone();
+        self.sync(log.append(entries, Box::new(|_| {})))?;
+        let context = ApplyContext {
+            max_node_id: &max_node_id,
+            responds: &|_| false,
+            on_changes: None,
+        };
+        loop {
+            let state = self.store.index().state();
+            let applied = state.applied.map(|id| id.index);
+            if state.revision >= revision_max {
+                return self.sync(log.truncate_after(applied, Box::new(|_| {})));
+            }
+            // An entry that changes keys adds one revision.
+            let count = APPLY_ENTRIES_MAX.min(revision_max - state.revision);
+            let next = applied.map_or(0, |applied| applied + 1);
+            let read = log.entries_without_values(next..next + count, self.store.options().inline_value_max);
+            let entries = read.map_err(|error| self.log_error(error))?;
+            if entries.is_empty() {
+                return Ok(());
+            }
+            self.store.apply(entries, &context)?;
+        }
+    }
+
+    /// Makes `voters` the only members, like etcd's `--force-new-cluster`, and replaces the key of tokens.
+    /// Unless `keeps_revision`, raises the revision and drops the history. Returns the new revision.
+    ///
+    /// Applies the whole log. This includes entries that may not have reached a majority, because
+    /// acknowledged writes may be among them. `id` is this member.
+    pub fn force_new_cluster(
+        mut self,
+        id: NodeId,
+        voters: BTreeMap<NodeId, MemberAddrs>,
+        keeps_revision: bool,
+    ) -> Result<u64, StoreError> {
+        self.replay(Vec::new(), u64::MAX)?;
+        let mut requests = Vec::new();
+        if self.store.auth().is_enabled() {
+            let bytes = rand::random::<[u8; 32]>().to_vec().into();
+            let change = Some(Change::ReplaceTokenKey(Secret { bytes }));
+            requests.push(Request::Auth(AuthChange { change }));
+        }
+        if !keeps_revision && !planted!("restore-keeps-revision") {
+            let (revision, clock_ms) = (self.store.index().revision(), self.store.executor().clock_ms());
+            // The history starts now: it has no state of the time since the backup.
+            requests.push(Request::ClockMs(clock_ms));
+            requests.push(Request::ForceRevision(raised_revision(revision, clock_ms)));
+        }
+        let log = self.store.log().clone();
+        let last = log.last_log_id();
+        let term = log
+            .vote()
+            .map(|vote| vote.term)
+            .max(last.map(|last| last.term))
+            .unwrap_or(0)
+            + 1;
+        let first = last.map_or(0, |last| last.index + 1);
+        let membership = Membership::new(vec![voters.keys().copied().collect()], voters);
+        let membership = encode_membership(&membership.expect("each voter has a node"));
+        let entry = |index, payload| Entry {
+            log_id: LogId::new(term, id, index),
+            payload,
+        };
+        let mut entries = vec![entry(first, Payload::Membership(membership))];
+        for (index, request) in (first + 1..).zip(requests) {
+            entries.push(entry(
+                index,
+                Payload::Command(command::request(request).seal(index)),
+            ));
+        }
+        // The term of an entry must not be above the vote.
+        self.sync(log.save_vote(
+            Vote {
+                term,
+                node: id,
+                committed: false,
+            },
+            Box::new(|_| {}),
+        ))?;
+        self.replay(entries, u64::MAX)?;
+        self.sync(log.save_committed(log.last_log_id()))?;
+        self.store.flush()?;
+        Ok(self.store.index().revision())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_restore_of_the_same_backup_has_a_higher_revision() {
+        let first = raised_revision(7, EPOCH_MS + 60_000);
+        assert_eq!(raised_revision(7, EPOCH_MS + 61_000), first + 1_000_000);
+        assert_eq!(
+            raised_revision(first, 0),
+            first + REVISION_BUMP,
+            "the clock is wrong"
+        );
+    }
+}

@@ -1,0 +1,165 @@
+//! `BackupService`: returns snapshots and log entries to `kvctl backup`, and records its progress.
+
+mod transfer;
+
+use std::sync::Arc;
+
+use nezha_api::errors;
+use nezha_api::log::BackupProgress;
+use nezha_api::log::request::Request;
+use nezha_api::v1::{
+    GetPositionRequest, GetPositionResponse, LogPosition, ReadLogRequest, ReadLogResponse,
+    ReadSnapshotRequest, ReadSnapshotResponse, RecordBackupRequest, RecordBackupResponse,
+};
+use nezha_store::{StoreError, command};
+use tonic::Status;
+
+use super::kv::KvHandler;
+use crate::node_state::NodeState;
+use crate::raft::encode_entries;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::refusal::refusal_status;
+use crate::server::memory::{Admitted, Purpose, Reply};
+use crate::space::WriteController;
+use transfer::{CHUNK_BYTES, Transfers};
+
+/// Maximum length of the name of a chain.
+const CHAIN_BYTES_MAX: usize = 64;
+/// Upper bound of the bytes that a snapshot adds to the record of a key.
+const FRAME_OVERHEAD_BYTES: u64 = 48;
+
+/// Implements `BackupService`.
+pub struct BackupHandler {
+    node: Arc<NodeState>,
+    kv: Arc<KvHandler>,
+    transfers: Arc<Transfers>,
+}
+
+impl BackupHandler {
+    /// Creates the service for the node of `kv`.
+    pub fn new(kv: Arc<KvHandler>, write_controller: Arc<WriteController>) -> Self {
+        let node = kv.node.clone();
+        let transfers = Arc::new(Transfers::new(node.clone(), write_controller));
+        Self { node, kv, transfers }
+    }
+
+    /// Waits until this member has applied all acknowledged writes. Returns the time before the wait.
+    async fn catch_up(&self, call: &CallContext) -> Result<u64, Status> {
+        let time_ms = self.node.store.executor().clock_ms();
+        self.node.read_point(false, call).await.map(|_| time_ms)
+    }
+
+    /// Returns the current position, and whether the log follows an earlier one.
+    pub async fn get_position(
+        &self,
+        request: GetPositionRequest,
+        call: CallContext,
+    ) -> Reply<GetPositionResponse> {
+        let time_ms = self.catch_up(&call).await?;
+        let (header, log) = (self.node.local_header(), self.node.store.log());
+        let position = self
+            .node
+            .store
+            .index()
+            .state()
+            .position(header.cluster_id, time_ms);
+        // The term differs if all members were started from older copies of their disks.
+        let is_in_log = |after: &LogPosition| {
+            after.cluster_id == position.cluster_id && after.index <= position.index && {
+                let mut ids = log
+                    .log_ids(after.index..after.index + 1)
+                    .into_iter()
+                    .chain(log.purged());
+                ids.any(|id| (id.index, id.term) == (after.index, after.term))
+            }
+        };
+        Ok(Admitted::from(GetPositionResponse {
+            header: Some(header),
+            position: Some(position),
+            log_bytes: request
+                .after
+                .filter(is_in_log)
+                .map(|after| log.bytes_since(after.index)),
+        }))
+    }
+
+    /// Starts a snapshot, or returns a chunk of it.
+    pub async fn read_snapshot(
+        &self,
+        request: ReadSnapshotRequest,
+        call: CallContext,
+    ) -> Reply<ReadSnapshotResponse> {
+        let header = self.node.local_header();
+        if request.transfer_id != 0 {
+            let permit = call
+                .account
+                .acquire(Purpose::Response, CHUNK_BYTES as u64, call.deadline)
+                .await?;
+            let mut response = self.transfers.read(request).await?;
+            response.header = Some(header);
+            return Ok(Admitted(response, Some(permit)));
+        }
+        let time_ms = self.catch_up(&call).await?;
+        let (transfer_id, state) = self.transfers.start().await?;
+        Ok(Admitted::from(ReadSnapshotResponse {
+            transfer_id,
+            position: Some(state.position(header.cluster_id, time_ms)),
+            estimated_bytes: state.live_bytes + state.keys * FRAME_OVERHEAD_BYTES + state.history.bytes(),
+            header: Some(header),
+            ..ReadSnapshotResponse::default()
+        }))
+    }
+
+    /// Returns applied log entries of about one chunk.
+    pub async fn read_log(&self, request: ReadLogRequest, call: CallContext) -> Reply<ReadLogResponse> {
+        // A member that replays its log may not have applied the users yet.
+        self.node.check_local_read()?;
+        let permit = call
+            .account
+            .acquire(Purpose::Response, CHUNK_BYTES as u64, call.deadline)
+            .await?;
+        let (node, first) = (self.node.clone(), request.first_index);
+        let read = self.kv.on_reader(&call, move || {
+            let store = &node.store;
+            let end = request.last_index.min(store.applied_index()) + 1;
+            let read = store.log().entries(first..end, CHUNK_BYTES as u64);
+            let failed = |error| node.local_store_error(&StoreError::log(&store.data().log_dir(), error));
+            let entries = read.map_err(failed)?;
+            if entries.first().is_none_or(|entry| entry.log_id.index != first) {
+                let reason = format!("log entry {first} is purged, or not applied yet");
+                return Err(errors::invalid_state(&node.name, &reason, None));
+            }
+            let response = ReadLogResponse {
+                header: Some(node.local_header()),
+                next_index: first + entries.len() as u64,
+                entries: encode_entries(entries)
+                    .map_err(|e| errors::internal(&node.name, &e.to_string(), false))?,
+            };
+            permit.resize(response.entries.len() as u64);
+            Ok(Admitted(response, Some(permit)))
+        });
+        read.await?
+    }
+
+    /// Writes the progress of a backup to the log.
+    pub async fn record(
+        &self,
+        request: RecordBackupRequest,
+        call: CallContext,
+    ) -> Reply<RecordBackupResponse> {
+        if request.chain.len() > CHAIN_BYTES_MAX {
+            let reason = format!("has {} bytes, limit {CHAIN_BYTES_MAX}", request.chain.len());
+            return Err(errors::invalid_request("chain", &reason));
+        }
+        let progress = BackupProgress {
+            chain: request.chain,
+            log_index: request.log_index,
+            restorable_ms: request.restorable_ms,
+            clock_ms: self.node.store.executor().clock_ms(),
+        };
+        let command = command::request_of(call.caller, Request::Backup(progress));
+        let result = self.kv.write(command, call).await?.map_err(refusal_status)?;
+        let header = Some(self.node.header(result.revision));
+        Ok(RecordBackupResponse { header }.into())
+    }
+}

@@ -1,0 +1,90 @@
+//! The progress of backups. It is replicated, so that each member keeps the log that a backup needs, and
+//! reports the age of the newest backup, also after a restart.
+
+use nezha_api::log::BackupProgress;
+use nezha_api::v1::LogPosition;
+
+use super::row::{self, Row, SystemBatch};
+use crate::index::{AppliedState, Index, IndexError};
+
+/// Maximum number of continuous backups for which the log is kept.
+const CHAINS_MAX: usize = 8;
+/// A continuous backup counts as stopped after this time without progress: one hour.
+const ACTIVE_MS: u64 = 3_600_000;
+
+/// One row with an empty key, which exists after the first backup.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Backups {
+    /// The last progress of each continuous backup, newest first.
+    #[prost(message, repeated, tag = "1")]
+    chains: Vec<BackupProgress>,
+    /// Last restorable time that a continuous backup has reported, in milliseconds since 1970; 0: none.
+    #[prost(uint64, tag = "2")]
+    pub continuous_ms: u64,
+    /// The same for single backups.
+    #[prost(uint64, tag = "3")]
+    pub single_ms: u64,
+}
+
+impl Row for Backups {
+    const TABLE: u8 = 7;
+    const NAME: &str = "backups";
+
+    fn describe_key(key: &[u8]) -> Option<String> {
+        key.is_empty().then(String::new)
+    }
+}
+
+impl Backups {
+    /// Reads the row from an index. Blocking.
+    pub(crate) fn read(index: &dyn Index) -> Result<Backups, IndexError> {
+        Ok(row::get(b"", |key| index.system_row(key))?.unwrap_or_default())
+    }
+
+    /// Returns the log index that each running continuous backup has reached.
+    pub fn log_indices(&self, clock_ms: u64) -> impl Iterator<Item = u64> {
+        let active = self
+            .chains
+            .iter()
+            .filter(move |chain| chain.clock_ms.abs_diff(clock_ms) < ACTIVE_MS);
+        active.map(|chain| chain.log_index)
+    }
+
+    /// Whether a continuous backup has ever run. It may continue after any pause.
+    pub fn has_chain(&self) -> bool {
+        !self.chains.is_empty()
+    }
+}
+
+impl AppliedState {
+    /// Returns the position of this state in a backup.
+    pub fn position(&self, cluster_id: u64, time_ms: u64) -> LogPosition {
+        let applied = self.applied.unwrap_or_default();
+        LogPosition {
+            cluster_id,
+            term: applied.term,
+            index: applied.index,
+            revision: self.revision,
+            keys: self.keys,
+            live_bytes: self.live_bytes,
+            time_ms,
+        }
+    }
+}
+
+/// Records the progress of a backup.
+pub(crate) fn apply(rows: &mut SystemBatch<'_>, progress: &BackupProgress) -> Result<(), IndexError> {
+    let mut backups: Backups = rows.get(b"")?.unwrap_or_default();
+    if progress.chain.is_empty() {
+        backups.single_ms = progress.restorable_ms;
+    } else {
+        backups.chains.retain(|other| other.chain != progress.chain);
+        backups.chains.insert(0, progress.clone());
+        backups.chains.truncate(CHAINS_MAX);
+        if progress.restorable_ms > 0 {
+            backups.continuous_ms = progress.restorable_ms;
+        }
+    }
+    rows.set(b"", Some(backups));
+    Ok(())
+}
