@@ -17,7 +17,7 @@ const EXIT_CODES: &str = "\
 Exit codes:
   0    success
   1    key not found, or condition not met
-  2    invalid usage, or an error of a local file
+  2    invalid usage, or an error of a local file or a backup target
   3    cannot connect, or no leader
   4    rejected by the server
   5    timeout; the outcome of a write is unknown
@@ -155,6 +155,9 @@ pub enum Command {
     Revert(data::undo::revert::RevertArgs),
     /// Drop the history before a revision
     Compact(data::compact::CompactArgs),
+    /// Write, list and verify backups
+    #[command(subcommand, after_help = cmd::backup::EXAMPLES)]
+    Backup(cmd::backup::BackupCommand),
     /// Copy all keys and their leases from etcd into an empty cluster
     Import(data::import::ImportArgs),
     /// Compare keys, and run one of two lists of requests atomically

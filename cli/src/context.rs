@@ -123,10 +123,18 @@ impl Context {
 
     /// Returns a client of the same endpoints that ignores --timeout, for commands that wait for events.
     pub fn client_without_deadline(&self) -> Result<Client, CliError> {
+        Ok(Client::connect(
+            &self.endpoints,
+            self.options_without_deadline(TIMEOUT),
+        )?)
+    }
+
+    /// Returns the options of such a client, with this timeout for each request.
+    pub fn options_without_deadline(&self, timeout: Duration) -> ClientOptions {
         let mut options = self.options.clone();
-        (options.timeout, options.deadline) = (TIMEOUT, None);
+        (options.timeout, options.deadline) = (timeout, None);
         options.dialer = options.dialer.with_ping_interval(PING_INTERVAL);
-        Ok(Client::connect(&self.endpoints, options)?)
+        options
     }
 
     /// Returns the time until the requests end, at most `timeout`.

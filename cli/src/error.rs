@@ -8,6 +8,7 @@ use std::process::{ExitCode, ExitStatus};
 use nezha_api::ClientError;
 use nezha_api::client::{EndpointFailure, FailureKind};
 use nezha_api::errors::Reason;
+use nezha_backup::BackupError;
 use nezha_ycsb::BenchError;
 use tonic::Code;
 
@@ -19,7 +20,7 @@ pub enum Exit {
     Ok = 0,
     /// Key not found, or condition not met.
     ConditionNotMet = 1,
-    /// Invalid usage, or an error of a local file.
+    /// Invalid usage, or an error of a local file or a backup target.
     Usage = 2,
     /// Cannot connect, or no leader.
     Unreachable = 3,
@@ -77,6 +78,8 @@ pub enum CliError {
     Reported(Exit),
     /// The member responded, but the operation failed.
     Member { exit: Exit, text: String },
+    /// Error of a backup or of its target.
+    Backup(BackupError),
     /// The benchmark failed.
     Bench(anyhow::Error),
 }
@@ -94,7 +97,8 @@ impl CliError {
     pub fn exit(&self) -> Exit {
         match self {
             CliError::ConditionNotMet(_) => Exit::ConditionNotMet,
-            CliError::Usage(_) | CliError::Io { .. } => Exit::Usage,
+            CliError::Backup(error) if error.is_corruption() => Exit::Corruption,
+            CliError::Usage(_) | CliError::Io { .. } | CliError::Backup(_) => Exit::Usage,
             CliError::Client(error) => exit_of(error),
             CliError::Reported(exit) | CliError::Member { exit, .. } => *exit,
             CliError::Bench(error) => match error.downcast_ref::<BenchError>() {
@@ -104,6 +108,15 @@ impl CliError {
                 None => Exit::Refused,
             },
         }
+    }
+
+    /// Returns the error on one line and without a hint, for the log of a command that retries.
+    pub fn cause(&self) -> String {
+        let text = match self {
+            CliError::Client(error) => error.to_string(),
+            error => error.to_string(),
+        };
+        Vec::from_iter(text.split_whitespace()).join(" ")
     }
 
     /// Whether stdout was closed, which is not an error (`kvctl scan | head`).
@@ -132,6 +145,7 @@ impl fmt::Display for CliError {
                 }
             }
             CliError::Reported(_) => Ok(()),
+            CliError::Backup(error) => write!(f, "{error}"),
             CliError::Bench(error) => write!(f, "{error:#}"),
         }
     }
@@ -140,6 +154,12 @@ impl fmt::Display for CliError {
 impl From<ClientError> for CliError {
     fn from(error: ClientError) -> CliError {
         CliError::Client(error)
+    }
+}
+
+impl From<BackupError> for CliError {
+    fn from(error: BackupError) -> CliError {
+        CliError::Backup(error)
     }
 }
 

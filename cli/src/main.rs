@@ -73,6 +73,7 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
         Command::Get(_)
         | Command::History(_)
         | Command::Diff(_)
+        | Command::Backup(_)
         | Command::Scan(_)
         | Command::Watch(_)
         | Command::Health(_)
@@ -126,6 +127,7 @@ async fn run_command(
         Command::Diff(args) => data::undo::diff::run(context, args).await,
         Command::Revert(args) => data::undo::revert::run(context, args).await,
         Command::Compact(args) => data::compact::run(context, args).await,
+        Command::Backup(command) => cmd::backup::run(context, command).await,
         Command::Import(args) => data::import::run(context, args).await,
         Command::Txn(args) => data::txn::run(context, args).await,
         Command::Lease(command) => data::lease::run(context, command).await,

@@ -2,5 +2,6 @@
 
 pub mod admin;
 pub mod auth;
+pub mod backup;
 pub mod bench;
 pub mod data;

@@ -1,0 +1,81 @@
+//! `kvctl backup`: writes, lists and verifies backups. kvd restores them.
+
+mod continuous;
+mod inspect;
+mod snapshot;
+mod source;
+
+use std::time::{Duration, SystemTime};
+
+use clap::{Args, Subcommand};
+use indicatif::ProgressBar;
+use nezha_backup::Target;
+use rustix::fs::Mode;
+
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::progress_bar;
+
+pub const EXAMPLES: &str = "\
+A backup contains all values and password hashes, without encryption. save and run need the role root.
+S3 reads AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP.
+
+Examples:
+  kvctl backup save before-upgrade.nzb
+  kvctl backup run s3://backups/nezha --retention 30d
+  kvctl backup list s3://backups/nezha
+
+To restore a backup, start all members with empty data directories and `kvd --restore-from TARGET`.";
+
+/// Pause after an error.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Commands of `kvctl backup`.
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// Write one backup, as a new file or into a folder
+    #[command(after_help = EXAMPLES)]
+    Save(TargetArg),
+    /// Back up each write into a folder within 10 s, until stopped
+    #[command(after_help = EXAMPLES)]
+    Run(continuous::RunArgs),
+    /// Show the times and revisions that can be restored, and the gaps
+    #[command(after_help = EXAMPLES)]
+    List(TargetArg),
+    /// Verify all checksums and the sequence of the files; `kvd check-backup` also tries a restore
+    #[command(after_help = EXAMPLES)]
+    Verify(TargetArg),
+}
+
+/// The location of a backup.
+#[derive(Debug, Args)]
+pub struct TargetArg {
+    /// A file, a folder, or s3://BUCKET/PATH
+    #[arg(value_parser = Target::new)]
+    target: Target,
+}
+
+/// Runs a command of `kvctl backup`.
+pub async fn run(context: &Context, command: BackupCommand) -> Result<(), CliError> {
+    // `object_store` has no option for the mode of its files.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    match command {
+        BackupCommand::Save(args) => snapshot::save(context, &args.target).await,
+        BackupCommand::Run(args) => continuous::run(context, &args).await,
+        BackupCommand::List(args) => inspect::list(context, &args.target).await,
+        BackupCommand::Verify(args) => inspect::verify(context, &args.target).await,
+    }
+}
+
+/// Prints an event with its time to stderr.
+fn log(event: impl std::fmt::Display) {
+    nezha_api::errln!("{} {event}", humantime::format_rfc3339_seconds(SystemTime::now()));
+}
+
+fn bytes_bar(context: &Context, bytes: u64) -> ProgressBar {
+    progress_bar(
+        context,
+        "{bar:30} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left",
+        bytes,
+    )
+}

@@ -1,0 +1,146 @@
+//! Copies a snapshot from a member to a target; `kvctl backup save`.
+
+use std::time::Duration;
+
+use nezha_api::ClientError;
+use nezha_api::time::format_time;
+use nezha_api::v1::{LogPosition, ReadSnapshotRequest, ReadSnapshotResponse};
+use nezha_backup::{EXTENSION, Header, Target, chain_name};
+use tokio::time::{Instant, sleep};
+
+use super::source::{Member, Source};
+use super::{RETRY_DELAY, bytes_bar, log};
+use crate::context::{Context, TIMEOUT};
+use crate::error::{CliError, Exit};
+use crate::output::{cluster_id, format_bytes, show};
+
+/// Number of snapshots that `save` starts before it fails.
+const ATTEMPTS_MAX: usize = 3;
+/// Interval of the lines that replace the progress bar in a log.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Repeats `call` while members are unavailable, for as long as any request of kvctl.
+async fn retry<T>(mut call: impl AsyncFnMut() -> Result<T, ClientError>) -> Result<T, ClientError> {
+    let mut failed_at = None;
+    loop {
+        match call().await {
+            Err(ClientError::Unavailable { .. })
+                if failed_at.get_or_insert_with(Instant::now).elapsed() < TIMEOUT => {}
+            result => return result,
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// A snapshot that a member has pinned.
+pub struct Transfer {
+    pub member: Member,
+    pub position: LogPosition,
+    id: u64,
+    estimated_bytes: u64,
+}
+
+impl Transfer {
+    /// Starts a snapshot; if possible on a follower, whose pinned files cannot stall writes.
+    pub async fn start(source: &mut Source) -> Result<Transfer, ClientError> {
+        let member = source.select(None, |member| !member.is_leader).await?.member;
+        source.skip_member();
+        let request = ReadSnapshotRequest::default();
+        let (_, first) = member.client.read_snapshot(&member.endpoint, &request).await?;
+        Ok(Transfer {
+            member,
+            position: first.position.unwrap_or_default(),
+            id: first.transfer_id,
+            estimated_bytes: first.estimated_bytes,
+        })
+    }
+
+    /// Returns the header of the file of this snapshot.
+    pub fn header(&self, chain: String) -> Header {
+        let (after, end) = (None, self.position);
+        Header { chain, after, end }
+    }
+
+    async fn read(&self, offset: u64) -> Result<ReadSnapshotResponse, ClientError> {
+        let (Member { client, endpoint, .. }, transfer_id) = (&self.member, self.id);
+        let request = ReadSnapshotRequest { transfer_id, offset };
+        Ok(retry(async || client.read_snapshot(endpoint, &request).await)
+            .await?
+            .1)
+    }
+
+    /// Writes the snapshot to `path` in `target`, and returns the length of the file.
+    pub async fn copy(
+        &self,
+        context: &Context,
+        target: &Target,
+        path: &str,
+        header: &Header,
+    ) -> Result<u64, CliError> {
+        let mut file = target.create(path, header, self.estimated_bytes).await?;
+        let (bar, mut logged) = (bytes_bar(context, self.estimated_bytes), Instant::now());
+        let (mut response, mut offset) = (self.read(0).await?, 0);
+        while response.state_hash.is_empty() {
+            offset += response.chunk.len() as u64;
+            let (next, written) = tokio::join!(self.read(offset), file.write(response.chunk));
+            written?;
+            response = next?;
+            let total = self.estimated_bytes.max(offset);
+            bar.set_length(total);
+            bar.set_position(offset);
+            if bar.is_hidden() && logged.elapsed() >= PROGRESS_INTERVAL {
+                logged = Instant::now();
+                log(format!(
+                    "saving a snapshot: {} of about {}",
+                    format_bytes(offset),
+                    format_bytes(total)
+                ));
+            }
+        }
+        Ok(file.finish(response.state_hash).await?)
+    }
+}
+
+/// Writes one backup.
+pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
+    let (is_folder, mut source) = (target.is_folder().await?, Source::new(context)?);
+    let mut retries = 1..ATTEMPTS_MAX;
+    let (transfer, file, bytes) = loop {
+        let transfer = retry(async || Transfer::start(&mut source).await).await?;
+        let header = transfer.header(chain_name(&transfer.position));
+        let path = if is_folder {
+            format!("{}{EXTENSION}", header.chain)
+        } else {
+            String::new()
+        };
+        match transfer.copy(context, target, &path, &header).await {
+            Err(error) if error.exit() != Exit::Denied && retries.next().is_some() => {
+                log(format!(
+                    "snapshot failed, starting again  error={}",
+                    error.cause()
+                ));
+            }
+            copied => break (transfer, target.name_at(&path), copied?),
+        }
+    };
+    let LogPosition {
+        revision, time_ms, ..
+    } = transfer.position;
+    if let Err(error) = transfer.member.record("", 0, time_ms).await {
+        log(format!(
+            "the backup is complete, but the metrics of the cluster may lack it  error={error}"
+        ));
+    }
+    let json = serde_json::json!({
+        "file": file,
+        "bytes": bytes,
+        "cluster_id": cluster_id(transfer.position.cluster_id),
+        "revision": revision,
+        "time": format_time(time_ms),
+    });
+    show(
+        context,
+        &json,
+        &format!("saved revision {revision} to {file} ({})", format_bytes(bytes)),
+    )
+}

@@ -1,0 +1,188 @@
+//! Selects the member from which a backup reads.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use nezha_api::client::{EndpointFailure, FailureKind};
+use nezha_api::v1::{GetPositionRequest, LogPosition, RecordBackupRequest};
+use nezha_api::{Client, ClientError, ClientOptions};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::context::Context;
+
+/// Timeout of a call with a small response.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a call that may return the largest value. Pings detect a lost member much sooner.
+const TRANSFER_TIMEOUT: Duration = Duration::from_mins(5);
+/// Delay after which the next member is asked, too.
+const NEXT_MEMBER_DELAY: Duration = Duration::from_millis(200);
+/// Interval at which the list of members is read again.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A connection to one member.
+#[derive(Clone)]
+pub struct Member {
+    pub client: Client,
+    pub endpoint: String,
+    /// The cluster that has advertised the address; `None` for an address of --endpoints. On this machine,
+    /// an advertised address may lead to another cluster.
+    advertised_by: Option<u64>,
+}
+
+/// The response of a member to [`Source::select`].
+pub struct Candidate {
+    pub member: Member,
+    pub is_leader: bool,
+    pub position: LogPosition,
+    /// Size of the log after the requested position; `None` if the member lacks a part of it.
+    pub log_bytes: Option<u64>,
+}
+
+impl Member {
+    fn unavailable(&self, kind: FailureKind, cause: String) -> ClientError {
+        let endpoint = self.endpoint.clone();
+        let failures = vec![EndpointFailure {
+            endpoint,
+            kind,
+            cause,
+        }];
+        ClientError::Unavailable { failures }
+    }
+
+    async fn in_time<T>(&self, call: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
+        let late = |_| self.unavailable(FailureKind::TimedOut, format!("no response in {CALL_TIMEOUT:?}"));
+        timeout(CALL_TIMEOUT, call).await.map_err(late)?
+    }
+
+    /// Checks that a response is from the expected cluster. A new connection may lead to another one.
+    pub fn check_cluster(&self, found: u64, expected: u64) -> Result<(), ClientError> {
+        if found == expected {
+            return Ok(());
+        }
+        let cause = format!("belongs to cluster {found:016x}, expected {expected:016x}");
+        Err(self.unavailable(FailureKind::NotServing, cause))
+    }
+
+    async fn candidate(self, after: Option<LogPosition>) -> Result<Candidate, ClientError> {
+        let request = GetPositionRequest { after };
+        let (header, response) = self
+            .in_time(self.client.get_position(&self.endpoint, &request))
+            .await?;
+        self.check_cluster(header.cluster_id, self.advertised_by.unwrap_or(header.cluster_id))?;
+        Ok(Candidate {
+            member: self,
+            is_leader: header.node_id == header.leader_id,
+            position: response.position.unwrap_or_default(),
+            log_bytes: response.log_bytes,
+        })
+    }
+
+    /// Records the progress of a backup in the cluster.
+    pub async fn record(&self, chain: &str, log_index: u64, restorable_ms: u64) -> Result<(), ClientError> {
+        let request = RecordBackupRequest {
+            chain: chain.to_owned(),
+            log_index,
+            restorable_ms,
+        };
+        self.in_time(self.client.record_backup(&self.endpoint, &request))
+            .await
+            .map(drop)
+    }
+}
+
+/// The members of a cluster.
+#[derive(Clone)]
+pub struct Source {
+    options: ClientOptions,
+    /// The last selected one is first.
+    members: Vec<Member>,
+    next_discovery: Instant,
+}
+
+impl Source {
+    /// Starts with the members of --endpoints.
+    pub fn new(context: &Context) -> Result<Source, ClientError> {
+        let mut source = Source {
+            options: context.options_without_deadline(TRANSFER_TIMEOUT),
+            members: Vec::new(),
+            next_discovery: Instant::now(),
+        };
+        for endpoint in &context.endpoints {
+            source.add(endpoint, None)?;
+        }
+        Ok(source)
+    }
+
+    fn add(&mut self, endpoint: &str, advertised_by: Option<u64>) -> Result<(), ClientError> {
+        if self.members.iter().all(|member| member.endpoint != endpoint) {
+            self.members.push(Member {
+                client: Client::connect([endpoint], self.options.clone())?,
+                endpoint: endpoint.to_owned(),
+                advertised_by,
+            });
+        }
+        Ok(())
+    }
+
+    /// Makes the last selected member the last choice. Its files may be corrupt.
+    pub fn skip_member(&mut self) {
+        self.members.rotate_left(1);
+    }
+
+    /// Returns a member that has all acknowledged writes; if possible, one that `is_preferred`.
+    pub async fn select(
+        &mut self,
+        after: Option<LogPosition>,
+        is_preferred: fn(&Candidate) -> bool,
+    ) -> Result<Candidate, ClientError> {
+        let mut selected = self.ask_members(after, is_preferred).await?;
+        if self.next_discovery <= Instant::now() && self.discover(&selected.member).await.is_ok() {
+            selected = self.ask_members(after, is_preferred).await?;
+        }
+        self.members
+            .sort_by_key(|member| member.endpoint != selected.member.endpoint);
+        Ok(selected)
+    }
+
+    async fn ask_members(
+        &self,
+        after: Option<LogPosition>,
+        is_preferred: fn(&Candidate) -> bool,
+    ) -> Result<Candidate, ClientError> {
+        let requests = (0..).zip(self.members.clone()).map(|(rank, member)| async move {
+            sleep(NEXT_MEMBER_DELAY * rank).await;
+            member.candidate(after).await
+        });
+        let mut responses = FuturesUnordered::from_iter(requests);
+        let (mut fallback, mut refusal, mut failures) = (None, None, Vec::new());
+        while let Some(response) = responses.next().await {
+            match response {
+                Ok(candidate) if is_preferred(&candidate) => return Ok(candidate),
+                Ok(candidate) => fallback = fallback.or(Some(candidate)),
+                Err(ClientError::Unavailable { failures: more }) => failures.extend(more),
+                Err(error) => refusal = Some(error),
+            }
+        }
+        fallback.ok_or(refusal.unwrap_or(ClientError::Unavailable { failures }))
+    }
+
+    /// Replaces the advertised addresses by those that `member` knows.
+    async fn discover(&mut self, member: &Member) -> Result<(), ClientError> {
+        let (header, listed) = member
+            .in_time(member.client.member_list_from(&member.endpoint))
+            .await?;
+        self.next_discovery = Instant::now() + DISCOVERY_INTERVAL;
+        self.members.retain(|known| {
+            let is_listed = listed.iter().any(|other| other.client_endpoint == known.endpoint);
+            known
+                .advertised_by
+                .is_none_or(|cluster_id| is_listed && cluster_id == header.cluster_id)
+        });
+        for other in listed {
+            // A recovered member has no address at first.
+            let _ = self.add(&other.client_endpoint, Some(header.cluster_id));
+        }
+        Ok(())
+    }
+}
