@@ -20,7 +20,7 @@ use crate::raft::OfflineStore;
 pub struct CheckBackupOptions {
     /// A file, a folder, or s3://BUCKET/PATH
     target: String,
-    /// Directory for the temporary store, which is as large as that of a member
+    /// Directory for the temporary store nezha-check-*, which holds a snapshot and the log after it
     #[arg(long, value_name = "DIR", env = "TMPDIR", default_value = "/var/tmp")]
     temp_dir: PathBuf,
     /// Print JSON instead of text
@@ -44,12 +44,12 @@ fn check(options: &CheckBackupOptions) -> Result<(), RestoreError> {
     let catalog = runtime.block_on(Catalog::read(&target))?;
     let (mut hashes, mut hashed_revision, mut revision) = (0, 0, 0);
     for span in catalog.spans() {
-        catalog.check(&span)?;
         check_span(&target, &span, &options.temp_dir)?;
         hashes += span.snapshots.len();
         hashed_revision = span.snapshots.last().map_or(0, |last| last.end().revision);
         revision = span.last().end().revision;
     }
+    catalog.missing_files().pop().map_or(Ok(()), Err)?;
     if options.json {
         let json = serde_json::json!({
             "hashes": hashes,
@@ -59,8 +59,8 @@ fn check(options: &CheckBackupOptions) -> Result<(), RestoreError> {
         nezha_api::outln!("{json}");
     } else {
         nezha_api::outln!(
-            "the backup can be restored: up to revision {revision}. The state hash equals that of the \
-             cluster at each snapshot, last at revision {hashed_revision}"
+            "the backup can be restored: its last revision is {revision}. The state hash equals that of \
+             the cluster at each snapshot, last at revision {hashed_revision}"
         );
     }
     Ok(())

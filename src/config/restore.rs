@@ -15,7 +15,7 @@ pub struct RestoreOptions {
     #[arg(long, value_name = "TARGET", help_heading = "Restore")]
     pub restore_from: Option<String>,
     /// Restore the state at this time, to within a second, such as 2026-12-24T18:30:00Z [default: the newest]
-    #[arg(long, value_name = "TIME", value_parser = parse_time, help_heading = "Restore")]
+    #[arg(long, value_name = "TIME", value_parser = parse_fixed_time, help_heading = "Restore")]
     restore_at: Option<u64>,
     /// Restore the state at this revision
     #[arg(
@@ -32,7 +32,21 @@ pub struct RestoreOptions {
     pub restore_keep_revision: bool,
 }
 
+/// Refuses a relative time, which would move with each restart of an interrupted restore.
+fn parse_fixed_time(text: &str) -> Result<u64, &'static str> {
+    let time = parse_time(text).ok().filter(|_| !text.contains("ago"));
+    time.ok_or("expected a time in UTC, such as 2026-12-24T18:30:00Z")
+}
+
 impl RestoreOptions {
+    /// Returns a hash by which members compare these options, except the target; 0 without a restore.
+    pub fn hash(&self) -> u32 {
+        let text = format!("{:?} {}", self.point(), self.restore_keep_revision);
+        self.restore_from
+            .as_ref()
+            .map_or(0, |_| crc32fast::hash(text.as_bytes()).max(1))
+    }
+
     /// Returns the state to restore.
     pub fn point(&self) -> RestorePoint {
         let revision = self.restore_revision.map(RestorePoint::Revision);

@@ -51,12 +51,13 @@ pub fn restore(
     let (state, end) = (store.store.index().state(), files[files.len() - 1].end());
     let time_ms = match point {
         RestorePoint::Revision(revision) if revision != state.revision => {
-            let (target, reason) = (
-                target.to_string(),
-                format!("an import has skipped revision {revision}"),
+            let reason = format!(
+                "revision {revision} never existed. Next: choose {}",
+                state.revision
             );
-            return Err(BackupError::Invalid { target, reason }.into());
+            return Err(target.invalid(reason).into());
         }
+        RestorePoint::Revision(_) if files.len() > 1 => state.history.time_ms,
         RestorePoint::Time(time_ms) => time_ms,
         RestorePoint::Revision(_) | RestorePoint::End => end.time_ms,
     };

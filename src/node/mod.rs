@@ -190,7 +190,9 @@ impl Node {
         let contents = match (&found, &removed) {
             (Some(_), _) => DirContents::Member,
             (None, Some(_)) => DirContents::RemovedMember,
-            (None, None) if config.restore.restore_from.is_some() => DirContents::EmptyForRestore,
+            (None, None) if config.restore.restore_from.is_some() => {
+                DirContents::EmptyForRestore(config.restore.hash())
+            }
             (None, None) => DirContents::Empty,
         };
         let peer_port = PeerPort::new(

@@ -61,11 +61,12 @@ pub(super) async fn open_data_dir(
     dialer: &Dialer,
 ) -> Result<OpenedDir, NodeError> {
     let (dir, fs) = (config.data_dir.clone(), parts.fs.clone());
-    let space = disk_space(&dir, fs.as_ref())?;
+    let mut space = disk_space(&dir, fs.as_ref())?;
     let exists = fs.exists(&dir).unwrap_or(false);
     // A removed member needs no free space, because it deletes its data when it joins again.
     let checks_removal = config.auto_membership && exists;
-    if !checks_removal {
+    let restores = config.restore.restore_from.is_some();
+    if !checks_removal && !restores {
         check_space(config, space, exists)?;
     }
     let open = if parts.lock {
@@ -76,8 +77,9 @@ pub(super) async fn open_data_dir(
     let executor = &parts.platform.executor;
     let data = run_blocking(executor, "opening the data directory", move || open(fs, &dir)).await?;
     let data = Arc::new(data.map_err(BootstrapError::from)?);
-    if config.restore.restore_from.is_some() {
+    if restores {
         data.discard_unfinished_restore().map_err(BootstrapError::from)?;
+        space = disk_space(data.path(), data.fs().as_ref())?;
         if let Ok(Some(_)) = data.identity() {
             tracing::warn!("ignoring --restore-from: the data directory is not empty");
         }

@@ -1,11 +1,12 @@
 //! Finds the states that the files of a target can restore, and the files that are no longer needed.
 
-use futures::TryStreamExt;
+use std::collections::HashMap;
+
 use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
 
 use crate::error::BackupError;
-use crate::file::{BackupFile, EXTENSION, Header, cluster_of};
+use crate::file::{BackupFile, EXTENSION, FIRST_NAME, Header};
 use crate::target::Target;
 
 /// The state to restore.
@@ -96,24 +97,15 @@ impl Catalog {
     /// Lists the chains of a folder, without single backups.
     pub async fn of_chains(target: &Target) -> Result<Catalog, BackupError> {
         let mut files = Vec::new();
-        // Other folders may be large or unreadable, such as lost+found.
-        for folder in target
-            .store
-            .list_with_delimiter(Some(&target.root))
-            .await?
-            .common_prefixes
-        {
-            let Some(chain) = folder.filename().filter(|name| cluster_of(name).is_some()) else {
-                continue;
-            };
-            let mut listing = target.store.list(Some(&folder));
-            while let Some(meta) = listing.try_next().await? {
-                let header = meta
-                    .location
-                    .filename()
-                    .and_then(|name| Header::from_path(chain, name));
-                files.extend(header.map(|header| BackupFile::new(meta, header)));
+        for chain in target.list_chains().await? {
+            let mut listed = Catalog::new(target, target.list_chain(&chain, FIRST_NAME).await?).files;
+            if spans_of(&listed).iter().any(|span| span.is_broken) {
+                // The listing of a folder is not atomic: it may have a new file without its predecessor.
+                let end = listed.iter().map(|file| file.end().index).max();
+                listed = target.list_chain(&chain, FIRST_NAME).await?;
+                listed.retain(|file| Some(file.end().index) <= end);
             }
+            files.append(&mut listed);
         }
         Ok(Catalog::new(target, files))
     }
@@ -162,15 +154,44 @@ impl Catalog {
         spans
     }
 
-    /// Errors: `MissingFiles` if `span` is broken.
-    pub fn check(&self, span: &Span<'_>) -> Result<(), BackupError> {
-        if !span.is_broken {
-            return Ok(());
-        }
-        Err(BackupError::MissingFiles {
-            file: self.target.name_of(span.last()),
-            time: format_time(span.last().end().time_ms),
-        })
+    /// Returns the newest file if it follows all spans, and its chain has no snapshot.
+    pub fn end_without_snapshot(&self) -> Option<&BackupFile> {
+        let unusable = self
+            .chains()
+            .filter(|files| !files.iter().any(BackupFile::is_snapshot));
+        let restorable_ms = self.spans().last()?.last().end().time_ms;
+        unusable
+            .last()?
+            .last()
+            .filter(|file| file.end().time_ms > restorable_ms)
+    }
+
+    fn missing_after(&self, span: &Span<'_>, what: &'static str) -> BackupError {
+        let (file, time) = (
+            self.target.name_of(span.last()),
+            format_time(span.last().end().time_ms),
+        );
+        BackupError::MissingFiles { file, time, what }
+    }
+
+    fn missing_log(&self, span: &Span<'_>) -> Option<BackupError> {
+        span.is_broken
+            .then(|| self.missing_after(span, "its chain lacks the next log file"))
+    }
+
+    fn missing_snapshot(&self) -> Option<BackupError> {
+        let what = "the first snapshot of a newer chain is unfinished, or was deleted";
+        self.end_without_snapshot()?;
+        Some(self.missing_after(self.spans().last()?, what))
+    }
+
+    /// Returns an error for each place where files are missing.
+    pub fn missing_files(&self) -> Vec<BackupError> {
+        let logs = self
+            .spans()
+            .into_iter()
+            .filter_map(|span| self.missing_log(&span));
+        logs.chain(self.missing_snapshot()).collect()
     }
 
     /// Returns the snapshot and the log files that a restore of `point` needs, from the newest span that has
@@ -190,7 +211,10 @@ impl Catalog {
             };
             let files = span.files_from(snapshot, |end| compare(end).is_ge());
             if point == RestorePoint::End {
-                return self.check(&span).map(|()| files);
+                return self
+                    .missing_log(&span)
+                    .or(self.missing_snapshot())
+                    .map_or(Ok(files), Err);
             }
             if files.last().is_some_and(|last| compare(last.end()).is_ge()) {
                 return Ok(files);
@@ -199,7 +223,7 @@ impl Catalog {
         }
         let mut nearest = "all its states are newer".to_owned();
         if let Some(span) = earlier {
-            self.check(&span)?;
+            self.missing_log(&span).map_or(Ok(()), Err)?;
             let (revision, time) = (span.last().end().revision, format_time(span.last().end().time_ms));
             nearest = format!("the newest state before it is revision {revision} at {time}");
         }
@@ -211,12 +235,17 @@ impl Catalog {
     /// Returns the files that no state from `since_ms` on needs, snapshots first: an interrupted deletion
     /// then breaks no span. `chain` is the one that is being written.
     pub fn obsolete_files(&self, since_ms: u64, chain: &str) -> Vec<&BackupFile> {
-        let newest = self.spans().last().map(|span| span.last().header.chain.as_str());
+        // A new cluster may be empty by mistake, so the last state of each cluster stays.
+        let last_files = self.spans().into_iter().map(|span| &span.last().header);
+        let newest: HashMap<_, _> = last_files
+            .map(|last| (last.end.cluster_id, &*last.chain))
+            .collect();
         let mut obsolete = Vec::new();
         for files in self.chains() {
             let name = files[0].header.chain.as_str();
             let is_old = |file: &BackupFile| file.end().time_ms < since_ms;
-            if name != chain && Some(name) != newest && files.iter().all(is_old) {
+            let is_newest = newest.get(&files[0].end().cluster_id) == Some(&name);
+            if name != chain && !is_newest && files.iter().all(is_old) {
                 obsolete.extend(files);
             } else if let Some(kept) = files.iter().rfind(|file| file.is_snapshot() && is_old(file)) {
                 obsolete.extend(files.iter().filter(|file| file.end().index < kept.end().index));

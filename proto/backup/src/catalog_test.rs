@@ -4,13 +4,14 @@ use crate::RestorePoint::{End, Revision, Time};
 use crate::{BackupFile, Catalog, Header, RestorePoint, Target};
 
 /// Parses files such as `a5`, a snapshot of chain a, and `a5-9`, a log file. Index, revision and time are
-/// equal.
+/// equal. Chain z belongs to another cluster.
 fn catalog(files: &str) -> Catalog {
     let file = |text: &str| {
         let (chain, numbers) = text.split_at(1);
         let mut numbers = numbers.rsplit('-').map(|number| number.parse().unwrap());
         let index = numbers.next().unwrap();
         let end = LogPosition {
+            cluster_id: u64::from(chain == "z"),
             index,
             revision: index,
             time_ms: index,
@@ -20,7 +21,12 @@ fn catalog(files: &str) -> Catalog {
         BackupFile {
             path: format!("backups/{text}").into(),
             bytes: 1,
-            header: Header { chain, after, end },
+            header: Header {
+                chain,
+                after,
+                end,
+                log_bytes: 0,
+            },
         }
     };
     Catalog::new(
@@ -84,4 +90,16 @@ fn retention_keeps_each_time_within_it_and_the_newest_snapshot() {
     assert_eq!(obsolete(9), "a1 a1-4");
     assert_eq!(obsolete(11), "a1 b5 a1-4 b5-8");
     assert_eq!(obsolete(99), "a1 b5 b10 a1-4 b5-8 b8-12");
+}
+
+#[test]
+fn retention_keeps_the_last_state_of_each_cluster() {
+    assert_eq!(names(catalog("a1 b2 b2-4 z9").obsolete_files(99, "z")), "a1");
+}
+
+#[test]
+fn a_newer_chain_without_a_snapshot_is_reported() {
+    assert!(plan("a1 a1-4 b6-9", End).contains("the first snapshot of a newer chain"));
+    assert_eq!(catalog("a1 a1-4 b6-9").missing_files().len(), 1);
+    assert_eq!(plan("a1 a1-4 b6-9 c12", End), "c12");
 }

@@ -21,13 +21,18 @@ pub enum BackupError {
         /// What is wrong.
         reason: String,
     },
-    /// A chain lacks log files.
-    #[error("backup files are missing after {file}: its chain can be restored up to {time}")]
+    /// A chain lacks log files or its snapshot.
+    #[error(
+        "backup files are missing after {file}: {what}. The last complete state before them is that of \
+         --restore-at {time}"
+    )]
     MissingFiles {
         /// The last file before them.
         file: String,
         /// Its time.
         time: String,
+        /// The kind of the missing files.
+        what: &'static str,
     },
     /// A request to the target failed.
     #[error(transparent)]
@@ -38,6 +43,11 @@ pub enum BackupError {
 }
 
 impl BackupError {
+    /// Whether a listed file no longer exists, usually because of the retention.
+    pub fn is_deleted(&self) -> bool {
+        matches!(self, Self::Target(object_store::Error::NotFound { .. }))
+    }
+
     /// Whether files are corrupt or missing.
     pub fn is_corruption(&self) -> bool {
         matches!(self, Self::Corruption { .. } | Self::MissingFiles { .. })

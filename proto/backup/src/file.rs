@@ -1,4 +1,4 @@
-//! Names and headers of backup files.
+//! Names and headers of backup files, and the listing of chains.
 //!
 //! ```text
 //! TIME-CLUSTER.nzb                                       a single backup; it may have any name
@@ -6,11 +6,17 @@
 //! TIME-CLUSTER/log-AFTER-INDEX-REVISION-TIME_MS.nzb      its log entries from AFTER + 1 to INDEX
 //! ```
 
+use futures::TryStreamExt;
 use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
 use object_store::ObjectMeta;
 use object_store::path::Path;
 
+use crate::error::BackupError;
+use crate::target::Target;
+
+/// Sorts before the names of all files of a chain.
+pub(crate) const FIRST_NAME: &str = "log";
 /// End of the names of backup files. A listing ignores other files.
 pub const EXTENSION: &str = ".nzb";
 
@@ -21,7 +27,7 @@ pub fn chain_name(position: &LogPosition) -> String {
 }
 
 /// Returns the cluster id in the name of a chain; `None` for other names.
-pub(crate) fn cluster_of(chain: &str) -> Option<u64> {
+fn cluster_of(chain: &str) -> Option<u64> {
     u64::from_str_radix(chain.split_once("Z-")?.1, 16).ok()
 }
 
@@ -37,12 +43,17 @@ pub struct Header {
     /// The state at the end of the file.
     #[prost(message, required, tag = "3")]
     pub end: LogPosition,
+    /// Approximate size of the log since the last snapshot, before compression.
+    #[prost(uint64, tag = "4")]
+    pub log_bytes: u64,
 }
 
 impl Header {
     /// Returns the path of the file in a target.
     pub fn path_in_chain(&self) -> String {
-        let Header { chain, after, end } = self;
+        let Header {
+            chain, after, end, ..
+        } = self;
         let (kind, after) = after.map_or(("snapshot", 0), |after| ("log", after));
         let (index, revision, time_ms) = (end.index, end.revision, end.time_ms);
         format!("{chain}/{kind}-{after:012}-{index:012}-{revision}-{time_ms}{EXTENSION}")
@@ -54,6 +65,7 @@ impl Header {
         let mut numbers = numbers.split('-').map_while(|number| number.parse().ok());
         let header = Header {
             chain: chain.to_owned(),
+            log_bytes: 0,
             after: Some(numbers.next()?).filter(|_| kind == "log"),
             end: LogPosition {
                 cluster_id: cluster_of(chain)?,
@@ -73,7 +85,7 @@ pub struct BackupFile {
     pub(crate) path: Path,
     /// Its length.
     pub bytes: u64,
-    /// Its header. A listing omits the term, the keys and the live bytes.
+    /// Its header. A listing has only the fields that the path states.
     pub header: Header,
 }
 
@@ -91,5 +103,57 @@ impl BackupFile {
     /// Returns the state at the end of the file.
     pub fn end(&self) -> &LogPosition {
         &self.header.end
+    }
+}
+
+impl Target {
+    /// Returns the names of the chains, oldest first. Omits other folders, such as lost+found.
+    pub(crate) async fn list_chains(&self) -> Result<Vec<String>, BackupError> {
+        let mut folders = self
+            .store
+            .list_with_delimiter(Some(&self.root))
+            .await?
+            .common_prefixes;
+        folders.sort();
+        let names = folders.iter().filter_map(Path::filename);
+        Ok(names
+            .filter(|name| cluster_of(name).is_some())
+            .map(str::to_owned)
+            .collect())
+    }
+
+    /// Returns the files of a chain whose names sort after `start`, in no order.
+    pub(crate) async fn list_chain(&self, chain: &str, start: &str) -> Result<Vec<BackupFile>, BackupError> {
+        let (folder, start) = (self.join(chain), self.join(&format!("{chain}/{start}")));
+        let (mut listing, mut files) = (self.store.list_with_offset(Some(&folder), &start), Vec::new());
+        while let Some(meta) = listing.try_next().await? {
+            let header = meta
+                .location
+                .filename()
+                .and_then(|name| Header::from_path(chain, name));
+            files.extend(header.map(|header| BackupFile::new(meta, header)));
+        }
+        Ok(files)
+    }
+
+    /// Returns the newest log file. Usually lists only the files since the last snapshot.
+    pub async fn last_log_file(&self) -> Result<Option<BackupFile>, BackupError> {
+        for chain in self.list_chains().await?.iter().rev() {
+            let snapshots = self.list_chain(chain, "snapshot").await?;
+            for index in snapshots
+                .iter()
+                .map(|file| file.end().index)
+                .max()
+                .into_iter()
+                .chain([0])
+            {
+                let files = self.list_chain(chain, &format!("log-{index:012}")).await?;
+                let logs = files.into_iter().filter(|file| !file.is_snapshot());
+                if let Some(last) = logs.max_by_key(|file| file.end().index) {
+                    return Ok(Some(last));
+                }
+            }
+        }
+        Ok(None)
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use object_store::{Error, ObjectStoreExt};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::error::BackupError;
 use crate::file::Header;
@@ -56,7 +56,6 @@ impl TargetLock {
 
     async fn try_acquire(&mut self, last_seen: &mut (Bytes, Instant)) -> Result<bool, BackupError> {
         if let Some(folder) = &self.target.local_path {
-            self.file = None;
             self.file = lock_folder(folder)?;
             return Ok(self.file.is_some());
         }
@@ -72,16 +71,28 @@ impl TargetLock {
     }
 
     /// Renews the lock until another process has taken it.
-    pub async fn wait_lost(&self) -> Result<(), BackupError> {
-        loop {
+    pub async fn wait_lost(&self) {
+        while self.file.is_none() {
             sleep(RENEWAL_INTERVAL).await;
-            if self.file.is_none() {
-                if self.other_owner().await?.is_some() {
-                    return Ok(());
-                }
-                self.renew().await?;
+            match self.other_owner().await {
+                Ok(Some(_)) => return,
+                // The writes of files report an unreachable target.
+                Ok(None) => _ = self.renew().await,
+                Err(_) => {}
             }
         }
+        std::future::pending().await
+    }
+
+    /// Releases the lock if this process owns it. If S3 does not respond, the lock expires instead.
+    pub async fn release(&mut self) {
+        self.file = None;
+        let deletion = async {
+            if self.target.local_path.is_none() && matches!(self.other_owner().await, Ok(None)) {
+                let _ = self.target.store.delete(&self.target.join(LOCK)).await;
+            }
+        };
+        let _ = timeout(RENEWAL_INTERVAL, deletion).await;
     }
 
     /// Returns the content of the object if another process has written it.

@@ -101,7 +101,8 @@ impl Target {
         })
     }
 
-    pub(crate) fn invalid(&self, reason: impl ToString) -> BackupError {
+    /// Returns the error `Invalid` for this target.
+    pub fn invalid(&self, reason: impl ToString) -> BackupError {
         BackupError::Invalid {
             target: self.text.clone(),
             reason: reason.to_string(),

@@ -104,10 +104,6 @@ impl<'a> Formation<'a> {
         })
     }
 
-    fn creates_empty_cluster(&self) -> bool {
-        self.node_id == 1 && self.config.restore.restore_from.is_none()
-    }
-
     fn config_hash(&self) -> u32 {
         config_hash(self.members, &self.config.cluster_token)
     }
@@ -158,9 +154,12 @@ impl<'a> Formation<'a> {
                 Ok(other) if other.name != name => {
                     undecided = Some(format!("'{}' responds at {addr}, expected '{name}'", other.name));
                 }
-                Ok(other) if other.expects_restore && self.creates_empty_cluster() => {
+                Ok(other)
+                    if self.node_id == 1
+                        && ![0, self.config.restore.hash()].contains(&other.restore_hash) =>
+                {
                     undecided = Some(format!(
-                        "{name} has --restore-from. Next: also set it on this member"
+                        "{name} has --restore-from. Next: set the same --restore options on this member"
                     ));
                 }
                 Ok(other) => match self.check_response(addr, &other) {

@@ -83,7 +83,7 @@ methods! {
     REVISION_AT(v1::RevisionAtRequest): ["/nezha.v1.HistoryService/RevisionAt"],
         Client, Small, any_user, |_| Local;
 
-    // It returns no more than STATUS does. A backup polls it, and each call of root has an audit line.
+    // Like STATUS, it returns only numbers. With `root`, the polls of a backup would fill the audit log.
     GET_POSITION(v1::GetPositionRequest): ["/nezha.v1.BackupService/GetPosition"],
         Client, Small, any_user, |_| Local;
     READ_SNAPSHOT(v1::ReadSnapshotRequest): ["/nezha.v1.BackupService/ReadSnapshot"],

@@ -49,8 +49,8 @@ struct OwnIdentity {
 pub enum DirContents {
     /// No identity.
     Empty,
-    /// No identity, and the node has `--restore-from`.
-    EmptyForRestore,
+    /// No identity, and the node has options of a restore with this hash.
+    EmptyForRestore(u32),
     /// The identity of this member. Its file PEERS may contain records, which are not loaded yet.
     Member,
     /// The data of a removed member, which the node keeps until it joins again.
@@ -100,7 +100,10 @@ impl PeerPort {
             // Empty nodes must not create a new cluster. A removed member would join it, and delete the last
             // copy of the data.
             initialized: own.contents == DirContents::RemovedMember || own.caller.borrow().is_some(),
-            expects_restore: own.contents == DirContents::EmptyForRestore,
+            restore_hash: match own.contents {
+                DirContents::EmptyForRestore(hash) => hash,
+                _ => 0,
+            },
             ..Default::default()
         }
     }

@@ -67,7 +67,8 @@ impl AppliedState {
             revision: self.revision,
             keys: self.keys,
             live_bytes: self.live_bytes,
-            time_ms,
+            // The member may have a slow clock, or may have needed time to catch up.
+            time_ms: time_ms.max(self.history.time_ms),
         }
     }
 }

@@ -384,7 +384,7 @@ impl GcWorker {
             lagging_bytes_max = lagging_bytes_max.min(space.disk.reserve_bytes);
         }
         let mut purgeable = self.raft.purgeable(lagging_bytes_max);
-        // A backup loses its log before space is short, so that a dead target never delays a write.
+        // The log that a backup needs is purged before space is short, so that it never delays a write.
         let garbage_max = space
             .pressure
             .map_or(u64::MAX, |pressure| pressure.allowed_bytes() / 2);

@@ -9,11 +9,12 @@ use clap::Args;
 use nezha_api::v1::{LogPosition, ReadLogRequest};
 use nezha_backup::{BackupError, Catalog, Header, Target, TargetLock, chain_name};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::snapshot::Transfer;
-use super::source::{Candidate, Member, Source};
-use super::{RETRY_DELAY, log};
+use super::source::{Candidate, Member, Source, retry};
+use super::{RETRY_DELAY, print_event};
 use crate::context::Context;
 use crate::error::{CliError, Exit};
 use crate::output::format_bytes;
@@ -23,8 +24,10 @@ const LOG_INTERVAL: Duration = Duration::from_secs(4);
 /// Size of the log that is copied before the interval has passed, because the members keep little log.
 const LOG_FILE_BYTES: u64 = 16 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of polls without the next log entry that end a chain. Its only member may have missed one poll.
+/// Number of polls without the next log entry that end a chain. A member that has it may miss a poll.
 const MISSES_MAX: usize = 3;
+/// Time without contact to the cluster after which the lock is released. Another process may have contact.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
 /// A log up to this size causes no snapshot.
 const LOG_BYTES_MIN: u64 = 256 << 20;
 /// Maximum time between two listings of the target.
@@ -38,7 +41,7 @@ pub struct RunArgs {
     /// A folder, or s3://BUCKET/PATH
     #[arg(value_parser = Target::new)]
     target: Target,
-    /// Period in which each time stays restorable; files that only older times need are deleted
+    /// How far back a restore can go; older files are deleted
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = humantime::parse_duration)]
     retention: Duration,
     /// Maximum time between two snapshots. A shorter one needs more space, and makes a restore faster
@@ -53,24 +56,28 @@ pub async fn run(context: &Context, args: &RunArgs) -> Result<(), CliError> {
     let (mut source, mut lock) = (Source::new(context)?, TargetLock::new(args.target.clone()));
     let attempts = async {
         loop {
-            match run_with_lock(context, args, &mut source, &mut lock).await {
-                Ok(()) => log("another backup has taken the lock"),
-                Err(error) => pause_after(error, RETRY_DELAY).await?,
+            let ended = run_with_lock(context, args, &mut source, &mut lock).await;
+            lock.release().await;
+            match ended {
+                Ok(()) => print_event("another backup has taken the lock"),
+                Err(error) => pause_or_fail(error, RETRY_DELAY).await?,
             }
         }
     };
     tokio::select! {
-        failed = attempts => failed,
-        _ = terminate.recv() => Ok(()),
+        failed = attempts => return failed,
+        _ = terminate.recv() => {}
     }
+    lock.release().await;
+    Ok(())
 }
 
 /// Logs `error` and waits, or returns it if it is permanent.
-async fn pause_after(error: CliError, delay: Duration) -> Result<(), CliError> {
+async fn pause_or_fail(error: CliError, delay: Duration) -> Result<(), CliError> {
     if error.exit() == Exit::Denied || matches!(error, CliError::Backup(BackupError::Invalid { .. })) {
         return Err(error);
     }
-    log(format!("backup failed, retrying  error={}", error.cause()));
+    print_event(format!("backup failed, retrying  error={}", error.cause()));
     sleep(delay).await;
     Ok(())
 }
@@ -84,25 +91,12 @@ async fn run_with_lock(
 ) -> Result<(), CliError> {
     // Refuses an existing file.
     args.target.is_folder().await?;
-    lock.acquire(|| log("another backup is running, waiting")).await?;
+    source.select(None, |_| true).await?;
+    lock.acquire(|| print_event("another backup is running, waiting"))
+        .await?;
     tokio::select! {
-        lost = lock.wait_lost() => Ok(lost?),
+        () = lock.wait_lost() => Ok(()),
         Err(error) = write_chains(context, args, source) => Err(error),
-    }
-}
-
-/// Returns the header of the last log file of the newest chain, unless it is corrupt.
-async fn last_log_file(target: &Target) -> Result<Option<Header>, BackupError> {
-    let catalog = Catalog::of_chains(target).await?;
-    let Some(file) = catalog.files().iter().rfind(|file| !file.is_snapshot()) else {
-        return Ok(None);
-    };
-    match target.read_header(file).await {
-        Err(error) if error.is_corruption() => {
-            log(error);
-            Ok(None)
-        }
-        header => header.map(Some),
     }
 }
 
@@ -111,39 +105,79 @@ async fn write_chains(
     args: &RunArgs,
     source: &mut Source,
 ) -> Result<Infallible, CliError> {
-    let mut last = last_log_file(&args.target).await?;
+    let last = args.target.last_log_file().await?;
+    let (mut continued, mut previous) = (None, last.as_ref().map(|file| *file.end()));
+    if let Some(file) = last {
+        match args.target.read_header(&file).await {
+            Err(error) if error.is_corruption() => print_event(error),
+            header => continued = Some(header?),
+        }
+    }
     loop {
-        let (event, name, end) = match last.take() {
-            Some(header) => ("continuing the chain", header.chain, header.end),
-            None => {
-                let Candidate { member, position, .. } = source.select(None, |_| true).await?;
-                // From now on, the members keep the log, and write the time into it.
-                record(&member, &chain_name(&position), position.index, 0).await;
-                ("starting a new chain", chain_name(&position), position)
-            }
+        let (event, header) = match continued.take() {
+            Some(header) => ("continuing the chain", header),
+            None => (
+                "starting a new chain",
+                start_chain(&args.target, source, previous).await?,
+            ),
         };
-        log(format!("{event}  chain={name} revision={}", end.revision));
+        print_event(format!(
+            "{event}  chain={} revision={}",
+            header.chain, header.end.revision
+        ));
         let chain = Chain {
             context,
             args,
-            name,
-            end: Cell::new(end),
-            restorable_from: Cell::new(u64::MAX),
-            log_bytes: Cell::new(0),
+            name: header.chain,
+            end: Cell::new(header.end),
+            cluster_time_ms: Cell::new(header.end.time_ms),
+            snapshot_index: Cell::new(u64::MAX),
+            log_bytes: Cell::new(header.log_bytes),
+            copying_snapshot: Mutex::new(()),
         };
         let snapshots = chain.write_snapshots(source.clone());
         tokio::select! {
             ended = chain.write_log(source) => ended?,
             Err(error) = snapshots => return Err(error),
         }
-        log("the backup has a gap: the members have purged the next log entry, or the cluster is a new one");
+        previous = Some(chain.end.get());
     }
+}
+
+/// Returns the name and the start of a new chain. `previous` is the end of the last chain.
+async fn start_chain(
+    target: &Target,
+    source: &mut Source,
+    previous: Option<LogPosition>,
+) -> Result<Header, CliError> {
+    let Candidate {
+        member,
+        position: end,
+        ..
+    } = source.select(None, |_| true).await?;
+    // A cluster that was created empty by mistake must not become the newest backup.
+    if let Some(old) = previous.filter(|old| old.cluster_id != end.cluster_id && old.revision > end.revision)
+    {
+        return Err(CliError::Backup(target.invalid(format!(
+            "it has revision {} of another cluster, and this cluster has only revision {}. Next: restore the \
+             backup, or choose another target",
+            old.revision, end.revision
+        ))));
+    }
+    let chain = chain_name(&end);
+    // From now on, the members keep the log, and write the time into it.
+    record(&member, &chain, end.index, 0).await;
+    Ok(Header {
+        chain,
+        end,
+        ..Header::default()
+    })
 }
 
 /// Only logs an error, because a cluster that rejects writes also needs a backup.
 async fn record(member: &Member, chain: &str, log_index: u64, restorable_ms: u64) {
     if let Err(error) = member.record(chain, log_index, restorable_ms).await {
-        log(format!(
+        print_event(format!(
             "recording the progress failed  error={}",
             CliError::from(error).cause()
         ));
@@ -158,24 +192,35 @@ struct Chain<'a> {
     /// End of the last log file.
     end: Cell<LogPosition>,
     /// Log index of a snapshot after which no log file is missing; `u64::MAX` if there is none.
-    restorable_from: Cell<u64>,
-    /// Length of the log files after the last snapshot.
+    snapshot_index: Cell<u64>,
+    /// Size of the log after the last snapshot, before compression. A restore needs this disk space.
     log_bytes: Cell<u64>,
+    /// Time of the cluster at the last poll.
+    cluster_time_ms: Cell<u64>,
+    copying_snapshot: Mutex<()>,
 }
 
 impl Chain<'_> {
     /// Returns when no member has the next log entry.
     async fn write_log(&self, source: &mut Source) -> Result<(), CliError> {
-        let (mut due, mut misses) = (Instant::now(), 0);
+        let (mut due, mut contact_at, mut misses) = (Instant::now(), Instant::now(), 0);
         while misses < MISSES_MAX {
             match self.poll_log(source, &mut due).await {
-                Ok(has_log) => misses = if has_log { 0 } else { misses + 1 },
+                Ok(has_log) => (misses, contact_at) = (if has_log { 0 } else { misses + 1 }, Instant::now()),
+                Err(error @ CliError::Client(_)) if contact_at.elapsed() > CONTACT_TIMEOUT => {
+                    return Err(error);
+                }
                 Err(error) => {
                     source.skip_member();
-                    pause_after(error, RETRY_DELAY).await?;
+                    pause_or_fail(error, RETRY_DELAY).await?;
                 }
             }
         }
+        print_event(
+            "the backup has a gap: the members have purged the next log entry, or the cluster is a new one",
+        );
+        // Otherwise a target that is too slow for the log would never receive a snapshot.
+        drop(self.copying_snapshot.lock().await);
         Ok(())
     }
 
@@ -185,6 +230,7 @@ impl Chain<'_> {
         let from = source
             .select(Some(after), |member| member.log_bytes.is_some())
             .await?;
+        self.cluster_time_ms.set(from.position.time_ms);
         if from
             .log_bytes
             .is_none_or(|bytes| bytes < LOG_FILE_BYTES && asked_at < *due)
@@ -193,13 +239,14 @@ impl Chain<'_> {
             return Ok(from.log_bytes.is_some());
         }
         if from.position.index > after.index {
-            let bytes = self.copy_log(&from).await?;
-            self.log_bytes.update(|earlier| earlier + bytes);
+            self.copy_log(&from).await?;
+            self.log_bytes
+                .update(|earlier| earlier + from.log_bytes.unwrap_or(0));
             self.end.set(from.position);
         }
         *due = asked_at + LOG_INTERVAL;
         let end = self.end.get();
-        let restorable_ms = if end.index >= self.restorable_from.get() {
+        let restorable_ms = if end.index >= self.snapshot_index.get() {
             end.time_ms
         } else {
             0
@@ -209,22 +256,28 @@ impl Chain<'_> {
         Ok(true)
     }
 
-    async fn copy_log(&self, from: &Candidate) -> Result<u64, CliError> {
+    async fn copy_log(&self, from: &Candidate) -> Result<(), CliError> {
         let (member, after) = (&from.member, self.end.get().index);
+        let (started, bytes) = (Instant::now(), from.log_bytes.unwrap_or(0));
         let header = Header {
             chain: self.name.clone(),
             after: Some(after),
             end: from.position,
+            log_bytes: self.log_bytes.get() + bytes,
         };
-        let (path, estimated_bytes) = (header.path_in_chain(), from.log_bytes.unwrap_or(0));
-        let mut file = self.args.target.create(&path, &header, estimated_bytes).await?;
+        let mut file = self
+            .args
+            .target
+            .create(&header.path_in_chain(), &header, bytes)
+            .await?;
         let read = async |first_index| {
             let last_index = header.end.index;
             let request = ReadLogRequest {
                 first_index,
                 last_index,
             };
-            let (responder, response) = member.client.read_log(&member.endpoint, &request).await?;
+            let call = async || member.client.read_log(&member.endpoint, &request).await;
+            let (responder, response) = retry(started.elapsed() + 2 * RETRY_DELAY, call).await?;
             member
                 .check_cluster(responder.cluster_id, header.end.cluster_id)
                 .map(|()| response)
@@ -236,16 +289,17 @@ impl Chain<'_> {
             response = next?;
         }
         file.write(response.entries).await?;
-        Ok(file.finish(Default::default()).await?)
+        file.finish(Default::default()).await?;
+        Ok(())
     }
 
     async fn write_snapshots(&self, mut source: Source) -> Result<Infallible, CliError> {
         let mut delay = RETRY_DELAY;
         loop {
-            match self.snapshot_when_due(&mut source).await {
+            match self.prune_and_snapshot(&mut source).await {
                 Ok(()) => delay = RETRY_DELAY,
                 Err(error) => {
-                    pause_after(error, delay).await?;
+                    pause_or_fail(error, delay).await?;
                     delay = SNAPSHOT_RETRY_DELAY_MAX.min(2 * delay);
                 }
             }
@@ -253,17 +307,19 @@ impl Chain<'_> {
     }
 
     /// Lists the target, and deletes old files. Then writes a snapshot if one is due before the next listing.
-    async fn snapshot_when_due(&self, source: &mut Source) -> Result<(), CliError> {
+    async fn prune_and_snapshot(&self, source: &mut Source) -> Result<(), CliError> {
         let RunArgs {
             target,
             retention,
             snapshot_interval,
         } = self.args;
         let (catalog, listed_at) = (Catalog::of_chains(target).await?, Instant::now());
-        if let Some((last, bytes)) = self.last_snapshot(&catalog) {
-            self.delete_old_files(catalog).await;
+        let last_snapshot = self.last_snapshot(&catalog);
+        self.delete_old_files(catalog).await;
+        if let Some((last, bytes)) = last_snapshot {
+            let log_bytes_max = || self.end.get().live_bytes.max(bytes).max(LOG_BYTES_MIN);
             let age = || Duration::from_millis(self.end.get().time_ms.abs_diff(last.time_ms));
-            let is_due = || age() >= *snapshot_interval || self.log_bytes.get() > bytes.max(LOG_BYTES_MIN);
+            let is_due = || age() >= *snapshot_interval || self.log_bytes.get() > log_bytes_max();
             while self.end.get().index <= last.index || !is_due() {
                 sleep(POLL_INTERVAL).await;
                 if listed_at.elapsed() > LIST_INTERVAL.min(*retention) {
@@ -271,6 +327,7 @@ impl Chain<'_> {
                 }
             }
         }
+        let (_copying, covered_bytes) = (self.copying_snapshot.lock().await, self.log_bytes.get());
         let transfer = Transfer::start(source).await?;
         transfer
             .member
@@ -279,7 +336,8 @@ impl Chain<'_> {
         let bytes = transfer
             .copy(self.context, target, &header.path_in_chain(), &header)
             .await?;
-        log(format!(
+        self.log_bytes.update(|all| all - covered_bytes);
+        print_event(format!(
             "saved a snapshot  revision={} size={}",
             header.end.revision,
             format_bytes(bytes)
@@ -287,17 +345,14 @@ impl Chain<'_> {
         Ok(())
     }
 
-    /// Returns position and length of the snapshot that a restore to the end needs, and updates the shared
-    /// state.
+    /// Returns position and length of the snapshot that a restore to the end needs, and sets
+    /// `snapshot_index`.
     fn last_snapshot(&self, catalog: &Catalog) -> Option<(LogPosition, u64)> {
         let mut spans = catalog.spans().into_iter();
         let span = spans.rfind(|span| span.last().header.chain == self.name && !span.is_broken);
-        self.restorable_from
+        self.snapshot_index
             .set(span.as_ref().map_or(u64::MAX, |span| span.start().index));
-        let span = span?;
-        let files = span.files_from(span.snapshots.last()?, |_| false);
-        self.log_bytes.set(files[1..].iter().map(|file| file.bytes).sum());
-        Some((*files[0].end(), files[0].bytes))
+        span?.snapshots.last().map(|file| (*file.end(), file.bytes))
     }
 
     /// Only logs an error, because a bucket may forbid deletions.
@@ -305,13 +360,13 @@ impl Chain<'_> {
         // The earlier of two clocks, so that one wrong clock deletes nothing too early.
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let since = now
-            .min(Duration::from_millis(self.end.get().time_ms))
+            .min(Duration::from_millis(self.cluster_time_ms.get()))
             .saturating_sub(self.args.retention);
         let obsolete = catalog.obsolete_files(since.as_millis() as u64, &self.name);
         match self.args.target.delete(&obsolete).await {
             Ok(()) if obsolete.is_empty() => {}
-            Ok(()) => log(format!("deleted old files  files={}", obsolete.len())),
-            Err(error) => log(format!("deleting old files failed  error={error}")),
+            Ok(()) => print_event(format!("deleted old files  files={}", obsolete.len())),
+            Err(error) => print_event(format!("deleting old files failed  error={error}")),
         }
     }
 }

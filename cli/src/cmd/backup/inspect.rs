@@ -5,7 +5,7 @@ use nezha_api::v1::LogPosition;
 use nezha_backup::{Catalog, Item, Target};
 use serde::Serialize;
 
-use super::bytes_bar;
+use super::ByteProgress;
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, Exit};
@@ -60,6 +60,9 @@ fn periods(catalog: &Catalog) -> Vec<Period> {
             .filter(|before| before.time_ms > end.time_ms)
             .or(Some(end));
     }
+    if let Some((before, end)) = listed_until.zip(catalog.end_without_snapshot()) {
+        periods.push(Period::new("gap", before, end.end(), 0));
+    }
     periods
 }
 
@@ -84,14 +87,9 @@ pub async fn list(context: &Context, target: &Target) -> Result<(), CliError> {
 /// Reads all files, and prints each problem.
 pub async fn verify(context: &Context, target: &Target) -> Result<(), CliError> {
     let catalog = Catalog::read(target).await?;
-    let mut problems = Vec::from_iter(
-        catalog
-            .spans()
-            .iter()
-            .filter_map(|span| catalog.check(span).err()),
-    );
-    let (files, mut bytes) = (catalog.files(), 0);
-    let bar = bytes_bar(context, files.iter().map(|file| file.bytes).sum());
+    let (mut problems, files) = (catalog.missing_files(), catalog.files());
+    let (mut count, mut bytes) = (0, 0);
+    let mut progress = ByteProgress::new(context, "verifying", files.iter().map(|file| file.bytes).sum());
     let mut items = target.read(files.to_vec());
     for file in files {
         loop {
@@ -100,27 +98,33 @@ pub async fn verify(context: &Context, target: &Target) -> Result<(), CliError> 
                 .await
                 .expect("each file ends with an item or an error")
             {
-                Ok(Item::Data { offset, .. }) => bar.set_position(bytes + offset),
-                Ok(Item::End { .. }) => break,
+                Ok(Item::Data { offset, .. }) => progress.set(bytes + offset),
+                Ok(Item::End { .. }) => {
+                    (count, bytes) = (count + 1, bytes + file.bytes);
+                    break;
+                }
+                Err(error) if error.is_deleted() => break,
                 Err(error) if error.is_corruption() => break problems.push(error),
                 Err(error) => return Err(error.into()),
             }
         }
-        bytes += file.bytes;
     }
-    drop(bar);
+    drop(progress);
     if !problems.is_empty() {
         problems.iter().for_each(|problem| nezha_api::errln!("{problem}"));
-        nezha_api::errln!("Next: delete corrupt files, and restart `kvctl backup run` or save a new backup");
+        nezha_api::errln!(
+            "Next: replace these files from a copy. Otherwise remove corrupt files and restart `kvctl backup \
+             run`; the missing period is then reported until the retention has passed"
+        );
         return Err(CliError::Reported(Exit::Corruption));
     }
-    let text = match files.len() {
+    let text = match count {
         1 => format!("1 file ({}) is intact", format_bytes(bytes)),
         count => format!("{count} files ({}) are intact", format_bytes(bytes)),
     };
     show(
         context,
-        &serde_json::json!({ "files": files.len(), "bytes": bytes }),
+        &serde_json::json!({ "files": count, "bytes": bytes }),
         &text,
     )
 }

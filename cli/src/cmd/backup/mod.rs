@@ -5,7 +5,7 @@ mod inspect;
 mod snapshot;
 mod source;
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
@@ -14,7 +14,7 @@ use rustix::fs::Mode;
 
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::progress_bar;
+use crate::output::{format_bytes, progress_bar};
 
 pub const EXAMPLES: &str = "\
 A backup contains all values and password hashes, without encryption. save and run need the role root.
@@ -29,6 +29,7 @@ To restore a backup, start all members with empty data directories and `kvd --re
 
 /// Pause after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Commands of `kvctl backup`.
 #[derive(Debug, Subcommand)]
@@ -68,14 +69,35 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), CliErr
 }
 
 /// Prints an event with its time to stderr.
-fn log(event: impl std::fmt::Display) {
+fn print_event(event: impl std::fmt::Display) {
     nezha_api::errln!("{} {event}", humantime::format_rfc3339_seconds(SystemTime::now()));
 }
 
-fn bytes_bar(context: &Context, bytes: u64) -> ProgressBar {
-    progress_bar(
-        context,
-        "{bar:30} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left",
-        bytes,
-    )
+/// A progress bar on a terminal, and otherwise a line in each [`PROGRESS_INTERVAL`].
+struct ByteProgress {
+    bar: ProgressBar,
+    action: &'static str,
+    estimated_bytes: u64,
+    printed_at: Instant,
+}
+
+impl ByteProgress {
+    fn new(context: &Context, action: &'static str, estimated_bytes: u64) -> ByteProgress {
+        let template = "{bar:30} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
+        ByteProgress {
+            bar: progress_bar(context, template, estimated_bytes),
+            action,
+            estimated_bytes,
+            printed_at: Instant::now(),
+        }
+    }
+
+    fn set(&mut self, bytes: u64) {
+        self.bar.set_position(bytes);
+        if self.bar.is_hidden() && self.printed_at.elapsed() >= PROGRESS_INTERVAL {
+            self.printed_at = Instant::now();
+            let [done, total] = [bytes, self.estimated_bytes].map(format_bytes);
+            print_event(format!("{}: {done} of about {total}", self.action));
+        }
+    }
 }

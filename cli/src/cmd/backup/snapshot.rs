@@ -1,42 +1,26 @@
 //! Copies a snapshot from a member to a target; `kvctl backup save`.
 
-use std::time::Duration;
-
 use nezha_api::ClientError;
 use nezha_api::time::format_time;
 use nezha_api::v1::{LogPosition, ReadSnapshotRequest, ReadSnapshotResponse};
 use nezha_backup::{EXTENSION, Header, Target, chain_name};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::source::{Member, Source};
-use super::{RETRY_DELAY, bytes_bar, log};
+use super::source::{Member, Source, retry};
+use super::{ByteProgress, print_event};
 use crate::context::{Context, TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::output::{cluster_id, format_bytes, show};
 
 /// Number of snapshots that `save` starts before it fails.
 const ATTEMPTS_MAX: usize = 3;
-/// Interval of the lines that replace the progress bar in a log.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Repeats `call` while members are unavailable, for as long as any request of kvctl.
-async fn retry<T>(mut call: impl AsyncFnMut() -> Result<T, ClientError>) -> Result<T, ClientError> {
-    let mut failed_at = None;
-    loop {
-        match call().await {
-            Err(ClientError::Unavailable { .. })
-                if failed_at.get_or_insert_with(Instant::now).elapsed() < TIMEOUT => {}
-            result => return result,
-        }
-        sleep(RETRY_DELAY).await;
-    }
-}
 
 /// A snapshot that a member has pinned.
 pub struct Transfer {
     pub member: Member,
     pub position: LogPosition,
     id: u64,
+    started: Instant,
     estimated_bytes: u64,
 }
 
@@ -44,12 +28,14 @@ impl Transfer {
     /// Starts a snapshot; if possible on a follower, whose pinned files cannot stall writes.
     pub async fn start(source: &mut Source) -> Result<Transfer, ClientError> {
         let member = source.select(None, |member| !member.is_leader).await?.member;
+        // If this transfer fails, the next one uses another member.
         source.skip_member();
         let request = ReadSnapshotRequest::default();
         let (_, first) = member.client.read_snapshot(&member.endpoint, &request).await?;
         Ok(Transfer {
             member,
             position: first.position.unwrap_or_default(),
+            started: Instant::now(),
             id: first.transfer_id,
             estimated_bytes: first.estimated_bytes,
         })
@@ -58,15 +44,22 @@ impl Transfer {
     /// Returns the header of the file of this snapshot.
     pub fn header(&self, chain: String) -> Header {
         let (after, end) = (None, self.position);
-        Header { chain, after, end }
+        Header {
+            chain,
+            after,
+            end,
+            log_bytes: 0,
+        }
     }
 
     async fn read(&self, offset: u64) -> Result<ReadSnapshotResponse, ClientError> {
         let (Member { client, endpoint, .. }, transfer_id) = (&self.member, self.id);
         let request = ReadSnapshotRequest { transfer_id, offset };
-        Ok(retry(async || client.read_snapshot(endpoint, &request).await)
-            .await?
-            .1)
+        Ok(retry(self.started.elapsed().max(TIMEOUT), async || {
+            client.read_snapshot(endpoint, &request).await
+        })
+        .await?
+        .1)
     }
 
     /// Writes the snapshot to `path` in `target`, and returns the length of the file.
@@ -78,24 +71,14 @@ impl Transfer {
         header: &Header,
     ) -> Result<u64, CliError> {
         let mut file = target.create(path, header, self.estimated_bytes).await?;
-        let (bar, mut logged) = (bytes_bar(context, self.estimated_bytes), Instant::now());
+        let mut progress = ByteProgress::new(context, "saving a snapshot", self.estimated_bytes);
         let (mut response, mut offset) = (self.read(0).await?, 0);
         while response.state_hash.is_empty() {
             offset += response.chunk.len() as u64;
             let (next, written) = tokio::join!(self.read(offset), file.write(response.chunk));
             written?;
             response = next?;
-            let total = self.estimated_bytes.max(offset);
-            bar.set_length(total);
-            bar.set_position(offset);
-            if bar.is_hidden() && logged.elapsed() >= PROGRESS_INTERVAL {
-                logged = Instant::now();
-                log(format!(
-                    "saving a snapshot: {} of about {}",
-                    format_bytes(offset),
-                    format_bytes(total)
-                ));
-            }
+            progress.set(offset);
         }
         Ok(file.finish(response.state_hash).await?)
     }
@@ -106,7 +89,7 @@ pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
     let (is_folder, mut source) = (target.is_folder().await?, Source::new(context)?);
     let mut retries = 1..ATTEMPTS_MAX;
     let (transfer, file, bytes) = loop {
-        let transfer = retry(async || Transfer::start(&mut source).await).await?;
+        let transfer = retry(TIMEOUT, async || Transfer::start(&mut source).await).await?;
         let header = transfer.header(chain_name(&transfer.position));
         let path = if is_folder {
             format!("{}{EXTENSION}", header.chain)
@@ -115,7 +98,7 @@ pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
         };
         match transfer.copy(context, target, &path, &header).await {
             Err(error) if error.exit() != Exit::Denied && retries.next().is_some() => {
-                log(format!(
+                print_event(format!(
                     "snapshot failed, starting again  error={}",
                     error.cause()
                 ));
@@ -127,8 +110,8 @@ pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
         revision, time_ms, ..
     } = transfer.position;
     if let Err(error) = transfer.member.record("", 0, time_ms).await {
-        log(format!(
-            "the backup is complete, but the metrics of the cluster may lack it  error={error}"
+        print_event(format!(
+            "the backup is complete, but recording it for the metrics failed  error={error}"
         ));
     }
     let json = serde_json::json!({

@@ -9,6 +9,7 @@ use nezha_api::v1::{GetPositionRequest, LogPosition, RecordBackupRequest};
 use nezha_api::{Client, ClientError, ClientOptions};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::RETRY_DELAY;
 use crate::context::Context;
 
 /// Timeout of a call with a small response.
@@ -19,6 +20,23 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_mins(5);
 const NEXT_MEMBER_DELAY: Duration = Duration::from_millis(200);
 /// Interval at which the list of members is read again.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
+/// Time after which a member aborts a snapshot without requests.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// Repeats `call` for up to `time` while members are unavailable. A copy passes the time that it would lose
+/// by starting again at another member.
+pub async fn retry<T>(
+    time: Duration,
+    mut call: impl AsyncFnMut() -> Result<T, ClientError>,
+) -> Result<T, ClientError> {
+    let deadline = Instant::now() + time.min(RETRY_TIME_MAX);
+    loop {
+        match call().await {
+            Err(ClientError::Unavailable { .. }) if Instant::now() < deadline => sleep(RETRY_DELAY).await,
+            result => return result,
+        }
+    }
+}
 
 /// A connection to one member.
 #[derive(Clone)]
@@ -66,9 +84,15 @@ impl Member {
 
     async fn candidate(self, after: Option<LogPosition>) -> Result<Candidate, ClientError> {
         let request = GetPositionRequest { after };
-        let (header, response) = self
+        let (header, response) = match self
             .in_time(self.client.get_position(&self.endpoint, &request))
-            .await?;
+            .await
+        {
+            Err(ClientError::Refused { error, .. }) if self.advertised_by.is_some() => {
+                return Err(self.unavailable(FailureKind::NotServing, error.message));
+            }
+            response => response?,
+        };
         self.check_cluster(header.cluster_id, self.advertised_by.unwrap_or(header.cluster_id))?;
         Ok(Candidate {
             member: self,

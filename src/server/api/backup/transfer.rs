@@ -14,7 +14,7 @@ use nezha_api::v1::{ReadSnapshotRequest, ReadSnapshotResponse};
 use nezha_store::index::AppliedState;
 use nezha_store::{StoreError, export_with_hash};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, sleep_until, timeout};
 use tonic::Status;
 
@@ -40,22 +40,28 @@ type ChunkRequest = (u64, oneshot::Sender<Result<ReadSnapshotResponse, Status>>)
 pub(super) struct Transfers {
     node: Arc<NodeState>,
     write_controller: Arc<WriteController>,
+    slots: Arc<Semaphore>,
     by_id: Mutex<HashMap<u64, mpsc::Sender<ChunkRequest>>>,
 }
 
 impl Transfers {
     pub(super) fn new(node: Arc<NodeState>, write_controller: Arc<WriteController>) -> Self {
-        let by_id = Mutex::default();
         Self {
             node,
             write_controller,
-            by_id,
+            slots: Arc::new(Semaphore::new(TRANSFERS_MAX)),
+            by_id: Mutex::default(),
         }
     }
 
     /// Pins the current state, and returns it with the id of its transfer. Errors: OVERLOADED.
     pub(super) async fn start(self: &Arc<Self>) -> Result<(u64, AppliedState), Status> {
-        let (id, requests) = self.register()?;
+        let slot = self.slots.clone().try_acquire_owned().map_err(|_| {
+            let what = format!("{TRANSFERS_MAX} backups are reading snapshots");
+            errors::overloaded(&self.node.name, &what, IDLE_TIMEOUT)
+        })?;
+        let (id, (sender, mut requests)) = (rand::random_range(1..=u64::MAX), mpsc::channel(1));
+        self.by_id.lock().insert(id, sender);
         let (super_version, executor) = (self.node.store.super_version(), self.node.store.executor());
         let (out, chunks) = ChunkWriter::new(executor.clone(), CHUNK_BYTES);
         let ((state_tx, state), (hash_tx, hash)) = (oneshot::channel(), oneshot::channel());
@@ -66,84 +72,107 @@ impl Transfers {
         });
         let this = self.clone();
         tokio::spawn(async move {
-            let served = tokio::select! {
-                served = this.serve(requests, chunks, hash) => served,
-                () = this.wait_space_short() => Err("writes will soon need the space of its pinned files"),
+            let end = tokio::select! {
+                end = this.serve(&mut requests, chunks, hash) => end,
+                () = this.wait_space_short() => Err(this.aborted("writes need the space that it pins")),
             };
-            this.by_id.lock().remove(&id);
-            if let Err(reason) = served {
-                tracing::warn!(reason, "aborted the snapshot of a backup");
+            drop(slot);
+            if let Err(status) = &end {
+                tracing::warn!(reason = status.message(), "aborted the snapshot of a backup");
             }
+            let repeat_end = async {
+                while let Some((_, responder)) = requests.recv().await {
+                    let _ = responder.send(end.clone());
+                }
+            };
+            let _ = timeout(IDLE_TIMEOUT, repeat_end).await;
+            this.by_id.lock().remove(&id);
         });
-        Ok((id, state.await.map_err(|_| self.aborted())?))
-    }
-
-    fn register(&self) -> Result<(u64, mpsc::Receiver<ChunkRequest>), Status> {
-        let mut by_id = self.by_id.lock();
-        if by_id.len() >= TRANSFERS_MAX {
-            let what = format!("{TRANSFERS_MAX} backups are reading snapshots");
-            return Err(errors::overloaded(&self.node.name, &what, IDLE_TIMEOUT));
-        }
-        let (id, (sender, requests)) = (rand::random_range(1..=u64::MAX), mpsc::channel(1));
-        by_id.insert(id, sender);
-        Ok((id, requests))
+        Ok((
+            id,
+            state
+                .await
+                .map_err(|_| self.aborted("reading the index failed"))?,
+        ))
     }
 
     /// Returns a response without its header. Errors: INVALID_STATE, INVALID_REQUEST, DATA_CORRUPT.
     pub(super) async fn read(&self, request: ReadSnapshotRequest) -> Result<ReadSnapshotResponse, Status> {
-        let (sender, response) = oneshot::channel();
-        let transfer = self.by_id.lock().get(&request.transfer_id).cloned();
-        let _ = transfer
-            .ok_or_else(|| self.aborted())?
-            .send((request.offset, sender))
-            .await;
-        response.await.map_err(|_| self.aborted())?
+        let unknown = || self.aborted("its client has paused for too long, or the member has restarted");
+        let transfer = self
+            .by_id
+            .lock()
+            .get(&request.transfer_id)
+            .cloned()
+            .ok_or_else(unknown)?;
+        loop {
+            let (sender, response) = oneshot::channel();
+            transfer
+                .send((request.offset, sender))
+                .await
+                .map_err(|_| unknown())?;
+            // A transfer drops the request during which it ends, and returns its end to later ones.
+            if let Ok(response) = response.await {
+                return response;
+            }
+        }
     }
 
-    fn aborted(&self) -> Status {
-        let reason = "the snapshot was aborted: the backup was too slow, or the member has restarted";
-        errors::invalid_state(&self.node.name, reason, None)
+    fn aborted(&self, reason: &str) -> Status {
+        errors::invalid_state(
+            &self.node.name,
+            &format!("the snapshot was aborted: {reason}"),
+            None,
+        )
     }
 
-    /// Responds to requests until the end of the snapshot. Errors: why the transfer was aborted.
+    fn export_error(&self, error: io::Error) -> Status {
+        match error.downcast::<StoreError>() {
+            Ok(error) => self.node.local_store_error(&error),
+            Err(error) => self.aborted(&error.to_string()),
+        }
+    }
+
+    /// Responds to the requests for all chunks, and returns the last response.
     async fn serve(
         &self,
-        mut requests: mpsc::Receiver<ChunkRequest>,
+        requests: &mut mpsc::Receiver<ChunkRequest>,
         mut chunks: mpsc::Receiver<io::Result<Bytes>>,
         mut hash: oneshot::Receiver<io::Result<Bytes>>,
-    ) -> Result<(), &'static str> {
+    ) -> Result<ReadSnapshotResponse, Status> {
         let mut limiter = self.node.raft.catch_up_limiter().clone();
-        // The last response, which the client requests again after a lost connection.
+        // The client requests this response again after a lost connection.
         let (mut last, mut last_offset) = (ReadSnapshotResponse::default(), 0);
         while let Ok(Some((offset, responder))) = timeout(IDLE_TIMEOUT, requests.recv()).await {
-            if offset == last_offset + last.chunk.len() as u64 && last.state_hash.is_empty() {
-                sleep_until(limiter.consume(last.chunk.len() as u64).into()).await;
+            if offset == last_offset + last.chunk.len() as u64 {
+                let available_at = limiter.available_at();
+                if available_at > std::time::Instant::now() {
+                    sleep_until(available_at.into()).await;
+                }
                 (last, last_offset) = (ReadSnapshotResponse::default(), offset);
                 let next = timeout(CHUNK_WAIT, async {
                     match chunks.recv().await {
                         Some(chunk) => last.chunk = chunk?,
                         None => last.state_hash = (&mut hash).await.map_err(io::Error::other)??,
                     }
-                    io::Result::Ok(())
+                    Ok(())
                 });
-                if let Ok(Err(error)) = next.await {
-                    let _ = responder.send(Err(match error.downcast::<StoreError>() {
-                        Ok(error) => self.node.local_store_error(&error),
-                        Err(error) => errors::internal(&self.node.name, &error.to_string(), false),
-                    }));
-                    return Err("reading the store failed");
+                next.await
+                    .unwrap_or(Ok(()))
+                    .map_err(|error| self.export_error(error))?;
+                if !last.state_hash.is_empty() {
+                    return Ok(last);
                 }
+                limiter.consume(last.chunk.len() as u64);
             }
-            if offset != last_offset {
-                let _ = responder.send(Err(errors::invalid_request(
-                    "offset",
-                    "is not that of the next chunk",
-                )));
-            } else if responder.send(Ok(last.clone())).is_ok() && !last.state_hash.is_empty() {
-                return Ok(());
-            }
+            let wrong_offset = || errors::invalid_request("offset", "is not that of the next chunk");
+            let _ = responder.send(
+                (offset == last_offset)
+                    .then(|| last.clone())
+                    .ok_or_else(wrong_offset),
+            );
         }
-        Err("its client has stopped reading")
+        Err(self.aborted("its client has stopped reading"))
     }
 
     /// Waits until the obsolete files that readers pin could soon delay writes.
