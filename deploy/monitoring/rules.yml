@@ -82,6 +82,24 @@ groups:
         annotations:
           summary: "{{ $labels.member }} lacks {{ $value }} log entries"
 
+      # Both rules use only the leader, because a lagging member has an older time. A continuous backup that has ended more than a
+      # day ago counts as switched off.
+      - alert: NezhaBackupLags
+        expr: >-
+          time() - nezha_backup_timestamp_seconds{kind="continuous"} > 300 <= 86400
+          and ignoring (kind) etcd_server_is_leader == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The continuous backup of the cluster of {{ $labels.instance }} is {{ $value | humanizeDuration }} behind"
+
+      - alert: NezhaBackupTooOld
+        expr: time() - max without (kind) (nezha_backup_timestamp_seconds > 0) > 25 * 3600 and etcd_server_is_leader == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The newest backup of the cluster of {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
+
       # Without MaintenanceService: the members call it on each other, and repeat these calls after a timeout.
       - alert: NezhaFailingRequests
         expr: >-

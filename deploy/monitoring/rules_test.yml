@@ -108,3 +108,34 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
             exp_annotations: {summary: "20% of the requests to n1 fail"}
+
+  - interval: 1m
+    input_series:
+      # The continuous backup ends after a minute.
+      - {series: 'etcd_server_is_leader{instance="n1"}', values: '1x1600'}
+      - {series: 'nezha_backup_timestamp_seconds{instance="n1",kind="continuous"}', values: '60x1600'}
+      # It continues, and a single backup is old.
+      - {series: 'etcd_server_is_leader{instance="n2"}', values: '1x1600'}
+      - {series: 'nezha_backup_timestamp_seconds{instance="n2",kind="continuous"}', values: '0+60x1600'}
+      - {series: 'nezha_backup_timestamp_seconds{instance="n2",kind="single"}', values: '60x1600'}
+      # A lagging follower.
+      - {series: 'etcd_server_is_leader{instance="n3"}', values: '0x1600'}
+      - {series: 'nezha_backup_timestamp_seconds{instance="n3",kind="continuous"}', values: '60x1600'}
+      # Single backups replace the continuous one.
+      - {series: 'etcd_server_is_leader{instance="n4"}', values: '1x1600'}
+      - {series: 'nezha_backup_timestamp_seconds{instance="n4",kind="continuous"}', values: '0+60x30 1800x1570'}
+      - {series: 'nezha_backup_timestamp_seconds{instance="n4",kind="single"}', values: '0+60x1600'}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: NezhaBackupLags, exp_alerts: []}
+      - eval_time: 8m
+        alertname: NezhaBackupLags
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1, kind: continuous}
+            exp_annotations: {summary: "The continuous backup of the cluster of n1 is 7m 0s behind"}
+      - {eval_time: 25h, alertname: NezhaBackupLags, exp_alerts: []}
+      - {eval_time: 25h, alertname: NezhaBackupTooOld, exp_alerts: []}
+      - eval_time: 26h
+        alertname: NezhaBackupTooOld
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: n1}
+            exp_annotations: {summary: "The newest backup of the cluster of n1 is 1d 1h 59m 0s old"}

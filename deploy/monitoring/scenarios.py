@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 import typing
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "tests/etcd"))
@@ -222,6 +223,34 @@ def writes_without_a_member(cluster):
     cluster.load(101_000, 8, threads=256)
     # Only the leader has the metric.
     yield [cluster.leader()]
+
+
+def record_backup(cluster, chain, age_seconds):
+    """Calls RecordBackup with a past time, so that the test need not wait for hours."""
+    time_ms = int(time.time() - age_seconds) * 1000
+    varint = [time_ms >> shift & 0x7F | 0x80 for shift in range(0, 35, 7)] + [time_ms >> 35]
+    # The fields `chain` and `restorable_ms` in the encoding of protobuf.
+    message = bytes([0x0A, len(chain), *chain, 0x18, *varint])
+    url = f"{cluster.urls()[0]}/nezha.v1.BackupService/RecordBackup"
+    curl = "curl --noproxy * --http2-prior-knowledge --include --header content-type:application/grpc --data-binary @-".split()
+
+    def recorded():
+        done = subprocess.run([*curl, url], input=len(message).to_bytes(5, "big") + message, capture_output=True)
+        return b"grpc-status: 0" in done.stdout
+
+    clusters.wait_for("RecordBackup", recorded)
+
+
+@scenario("NezhaBackupLags", 1)
+def continuous_backup_6_minutes_ago(cluster):
+    record_backup(cluster, b"chain", 6 * 60)
+    yield [0]
+
+
+@scenario("NezhaBackupTooOld", 1)
+def single_backup_26_hours_ago(cluster):
+    record_backup(cluster, b"", 26 * 3600)
+    yield [0]
 
 
 @scenario("NezhaFailingRequests", 2)

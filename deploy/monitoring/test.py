@@ -95,8 +95,9 @@ def play(scenario, cluster, prometheus):
 
 
 def check_healthy(cluster, prometheus):
-    """Loads a healthy cluster, and checks its metrics and the dashboard."""
+    """Loads and backs up a healthy cluster, and checks its metrics and the dashboard."""
     cluster.load(100, 1000)
+    cluster.kvctl("--timeout=60s", "backup", "save", f"{cluster.directory}/backup.nzb")
     settings = ["-precordcount=100", "-pfieldcount=1", "-pfieldlength=1000", "-poperationcount=0"]
     settings.append(f"-pmaxexecutiontime={2 * FOR_SECONDS}")
     cluster.kvctl("bench", "ycsb", "--run", "--workload=a", "--threads=2", "--target=20", *settings)

@@ -189,6 +189,7 @@ install_test() {
     need git has git
     need openssl has openssl
     need strace has strace
+    need curl has curl
     need prometheus has promtool
     need etcd-client has etcdctl
     install_packages test
