@@ -24,7 +24,7 @@ from client import ROOT, Failed, run_script
 from servers import Cluster, SecureNezha, install_kubernetes, raise_priority
 
 # The modules in checks/, in the order in which they run.
-GROUPS = ["start", "objects", "lists", "watches", "workloads", "overrides", "expiry", "restarts", "faults"]
+GROUPS = ["start", "objects", "lists", "watches", "workloads", "overrides", "expiry", "restarts", "faults", "restore"]
 # Limit for the sum of the estimated durations of the selected checks.
 SELECTION_SECONDS = 115
 LOGS = ROOT / "target/test/kubernetes"

@@ -68,7 +68,22 @@ class Nezha(Store, clusters.Nezha):
 
 
 class SecureNezha(Store, clusters.SecureNezha):
-    pass
+    def save(self, target):
+        """Saves a backup, with the kvctl in the directory of kvd."""
+        tls = [f"--{option}={file}" for option, file in zip(("cacert", "cert", "key"), self.certificate("users/root"))]
+        kvctl = [pathlib.Path(self.binary).with_name("kvctl"), f"--endpoints={','.join(self.endpoints())}", "--timeout=60s", *tls]
+        result = subprocess.run([*kvctl, "backup", "save", target], capture_output=True, text=True)
+        expect(result.returncode == 0, f"kvctl backup save: {short(result.stderr)}")
+
+    def restore(self, target):
+        """Kills all members, deletes their data, and starts them with a backup."""
+        for member in self.nodes:
+            self.kill(member)
+            shutil.rmtree(self.data_dir(member))
+        self.options += (f"--restore-from={target}",)
+        for member in self.nodes:
+            self.restart(member)
+        self.wait_ready(180)
 
 
 class Etcd(Store, clusters.Etcd):
@@ -88,12 +103,14 @@ class Cluster:
         self.store = (Etcd if pathlib.Path(found).name == "etcd" else nezha)(found, self.directory / "store")
         self.apiserver_options = apiserver_options
         self.controller_manager_options = {}
+        self.leader_election = True
         ports = [port for port in clusters.free_ports(8) if port not in self.store.client_ports + self.store.peer_ports]
         self.apis = {name: Api(port) for name, port in zip(ADDRESSES, ports)}
         self.api = self.apis["a"]
         self.processes = {}
         self.nodes = None
         self.stopped = threading.Event()
+        self.supervising = threading.Lock()
         self.supervisor = threading.Thread(target=self.supervise, daemon=True)
         shutil.rmtree(self.directory, ignore_errors=True)
         self.directory.mkdir(parents=True)
@@ -116,9 +133,10 @@ class Cluster:
             }
             (self.directory / f"{user}.kubeconfig").write_text(json.dumps(config))
 
-    def spawn(self, name, program, options):
+    def spawn(self, name, program, options, subcommand=()):
         """Starts a process. The kernel kills it when the calling thread ends."""
-        command = [PROGRAMS / program, *(f"--{option.replace('_', '-')}={value}" for option, value in options.items())]
+        flags = [f"--{option.replace('_', '-')}={value}" for option, value in options.items()]
+        command = [PROGRAMS / program, *subcommand, *flags]
         with open(self.directory / f"{name}.log", "ab") as log:
             self.processes[name] = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=clusters.die_with_parent
@@ -183,14 +201,23 @@ class Cluster:
     def supervise(self):
         """Restarts the controllers, as a kubelet does. A controller exits when it cannot renew its lease."""
         while not self.stopped.is_set():
-            for name in CONTROLLERS:
-                if name not in self.processes or self.processes[name].poll() is not None:
-                    self.start_controller(name)
+            with self.supervising:
+                for name in CONTROLLERS:
+                    if name not in self.processes or self.processes[name].poll() is not None:
+                        self.start_controller(name)
             self.stopped.wait(1)
+
+    @contextlib.contextmanager
+    def controllers_stopped(self):
+        """Kills the controllers. New ones start after the block."""
+        with self.supervising:
+            for name in CONTROLLERS:
+                self.kill(name)
+            yield
 
     def start_controller(self, name):
         options = {"kubeconfig": self.directory / f"{name}.kubeconfig", "secure_port": 0}
-        options |= {"kube_api_qps": 300, "kube_api_burst": 600}
+        options |= {"kube_api_qps": 300, "kube_api_burst": 600, "leader_elect": self.leader_election}
         if name == "kube-controller-manager":
             options |= {"use_service_account_credentials": "true", "service_account_private_key_file": self.key}
             options |= self.controller_manager_options
