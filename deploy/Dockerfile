@@ -1,4 +1,4 @@
-# An image that contains only kvd, kvctl and the shared libraries that they load: no shell, no packages, no root user.
+# An image that contains only kvd, kvctl, their shared libraries and CA certificates: no shell, no packages, no root user.
 #
 #   docker build -f deploy/Dockerfile -t nezha .      compiles in the Rust image
 #   deploy/image.sh                                   does the same; if no registry is reachable, it copies binaries that were

@@ -35,7 +35,7 @@ if [ "$base" = debian ]; then
             exit 1
         fi
     done
-    cp "$binaries/kvd" "$binaries/kvctl" target/image/
+    cp "$binaries/kvd" "$binaries/kvctl" /etc/ssl/certs/ca-certificates.crt target/image/
     version=$(target/image/kvd --version | cut -d' ' -f2)
     base=$(deploy/base.sh)
     recent=(--filter until=1h)

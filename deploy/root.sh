@@ -1,6 +1,6 @@
 #!/bin/bash
-# Creates the root file system of the image: the two programs, and the libraries that they load, at their
-# original paths. Runs in the build stage. Usage: root.sh ROOT VOLUME [BINARIES]. In VOLUME, it creates an
+# Creates the root file system of the image: the two programs, the libraries that they load, and CA
+# certificates. Runs in the build stage. Usage: root.sh ROOT VOLUME [BINARIES]. In VOLUME, it creates an
 # empty directory `data` with the mode of new volumes.
 #
 # The script copies the programs from the directory BINARIES. Without this argument, it compiles them if cargo
@@ -9,6 +9,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 root=${1:?directory for the root file system is missing} volume=${2:?directory for the volume is missing}
+certificates=/etc/ssl/certs/ca-certificates.crt
 if [ "$#" -gt 2 ]; then
     binaries=$3
 elif command -v cargo >/dev/null; then
@@ -16,7 +17,7 @@ elif command -v cargo >/dev/null; then
     cargo build --profile dist --workspace --locked --bin kvd --bin kvctl
     binaries=target/dist
 else
-    binaries=target/image
+    binaries=target/image certificates=target/image/ca-certificates.crt
 fi
 
 mkdir -p "$root/usr/local/bin" "$root/etc"
@@ -35,6 +36,8 @@ fi
 for library in $(awk '$2 == "=>" { print $3 } $1 ~ /^\// && NF == 2 { print $1 }' <<<"$loaded" | sort -u); do
     install -D -m 0755 "$(readlink -f "$library")" "$root/$library"
 done
+# Backups and restores verify the certificate of an S3 server.
+install -D -m 0644 "$certificates" "$root/etc/ssl/certs/ca-certificates.crt"
 # The C library resolves the names of members: first with /etc/hosts, then with DNS.
 echo "hosts: files dns" >"$root/etc/nsswitch.conf"
 # Lets tools show the name of the user.

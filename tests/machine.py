@@ -82,7 +82,7 @@ CLIPPY = Need("clippy (rustup component add clippy)", "cargo clippy --version")
 GIT = Need("git, and a clone instead of an archive", "git ls-files --error-unmatch Makefile")
 OPENSSL = Need("the package openssl", "openssl version")
 PLOTS = Need("the packages python3-jinja2 and python3-matplotlib", "deploy/setup/python.sh -c 'import jinja2, matplotlib'")
-PROMETHEUS = Need("the package prometheus", "prometheus --version; promtool --version")
+PROMETHEUS = Need("the packages prometheus and curl", "prometheus --version; promtool --version; curl --version")
 ETCD = Need("etcd 3.5 from a mirror that has Debian 13", in_etcd_tests("import servers; servers.find_etcd()"))
 ETCD3GW = Need("etcd3gw from PyPI", in_etcd_tests("import gateway_client; gateway_client.install()"))
 ETCDCTL = Need("the package etcd-client", "command -v etcdctl || etcdctl")
@@ -96,8 +96,9 @@ KUBERNETES = Need(
     "target/kubernetes/bin/kube-apiserver --version",
 )
 NODE = Need(
-    "containerd, iptables and 12 GiB of memory",
+    "containerd, SeaweedFS, iptables and 12 GiB of memory",
     """containerd --version
+    ls target/seaweedfs/bin/weed
     tests/isolate.sh iptables --table nat --list
     awk 'NR == 1 { print; exit $2 < 12 * 2 ^ 20 }' /proc/meminfo""",
 )

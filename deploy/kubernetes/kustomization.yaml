@@ -14,12 +14,16 @@ resources:
   - manifests/services.yaml
   - manifests/statefulset.yaml
 
+# Enable this line together with `backup` in values.yaml.
+# components: [backup]
+
 # templates/manifests.yaml sets the same fields for Helm.
 replacements:
   - source: {kind: Values, fieldPath: image}
     targets:
       - {select: {kind: StatefulSet}, fieldPaths: [spec.template.spec.containers.0.image]}
       - {select: {kind: Job}, fieldPaths: [spec.template.spec.containers.0.image]}
+      - {select: {kind: Deployment}, fieldPaths: [spec.template.spec.containers.0.image]}
   - source: {kind: Values, fieldPath: replicas}
     targets:
       - {select: {kind: StatefulSet}, fieldPaths: [spec.replicas]}
@@ -39,11 +43,14 @@ replacements:
     targets:
       - {select: {kind: StatefulSet}, fieldPaths: [spec.template.spec.nodeSelector]}
       - {select: {kind: Job}, fieldPaths: [spec.template.spec.nodeSelector]}
+      - {select: {kind: Deployment}, fieldPaths: [spec.template.spec.nodeSelector]}
   - source: {kind: Values, fieldPath: tolerations}
     targets:
       - {select: {kind: StatefulSet}, fieldPaths: [spec.template.spec.tolerations]}
       - {select: {kind: Job}, fieldPaths: [spec.template.spec.tolerations]}
+      - {select: {kind: Deployment}, fieldPaths: [spec.template.spec.tolerations]}
   # - source: {kind: Values, fieldPath: imagePullSecrets}
   #   targets:
   #     - {select: {kind: StatefulSet}, fieldPaths: [spec.template.spec.imagePullSecrets], options: {create: true}}
   #     - {select: {kind: Job}, fieldPaths: [spec.template.spec.imagePullSecrets], options: {create: true}}
+  #     - {select: {kind: Deployment}, fieldPaths: [spec.template.spec.imagePullSecrets], options: {create: true}}

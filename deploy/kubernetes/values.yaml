@@ -23,6 +23,12 @@ volume:
 # Further options of kvd, such as --history-bytes-max=4GiB.
 args: [--log-format=text]
 
+# Target of the continuous backup. The Secret nezha-backup has the credentials. With kubectl, also enable `components` in
+# kustomization.yaml.
+# backup: s3://BUCKET/PATH
+# Options of `kvctl backup run`.
+backupArgs: [--retention=7d]
+
 # Pause between two pods of a rolling update. A restarted pod has a new address, and all members must know it before the next pod
 # stops. Use at least the time for which the cluster's DNS caches an address: by default 30 s.
 minReadySeconds: 30

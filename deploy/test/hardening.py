@@ -1,4 +1,4 @@
-"""Checks that containers of nodes are hardened: the settings in Docker, and their effect in the kernel."""
+"""Checks that the containers are hardened: the settings in Docker, and their effect in the kernel."""
 
 import pathlib
 import stat
@@ -7,13 +7,13 @@ from engine import docker, inspect, require, run
 
 USER = 65532
 PROGRAMS = {"usr/local/bin/kvd", "usr/local/bin/kvctl"}
-TEXTS = {"etc/nsswitch.conf", "etc/passwd", "etc/group"}
+TEXTS = {"etc/nsswitch.conf", "etc/passwd", "etc/group", "etc/ssl/certs/ca-certificates.crt"}
 # Files that Docker adds to every container.
 DOCKERS = {".dockerenv", "etc/hosts", "etc/hostname", "etc/resolv.conf", "etc/mtab", "dev/console"}
 
 
 def check_image(image):
-    """Checks that the image contains only two programs, their libraries and three text files. Returns the libraries."""
+    """Checks that the image contains only two programs, their libraries and four text files. Returns the libraries."""
     config = inspect(image)["Config"]
     require(config["User"] == f"{USER}:{USER}", f"the image's user is {config['User']}")
     require(list(config["Volumes"]) == ["/data"], f"volumes {config['Volumes']}")
@@ -43,8 +43,8 @@ def check_image(image):
     return sorted(libraries)
 
 
-def check_container(cluster, node):
-    """Checks the container of a running node."""
+def check_container(cluster, node, program="kvd", folder="/data", mount_type="volume"):
+    """Checks the container of a running service, whose program may store files only in `folder`."""
     found = inspect(cluster.id(node))
     host, config = found["HostConfig"], found["Config"]
 
@@ -65,22 +65,22 @@ def check_container(cluster, node):
     holds("no device of the host", not host["Devices"])
     holds("30 s to stop", config["StopTimeout"] == 30)
     mounts = [(mount["Destination"], mount["Type"]) for mount in found["Mounts"] if mount["RW"]]
-    holds(f"only the data volume is writable: {mounts}", mounts == [("/data", "volume")])
+    holds(f"only {folder} is writable: {mounts}", mounts == [(folder, mount_type)])
 
     process = pathlib.Path(f"/proc/{found['State']['Pid']}")
     facts = dict(line.split(":\t", 1) for line in (process / "status").read_text().splitlines() if ":\t" in line)
-    holds("the process is kvd", facts["Name"] == "kvd")
+    holds(f"the process is {program}", facts["Name"] == program)
     for which in ("Uid", "Gid"):
         holds(f"{which} {facts[which]}", facts[which].split() == [str(USER)] * 4)
     for which in ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"):
         holds(f"{which} {facts[which]}", int(facts[which], 16) == 0)
     holds("no new privileges in the kernel", facts["NoNewPrivs"] == "1")
     holds("seccomp filters in the kernel", facts["Seccomp"] == "2")
-    data = (process / "root/data").stat()
-    holds(f"/data has mode {oct(data.st_mode)}", stat.S_IMODE(data.st_mode) == 0o700 and data.st_uid == USER)
+    data = (process / f"root{folder}").stat()
+    holds(f"{folder} has mode {oct(data.st_mode)}", stat.S_IMODE(data.st_mode) == 0o700 and data.st_uid == USER)
     writable = [line.split() for line in (process / "mountinfo").read_text().splitlines()]
     real = [fields[4] for fields in writable if "rw" in fields[5].split(",") and not virtual(fields)]
-    holds(f"only /data is mounted writable: {real}", real == ["/data"])
+    holds(f"only {folder} is mounted writable: {real}", real == [folder])
     holds("no shared memory", not (process / "root/dev/shm").is_mount())
     for shell in ("sh", "/bin/sh", "bash", "busybox", "ls"):
         done = run("docker", "exec", cluster.id(node), shell, "-c", "true", check=False)

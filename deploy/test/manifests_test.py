@@ -29,15 +29,18 @@ KUBECTL, HELM = (ROOT / "target/kubernetes/bin" / name for name in ("kubectl", "
 JOB = "nezha-certificates"
 POD = ("spec", "template", "spec")
 CONTAINER = (*POD, "containers", 0)
+WORKLOADS = ("StatefulSet", "Deployment", "Job")
 # For each setting: another value, the kinds of objects that must have it, and the path of its field.
 CHANGES = {
-    "image": ("registry.example:5000/nezha:2", ("StatefulSet", "Job"), (*CONTAINER, "image")),
-    "imagePullSecrets": ([{"name": "registry"}], ("StatefulSet", "Job"), (*POD, "imagePullSecrets")),
-    "nodeSelector": ({"kubernetes.io/os": "linux", "pool": "storage"}, ("StatefulSet", "Job"), (*POD, "nodeSelector")),
-    "tolerations": ([{"operator": "Exists"}], ("StatefulSet", "Job"), (*POD, "tolerations")),
+    "image": ("registry.example:5000/nezha:2", WORKLOADS, (*CONTAINER, "image")),
+    "imagePullSecrets": ([{"name": "registry"}], WORKLOADS, (*POD, "imagePullSecrets")),
+    "nodeSelector": ({"kubernetes.io/os": "linux", "pool": "storage"}, WORKLOADS, (*POD, "nodeSelector")),
+    "tolerations": ([{"operator": "Exists"}], WORKLOADS, (*POD, "tolerations")),
     "replicas": (5, ("StatefulSet",), ("spec", "replicas")),
     "minReadySeconds": (0, ("StatefulSet",), ("spec", "minReadySeconds")),
     "args": (["--history=off", "--gc=manual"], ("StatefulSet",), (*CONTAINER, "args")),
+    "backup": ("s3://bucket/path", ("Deployment",), (*CONTAINER, "command", 3)),
+    "backupArgs": (["--retention=30d"], ("Deployment",), (*CONTAINER, "args")),
     "resources": (
         {"requests": {"cpu": "2", "memory": "8Gi"}, "limits": {"cpu": "4", "memory": "9Gi"}},
         ("StatefulSet",),
@@ -90,9 +93,9 @@ def check_changed_settings(copy):
     untested = set(values) - set(CHANGES) - {"apiVersion", "kind", "metadata", "prometheusOperator"}
     require(not untested, f"settings without an entry in CHANGES: {untested}")
     (copy / "values.yaml").write_text(json.dumps(values | {name: change[0] for name, change in CHANGES.items()}))
-    # Enables the replacement of imagePullSecrets.
+    # Enables the replacement of imagePullSecrets, and the backup.
     kustomization = copy / "kustomization.yaml"
-    kustomization.write_text(re.sub(r"(?m)^  # ", "  ", kustomization.read_text()))
+    kustomization.write_text(re.sub(r"(?m)^  # ", "  ", kustomization.read_text()).replace("# components:", "components:"))
     objects = {kind: each for (kind, _), each in same_objects([copy], "--values", copy / "values.yaml").items()}
     for name, (value, kinds, path) in CHANGES.items():
         for kind in kinds:

@@ -58,6 +58,8 @@ spec:
           image: ""
           args: []
           resources: {}
+          # This Secret exists only during a restore: see docs/kubernetes.md.
+          envFrom: [{secretRef: {name: nezha-restore, optional: true}}]
           env:
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: DOMAIN, value: "nezha-members.$(NAMESPACE).svc"}

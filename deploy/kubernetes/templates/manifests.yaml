@@ -1,9 +1,14 @@
 {{- /* Prints the plain manifests, with the fields that the replacements of kustomization.yaml set. */}}
-{{- $files := ternary "{manifests/*.yaml,prometheus-operator/nezha-*.yaml}" "manifests/*.yaml" .Values.prometheusOperator }}
-{{- range $path, $_ := .Files.Glob $files }}
+{{- $files := list "manifests/*.yaml" }}
+{{- if .Values.prometheusOperator }}{{ $files = append $files "prometheus-operator/nezha-*.yaml" }}{{ end }}
+{{- with .Values.backup }}
+  {{- if not (toString . | hasPrefix "s3://") }}{{ fail (printf "invalid backup: %v; use s3://BUCKET/PATH" .) }}{{ end }}
+  {{- $files = append $files "backup/nezha-*.yaml" }}
+{{- end }}
+{{- range $path, $_ := join "," $files | printf "{%s}" | .Files.Glob }}
 {{- range $.Files.Get $path | splitList "\n---\n" }}
 {{- $object := fromYaml . }}
-{{- if has $object.kind (list "StatefulSet" "Job") }}
+{{- if has $object.kind (list "StatefulSet" "Deployment" "Job") }}
   {{- $pod := $object.spec.template.spec }}
   {{- $container := first $pod.containers }}
   {{- $_ := set $container "image" $.Values.image }}
@@ -12,6 +17,9 @@
     {{- range list "replicas" "minReadySeconds" }}{{ $_ := set $object.spec . (get $.Values .) }}{{ end }}
     {{- range list "args" "resources" }}{{ $_ := set $container . (get $.Values .) }}{{ end }}
     {{- $_ := set (first $object.spec.volumeClaimTemplates) "spec" $.Values.volume }}
+  {{- else if eq $object.kind "Deployment" }}
+    {{- $_ := set $container "command" (append (initial $container.command) $.Values.backup) }}
+    {{- $_ := set $container "args" $.Values.backupArgs }}
   {{- else }}
     {{- /* `helm --wait` fails if a Job is deleted early. The Job therefore remains, and each upgrade replaces it by a new one. */}}
     {{- $_ := unset $object.spec "ttlSecondsAfterFinished" }}

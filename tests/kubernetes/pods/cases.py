@@ -4,9 +4,11 @@ The first line of a docstring is the description in the output. After each case,
 """
 
 import contextlib
+import json
 import subprocess
 
 from client import equal, expect
+from node import s3
 from node.cluster import NODE
 from node.images import NEXT_IMAGE
 from pods.installation import NAMESPACE, is_ready, restarts_of
@@ -214,6 +216,41 @@ def all_volumes_lost(nezha, random):
     """All three pods lose their volumes at once. They do not form a new, empty cluster."""
     with nezha.step("delete three of three volumes, and restore them"):
         lose_majority(nezha, [0, 1, 2])
+
+
+@case
+def restore(nezha, random):
+    """A cluster with users loses all volumes. A restore from S3 to a revision keeps all earlier writes, and the backup continues."""
+    target = f"s3://{s3.BUCKET}/nezha"
+    s3.start(nezha.cluster)
+    nezha.kvctl("user", "add", "root", "--role=root", "--no-password")
+    nezha.kvctl("auth", "enable")
+    nezha.create_secret("nezha-backup", s3.VARIABLES)
+    nezha.configure(backup=target)
+
+    def put_and_back_up(value):
+        """Returns the revision of a put, when the backup has it."""
+        nezha.rows("put", "marker", value)
+        revision = nezha.rows("history", "marker", "--limit=1")[0]["revision"]
+
+        def is_restorable():
+            spans = json.loads(nezha.kubectl("exec", "deployment/nezha-backup", "--", "kvctl", "backup", "list", target, "-wjson"))
+            return any(span["state"] == "restorable" and span["to_revision"] >= revision for span in spans)
+
+        nezha.wait(f"revision {revision} in the backup", is_restorable)
+        return revision
+
+    put_and_back_up("first")
+    with nezha.step("delete all volumes, and restore the backup"), nezha.ledger.paused():
+        revision = put_and_back_up("restored")
+        put_and_back_up("lost")
+        with nezha.cordoned():
+            nezha.delete_volumes(0, 1, 2)
+            nezha.create_secret("nezha-restore", s3.VARIABLES | {"KVD_RESTORE_FROM": target, "KVD_RESTORE_REVISION": str(revision)})
+        nezha.wait_for_members()
+    nezha.kubectl("delete", "secret", "nezha-restore")
+    equal([row["value"] for row in nezha.rows("scan", "marker")], ["restored"], "values")
+    put_and_back_up("after the restore")
 
 
 @case

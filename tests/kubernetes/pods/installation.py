@@ -128,10 +128,16 @@ class Installation:
         directory = shutil.copytree(MANIFESTS, self.cluster.directory / "manifests", dirs_exist_ok=True)
         text = (directory / "values.yaml").read_text()
         for name, value in {"minReadySeconds": MIN_READY_SECONDS, **values}.items():
-            text, count = re.subn(f"^{name}: .*", f"{name}: {value}", text, flags=re.MULTILINE)
+            text, count = re.subn(f"^(# )?{name}: .*", f"{name}: {value}", text, flags=re.MULTILINE)
             equal(count, 1, f"lines with {name} in values.yaml")
         (directory / "values.yaml").write_text(text)
+        if "backup" in values:
+            kustomization = directory / "kustomization.yaml"
+            kustomization.write_text(kustomization.read_text().replace("# components:", "components:"))
         self.apply(directory)
+
+    def create_secret(self, name, variables):
+        self.api.post(f"{CORE}/secrets", {"metadata": {"name": name}, "stringData": variables})
 
     def scale(self, replicas):
         self.kubectl("scale", "statefulset/nezha", f"--replicas={replicas}")

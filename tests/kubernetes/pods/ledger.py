@@ -38,6 +38,7 @@ class Ledger:
         self.acknowledged = [{} for _ in range(WRITERS)]
         self.failures = []
         self.stopped = threading.Event()
+        self.writing = [threading.Lock() for _ in range(WRITERS)]
         self.threads = [threading.Thread(target=self.write, args=[writer], daemon=True) for writer in range(WRITERS)]
         for thread in self.threads:
             thread.start()
@@ -50,8 +51,9 @@ class Ledger:
             key = f"{PREFIX}{writer}/{number}"
             body = {field: base64.b64encode(text.encode()).decode() for field, text in (("key", key), ("value", value_of(key)))}
             try:
-                connection.request("POST", "/v3/kv/put", json.dumps(body))
-                response = connection.getresponse()
+                with self.writing[writer]:
+                    connection.request("POST", "/v3/kv/put", json.dumps(body))
+                    response = connection.getresponse()
                 content = response.read()
                 if response.status == 200:
                     self.acknowledged[writer][key] = time.monotonic()
@@ -66,6 +68,14 @@ class Ledger:
         self.stopped.set()
         for thread in self.threads:
             thread.join()
+
+    @contextlib.contextmanager
+    def paused(self):
+        """No write is in flight during the block."""
+        with contextlib.ExitStack() as stack:
+            for lock in self.writing:
+                stack.enter_context(lock)
+            yield
 
     def keys(self):
         return [key for writes in self.acknowledged for key in list(writes)]
