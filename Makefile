@@ -30,13 +30,14 @@ TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(STRICT),--strict)
 # The programs that deploy/setup/deps.sh has installed for a user without root.
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
-.PHONY: help run up down check test test-all verify fix build tools jepsen jepsen-bugs sim sim-bugs fuzz bench paper scale report \
+.PHONY: help run up down restore check test test-all verify fix build tools jepsen jepsen-bugs sim sim-bugs fuzz bench paper scale report \
     deps-build deps-lint deps-test deps-bench deps-paper
 
 help:
 	@echo "make run          build and run a three-node cluster on 127.0.0.1 (DATA_DIR, CLIENT_PORT, PEER_PORT)"
 	@echo "make up           build the image and run a three-node cluster in containers (docs/quickstart.md)"
-	@echo "make down         remove the containers and keep their data"
+	@echo "make down         remove the containers and keep their data, unless VOLUMES=delete"
+	@echo "make restore      like make up, with the data of the backup NEZHA_BACKUP (KVD_RESTORE_AT, KVD_RESTORE_REVISION)"
 	@echo "make check        run lints and unit tests; needs neither root nor Docker"
 	@echo "make test         run all tests that this machine allows, long ones in part; ONLY=process,unit selects sections"
 	@echo "make test-all     the same, with the long tests completely (about two hours)"
@@ -59,7 +60,11 @@ up:
 	deploy/up.sh
 
 down:
-	deploy/compose.sh --profile spare --profile ycsb --profile tools --profile monitoring down
+	deploy/compose.sh --profile spare --profile ycsb --profile tools --profile monitoring --profile backup down \
+	    $(if $(filter delete,$(VOLUMES)),--volumes)
+
+restore:
+	deploy/up.sh --restore
 
 check: deps-lint
 	tests/run.py --only verify,unit

@@ -9,5 +9,15 @@ else
     compose=(docker-compose)
 fi
 export COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-nezha}
+# Containers find a folder of this machine at /backup.
+case "${NEZHA_BACKUP:-}" in
+"") ;;
+s3://*) export NEZHA_BACKUP_URL=$NEZHA_BACKUP ;;
+/*) export NEZHA_BACKUP_FOLDER=$NEZHA_BACKUP ;;
+*)
+    echo "invalid NEZHA_BACKUP: $NEZHA_BACKUP; use an absolute path or s3://BUCKET/PATH" >&2
+    exit 2
+    ;;
+esac
 # Tests add a second file with COMPOSE_MORE.
 exec "${compose[@]}" --file "$here/compose.yaml" ${COMPOSE_MORE:+--file "$COMPOSE_MORE"} "$@"

@@ -37,8 +37,11 @@ x-cluster: &cluster
 x-tool: &tool
   <<: *hardened
   entrypoint: [kvctl]
-  environment:
+  # Compose takes each variable without a value from its own environment.
+  environment: &client
     KVCTL_ENDPOINTS: n1:7379,n2:7379,n3:7379
+    KVCTL_USER:
+    KVCTL_PASSWORD:
   networks: [clients]
   # Replaces the image's volume, which would remain after each run.
   tmpfs: [/data]
@@ -64,7 +67,8 @@ services:
     networks: {clients: {}, peers: {aliases: [n3.peers]}}
     volumes: ["n3:/data"]
 
-  # Replaces a permanently lost member: docs/recovery.md.
+  # Replaces a permanently lost member, as in docs/recovery.md. Add it with the addresses below, and then run:
+  # compose.sh --profile spare up --detach --no-deps n4
   n4:
     <<: *node
     profiles: [spare]
@@ -82,6 +86,28 @@ services:
   kvctl:
     <<: *tool
     profiles: [tools]
+
+  # The continuous backup. `make up` starts it if NEZHA_BACKUP is set, from which compose.sh derives the URL or the folder.
+  backup:
+    <<: *tool
+    profiles: [backup]
+    restart: unless-stopped
+    cpus: ${NEZHA_CPUS:-2}
+    stop_grace_period: 30s
+    tmpfs: ["/data:ro"]
+    entrypoint: [kvctl, backup]
+    command: [run, "${NEZHA_BACKUP_URL:-/backup}", "--retention=${NEZHA_BACKUP_RETENTION:-7d}"]
+    environment:
+      <<: *client
+      AWS_ACCESS_KEY_ID:
+      AWS_SECRET_ACCESS_KEY:
+      AWS_SESSION_TOKEN:
+      AWS_REGION:
+      AWS_ENDPOINT:
+      AWS_ALLOW_HTTP:
+      AWS_TIMEOUT:
+    # Not a named volume, which `down --volumes` would delete together with the data of the members.
+    volumes: ["${NEZHA_BACKUP_FOLDER:-/dev/null}:/backup"]
 
   # Usage: compose.sh --profile ycsb run --rm ycsb
   ycsb-load:

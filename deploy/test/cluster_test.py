@@ -33,6 +33,8 @@ class Test:
         self.directory = directory
         self.disks = Disks(directory, ["n1", "n2", "n3", "n4"], DISK_MIB)
         self.cluster = Cluster(PROJECT, self.image, SUBNET, directory / "compose.json")
+        self.backup = directory / "backup"
+        self.cluster.env["NEZHA_BACKUP"] = str(self.backup)
         self.attendant = None
         self.figures = {}
         self.began = time.monotonic()
@@ -58,6 +60,7 @@ class Test:
             self.attendant.end()
         self.cluster.down()
         self.disks.remove()
+        shutil.rmtree(self.backup, ignore_errors=True)
 
     # Checks after each fault
 
@@ -231,6 +234,16 @@ class Test:
         ids = [self.cluster.id(node) for node in self.cluster.nodes]
         self.fault("all are stopped and started", OTHER_MS, lambda: docker("start", *ids))
 
+    def back_up(self):
+        """Runs the continuous backup under load. The commands of docs/quickstart.md test the restore."""
+        shutil.rmtree(self.backup, ignore_errors=True)
+        run("install", "-d", "-m", "0700", "-o", hardening.USER, self.backup)
+        self.cluster.compose("--profile", "backup", "up", "--detach", "backup")
+        until("a snapshot in the backup", 180, lambda: "saved a snapshot" in self.cluster.logs("backup"))
+        hardening.check_container(self.cluster, "backup", "kvctl", "/backup", "bind")
+        verified = self.cluster.kvctl("backup", "verify", "/backup", via="backup").stdout.strip()
+        self.say(f"the container of the backup is hardened; {verified}")
+
     def run(self):
         self.make()
         self.start()
@@ -250,6 +263,7 @@ class Test:
         self.replace()
         self.roll()
         self.stop_and_start()
+        self.back_up()
         # Some containers are new: those of the replacement and of the upgrade.
         for node in self.cluster.nodes:
             hardening.check_container(self.cluster, node)

@@ -10,7 +10,7 @@ import time
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 COMPOSE = ROOT / "deploy/compose.sh"
 # Without these options, `down` does not remove the containers of the profiles.
-EVERYTHING = ["--profile", "spare", "--profile", "tools", "--profile", "ycsb", "--profile", "monitoring"]
+EVERYTHING = [f"--profile={name}" for name in ("spare", "tools", "ycsb", "monitoring", "backup")]
 MIB = 1 << 20
 
 
