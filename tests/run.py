@@ -31,7 +31,7 @@ PROGRAMS = ROOT / "target/release"
 TOOLS = ROOT / "target/debug"
 # These variables of the user's shell, and those that make passes on, could lead a test to the user's own
 # cluster or data.
-USER_SETTINGS = re.compile(r"(KVD|KVCTL|ETCD|ETCDCTL|PATRONI|COMPOSE)_.*|KUBECONFIG|MAKEFLAGS")
+USER_SETTINGS = re.compile(r"(KVD|KVCTL|ETCD|ETCDCTL|PATRONI|COMPOSE|AWS)_.*|NEZHA_BACKUP.*|VOLUMES|KUBECONFIG|MAKEFLAGS")
 
 
 # Set by Ctrl-C. No further command starts.
@@ -281,8 +281,9 @@ def pods(section, options):
 
 
 def docs(section, options):
-    if section.can_run("commands of docs/security.md", machine.ISOLATION):
-        section.run("deploy/test/docs_test.py", "security")
+    for page in ("security", "recovery"):
+        if section.can_run(f"commands of docs/{page}.md", machine.ISOLATION):
+            section.run("deploy/test/docs_test.py", page)
     with IMAGES:
         section.run("deploy/test/docs_test.py", "local")
         if section.can_run("commands that use containers", machine.DOCKER):

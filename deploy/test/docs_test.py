@@ -25,7 +25,8 @@ from engine import COMPOSE, EVERYTHING, ROOT, Failed, require, run
 # The files, or their sections, by what their commands need. Each one has its own shell.
 GROUPS = {
     "local": ["docs/quickstart.md#without-containers", "docs/history.md", "docs/watches.md"],
-    "containers": ["docs/quickstart.md#with-containers", "docs/failures.md", "docs/recovery.md"],
+    "containers": ["docs/quickstart.md#with-containers", "docs/failures.md"],
+    "recovery": ["docs/recovery.md"],
     "security": ["docs/security.md"],
     "postgresql": ["docs/postgresql.md"],
     "kubernetes": ["docs/kubernetes.md#kubernetes-on-nezha"],
@@ -34,6 +35,7 @@ GROUPS = {
 # These parts run with their own network. The values are the commands that isolate the shell. The first
 # section of docs/kubernetes.md has this command in its text.
 ISOLATED = {
+    "docs/recovery.md": [ROOT / "tests/isolate.sh"],
     "docs/security.md": [ROOT / "tests/isolate.sh"],
     "docs/postgresql.md": [ROOT / "tests/postgresql/isolate.sh"],
     "docs/kubernetes.md#kubernetes-on-nezha": [],
@@ -46,9 +48,11 @@ trap 'tail -n 20 ${demo:+"$demo"/*.log "$demo"/*/*/kvd.log} </dev/null 2>/dev/nu
 # The settings of `make up` and of `make run` in this test.
 PROJECT, SUBNET, IMAGE = "nezha-docs", "10.239.81.0/24", "nezha:docs"
 DATA_DIR, CLIENT_PORT, PEER_PORT = "target/test/docs-cluster", 18379, 18479
+BACKUP = ROOT / "target/test/docs-backup"
 # The commands of the documentation name the default settings.
 REPLACEMENTS = {
     "nezha_": f"{PROJECT}_",
+    "/srv/nezha-backup": str(BACKUP),
     "target/local-cluster": DATA_DIR,
     **{f"127.0.0.1:{7379 + node}": f"127.0.0.1:{CLIENT_PORT + node}" for node in range(3)},
 }
@@ -71,6 +75,7 @@ ENV = {
     "COMPOSE_PROJECT_NAME": PROJECT,
     "NEZHA_PEERS_SUBNET": SUBNET,
     "NEZHA_IMAGE": IMAGE,
+    "NEZHA_BACKUP": "",
     "BASE": "debian",
 }
 
@@ -190,6 +195,7 @@ def clean_up(group):
         shutil.rmtree(ROOT / DATA_DIR, ignore_errors=True)
     elif group == "containers":
         run(COMPOSE, *EVERYTHING, "down", "--volumes", "--remove-orphans", "--timeout", "5", env=ENV, check=False)
+        shutil.rmtree(BACKUP, ignore_errors=True)
 
 
 def main():
