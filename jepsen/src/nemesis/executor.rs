@@ -90,6 +90,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
     ) -> Self {
         let members = (0..cluster.names().len()).collect();
         Executor {
+            last_restart_check: cluster.now(),
             cluster,
             api,
             recorder,
@@ -99,7 +100,6 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             rng: StdRng::seed_from_u64(seed ^ 0x6465_6564),
             report: NemesisReport::default(),
             past: BTreeMap::new(),
-            last_restart_check: Instant::now(),
             ends: BTreeMap::new(),
             unexplained: BTreeMap::new(),
             say: Box::new(say),
@@ -109,12 +109,12 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
     /// Injects and undoes the planned faults until `duration` is over or `stop` is set. An error of the
     /// harness ends it.
     pub fn run(&mut self, schedule: &Schedule, duration: Duration, stop: &AtomicBool) {
-        let started = Instant::now();
+        let started = self.cluster.now();
         // Each with the time since which it waits.
         let mut planned: Vec<(&PlannedFault, Duration)> =
             schedule.faults.iter().map(|fault| (fault, fault.at)).collect();
         while !stop.load(Ordering::Relaxed) && self.report.harness_failures.is_empty() {
-            let now = started.elapsed();
+            let now = self.cluster.now() - started;
             if now >= duration {
                 break;
             }
@@ -127,7 +127,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
                 .iter()
                 .any(|fault| fault.undo.is_membership() && fault.until <= now);
             for (fault, since) in planned {
-                let now = started.elapsed();
+                let now = self.cluster.now() - started;
                 if fault.at > now || !self.report.harness_failures.is_empty() {
                     waiting.push((fault, since));
                     continue;
@@ -153,10 +153,10 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
                 }
             }
             planned = waiting;
-            std::thread::sleep(TICK);
+            self.cluster.sleep(TICK);
         }
         for (fault, _) in planned {
-            if fault.at < started.elapsed() {
+            if fault.at < self.cluster.now() - started {
                 let why = "it could not be injected before the end";
                 self.report.skipped.push(format!("{}: {why}", fault.kind.name()));
             }
@@ -212,8 +212,8 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             self.wait_for_leader();
         }
         self.active = postponed;
-        let started = Instant::now();
-        while !self.active.is_empty() && started.elapsed() < CHANGES_PATIENCE {
+        let started = self.cluster.now();
+        while !self.active.is_empty() && self.cluster.now() - started < CHANGES_PATIENCE {
             for fault in std::mem::take(&mut self.active) {
                 self.undo(fault);
             }
@@ -242,7 +242,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
                 Err(error) => self.failed("checking a process", &error),
             }
         }
-        self.last_restart_check = Instant::now();
+        self.last_restart_check = self.cluster.now();
     }
 
     /// Positions of the current members.
@@ -261,10 +261,10 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
     }
 
     fn wait_for_leader(&mut self) {
-        let started = Instant::now();
-        while self.leader().is_none() && started.elapsed() < LEADER_PATIENCE {
+        let started = self.cluster.now();
+        while self.leader().is_none() && self.cluster.now() - started < LEADER_PATIENCE {
             self.restart_exited();
-            std::thread::sleep(TICK);
+            self.cluster.sleep(TICK);
         }
     }
 
@@ -378,7 +378,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             *done -= 1;
         }
         for member in fault.holds {
-            self.past.insert(member, (fault.kind, Instant::now()));
+            self.past.insert(member, (fault.kind, self.cluster.now()));
         }
     }
 

@@ -1,7 +1,6 @@
 //! Goal: all faults of a schedule are undone, also if processes exit in the meantime, and unexpected exits
 //! are explained correctly.
-//! Method: a fake cluster that records its active faults; schedules with all kinds, 20 times faster than in a
-//! real run.
+//! Method: a fake cluster that records its active faults and simulates the clock; schedules with all kinds.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,14 +13,11 @@ use anyhow::Result;
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
-/// Schedules are that much faster than real ones.
-const FASTER: u32 = 20;
-
 /// What is wrong with a member or a link now; empty for a sound cluster.
 type Wrongs = BTreeSet<String>;
 
-#[derive(Default)]
 struct Fake {
+    now: Instant,
     members: Vec<bool>,
     running: BTreeSet<usize>,
     wrongs: Wrongs,
@@ -33,7 +29,9 @@ impl Fake {
         Fake {
             members: vec![true; count],
             running: (0..count).collect(),
-            ..Fake::default()
+            now: Instant::now(),
+            wrongs: Wrongs::new(),
+            ended: Vec::new(),
         }
     }
 
@@ -55,6 +53,12 @@ impl TargetCluster for Fake {
     }
     fn endpoints(&self) -> Vec<String> {
         self.names()
+    }
+    fn now(&self) -> Instant {
+        self.now
+    }
+    fn sleep(&mut self, duration: Duration) {
+        self.now += duration;
     }
     fn is_running(&mut self, member: usize) -> bool {
         self.running.contains(&member)
@@ -201,24 +205,16 @@ fn executor(fake: Fake) -> (Executor<Fake, Willing>, Arc<Recorder>, Said) {
     )
 }
 
-fn faster(mut schedule: Schedule) -> Schedule {
-    for fault in &mut schedule.faults {
-        fault.at /= FASTER;
-        fault.duration /= FASTER;
-    }
-    schedule
-}
-
 #[test]
 fn all_faults_are_undone() {
     let kinds: Vec<FaultKind> = FaultKind::all().collect();
-    // Long enough for a busy machine, which comes late to faults that begin by the clock.
     let simulated = Duration::from_secs(120);
-    for _ in 0..4 {
-        let seed: u64 = rand::random_range(0..1 << 32);
+    let mut injected = BTreeSet::new();
+    // With the last seed, an early `kill-at-install` postpones the other faults.
+    for seed in (0..200).chain([131_953_722]) {
         let (mut nemesis, recorder, said) = executor(Fake::of(3));
-        let schedule = faster(Schedule::draw(seed, &kinds, simulated));
-        nemesis.run(&schedule, simulated / FASTER, &AtomicBool::new(false));
+        let schedule = Schedule::draw(seed, &kinds, simulated);
+        nemesis.run(&schedule, simulated, &AtomicBool::new(false));
         // A process may exit while faults are active.
         let death = Exit {
             code: Some(101),
@@ -251,13 +247,15 @@ fn all_faults_are_undone() {
         );
         let history = recorder.history();
         assert!(
-            history.faults.len() > 2,
+            history.faults.len() > kinds.len(),
             "seed {seed}: {} faults",
             history.faults.len()
         );
         let open = history.faults.iter().find(|fault| fault.ended.is_none());
         assert_eq!(open, None, "seed {seed}: each fault has an end\n{said}");
+        injected.extend(told.done.into_keys());
     }
+    assert_eq!(injected, kinds.iter().map(|kind| kind.name()).collect());
 }
 
 #[test]
@@ -306,7 +304,8 @@ fn an_end_counts_from_when_it_was_looked_for_last() {
     let minute = Duration::from_secs(60);
     for (watched_after, findings) in [(Duration::ZERO, 0), (minute, 1)] {
         let (mut nemesis, _, _) = executor(Fake::of(3));
-        let over = Instant::now().checked_sub(2 * minute).unwrap();
+        let over = nemesis.cluster().now();
+        nemesis.cluster().sleep(2 * minute);
         nemesis.past.insert(0, (FaultKind::KillAtInstall, over));
         nemesis.last_restart_check = over + watched_after;
         let end = Exit {

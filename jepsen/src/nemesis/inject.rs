@@ -114,7 +114,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         self.active.push(ActiveFault {
             kind,
             number: injected.number,
-            until: started.elapsed() + planned.duration,
+            until: self.cluster.now() - started + planned.duration,
             undo: injected.undo,
             holds: injected.holds,
         });
@@ -222,7 +222,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
                     self.active.push(ActiveFault {
                         kind: planned.kind,
                         number,
-                        until: started.elapsed() + planned.duration + LAST_EXTRA_DOWNTIME,
+                        until: self.cluster.now() - started + planned.duration + LAST_EXTRA_DOWNTIME,
                         undo: Undo::Start(vec![last]),
                         holds: vec![last],
                     });
@@ -247,7 +247,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         if cut.stalled == Stalled::Logs {
             self.run_maintenance_on_all(Maintenance::Purge);
         }
-        std::thread::sleep(cut.stall);
+        self.cluster.sleep(cut.stall);
         self.cluster.power_cut(targets)?;
         Ok(last)
     }
@@ -473,7 +473,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         let targets = self.free_targets(planned)?;
         let number = self.record(planned.kind, &targets, planned.parameters.to_string());
         self.run_maintenance_on_all(maintenance);
-        std::thread::sleep(pause);
+        self.cluster.sleep(pause);
         match fault {
             BurstFault::Kill => {
                 for target in &targets {

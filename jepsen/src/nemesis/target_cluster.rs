@@ -1,6 +1,6 @@
 //! Interface between the nemesis and a cluster. Tests of the executor use a fake cluster.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
@@ -14,6 +14,15 @@ pub trait TargetCluster: Send {
     fn names(&self) -> Vec<String>;
     /// Client addresses by position.
     fn endpoints(&self) -> Vec<String>;
+
+    /// The clock of schedules. A fake cluster simulates it.
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
+    /// Blocks for `duration` on this clock.
+    fn sleep(&mut self, duration: Duration) {
+        std::thread::sleep(duration);
+    }
 
     /// Whether the process of the member runs or is paused.
     fn is_running(&mut self, _member: usize) -> bool {
