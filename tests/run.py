@@ -221,7 +221,7 @@ def simulation(section, options):
 def process(section, options):
     for program in PROCESS:
         if program != MECHANISMS or section.can_run("jepsen/tests/mechanisms.rs", *HARNESS):
-            TESTS.run(section, *program, "--test-threads=3", **({"NEZHA_TEST_ALL": "1"} if options.all else {}))
+            TESTS.run(section, *program, "--test-threads=3")
 
 
 def faults(section, options):
@@ -405,6 +405,8 @@ def main():
         del os.environ[name]
     # After `su`, PATH lacks the programs for root.
     os.environ["PATH"] += ":/usr/sbin:/sbin"
+    if options.all:
+        os.environ["NEZHA_TEST_ALL"] = "1"
     if "CI" in os.environ:
         # Incremental compilation only costs time in CI, which builds once.
         os.environ.setdefault("CARGO_INCREMENTAL", "0")

@@ -345,7 +345,7 @@ mod tests {
         Instant::now() + Duration::from_secs(10)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn writes_are_delayed_then_rejected_with_a_cause() {
         let controller = new_controller();
         controller.update(space(&controller, 1000 * MIB, 1000 * MIB));
@@ -391,7 +391,7 @@ mod tests {
     }
 
     /// Writes admitted since the last measurement count.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn writes_stop_between_two_measurements() {
         let controller = new_controller();
         controller.update(space(&controller, 1800 * MIB, 10_000 * MIB));
@@ -425,7 +425,7 @@ mod tests {
     }
 
     /// Regression: a slow measurement made the controller forget the writes during it.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn writes_during_a_measurement_count() {
         let controller = new_controller();
         let measured = space(&controller, 1800 * MIB, 10_000 * MIB);
@@ -435,7 +435,7 @@ mod tests {
     }
 
     /// Regression: deletes were rejected too, and only a restart with another reserve helped.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn deletes_may_use_part_of_the_reserve() {
         let controller = new_controller();
         let admit = async |bytes, kind| controller.admit(bytes, kind, Instant::now()).await;
@@ -460,7 +460,7 @@ mod tests {
         assert!(!accepts_deletes(admit(1, WriteKind::Put).await.unwrap_err()));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn stalled_write_continues_once_space_is_freed() {
         let controller = Arc::new(new_controller());
         controller.update(space(&controller, 1000 * MIB, 10 * MIB));

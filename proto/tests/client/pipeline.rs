@@ -243,6 +243,7 @@ async fn read_on_a_closed_stream_is_retried_on_a_new_one() {
 #[tokio::test]
 async fn late_response_reaches_no_other_caller() {
     let late = Mutex::new(None);
+    let (arrival, mut arrived) = tokio::sync::mpsc::unbounded_channel();
     let server = Server::start(piped(move |nth, request| {
         let Some(Operation::Get(get)) = request.operation else {
             panic!("not a get: {request:?}");
@@ -251,6 +252,7 @@ async fn late_response_reaches_no_other_caller() {
         match nth {
             1 => {
                 *late.lock() = Some(response);
+                arrival.send(()).unwrap();
                 Step::Respond(Vec::new())
             }
             _ => Step::Respond(late.lock().take().into_iter().chain([response]).collect()),
@@ -258,12 +260,10 @@ async fn late_response_reaches_no_other_caller() {
     }))
     .await;
     let client = client(&[&server.endpoint]);
-    let given_up = client.get("first", Consistency::Linearizable);
-    assert!(
-        tokio::time::timeout(Duration::from_millis(200), given_up)
-            .await
-            .is_err()
-    );
+    tokio::select! {
+        get = client.get("first", Consistency::Linearizable) => panic!("unexpected {get:?}"),
+        _ = arrived.recv() => {}
+    }
     for key in ["second", "third"] {
         let get = client.get(key, Consistency::Linearizable).await.unwrap();
         assert_eq!(get.found.unwrap().value, key);

@@ -143,11 +143,9 @@ mod tests {
         // Further appends do not change the age, even if the first one is forgotten.
         (13..10_000).for_each(|index| stages.durable(index, Instant::now()));
         assert_eq!(oldest.update(7, 9_999, &stages), Some((8, first)));
+        let before = Instant::now();
         let (index, since) = oldest.update(9_999, 10_000, &stages).unwrap();
-        assert!(
-            index == 10_000 && since.elapsed() < Duration::from_secs(5),
-            "not synced yet"
-        );
+        assert!(index == 10_000 && since >= before, "not synced yet");
         assert_eq!(oldest.update(10_000, 10_000, &stages), None);
     }
 

@@ -163,17 +163,14 @@ mod tests {
 
     #[tokio::test]
     async fn the_schedule_does_not_wait_for_clients() {
-        let start = Instant::now();
-        let arrivals = Arrivals::new(start, Some(100.0)).unwrap();
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        // Thirty are due at once now, each with the time at which it should have begun.
-        let mut last = start;
+        let start = Instant::now() - Duration::from_secs(3_000);
+        let arrivals = Arrivals::new(start, Some(0.01)).unwrap();
+        // Thirty are due at once, each with the time at which it should have begun.
         for number in 0..30 {
-            let intended = tokio::time::timeout(Duration::from_millis(100), arrivals.next());
-            last = intended.await.unwrap().unwrap().intended;
-            assert_eq!(last, start + due_after(number, 100.0));
+            let arrival = tokio::time::timeout(Duration::from_secs(60), arrivals.next());
+            let intended = arrival.await.unwrap().unwrap().intended;
+            assert_eq!(intended, start + due_after(number, 0.01));
         }
-        assert!(last <= start + Duration::from_millis(300));
     }
 
     #[tokio::test]

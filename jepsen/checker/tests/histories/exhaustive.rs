@@ -351,7 +351,7 @@ fn free(operations: &[Operation]) -> Vec<u64> {
 
 #[test]
 fn verdicts_match_the_exhaustive_search_with_revisions() {
-    let seed: u64 = rand::random_range(0..1 << 40);
+    let seed = crate::seed();
     let rounds = 1_000;
     let right = compare(rounds, seed, with_a_changed_response, free, rounds / 200);
     println!("seed {seed}: {right} of {rounds} histories are linearizable");
@@ -363,7 +363,7 @@ fn verdicts_match_the_exhaustive_search_with_revisions() {
 
 #[test]
 fn verdicts_match_the_exhaustive_search_without_revisions() {
-    let seed: u64 = rand::random_range(0..1 << 40);
+    let seed = crate::seed();
     let rounds = 10_000;
     let right = compare(rounds, seed, any, |_| Vec::new(), 0);
     println!("seed {seed}: {right} of {rounds} histories are linearizable");

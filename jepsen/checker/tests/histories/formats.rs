@@ -105,7 +105,7 @@ fn invalid_files_are_rejected_with_the_line() {
 /// An export to EDN omits scans and revisions. The rest must stay linearizable.
 #[test]
 fn exported_histories_stay_linearizable() {
-    let seed: u64 = rand::random_range(0..1 << 40);
+    let seed = crate::seed();
     for mut shape in shapes() {
         shape.unknown = shape.unknown.min(0.1);
         shape.operations = 300;

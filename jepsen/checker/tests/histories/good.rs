@@ -26,7 +26,7 @@ pub fn shapes() -> Vec<Shape> {
 
 #[test]
 fn linearizable_histories_pass() {
-    let first: u64 = rand::random_range(0..1 << 40);
+    let first = crate::seed();
     for seed in first..first + 60 {
         for shape in shapes() {
             let made = simulate(&shape, seed);
@@ -44,7 +44,7 @@ fn linearizable_histories_pass() {
 
 #[test]
 fn linearizable_histories_pass_without_revisions() {
-    let first: u64 = rand::random_range(0..1 << 40);
+    let first = crate::seed();
     for seed in first..first + 60 {
         for mut shape in shapes() {
             // With more unknown outcomes or operations, the search takes too long.

@@ -11,3 +11,13 @@ mod mutate_scans;
 mod recorded;
 mod simulate;
 mod speed;
+
+/// Returns the first seed of a test. It is random only in `make test-all`, because an unlucky seed can miss a
+/// statistical bound or exceed the limit of a search.
+fn seed() -> u64 {
+    match std::env::var("NEZHA_SEED") {
+        Ok(seed) => seed.parse().expect("NEZHA_SEED is a decimal number"),
+        Err(_) if std::env::var_os("NEZHA_TEST_ALL").is_some() => rand::random_range(0..1 << 40),
+        Err(_) => 1,
+    }
+}

@@ -24,7 +24,7 @@ fn options() -> Options {
 /// Checks histories with each of `changes`, and prints which checkers detected them. `strip` removes scans
 /// and revisions, which histories of other stores do not have.
 fn hunt(changes: &[(&'static str, Change)], strip: bool) {
-    let first: u64 = rand::random_range(0..1 << 40);
+    let first = crate::seed();
     println!("seeds {first}..{}", first + SEEDS);
     let mut made_of: BTreeMap<&str, u64> = BTreeMap::new();
     let mut caught_by: BTreeMap<(&str, String), u64> = BTreeMap::new();

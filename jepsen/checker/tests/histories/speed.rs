@@ -36,7 +36,7 @@ fn hundred_thousand_operations_are_checked_in_seconds() {
         adds: 0.01,
         lose: None,
     };
-    let seed: u64 = rand::random_range(0..1 << 40);
+    let seed = crate::seed();
     let made = simulate(&shape, seed);
     let begun = cpu_time();
     let report = check(&made.history, &Options::default());

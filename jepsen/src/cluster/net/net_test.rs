@@ -11,6 +11,8 @@ const PORT: u16 = 7380;
 
 /// Longer than a lost packet takes to be sent again on such a network, the first times.
 const PATIENCE: Duration = Duration::from_millis(800);
+/// Time limit for bytes that must arrive. Only matters for a failing test.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn address(network: &Network, member: usize) -> SocketAddr {
     format!("{}:{PORT}", network.host(member)).parse().unwrap()
@@ -33,17 +35,24 @@ fn connect(network: &Network, listener: &TcpListener, from: usize, to: usize) ->
         .unwrap();
     let (called, _) = listener.accept().unwrap();
     for end in [&caller, &called] {
-        end.set_read_timeout(Some(PATIENCE)).unwrap();
+        end.set_read_timeout(Some(ARRIVAL_TIMEOUT)).unwrap();
         end.set_nodelay(true).unwrap();
     }
     (caller, called)
 }
 
 /// How long a byte takes from one end to the other; `None` if it does not come in time.
-fn crossing(from: &mut TcpStream, to: &mut TcpStream) -> Option<Duration> {
+fn crossing_within(from: &mut TcpStream, to: &mut TcpStream, limit: Duration) -> Option<Duration> {
     let started = Instant::now();
     from.write_all(&[7]).ok()?;
-    to.read_exact(&mut [0]).ok().map(|()| started.elapsed())
+    to.set_read_timeout(Some(limit)).unwrap();
+    let read = to.read_exact(&mut [0]);
+    to.set_read_timeout(Some(ARRIVAL_TIMEOUT)).unwrap();
+    read.ok().map(|()| started.elapsed())
+}
+
+fn crossing(from: &mut TcpStream, to: &mut TcpStream) -> Option<Duration> {
+    crossing_within(from, to, ARRIVAL_TIMEOUT)
 }
 
 #[test]
@@ -54,7 +63,7 @@ fn a_cut_link_is_silent_in_one_direction_until_healed() {
     let (mut c, mut d) = connect(&network, &listener, 2, 1);
     assert!(crossing(&mut a, &mut b).is_some() && crossing(&mut b, &mut a).is_some());
     network.cut(0, 1).unwrap();
-    assert_eq!(crossing(&mut a, &mut b), None);
+    assert_eq!(crossing_within(&mut a, &mut b, PATIENCE), None);
     assert!(crossing(&mut c, &mut d).is_some(), "others are not cut");
     let called = network
         .inside_member(0, || {
@@ -63,15 +72,13 @@ fn a_cut_link_is_silent_in_one_direction_until_healed() {
         .unwrap();
     assert!(called, "a new call does not come through either");
     network.heal(0, 1).unwrap();
-    b.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     b.read_exact(&mut [0])
         .expect("messages sent during the fault arrive late");
     // The other direction alone: what it is told is not answered.
     network.cut(1, 0).unwrap();
     assert!(crossing(&mut a, &mut b).is_some());
-    assert_eq!(crossing(&mut b, &mut a), None);
+    assert_eq!(crossing_within(&mut b, &mut a, PATIENCE), None);
     network.heal_all().unwrap();
-    a.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
     a.read_exact(&mut [0]).unwrap();
 }
 
@@ -119,22 +126,20 @@ fn a_member_is_cut_off_or_deaf_as_a_whole_with_proxies_and_without() {
         assert!(clients_reach(0) && crossing(&mut a, &mut b).is_some());
 
         network.cut_all(&network.links_of(0)).unwrap();
-        assert_eq!(crossing(&mut a, &mut b), None);
-        assert_eq!(crossing(&mut b, &mut a), None);
+        assert_eq!(crossing_within(&mut a, &mut b, PATIENCE), None);
+        assert_eq!(crossing_within(&mut b, &mut a, PATIENCE), None);
         assert!(!clients_reach(0));
         assert!(clients_reach(1) && crossing(&mut c, &mut d).is_some());
         network.heal_all().unwrap();
         for end in [&mut a, &mut b] {
-            end.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
             end.read_exact(&mut [0])
                 .expect("messages sent during the fault arrive late");
-            end.set_read_timeout(Some(PATIENCE)).unwrap();
         }
         assert!(clients_reach(0));
 
         network.cut_all(&network.links_to(0)).unwrap();
         assert!(crossing(&mut a, &mut b).is_some(), "it is heard");
-        assert_eq!(crossing(&mut b, &mut a), None);
+        assert_eq!(crossing_within(&mut b, &mut a, PATIENCE), None);
         assert!(!clients_reach(0) && clients_reach(1));
         drop(own);
     }
@@ -149,7 +154,10 @@ fn whoever_is_connected_stays_so_while_members_are_added() {
     let (mut a, mut b) = connect(&network, &listener, 0, 1);
     for _ in 0..6 {
         network.grow().unwrap();
-        assert!(crossing(&mut a, &mut b).is_some() && crossing(&mut b, &mut a).is_some());
+        assert!(
+            crossing_within(&mut a, &mut b, PATIENCE).is_some()
+                && crossing_within(&mut b, &mut a, PATIENCE).is_some()
+        );
     }
 }
 
@@ -196,8 +204,9 @@ fn delays_half_open_and_frozen_links_are_felt_and_undone() {
     network.delay(0, 1, delay, jitter).unwrap();
     let took = crossing(&mut a, &mut b).expect("it comes late");
     assert!(took >= delay, "{took:?}");
+    // The fault delays each byte, and a busy machine only some.
     assert!(
-        crossing(&mut b, &mut a).unwrap() < delay,
+        (0..50).any(|_| crossing(&mut b, &mut a).unwrap() < delay),
         "the other direction is not late"
     );
     // In order, whatever the jitter says.
@@ -210,10 +219,10 @@ fn delays_half_open_and_frozen_links_are_felt_and_undone() {
     b.read_exact(&mut read).unwrap();
     assert_eq!(read[..], sent);
     network.delay(0, 1, Duration::ZERO, Duration::ZERO).unwrap();
-    assert!(crossing(&mut a, &mut b).unwrap() < delay);
+    assert!((0..50).any(|_| crossing(&mut a, &mut b).unwrap() < delay));
 
     network.half_open(0, 1, true).unwrap();
-    assert_eq!(crossing(&mut a, &mut b), None);
+    assert_eq!(crossing_within(&mut a, &mut b, PATIENCE), None);
     assert!(crossing(&mut b, &mut a).is_some(), "both ends stay open");
     network.half_open(0, 1, false).unwrap();
     assert_eq!(a.read(&mut [0]).unwrap_or(0), 0, "what has lost bytes is closed");
