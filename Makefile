@@ -86,9 +86,9 @@ fix: deps-lint
 build:
 	cargo build --release $(CARGO_SELECT) --bin kvd --bin kvctl
 
-# The fault harness and a kvd with planted bugs, in target/debug.
+# The fault harness, kvctl, and a kvd with planted bugs, in target/debug.
 tools:
-	cargo build $(CARGO_SELECT) --bin kvd --bin nezha-jepsen
+	cargo build $(CARGO_SELECT) --bin kvd --bin kvctl --bin nezha-jepsen
 
 # Repeats runs of five minutes until HOURS have passed or a run fails. Each run has a folder with a report in
 # target/jepsen.

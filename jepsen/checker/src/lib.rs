@@ -12,6 +12,7 @@
 //!   reported revision.
 //! - [`sets`], [`durability`], [`revisions`]: simple, independent checks for lost elements, lost writes and
 //!   wrong metadata.
+//! - [`check_restore`]: compares a restored backup with the writes up to its revision.
 //!
 //! An operation with an unknown outcome may take effect at any time after its invocation, or never. All
 //! checkers allow both.
@@ -32,6 +33,7 @@ use std::time::{Duration, Instant};
 
 use crate::history::{Call, History, Operation, Outcome};
 pub use checks::corruption::CORRUPTING_FAULTS;
+pub use checks::watches::restore::check_restore;
 use checks::{corruption, durability, keys, leases, revisions, scans, sets, transactions, watches, witness};
 use facts::Facts;
 

@@ -32,6 +32,16 @@ pub fn node_options(name: &str, host: &str) -> Result<Vec<String>> {
     Ok(certificates.node_options(name, host)?)
 }
 
+/// Returns the environment variables with which kvctl connects.
+pub fn kvctl_env() -> Vec<(String, String)> {
+    let files = certificates()
+        .into_iter()
+        .flat_map(ClusterCertificates::client_environment);
+    files
+        .map(|(name, file)| (name.to_owned(), file.display().to_string()))
+        .collect()
+}
+
 /// Returns the dialer of clients. For clusters that this process has not started, the environment variables
 /// of kvctl enable TLS.
 pub fn dialer() -> Dialer {

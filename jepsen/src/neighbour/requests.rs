@@ -115,6 +115,11 @@ pub static REQUESTS: &[Request] = &[
     read("/nezha.v1.MaintenanceService/Clients", "", EMPTY),
     read("/nezha.peer.v1.HealthService/CheckLeader", "", EMPTY),
 
+    read("/nezha.v1.BackupService/GetPosition", "", EMPTY),
+    read("/nezha.v1.BackupService/ReadSnapshot", "", r#"{"transfer_id":404}"#),
+    read("/nezha.v1.BackupService/ReadLog", "log", r#"{"first_index":1,"last_index":1000}"#),
+    write("/nezha.v1.BackupService/RecordBackup", "", EMPTY),
+
     read("/etcdserverpb.Maintenance/Alarm", "", r#"{"action":"GET"}"#),
     read("/etcdserverpb.Maintenance/Status", "", EMPTY),
     read("/etcdserverpb.Maintenance/Defragment", "", EMPTY),

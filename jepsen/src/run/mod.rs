@@ -2,6 +2,7 @@
 //! and writes the report.
 
 mod attend;
+mod backup;
 pub mod bugs;
 mod converge;
 mod failover;
@@ -33,6 +34,7 @@ use crate::cluster::{Cluster, Spec, tls};
 use crate::nemesis::{ApiClient, ExternalCluster, LocalCluster, Schedule};
 use crate::report::{self, LogFile, RunOutcome};
 use crate::workload::{self, Recorder, Workload};
+use backup::Backup;
 use nezha_checker::history::History;
 use nezha_checker::{CORRUPTING_FAULTS, Finding};
 use progress::Console;
@@ -141,6 +143,15 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
     cluster
         .wait_serving(START_TIMEOUT)
         .context("cannot start the cluster")?;
+    // A backup delays purges and gc, which the recipes of planted bugs rely on.
+    let has_bug = cluster
+        .spec()
+        .env
+        .iter()
+        .any(|(name, _)| name == "NEZHA_PLANTED_BUG");
+    let backup = (!has_bug)
+        .then(|| Backup::start(&cluster, &dir.join("backup")))
+        .transpose()?;
     // A new thread, because it enters the network namespace of the clients, which its child threads inherit.
     std::thread::scope(|scope| {
         let stage = scope.spawn(|| {
@@ -158,6 +169,13 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
             )?;
             results.version = version;
             find_unexplained_corruption(own.cluster(), &mut results)?;
+            if let Some(backup) = backup
+                && let Err(error) = backup.check(&context.recorder.history(), context.seed, &mut results)
+            {
+                results
+                    .harness_failures
+                    .push(format!("cannot check the backup: {error:#}"));
+            }
             if options.keep
                 && let Err(error) = keep(own.cluster(), &dir.join("data"))
             {
@@ -279,6 +297,7 @@ fn conclude(
     lines.extend(failover::describe(&failovers));
     lines.extend(no_page.map(|why| format!("no report page: {why:#}")));
     lines.push(results.converged);
+    lines.extend(results.restored);
     lines.extend(results.skipped.iter().map(|what| format!("skipped: {what}")));
     lines.extend(unmet.iter().map(|what| format!("invalid: {what}")));
     lines.extend(report.undecided.iter().map(|what| format!("undecided: {what}")));

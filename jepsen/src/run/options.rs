@@ -49,7 +49,7 @@ pub struct Options {
     /// Number of clients that watch the keys of the workloads
     #[arg(long, default_value_t = 4, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     pub watchers: u8,
-    /// kvd binary [default: kvd in the directory of this program]
+    /// kvd binary, with kvctl in the same directory [default: kvd in the directory of this program]
     #[arg(long, value_name = "PATH")]
     pub kvd: Option<PathBuf>,
     /// Options of every member; replaces the defaults, which make segments small and snapshots frequent. The

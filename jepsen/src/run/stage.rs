@@ -40,6 +40,8 @@ pub struct PhaseResults {
     pub load_until: u64,
     /// Recovery times after the repair, as text.
     pub converged: String,
+    /// The restore of the backup, as text.
+    pub restored: Option<String>,
     /// Names of the members at the start.
     pub members: Vec<String>,
     /// Tested version.

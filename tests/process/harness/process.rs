@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use nezha_jepsen::cluster::tls;
-use nezha_transport::ClusterCertificates;
 
 pub use nezha_jepsen::cluster::process::{Process, log_of, tail};
 
@@ -41,9 +40,8 @@ pub fn kvd() -> PathBuf {
 
 /// Returns a command with the certificates of the test clusters for kvctl.
 pub fn command(program: &Path) -> Command {
-    let certificates = tls::certificates().map(ClusterCertificates::client_environment);
     let mut command = Command::new(program);
-    command.envs(certificates.into_iter().flatten());
+    command.envs(tls::kvctl_env());
     command
 }
 

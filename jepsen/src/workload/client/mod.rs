@@ -332,7 +332,8 @@ fn stamp(metadata: &KeyMetadata) -> Stamp {
     }
 }
 
-fn row(row: &nezha_api::v1::Row) -> Row {
+/// Converts a row of a scan to its form in a history.
+pub(crate) fn row(row: &nezha_api::v1::Row) -> Row {
     Row {
         key: String::from_utf8_lossy(&row.key).into_owned(),
         value: value::identify(&row.value),

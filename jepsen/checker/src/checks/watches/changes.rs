@@ -31,7 +31,7 @@ pub(super) struct Changes<'a> {
 }
 
 /// Keys and new values of a call, except for those with a lease.
-fn writes(call: &Call) -> Vec<(&str, Option<&str>)> {
+pub(super) fn writes(call: &Call) -> Vec<(&str, Option<&str>)> {
     match call {
         Call::Txn { keys } => {
             let puts = keys.iter().filter(|key| key.value.is_some());
@@ -130,6 +130,27 @@ impl<'a> Changes<'a> {
         Some((*last, &self.by_revision[&(*last, key)]))
     }
 
+    /// All keys with a known change.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &'a str> {
+        self.by_key.iter().map(|(key, _)| *key)
+    }
+
+    /// The write that has created `revision`, if it is known.
+    pub(super) fn owner(&self, revision: u64) -> Option<usize> {
+        self.between(revision, revision)
+            .find_map(|(.., change)| change.operation)
+    }
+
+    /// Whether a delete of `key`, or its put with a lease, may exist at an unknown revision.
+    pub(super) fn is_unplaced(&self, key: &'a str, value: Option<&str>) -> bool {
+        // The name of a value with a lease starts with its key.
+        value.is_none_or(|value| value.starts_with(key))
+            && self
+                .unplaced
+                .get(&(key, value.is_some()))
+                .is_some_and(|count| *count > 0)
+    }
+
     /// Compares a put or a delete that a watch has `received` with the known changes, and adds it to them.
     pub(super) fn observe(
         &mut self,
@@ -180,29 +201,20 @@ impl<'a> Changes<'a> {
     /// Adds a change that no write with a known revision has made. Returns the reason if it cannot exist, and
     /// a write that shows it.
     fn place(&mut self, key: &'a str, revision: u64, change: Change<'a>) -> Option<(String, Option<usize>)> {
-        let owner = self
-            .between(revision, revision)
-            .find_map(|(.., other)| other.operation);
+        let owner = self.owner(revision);
         if owner.is_some() {
             return Some(("another write has this revision".to_owned(), owner));
         }
-        // The name of a value with a lease starts with its key.
-        let has_valid_name = change.value.is_none_or(|value| value.starts_with(key));
-        match self.unplaced.get_mut(&(key, change.value.is_some())) {
-            Some(count) if *count > 0 && has_valid_name => {
-                *count -= 1;
-                self.insert(key, revision, change);
-                None
-            }
-            _ => {
-                let has_value =
-                    |operation: &Operation| writes(&operation.call).contains(&(key, change.value));
-                let writer = change
-                    .value
-                    .and_then(|_| self.operations.iter().position(has_value));
-                Some(("no write made this change at this revision".to_owned(), writer))
-            }
+        if self.is_unplaced(key, change.value) {
+            *self.unplaced.entry((key, change.value.is_some())).or_default() -= 1;
+            self.insert(key, revision, change);
+            return None;
         }
+        let has_value = |operation: &Operation| writes(&operation.call).contains(&(key, change.value));
+        let writer = change
+            .value
+            .and_then(|_| self.operations.iter().position(has_value));
+        Some(("no write made this change at this revision".to_owned(), writer))
     }
 }
 

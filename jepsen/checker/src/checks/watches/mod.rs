@@ -18,6 +18,7 @@
 //! - `previous`: previous value, version and create revision follow from the last change of the key.
 
 mod changes;
+pub(crate) mod restore;
 #[cfg(test)]
 mod tests;
 

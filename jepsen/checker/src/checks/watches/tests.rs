@@ -1,10 +1,10 @@
-//! Goal: correct watches pass, and each violated guarantee is found. Method: one small history, and changes
-//! of it.
+//! Goal: correct watches and restores pass, and each violated guarantee is found. Method: one small history,
+//! and changes of it.
 
 use crate::Options;
 use crate::history::{
-    Call, Canceled, Event, Filter, Found, History, LeaseStep, Operation, Outcome, Response, Stamp, TxnKey,
-    Update, Watch,
+    Call, Canceled, Event, Filter, Found, History, LeaseStep, Operation, Outcome, Response, Row, Stamp,
+    TxnKey, Update, Watch,
 };
 
 fn found(value: &str, created: u64, revision: u64, version: u64) -> Option<Found> {
@@ -309,4 +309,55 @@ fn reads_and_acknowledged_writes_refute_events_of_writes_without_a_response() {
     // The last read returns the second version since revision 8.
     assert_found(vec![only(event("a", 10, None, None))], "revisions: ");
     assert_found(vec![only(event("a", 9, None, None))], "watches: committed: ");
+}
+
+fn rows_at(revision: u64) -> Vec<Row> {
+    let mut rows: Vec<Row> = Vec::new();
+    for event in complete().events().filter(|event| event.revision <= revision) {
+        rows.retain(|row| row.key != event.key);
+        rows.extend(event.put.clone().map(|Found { value, stamp }| Row {
+            key: event.key.clone(),
+            value,
+            stamp,
+        }));
+    }
+    rows
+}
+
+fn is_restored(watches: &[Watch], revision: u64, rows: &[Row]) -> bool {
+    let history = History {
+        operations: operations(),
+        watches: watches.to_vec(),
+        faults: Vec::new(),
+    };
+    crate::check_restore(&history, revision, rows).is_empty()
+}
+
+#[test]
+fn a_restore_to_another_revision_is_found() {
+    for revision in 1..=11 {
+        assert!(is_restored(&[], revision, &rows_at(revision)), "{revision}");
+        for actual in 1..=11 {
+            let passes = is_restored(&[complete()], revision, &rows_at(actual));
+            assert_eq!(passes, actual == revision, "{actual} instead of {revision}");
+        }
+    }
+}
+
+#[test]
+fn a_wrong_row_of_a_restore_is_found_without_watches() {
+    type Defect = fn(&mut Vec<Row>);
+    let defects: [(u64, Defect); 6] = [
+        (4, |rows| rows.retain(|row| row.key != "a")),
+        (4, |rows| rows.retain(|row| row.key != "u")),
+        (4, |rows| rows[0].value = "a0".into()),
+        (5, |rows| rows[3].value = "failed".into()),
+        (5, |rows| rows[3].key = "unwritten".into()),
+        (11, |rows| rows[2].stamp.as_mut().unwrap().version = 1),
+    ];
+    for (revision, defect) in defects {
+        let mut rows = rows_at(revision);
+        defect(&mut rows);
+        assert!(!is_restored(&[], revision, &rows), "{rows:?}");
+    }
 }

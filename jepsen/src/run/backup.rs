@@ -1,0 +1,200 @@
+//! The continuous backup of a run, and the check of its restore.
+
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use nezha_api::v1::ScanRequest;
+use nezha_api::{Client, ClientOptions};
+use nezha_checker::check_restore;
+use nezha_checker::history::{History, Outcome, Response, Row};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use rustix::process::Signal;
+use serde::Deserialize;
+
+use super::stage::{PhaseResults, finding};
+use crate::cluster::command::{run, text};
+use crate::cluster::process::Process;
+use crate::cluster::{Cluster, Spec, tls};
+use crate::workload::client::connection::Connection;
+use crate::workload::client::row;
+
+/// Time limit until the backup has the last write, and of the restore.
+const TIMEOUT: Duration = Duration::from_secs(180);
+
+/// A running `kvctl backup run`.
+pub struct Backup {
+    process: Process,
+    kvctl: PathBuf,
+    target: PathBuf,
+    source: Spec,
+}
+
+/// A row of `kvctl backup list`.
+#[derive(Deserialize)]
+struct Span {
+    state: String,
+    from_revision: u64,
+    to_revision: u64,
+}
+
+impl Span {
+    /// Returns `None` if the revisions cannot be restored.
+    fn revisions(&self) -> Option<RangeInclusive<u64>> {
+        (self.state == "restorable").then_some(self.from_revision..=self.to_revision)
+    }
+}
+
+impl Backup {
+    /// Starts a backup into `target`, with the kvctl in the directory of kvd. It has the network faults of
+    /// the clients.
+    pub fn start(cluster: &Cluster, target: &Path) -> Result<Backup> {
+        let source = cluster.spec().clone();
+        let (kvctl, log) = (source.kvd.with_file_name("kvctl"), source.dir.join("backup.log"));
+        let endpoints = format!("--endpoints={}", cluster.endpoints().join(","));
+        // The short interval lets faults interrupt snapshots too.
+        let args = [
+            &endpoints,
+            "backup",
+            "run",
+            text(target)?,
+            "--snapshot-interval=15s",
+        ]
+        .map(String::from);
+        let process = cluster
+            .network()
+            .inside(|| Process::start(&kvctl, &args, &tls::kvctl_env(), &log))??;
+        Ok(Backup {
+            process,
+            kvctl,
+            target: target.to_owned(),
+            source,
+        })
+    }
+
+    /// Stops the backup when it has the last acknowledged put, verifies it, and compares a restore to a
+    /// random revision with `history`. Deletes the backup unless the run has a finding.
+    pub fn check(mut self, history: &History, seed: u64, results: &mut PhaseResults) -> Result<()> {
+        let spans = match self.finish(last_put(history)) {
+            Ok(spans) => spans,
+            Err(error) => {
+                results.findings.push(finding("backup", format!("{error:#}")));
+                return Ok(());
+            }
+        };
+        let revisions = spans.iter().cloned().flatten();
+        let revision = revisions
+            .choose(&mut StdRng::seed_from_u64(seed))
+            .context("empty backup")?;
+        let options = vec![
+            format!("--restore-from={}", self.target.display()),
+            format!("--restore-revision={revision}"),
+        ];
+        let spec = Spec {
+            nodes: 1,
+            dir: self.source.dir.join("restored"),
+            options,
+            ..self.source
+        };
+        match start_and_read(&mut Cluster::new(spec)?) {
+            Ok(rows) => {
+                let keys = rows.len();
+                results.restored = Some(format!("backup: restored {keys} keys at {revision} of {spans:?}"));
+                results.findings.extend(check_restore(history, revision, &rows));
+            }
+            Err(error) => results
+                .findings
+                .push(finding("restore", format!("revision {revision}: {error:#}"))),
+        }
+        if results.findings.is_empty() {
+            std::fs::remove_dir_all(&self.target).context("cannot delete the backup")?;
+        }
+        Ok(())
+    }
+
+    /// Kills the backup when it has `revision`, and verifies it. Returns the restorable revisions.
+    fn finish(&mut self, revision: u64) -> Result<Vec<RangeInclusive<u64>>> {
+        let started = Instant::now();
+        loop {
+            // Otherwise, the kill could leave a new chain without its snapshot.
+            self.process.signal(Signal::STOP);
+            let spans = self.list().unwrap_or_default();
+            if spans
+                .last()
+                .and_then(Span::revisions)
+                .is_some_and(|last| *last.end() >= revision)
+            {
+                self.process.kill()?;
+                self.kvctl("verify")?;
+                return Ok(spans.iter().filter_map(Span::revisions).collect());
+            }
+            self.process.signal(Signal::CONT);
+            anyhow::ensure!(
+                self.process.exited()?.is_none() && started.elapsed() < TIMEOUT,
+                "the backup does not reach revision {revision}; end of its log:\n{}",
+                self.process.log_tail(20)
+            );
+            std::thread::sleep(Duration::from_secs(1));
+        }
+    }
+
+    fn list(&self) -> Result<Vec<Span>> {
+        Ok(serde_json::from_str(&self.kvctl("list")?)?)
+    }
+
+    fn kvctl(&self, command: &str) -> Result<String> {
+        run(
+            text(&self.kvctl)?,
+            &["backup", command, text(&self.target)?, "-w", "json"],
+        )
+    }
+}
+
+/// Returns the revision of the last acknowledged put.
+fn last_put(history: &History) -> u64 {
+    let revisions = history
+        .operations
+        .iter()
+        .filter_map(|operation| match operation.outcome {
+            Outcome::Ok {
+                response: Response::Written { revision },
+            } => revision,
+            _ => None,
+        });
+    revisions.max().unwrap_or(0)
+}
+
+/// Starts a cluster, and returns the keys that it had at its start.
+fn start_and_read(cluster: &mut Cluster) -> Result<Vec<Row>> {
+    cluster.start_all()?;
+    cluster.wait_serving(TIMEOUT)?;
+    let endpoints = cluster.endpoints();
+    cluster.network().inside(|| {
+        super::runtime()?.block_on(async {
+            let connection = Connection::pinned(&endpoints[0], TIMEOUT, &tls::dialer())?;
+            // Leases may have expired since the start. The restore has compacted all older revisions.
+            let options = ClientOptions {
+                dialer: tls::dialer(),
+                timeout: TIMEOUT,
+                ..ClientOptions::default()
+            };
+            let (_, status) = Client::connect(&endpoints, options)?
+                .gc_status(&endpoints[0])
+                .await?;
+            let revision = status
+                .history
+                .context("the status has no history")?
+                .oldest_revision;
+            let request = ScanRequest {
+                revision,
+                ..ScanRequest::default()
+            };
+            let scanned = connection.scan(request, Duration::ZERO).await;
+            let scanned = scanned.map_err(|failed| anyhow::anyhow!("scan failed: {}", failed.why))?;
+            Ok(scanned.rows.iter().map(row).collect())
+        })
+    })?
+}
