@@ -95,6 +95,7 @@ KUBERNETES = Need(
     "micromamba, which installs Kubernetes, or KUBERNETES_DIR (docs/internals/testing.md)",
     "target/kubernetes/bin/kube-apiserver --version",
 )
+SEAWEEDFS = Need("micromamba, which installs SeaweedFS", "target/seaweedfs/bin/weed version")
 NODE = Need(
     "containerd, SeaweedFS, iptables and 12 GiB of memory",
     """containerd --version
@@ -109,6 +110,7 @@ RUST_CALLS = {
     NAMESPACES: r"\bNetwork::new\(",
     MOUNTS: r"\b(Loop|Tiny)Disk::new\(",
     TRACING: r"\bTracer::\w+\(",
+    SEAWEEDFS: r"\bSeaweedFs::new\(",
     OPENSSL: r"\bopenssl\(",
 }
 

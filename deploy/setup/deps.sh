@@ -1,16 +1,17 @@
 #!/bin/bash
-# Installs what is missing: Debian packages with apt, sccache and Patroni with pip, and Kubernetes with
-# micromamba. Each tool takes its mirror from the settings of this machine. Needs no network if nothing is
-# missing.
+# Installs what is missing: Debian packages with apt, sccache and Patroni with pip, and Kubernetes and
+# SeaweedFS with micromamba. Each tool takes its mirror from the settings of this machine. Needs no network if
+# nothing is missing.
 #
 # A user other than root installs packages with sudo. Without sudo, deploy/setup/install-for-user.sh unpacks
 # those that work in any directory. The groups `cache` and `test` install as much as they can, and never fail:
 # tests/run.py reports the tests that cannot run.
 set -euo pipefail
 
-USAGE="usage: deps.sh build|cache|protoc|test|postgresql|kubernetes|bench|h2load..."
+USAGE="usage: deps.sh build|cache|protoc|test|postgresql|kubernetes|seaweedfs|bench|h2load..."
 PATRONI_VERSION=4.1.5
 KUBERNETES_VERSION=1.34.3
+SEAWEEDFS_VERSION=4.18
 scripts=$(cd "$(dirname "$0")" && pwd)
 target=$scripts/../../target
 cache=${XDG_CACHE_HOME:-${HOME:-}/.cache}/nezha
@@ -139,6 +140,35 @@ install_postgresql() {
     fi
 }
 
+# Installs packages from conda-forge. The caller runs in a subshell, and defines `fail`.
+conda_install() { # folder, description, package...
+    local folder=$1 packages=("${@:3}")
+    # Prevents concurrent installations.
+    mkdir -p "$cache" && exec 9>"$folder.lock" && flock 9 || fail "cannot lock $folder.lock"
+    # The file `installed` lists the packages of a complete installation.
+    if [ "$(cat "$folder/installed" 2>/dev/null)" != "${packages[*]}" ]; then
+        has micromamba >/dev/null || fail "micromamba not found"
+        echo "installing: $2 in $folder"
+        rm -rf "$folder" "$folder.download"
+        CONDA_PKGS_DIRS=$folder.download micromamba create --yes --quiet --prefix "$folder" \
+            --override-channels --channel conda-forge "${packages[@]}" ||
+            fail "download failed: check the connection to conda-forge and the free disk space, and try again"
+        rm -rf "$folder.download"
+        echo "${packages[*]}" >"$folder/installed"
+    fi
+}
+
+# The S3 server of tests/process/backup/s3.rs, linked as target/seaweedfs. Debian has no package of it.
+install_seaweedfs() (
+    folder=$cache/seaweedfs-$SEAWEEDFS_VERSION
+    fail() {
+        echo "cannot install SeaweedFS $SEAWEEDFS_VERSION: $1" >&2
+        exit 1
+    }
+    conda_install "$folder" "SeaweedFS $SEAWEEDFS_VERSION" seaweedfs="$SEAWEEDFS_VERSION"
+    mkdir -p "$target" && ln -sfT "$folder" "$target/seaweedfs"
+)
+
 # For docs/kubernetes.md, tests/kubernetes/ and tests/kubernetes/bench.py. Links target/kubernetes to
 # $KUBERNETES_DIR, or to an installation in the cache. Debian has no package of the API server.
 install_kubernetes() (
@@ -151,19 +181,7 @@ install_kubernetes() (
         exit 1
     }
     if [ -z "${KUBERNETES_DIR:-}" ]; then
-        # Prevents concurrent installations.
-        mkdir -p "$cache" && exec 9>"$folder.lock" && flock 9 || fail "cannot lock $folder.lock"
-        # The file `installed` lists the packages of a complete installation.
-        if [ "$(cat "$folder/installed" 2>/dev/null)" != "${packages[*]}" ]; then
-            has micromamba >/dev/null || fail "micromamba not found"
-            echo "installing: Kubernetes $KUBERNETES_VERSION (750 MB) in $folder"
-            rm -rf "$folder" "$folder.download"
-            CONDA_PKGS_DIRS=$folder.download micromamba create --yes --quiet --prefix "$folder" \
-                --override-channels --channel conda-forge "${packages[@]}" ||
-                fail "download failed: check the connection to conda-forge and the free disk space, and try again"
-            rm -rf "$folder.download"
-            echo "${packages[*]}" >"$folder/installed"
-        fi
+        conda_install "$folder" "Kubernetes $KUBERNETES_VERSION (750 MB)" "${packages[@]}"
     fi
     for program in "${programs[@]}"; do
         [ -x "$folder/bin/$program" ] || fail "$folder/bin/$program not found"
@@ -199,6 +217,7 @@ install_test() {
     install_packages
     install_bench
     install_kubernetes
+    install_seaweedfs
     # Only root can run the tests that use the remaining packages.
     is_root || return 0
     need iproute2 has ip
@@ -221,7 +240,7 @@ if ! has cargo >/dev/null; then
 fi
 for group in "${@:-}"; do
     case "$group" in
-    build | protoc | postgresql | kubernetes | bench | h2load) "install_$group" ;;
+    build | protoc | postgresql | kubernetes | seaweedfs | bench | h2load) "install_$group" ;;
     cache) install_cache || echo "continuing without a compiler cache: each profile compiles all dependencies" >&2 ;;
     test) install_test || true ;;
     *)
