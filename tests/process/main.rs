@@ -33,6 +33,8 @@ mod api {
 
 mod auth;
 
+mod backup;
+
 /// Gc, limits on disk space, and full disks.
 mod disk_space {
     mod gc;

@@ -1,13 +1,15 @@
 //! Goal: the test harnesses detect errors. Each planted bug makes a harness fail that passes without the bug.
 //! Method: `NEZHA_PLANTED_BUG` enables one bug in a `kvd` that is built with debug assertions. Each harness
 //! runs with three seeds, and once with the same binary without a bug. The crash tests of the log (crate
-//! nezha-vlog) cover `vote-unordered`. The scenarios of `auto_membership.rs` and `auth/` run once, and
-//! without a bug in their own tests.
+//! nezha-vlog) cover `vote-unordered`. The scenarios of `auto_membership.rs`, `auth/` and `backup/` run once,
+//! and without a bug in their own tests.
 
 use crate::api::reads::stale_gets_at_a_slow_follower;
 use crate::auth::random_requests::compare_with_model;
 use crate::auth::replicated_users::snapshot_has_users;
 use crate::auth::streams::event_after_revocation;
+use crate::backup::bad_files::lists_missing_file;
+use crate::backup::restore::cancels_old_watch;
 use crate::durability::flush_order::fault_after_cut;
 use crate::durability::sync_trace::early_acknowledgements;
 use crate::durability::uncommitted::visible_uncommitted;
@@ -149,4 +151,19 @@ fn watch_outlives_permission_is_caught_by_a_revocation() {
 fn snapshot_misses_users_is_caught_by_a_new_user() {
     let cluster = plant("snapshot-misses-users", Cluster::new(3));
     assert!(!snapshot_has_users(cluster), "bug not detected");
+}
+
+#[test]
+fn restore_keeps_revision_is_caught_by_an_old_watch() {
+    let cluster = plant("restore-keeps-revision", Cluster::new(1));
+    assert!(!cancels_old_watch(cluster), "bug not detected");
+}
+
+#[test]
+fn backup_gap_hidden_is_caught_by_a_deleted_file() {
+    assert!(
+        !lists_missing_file(with_bug("backup-gap-hidden")),
+        "bug not detected"
+    );
+    assert!(lists_missing_file(with_bug("")), "failed without the bug");
 }

@@ -174,7 +174,10 @@ fn every_member_has_the_past_after_gc_a_snapshot_a_restart_and_a_recovery() {
                 .count(),
             KEYS
         );
-        assert_eq!(run(&kvd(), &["recover", dir], SERVING_PATIENCE).0, 0);
+        assert_eq!(
+            run(&kvd(), &["recover", dir, "--keep-revision"], SERVING_PATIENCE).0,
+            0
+        );
         cluster.nodes[0].start();
         assert_round(&cluster.nodes[0], 1, oldest).await;
     });

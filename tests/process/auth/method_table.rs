@@ -48,6 +48,8 @@ const REJECTED: &[Case] = &[
     ("ClusterService/LeaderTransfer", ROOT, ABSENT),
     ("Maintenance/MoveLeader", ROOT, r#"{"targetID":404}"#),
     ("MaintenanceService/Purge", ROOT, r#"{"log_index":1}"#),
+    ("BackupService/ReadSnapshot", ROOT, r#"{"transfer_id":404}"#),
+    ("BackupService/ReadLog", ROOT, r#"{"first_index":1,"last_index":1}"#),
 ];
 
 /// Requests that succeed in this order. The lease 1 has a key that `alice` may write.
@@ -103,6 +105,8 @@ const VALID: &[Case] = &[
     ("Maintenance/Defragment", ROOT, "{}"),
     ("Maintenance/Hash", ROOT, "{}"),
     ("Maintenance/HashKV", ROOT, "{}"),
+    ("BackupService/GetPosition", USERS, "{}"),
+    ("BackupService/RecordBackup", ROOT, "{}"),
 
     ("Health/Check", ANYBODY, "{}"),
     ("Health/Watch", ANYBODY, "{}"),

@@ -7,7 +7,7 @@ mod key_rights;
 mod method_table;
 pub(crate) mod random_requests;
 pub(crate) mod replicated_users;
-mod session;
+pub(crate) mod session;
 mod shared_threads;
 pub(crate) mod streams;
 
@@ -19,7 +19,10 @@ use session::Session;
 
 /// Starts `cluster`, enables authentication, and runs `body` with sessions of `root` and `alice` at the
 /// leader. The user `alice` may read and write one prefix.
-fn scenario<T>(cluster: Cluster, body: impl AsyncFnOnce(&mut Cluster, Session, Session) -> T) -> T {
+pub(crate) fn scenario<T>(
+    cluster: Cluster,
+    body: impl AsyncFnOnce(&mut Cluster, Session, Session) -> T,
+) -> T {
     let mut cluster = cluster.start_and_serve();
     block_on(async {
         let leader = &cluster.nodes[cluster.leader().await];

@@ -1,0 +1,112 @@
+//! Goal: `kvctl backup run` continues its chain after each failure, reports a gap, and keeps its retention.
+//! Method: kills members and the backup, and compares a restore with the cluster.
+
+use std::time::{Duration, SystemTime};
+
+use super::golden::copy_golden;
+use super::{Target, USAGE, put, serve, terminate, wait_output, wait_until};
+use crate::harness::block_on;
+use crate::harness::cluster::Cluster;
+use crate::harness::ledger::Ledger;
+use crate::harness::load::Load;
+use crate::harness::verify::assert_holds_on_every_node;
+
+#[test]
+fn the_chain_survives_the_loss_of_each_member_and_of_the_backup() {
+    let mut cluster = Cluster::serving(3);
+    let (target, ledger) = (Target::new(&cluster, "backup"), Ledger::new(1));
+    block_on(async {
+        let mut first = target.start("run");
+        target.wait_revision(&first, 1);
+        let load = Load::start(cluster.conns(), &ledger, 0, 1, |_| 600);
+        for lost in 0..3 {
+            cluster.nodes[lost].kill();
+            target.wait_revision(&first, put(&cluster.nodes[(lost + 1) % 3], "key").await);
+            serve(&mut cluster).await;
+        }
+        let second = target.start("run");
+        wait_output(&second, "another backup is running, waiting");
+        assert!(!second.log().contains("chain"), "{}", second.log());
+        first.kill().unwrap();
+        load.stop().await;
+        target.wait_revision(&second, put(&cluster.nodes[0], "key").await);
+        assert!(terminate(second).contains("continuing the chain"));
+        assert_eq!(target.states(), ["restorable"]);
+        assert_eq!(target.files("snapshot").len(), 1);
+        target.run("verify", 0);
+        assert_holds_on_every_node(&target.restore(1, &[]).await, &ledger).await;
+    });
+}
+
+#[test]
+fn a_purged_log_is_reported_as_a_gap() {
+    let cluster = Cluster::serving(1);
+    let (target, node) = (Target::new(&cluster, "backup"), &cluster.nodes[0]);
+    block_on(async {
+        let before = put(node, "before").await;
+        let backup = target.start("run");
+        wait_until(&backup, || target.has(before) && !target.files("log").is_empty());
+        terminate(backup);
+        let (lost, after) = (put(node, "lost").await, put(node, "after").await);
+        cluster.purge_all().await;
+        let backup = target.start("run");
+        target.wait_revision(&backup, after);
+        assert!(terminate(backup).contains("the backup has a gap"));
+        assert_eq!(target.states(), ["restorable", "gap", "restorable"]);
+        let gap = &target.list()[1];
+        assert!(
+            gap["from_revision"] == before && gap["to_revision"] == after,
+            "{gap}"
+        );
+        target.refused_restore(&[&format!("--restore-revision={lost}")], USAGE);
+        target
+            .restore(1, &[&format!("--restore-revision={before}")])
+            .await;
+        target.assert_restores(&cluster).await;
+    });
+}
+
+#[test]
+fn only_files_that_the_retention_does_not_need_are_deleted() {
+    let cluster = Cluster::serving(1);
+    let target = Target::new(&cluster, "backup/");
+    block_on(async {
+        target.run("save", 0);
+        let single = target.files("").remove(0);
+        let backup = target.start("run --retention=2s --snapshot-interval=1s");
+        wait_output(&backup, "saved a snapshot");
+        let oldest = target.files("snapshot").remove(0);
+        let revision = put(&cluster.nodes[0], "key").await;
+        wait_until(&backup, || !oldest.exists() && target.has(revision));
+        wait_output(&backup, "deleted old files");
+        terminate(backup);
+        let retained = SystemTime::now() - Duration::from_secs(2);
+        // The first two rows are the single backup and the gap after it.
+        let chain = &target.list()[2];
+        assert!(
+            humantime::parse_rfc3339(chain["from_time"].as_str().unwrap()).unwrap() <= retained,
+            "{chain}"
+        );
+        assert!(single.exists());
+        target.assert_restores(&cluster).await;
+    });
+}
+
+#[test]
+fn an_empty_cluster_cannot_continue_a_backup_but_a_restored_one_can() {
+    let empty = Cluster::serving(1);
+    let target = copy_golden(&empty);
+    let files = target.files("");
+    assert!(target.run("run", USAGE).contains("of another cluster"));
+    assert_eq!(target.files(""), files);
+    block_on(async {
+        let restored = target.restore(1, &[]).await;
+        let target = Target::new(&restored, &target.location);
+        let revision = put(&restored.nodes[0], "key").await;
+        let backup = target.start("run");
+        wait_output(&backup, "saved a snapshot");
+        terminate(backup);
+        assert!(target.list().iter().any(|row| row["to_revision"] == revision));
+        target.check(0);
+    });
+}

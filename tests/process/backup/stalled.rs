@@ -1,0 +1,153 @@
+//! Goal: a backup continues after a lost connection, and a stalled backup delays no write.
+//! Method: a relay interrupts each connection of the backup after a number of bytes. The space limit is so
+//! low that the member must stall writes if it keeps the log or the snapshot of a paused backup.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use tokio::io::{AsyncReadExt, copy};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+
+use super::{TIMEOUT, Target, USAGE, finish, put, put_blocks, serve, terminate, wait_output, wait_until};
+use crate::harness::cluster::{Cluster, Node};
+use crate::harness::collection::with_small_segments;
+use crate::harness::membership::wait_logged;
+use crate::harness::{block_on, eventually, retry};
+
+/// Size of the data, in MiB. It exceeds the buffers of a snapshot transfer.
+const BLOCKS: u64 = 24;
+/// Length of the responses that the relay passes on one connection.
+const RELAYED_BYTES: u64 = 7 << 20;
+
+/// Starts the only member behind a relay. The relay sends each connection to the returned channel after
+/// [`RELAYED_BYTES`], and closes it if the channel is closed.
+async fn serve_behind_relay(cluster: &mut Cluster) -> (Target, mpsc::UnboundedReceiver<[TcpStream; 2]>) {
+    let mut target = Target::new(cluster, "backup");
+    let node = &mut cluster.nodes[0];
+    let (member, relay) = (node.client.clone(), node.client.replace(":7379", ":7381"));
+    node.origin[1] = node.origin[1].replace(&member, &relay);
+    node.extra.push(format!("--advertise-client={relay}"));
+    target.kvctl[1] = format!("--endpoints={relay}");
+    let listener = TcpListener::bind(relay).await.unwrap();
+    let (sender, interrupted) = mpsc::unbounded_channel();
+    serve(cluster).await;
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await
+            && let Ok(mut server) = TcpStream::connect(&member).await
+        {
+            let sender = sender.clone();
+            tokio::spawn(async move {
+                let _ = client.set_nodelay(true).and(server.set_nodelay(true));
+                let ((mut requests, mut to_client), (responses, mut to_server)) =
+                    (client.split(), server.split());
+                let mut responses = responses.take(RELAYED_BYTES);
+                tokio::select! {
+                    _ = copy(&mut requests, &mut to_server) => {}
+                    _ = copy(&mut responses, &mut to_client) => {}
+                }
+                if responses.limit() == 0 {
+                    let _ = sender.send([client, server]);
+                }
+            });
+        }
+    });
+    (target, interrupted)
+}
+
+#[test]
+fn a_snapshot_and_the_log_continue_after_lost_connections() {
+    let mut cluster = Cluster::new(1);
+    block_on(async {
+        let (target, _) = serve_behind_relay(&mut cluster).await;
+        let node = &cluster.nodes[0];
+        // No connection lasts for the whole snapshot, or for the whole log file.
+        put_blocks(node, 0..9).await;
+        let backup = target.start("run");
+        wait_until(&backup, || target.has(1) && !target.files("log").is_empty());
+        backup.signal(Signal::STOP);
+        put_blocks(node, 0..9).await;
+        let revision = put(node, "last").await;
+        backup.signal(Signal::CONT);
+        target.wait_revision(&backup, revision);
+        terminate(backup);
+        assert_eq!(target.states(), ["restorable"]);
+        target.assert_restores(&cluster).await;
+    });
+}
+
+fn with_little_space() -> Cluster {
+    let options = [
+        "--history=off",
+        "--space-floor-bytes=8MiB",
+        "--space-amplification-max=1.8",
+    ];
+    with_small_segments(Cluster::new(1), &options)
+}
+
+/// Overwrites all keys twice, and asserts that no write has stalled.
+async fn overwrite_without_stall(node: &Node) {
+    let conn = node.conn();
+    let status = || retry("a status", || conn.gc_status());
+    let stalls = async || {
+        status()
+            .await
+            .space
+            .map(|space| (space.writes_delayed, space.writes_rejected))
+    };
+    // New keys count as garbage until the next measurement, so the first writes may have stalled.
+    let before = stalls().await;
+    for block in (0..BLOCKS).chain(0..BLOCKS) {
+        // On a busy machine, a client can outrun gc without any backup. The wait for pinned files is limited,
+        // so that the idle timeout of the snapshot does not release them.
+        let started = Instant::now();
+        eventually("gc to catch up", TIMEOUT, || async {
+            let status = status().await;
+            let space = status.space.unwrap();
+            let is_pinned = status.job.is_none() && space.pinned_garbage_bytes > 8 << 20;
+            let may_write =
+                space.state == "normal" || is_pinned && started.elapsed() > Duration::from_secs(3);
+            may_write.then_some(()).ok_or(format!("{space:?}"))
+        })
+        .await;
+        put_blocks(node, [block]).await;
+    }
+    assert_eq!(stalls().await, before);
+}
+
+#[test]
+fn a_backup_that_stalls_in_the_log_delays_no_write() {
+    let cluster = with_little_space().start_and_serve();
+    let (target, node) = (Target::new(&cluster, "backup"), &cluster.nodes[0]);
+    block_on(async {
+        put_blocks(node, 0..BLOCKS).await;
+        let backup = target.start("run");
+        wait_output(&backup, "saved a snapshot");
+        backup.signal(Signal::STOP);
+        overwrite_without_stall(node).await;
+        let revision = put(node, "last").await;
+        backup.signal(Signal::CONT);
+        target.wait_revision(&backup, revision);
+        assert_eq!(target.states(), ["restorable", "gap", "restorable"]);
+    });
+}
+
+#[test]
+fn a_backup_that_stalls_in_a_snapshot_delays_no_write() {
+    let mut cluster = with_little_space();
+    block_on(async {
+        let (target, mut interrupted) = serve_behind_relay(&mut cluster).await;
+        let node = &cluster.nodes[0];
+        put_blocks(node, 0..BLOCKS).await;
+        let backup = target.start("save");
+        let connection = tokio::time::timeout(TIMEOUT, interrupted.recv()).await.unwrap();
+        backup.signal(Signal::STOP);
+        overwrite_without_stall(node).await;
+        wait_logged(node, "aborted the snapshot of a backup").await;
+        target.run("list", USAGE);
+        drop((connection, interrupted));
+        backup.signal(Signal::CONT);
+        assert!(finish(backup, 0).contains("starting again"));
+        target.assert_restores(&cluster).await;
+    });
+}
