@@ -1,8 +1,7 @@
-//! Offline inspection: reads all files of a closed log and verifies every checksum, without changing
-//! anything.
+//! Inspection: reads the files of a log and verifies every checksum, without changing anything.
 //!
-//! For `kvd check`, `kvd dump` and tests. Unlike recovery, it continues after corrupt bytes as far as it can
-//! still locate the next item.
+//! For `kvd check`, `kvd dump`, the scrub and tests. Unlike recovery, it continues after corrupt bytes as far
+//! as it can still locate the next item.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use crate::format::{
 };
 use crate::fs::{File, Fs};
 use crate::ids::{LogId, SegmentId, ValueRef};
-use crate::log::segment_content::SegmentContent;
+use crate::log::segment_content::{SegmentContent, SegmentInfo};
 use crate::read::frame_reader::{Frame, FrameError, FrameReader};
 use crate::recover::recovery_case::RecoveryCase;
 use crate::recover::{self, RecoveryReport};
@@ -127,7 +126,6 @@ pub fn walk(fs: &dyn Fs, dir: &Path, visit: &mut dyn FnMut(Item)) -> Result<Insp
         other => other.transpose(),
     };
     let mut inspector = Inspector {
-        fs,
         dir,
         visit,
         report: InspectReport::default(),
@@ -139,7 +137,10 @@ pub fn walk(fs: &dyn Fs, dir: &Path, visit: &mut dyn FnMut(Item)) -> Result<Insp
             .as_ref()
             .and_then(|recovery| recovery.as_ref().ok())
             .filter(|_| is_newest);
-        inspector.segment(id, is_newest, recovered)?;
+        let path = segment_path(dir, id);
+        let file = fs.open(&path).map_err(Error::io("open", &path))?;
+        let len = file.len().map_err(Error::io("read", &path))?;
+        inspector.segment(file, id, len, is_newest, recovered)?;
     }
     Ok(InspectReport {
         recovery,
@@ -147,8 +148,20 @@ pub fn walk(fs: &dyn Fs, dir: &Path, visit: &mut dyn FnMut(Item)) -> Result<Insp
     })
 }
 
+/// Like [`walk`], for the durable part of one segment of an open log. Bypasses the page cache.
+pub fn walk_segment(
+    fs: &dyn Fs,
+    dir: &Path,
+    segment: &SegmentInfo,
+    visit: &mut dyn FnMut(Item),
+) -> Result<(), Error> {
+    let path = segment_path(dir, segment.id);
+    let file = fs.open_uncached(&path).map_err(Error::io("open", &path))?;
+    let report = InspectReport::default();
+    Inspector { dir, visit, report }.segment(file, segment.id, segment.bytes, !segment.sealed, None)
+}
+
 struct Inspector<'a> {
-    fs: &'a dyn Fs,
     dir: &'a Path,
     visit: &'a mut dyn FnMut(Item),
     report: InspectReport,
@@ -182,16 +195,16 @@ impl Inspector<'_> {
         Ok(bytes)
     }
 
-    /// Inspects one segment. `recovered` is the result of recovery if this is the newest segment.
+    /// Inspects `len` bytes of a segment. `recovered` is the result of recovery if it is the newest one.
     fn segment(
         &mut self,
+        file: Arc<dyn File>,
         id: SegmentId,
+        len: u64,
         is_newest: bool,
         recovered: Option<&RecoveryReport>,
     ) -> Result<(), Error> {
         let path = segment_path(self.dir, id);
-        let file = self.fs.open(&path).map_err(Error::io("open", &path))?;
-        let len = file.len().map_err(Error::io("read", &path))?;
         self.report.segments += 1;
         self.report.bytes += len;
         let case = recovered.map(|recovered| recovered.case);

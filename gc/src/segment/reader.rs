@@ -45,6 +45,25 @@ impl ValueSegment {
     /// Opens the segment at `path`. `level` and `id` are from the file name. Reads header and trailer only.
     pub(crate) fn open(fs: &dyn Fs, path: PathBuf, level: u8, id: SegmentId) -> Result<ValueSegment, Error> {
         let file = fs.open(&path).map_err(Error::io("open", &path))?;
+        ValueSegment::from_file(file, path, level, id)
+    }
+
+    /// Opens the segment again, for a [`ValueSegment::walk`] that bypasses the page cache. Verifies header
+    /// and trailer.
+    pub fn reopen_uncached(&self, fs: &dyn Fs) -> Result<ValueSegment, Error> {
+        let Header { id, level } = self.trailer.header;
+        let file = fs
+            .open_uncached(&self.path)
+            .map_err(Error::io("open", &self.path))?;
+        ValueSegment::from_file(file, self.path.clone(), level, id)
+    }
+
+    fn from_file(
+        file: Arc<dyn File>,
+        path: PathBuf,
+        level: u8,
+        id: SegmentId,
+    ) -> Result<ValueSegment, Error> {
         let len = file.len().map_err(Error::io("read", &path))?;
         let least = (HEADER_BYTES + TRAILER_BYTES) as u64;
         if len < least {

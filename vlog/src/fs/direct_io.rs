@@ -1,7 +1,8 @@
-//! Writes with direct I/O (`O_DIRECT`), which bypasses the page cache.
+//! Writes and reads with direct I/O (`O_DIRECT`), which bypasses the page cache.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, IoSlice};
+use std::io::{self, IoSlice, Read};
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
@@ -15,6 +16,8 @@ use crate::copy::copy;
 const BLOCK_BYTES: u64 = 4 << 10;
 /// Limit of one direct write in bytes: the size of a huge page.
 const CHUNK_BYTES: usize = 2 << 20;
+/// Length of one direct read in bytes. A sync of the log may have to wait for it.
+const READ_BYTES: u64 = 512 << 10;
 
 /// Writes one file with direct I/O.
 ///
@@ -69,18 +72,53 @@ impl DirectIo {
 }
 
 impl DirectFile {
-    /// Opens the file of `cached` again, even if it was renamed.
     fn open(cached: &File) -> DirectFile {
-        let opened = OpenOptions::new()
-            .write(true)
-            .custom_flags(OFlags::DIRECT.bits().cast_signed())
-            .open(format!("/proc/self/fd/{}", cached.as_raw_fd()));
-        match opened {
-            Ok(file) => {
-                AlignedBuffer::new().map_or(DirectFile::Unsupported, |buffer| DirectFile::Open(file, buffer))
-            }
-            Err(_) => DirectFile::Unsupported,
+        let opened = reopen(cached, OpenOptions::new().write(true));
+        opened.map_or(DirectFile::Unsupported, |(file, buffer)| {
+            DirectFile::Open(file, buffer)
+        })
+    }
+}
+
+/// Opens the file of `cached` again for direct I/O, even if it was renamed.
+fn reopen(cached: &File, options: &mut OpenOptions) -> io::Result<(File, AlignedBuffer)> {
+    let file = options
+        .custom_flags(OFlags::DIRECT.bits().cast_signed())
+        .open(format!("/proc/self/fd/{}", cached.as_raw_fd()))?;
+    Ok((file, AlignedBuffer::new()?))
+}
+
+/// Reads one file with direct I/O.
+#[derive(Debug)]
+pub(super) struct DirectReader {
+    file: File,
+    buffer: AlignedBuffer,
+    /// The part of the file that is in the buffer.
+    buffered: Range<u64>,
+}
+
+impl DirectReader {
+    /// Returns `None` if the file system does not support direct I/O.
+    pub(super) fn open(cached: &File) -> Option<DirectReader> {
+        let (file, buffer) = reopen(cached, OpenOptions::new().read(true)).ok()?;
+        let mut reader = DirectReader {
+            file,
+            buffer,
+            buffered: 0..0,
+        };
+        // Some file systems refuse only the read.
+        reader.read_at(&mut [], 0).is_ok().then_some(reader)
+    }
+
+    pub(super) fn read_at(&mut self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        if !self.buffered.contains(&offset) {
+            let start = offset / BLOCK_BYTES * BLOCK_BYTES;
+            self.buffered = start..start;
+            self.buffered.end += self.file.read_at(self.buffer.slice(READ_BYTES), start)? as u64;
         }
+        let Range { start, end } = self.buffered;
+        let rest = self.buffer.slice(end - start).get((offset - start) as usize..);
+        rest.unwrap_or_default().read(buf)
     }
 }
 

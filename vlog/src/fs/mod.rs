@@ -53,6 +53,10 @@ pub trait Fs: fmt::Debug + Send + Sync {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>>;
     /// Opens a file for reading. Errors: `NotFound`.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;
+    /// Opens a file for one pass that bypasses the page cache, if the file system supports direct I/O.
+    fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.open(path)
+    }
     /// Opens a file for reading and writing. Errors: `NotFound`.
     fn open_write(&self, path: &Path) -> io::Result<Arc<dyn File>>;
     /// Lists the file names in a directory, sorted, without the path.

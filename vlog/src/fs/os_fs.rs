@@ -7,9 +7,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, fstatvfs, statvfs};
 
-use super::direct_io::DirectIo;
+use super::direct_io::{DirectIo, DirectReader};
 use super::{DiskSpace, File, Fs};
 
 /// Limit of buffers per system call on Linux.
@@ -31,6 +32,12 @@ impl Fs for OsFs {
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         Ok(Arc::new(OsFile::new(fs::File::open(path)?)))
+    }
+
+    fn open_uncached(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        let mut opened = OsFile::new(fs::File::open(path)?);
+        opened.direct_reader = DirectReader::open(&opened.file).map(Mutex::new);
+        Ok(Arc::new(opened))
     }
 
     fn open_write(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -88,6 +95,7 @@ impl Fs for OsFs {
 struct OsFile {
     file: fs::File,
     direct_io: DirectIo,
+    direct_reader: Option<Mutex<DirectReader>>,
 }
 
 impl OsFile {
@@ -95,6 +103,7 @@ impl OsFile {
         OsFile {
             file,
             direct_io: DirectIo::default(),
+            direct_reader: None,
         }
     }
 }
@@ -129,12 +138,19 @@ impl File for OsFile {
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        FileExt::read_at(&self.file, buf, offset)
+        match &self.direct_reader {
+            Some(reader) => reader.lock().read_at(buf, offset),
+            None => FileExt::read_at(&self.file, buf, offset),
+        }
     }
 
     /// Does not fill the buffer with zeros first.
     fn read_vec_at(&self, len: usize, offset: u64) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(len);
+        if self.direct_reader.is_some() {
+            bytes.resize(len, 0);
+            self.read_exact_at(&mut bytes, offset)?;
+        }
         while bytes.len() < len {
             let at = offset + bytes.len() as u64;
             match rustix::io::pread(&self.file, rustix::buffer::spare_capacity(&mut bytes), at) {
@@ -165,6 +181,9 @@ impl File for OsFile {
     fn prefetch(&self, offset: u64, len: u64) {
         // Linux truncates a hint to the largest request of the disk. Smaller hints slow down a scan.
         const HINT_BYTES_MAX: u64 = 512 << 10;
+        if self.direct_reader.is_some() {
+            return;
+        }
         for start in (0..len).step_by(HINT_BYTES_MAX as usize) {
             let len = NonZeroU64::new(HINT_BYTES_MAX.min(len - start));
             // If the hint fails, the read is only slower.
