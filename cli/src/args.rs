@@ -192,6 +192,8 @@ pub enum Command {
     LogLevel(admin::log_level::LogLevelArgs),
     /// Purge the Raft log of each endpoint
     Purge(admin::purge::PurgeArgs),
+    /// Verify all checksums of each endpoint, and wait for repairs
+    Scrub(admin::scrub::ScrubArgs),
     /// Show and control garbage collection on each endpoint
     #[command(subcommand)]
     Gc(admin::gc::GcCommand),

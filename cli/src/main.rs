@@ -80,6 +80,7 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
         | Command::Status(_)
         | Command::Clients(_)
         | Command::Check(_)
+        | Command::Scrub(_)
         | Command::LogLevel(_)
         | Command::Bench(_) => false,
     };
@@ -141,6 +142,7 @@ async fn run_command(
         Command::Auth(command) => auth::run(context, command).await,
         Command::LogLevel(args) => admin::log_level::run(context, args).await,
         Command::Purge(args) => admin::purge::run(context, args).await,
+        Command::Scrub(args) => admin::scrub::run(context, args).await,
         Command::Gc(command) => admin::gc::run(context, command).await,
         Command::Check(command) => admin::check::run(context, command).await,
         Command::Bench(args) => cmd::bench::run(context, args).await,

@@ -143,6 +143,8 @@ def changed_byte_in_a_value(cluster):
     cluster.load(24, 1 << 18)
     follower = cluster.leader_first()[1]
     cluster.use(follower, servers.TIMEOUT)
+    # A repair would clear the mark.
+    cluster.kvctl("gc", "pause", nodes=[follower])
     for path in (cluster.data_dir(follower) / "log").iterdir():
         with open(path, "r+b") as file:
             if (offset := file.read().find(value.encode())) >= 0:

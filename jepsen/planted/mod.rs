@@ -37,6 +37,8 @@ const NAMES: &[&str] = &[
     "unlink-before-flush",
     // Obsolete files are deleted while readers pin them.
     "unlink-pinned",
+    // A repair receives the current value of a key instead of the corrupt version.
+    "repair-other-version",
     // CURRENT is deleted before the new one is written.
     "install-not-atomic",
     // The comparisons of a transaction see its first write.

@@ -136,6 +136,9 @@ pub struct Config {
     /// When gc runs
     #[arg(long, value_name = "MODE", default_value = "auto")]
     pub gc: GcMode,
+    /// Interval between scrubs, which verify all checksums of this member; 0s: only with `kvctl scrub`
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse_duration)]
+    pub scrub_interval: Duration,
     /// Limit on space amplification: bytes of log and values per live byte. Near the limit, writes are
     /// delayed, then rejected. Only with --gc auto
     #[arg(long = "space-amplification-max", value_name = "RATIO", default_value = "2.0")]

@@ -102,15 +102,20 @@ pub enum NodeError {
         /// The operation that failed.
         reason: String,
     },
-    /// An entry of the log is corrupt.
+    /// Raft stopped at corrupt data in the log or in the index.
     #[error(
-        "corruption in the Raft log: {what}. Next: {}",
+        "{what}. Next: start the node again; if the error returns, {}",
         nezha_store::data_dir::REPLACE_NODE
     )]
     Corruption {
         /// File, offset and kind of corruption.
         what: String,
+        /// Whether the node had replayed its log.
+        was_ready: bool,
     },
+    /// The cluster has removed this member, whose index is corrupt.
+    #[error(transparent)]
+    RemovedCorrupt(BootstrapError),
     /// Another operation failed.
     #[error("{what}: {source}")]
     System {
@@ -130,6 +135,14 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// Whether the cluster has removed this member.
+    pub(super) fn is_removed(&self) -> bool {
+        matches!(
+            self,
+            Self::Bootstrap(BootstrapError::Removed { .. }) | Self::RemovedCorrupt(_)
+        )
+    }
+
     /// Returns the exit code of kvd for this error.
     pub fn exit_code(&self) -> i32 {
         match self {
@@ -143,7 +156,7 @@ impl NodeError {
             ) => USAGE,
             Self::InsecurePeerPort(_) | Self::Tls(_) | Self::Kubernetes(_) => USAGE,
             Self::Restore(error) => restore_exit(error),
-            Self::Bootstrap(_) => WRONG_DIRECTORY,
+            Self::Bootstrap(_) | Self::RemovedCorrupt(_) => WRONG_DIRECTORY,
             Self::Store(error) if error.is_no_space() => NO_SPACE,
             // An I/O error does not mean that the data is corrupt.
             Self::Store(
@@ -283,7 +296,13 @@ mod tests {
                 })),
                 NO_SPACE,
             ),
-            (NodeError::Corruption { what: "x".into() }, DATA_REFUSED),
+            (
+                NodeError::Corruption {
+                    what: "x".into(),
+                    was_ready: true,
+                },
+                DATA_REFUSED,
+            ),
             (
                 NodeError::RaftStopped {
                     reason: "x".into(),

@@ -4,6 +4,7 @@ pub mod exit;
 mod opening;
 mod parts;
 mod ports;
+mod replacement;
 mod serve;
 mod tls;
 
@@ -36,7 +37,7 @@ use crate::tasks::certificate_expiry::Certificates;
 use crate::tasks::gc::GcWorker;
 use nezha_store::Store;
 use nezha_store::data_dir::{DataDir, Identity};
-use nezha_store::index::NO_SPACE_LEFT;
+use nezha_store::index::{INDEX_CORRUPTION, NO_SPACE_LEFT};
 pub use parts::NodeParts;
 pub use serve::run_process;
 
@@ -112,7 +113,7 @@ async fn serve(config: Config, parts: NodeParts) -> Result<(), NodeError> {
                 failed => failed,
             };
             // The client that removed this member may still be waiting for the response.
-            if matches!(ended, None | Some(NodeError::Bootstrap(BootstrapError::Removed { .. }))) {
+            if ended.as_ref().is_none_or(NodeError::is_removed) {
                 node.stop().await?;
             }
             ended.map_or(Ok(()), Err)
@@ -347,6 +348,9 @@ impl Node {
         tokio::select! {
             ended = &mut self.raft_ended => self.fatal(ended.unwrap_or_else(task_ended)),
             ended = &mut self.announcer => match ended {
+                Ok(removed @ BootstrapError::Removed { .. }) if self.store().marks().has_corrupt_index() => {
+                    NodeError::RemovedCorrupt(removed)
+                }
                 Ok(refused) => refused.into(),
                 Err(error) => self.fatal(task_ended(error)),
             },
@@ -362,7 +366,7 @@ impl Node {
         }
         tracing::info!("surplus member: waiting for its removal");
         match tokio::time::timeout(REMOVAL_TIMEOUT, self.ended()).await {
-            Ok(NodeError::Bootstrap(BootstrapError::Removed { .. })) => {
+            Ok(error) if error.is_removed() => {
                 tracing::info!("removed from the cluster")
             }
             Ok(error) => return Some(error),
@@ -384,10 +388,14 @@ impl Node {
     }
 
     fn fatal(&self, reason: String) -> NodeError {
-        if let Some(what) = self.state.raft.corruption() {
-            return NodeError::Corruption {
-                what: what.to_owned(),
-            };
+        let in_log = self
+            .state
+            .raft
+            .corruption()
+            .map(|what| format!("corruption in the Raft log: {what}"));
+        if let Some(what) = in_log.or_else(|| reason.contains(INDEX_CORRUPTION).then(|| reason.clone())) {
+            let was_ready = self.state.is_ready();
+            return NodeError::Corruption { what, was_ready };
         }
         let log_failed = self.state.store.log().is_poisoned();
         if !log_failed && reason.contains(NO_SPACE_LEFT) {

@@ -11,6 +11,7 @@ use nezha_gc::plan::Limits;
 use nezha_vlog::fs::{DiskSpace, Fs};
 
 use super::NodeParts;
+use super::replacement::replaced_identity;
 use crate::config::{Config, GcMode, MIB};
 use crate::membership::bootstrap;
 use crate::membership::bootstrap::{BootstrapError, auto_join};
@@ -44,7 +45,7 @@ pub(super) struct OpenedDir {
     pub data: Arc<DataDir>,
     /// `None` if the directory is new, or if its member was removed.
     pub identity: Option<Identity>,
-    /// With `--auto-membership`: the member in this directory, if the cluster has removed it.
+    /// With `--auto-membership`: the member in this directory, if it is removed or corrupt.
     pub removed: Option<Identity>,
     /// Free disk space that is reserved for gc.
     pub disk_reserve_bytes: u64,
@@ -84,11 +85,14 @@ pub(super) async fn open_data_dir(
             tracing::warn!("ignoring --restore-from: the data directory is not empty");
         }
     }
-    let (identity, removed) = match bootstrap::existing_identity(config, &data)? {
-        Some(old) if checks_removal && auto_join::was_removed(dialer, config, &old).await => {
+    let found = bootstrap::existing_identity(config, &data);
+    let (identity, removed) = match (replaced_identity(&found), found) {
+        (Some(corrupt), _) if checks_removal => (None, Some(corrupt)),
+        (_, Ok(Some(old))) if checks_removal && auto_join::was_removed(dialer, config, &old).await => {
             (None, Some(old))
         }
-        identity => {
+        (_, found) => {
+            let identity = found?;
             check_space(config, space, exists)?;
             (identity, None)
         }

@@ -1,6 +1,6 @@
 //! Runs a node as a process: options, logging, panics, exit code.
 
-use super::{exit, signals};
+use super::{exit, replacement, signals};
 use crate::config::{Config, LogFormat, Options};
 use crate::logging;
 use crate::node::{self, NodeParts};
@@ -24,10 +24,14 @@ pub fn run_process(program: &str, options: Options, parts: impl FnOnce(&Config) 
     end_on_panic();
     signals::die_with_parent();
     let json = config.log_format == LogFormat::Json;
+    let auto_membership = config.auto_membership;
     let parts = parts(&config);
     let Err(error) = node::run(config, parts) else {
         return 0;
     };
+    if auto_membership {
+        replacement::restart_if_corrupt(&error);
+    }
     let code = error.exit_code();
     // Print the error only once, in the configured format.
     if json {

@@ -217,6 +217,8 @@ impl NodeState {
 
     /// Describes the corruption that this member has found. Monitoring needs no client certificate, so the
     /// text contains neither keys nor files.
+    ///
+    /// Corrupt segments do not count: one lost value would otherwise make all members unready.
     pub fn corruption(&self) -> Option<&'static str> {
         let marks = self.store.marks();
         if marks.is_minority() {
@@ -226,8 +228,8 @@ impl NodeState {
                 "the members have different keys, and no majority shows which are correct, see `kvctl \
                  status`",
             )
-        } else if marks.is_corrupt() {
-            Some("a file has corrupt records, see `kvctl status`")
+        } else if marks.has_corrupt_index() {
+            Some("the index is corrupt, see `kvctl status`")
         } else {
             let alarms = self.store.alarms();
             alarms.has(etcd::AlarmType::Corrupt).then_some(CORRUPT_ALARM)

@@ -236,6 +236,14 @@ async fn apply_with_space(
                 stop_unsupported(store.executor(), &error);
                 return Err(io::Error::other(error));
             }
+            Ok(Err(error @ IndexError::Corruption { .. })) => {
+                let (text, marks) = (error.to_string(), store.marks());
+                let _ = store
+                    .executor()
+                    .spawn_blocking(move || marks.record_other(&error.into()))
+                    .await;
+                return Err(io::Error::other(text));
+            }
             Ok(outcomes) => return outcomes.map_err(io::Error::other),
             Err((unapplied, error)) => {
                 wait.pause(error.into()).await?;

@@ -53,7 +53,7 @@ pub use gc::segment_stats::StoreStats;
 pub use hash::{HashError, HashOptions};
 pub use index::KEY_BYTES_MAX;
 pub use index::consistency::{Inconsistency, LogFacts, check_order, check_segments};
-pub use marks::{CorruptFile, Difference, Marks};
+pub use marks::{CorruptFile, Difference, LastScrub, Marks};
 pub use read::super_version::SuperVersion;
 pub use read::value_reader::{ValueReader, ValueRow};
 pub use snapshot::export::{export, export_with_hash};

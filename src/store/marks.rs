@@ -1,7 +1,9 @@
 //! Marks: the known defects of a store, which are its corrupt files and a difference from the other replicas.
 //!
-//! A mark is durable, and stays until its cause is gone: `store/gc/recheck.rs` clears corrupt files, and
+//! A mark is durable, and stays until its cause is gone: `store/gc/repair.rs` clears corrupt files, and
 //! `tasks/replica_check.rs` clears a difference. An installed snapshot is a new store without marks.
+//!
+//! The file of the marks also has the time and the result of the last scrub.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
 use nezha_vlog::SegmentId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -18,14 +21,17 @@ use crate::error::StoreError;
 
 /// Maximum number of corrupt files in the list; further ones are only logged.
 const FILES_MAX: usize = 1024;
+/// Maximum number of keys that the mark of a file names.
+const NAMED_KEYS_MAX: usize = 10;
+/// Maximum length of a named key in bytes. The status of [`FILES_MAX`] files must fit into a message.
+const NAMED_KEY_BYTES_MAX: usize = 256;
 
 /// A corrupt file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CorruptFile {
     /// The file.
     pub file: PathBuf,
-    /// Its [`SegmentId`], if it is a segment with a corrupt live record or table. Gc does not rewrite it (it
-    /// is quarantined).
+    /// Its [`SegmentId`], if it is a segment. Only a repair rewrites it (it is quarantined).
     segment: Option<u64>,
     /// Offset of the first corruption found, in bytes.
     pub offset: u64,
@@ -35,6 +41,45 @@ pub struct CorruptFile {
     pub first_seen_ms: u64,
     /// Number of reads that have found corruption.
     pub count: u64,
+    /// Result of the last repair. The first repair after a restart determines it again.
+    #[serde(skip)]
+    pub missing: MissingValues,
+}
+
+/// The corrupt live records of a segment that no other member has returned.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MissingValues {
+    /// Their number, including those of the history.
+    pub count: u64,
+    /// The first keys whose current values are missing.
+    pub keys: Vec<Bytes>,
+    /// The last revision that has replaced one of the values.
+    pub replaced_at: Option<u64>,
+    /// A voter has not responded, and may have a copy. Otherwise the values are lost.
+    pub may_exist: bool,
+}
+
+impl MissingValues {
+    pub(crate) fn add(&mut self, key: &[u8], replaced_at: Option<u64>, may_exist: bool) {
+        self.count += 1;
+        self.may_exist |= may_exist;
+        self.replaced_at = self.replaced_at.max(replaced_at);
+        if replaced_at.is_none() && self.keys.len() < NAMED_KEYS_MAX {
+            self.keys
+                .push(Bytes::copy_from_slice(&key[..key.len().min(NAMED_KEY_BYTES_MAX)]));
+        }
+    }
+}
+
+/// The schedule of the scrubs, and the result of the last complete one. Times are milliseconds since 1970.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastScrub {
+    /// Start of the interval until the next scrub; 0 in a new store.
+    pub interval_start_ms: u64,
+    /// End of the scrub; 0 before the first one.
+    pub finished_ms: u64,
+    /// Number of corrupt files that it has found.
+    pub corrupt_files: u64,
 }
 
 impl CorruptFile {
@@ -60,12 +105,15 @@ struct MarkList {
     difference: Option<Difference>,
     /// In the order in which they were found.
     corrupt_files: Vec<CorruptFile>,
+    #[serde(default)]
+    last_scrub: LastScrub,
 }
 
 /// The marks of one store. Blocking: a change of the marks syncs a small file.
 #[derive(Debug)]
 pub struct Marks {
     data_dir: PathBuf,
+    index_dir: PathBuf,
     file: MarksFile,
     /// Never held during disk writes.
     list: Mutex<MarkList>,
@@ -93,6 +141,7 @@ impl Marks {
         }
         Ok(Arc::new(Marks {
             data_dir: data.path().to_path_buf(),
+            index_dir: data.index_dir(number),
             file,
             is_minority: AtomicBool::new(list.is_minority()),
             list: Mutex::new(list),
@@ -146,6 +195,43 @@ impl Marks {
         });
     }
 
+    /// Returns the schedule and the result of the last scrub.
+    pub fn last_scrub(&self) -> LastScrub {
+        self.list.lock().last_scrub
+    }
+
+    /// Records a scrub. This writes the whole file, and so repairs it.
+    pub fn set_last_scrub(&self, last_scrub: LastScrub) {
+        self.change(|list| {
+            list.last_scrub = last_scrub;
+            true
+        });
+    }
+
+    /// Records the result of a repair of `segment`.
+    pub(crate) fn set_missing(&self, segment: SegmentId, missing: MissingValues) {
+        let mut list = self.list.lock();
+        let known = list
+            .corrupt_files
+            .iter_mut()
+            .find(|known| known.segment() == Some(segment));
+        let Some(known) = known.filter(|known| known.missing != missing) else {
+            return;
+        };
+        if missing.count > 0 {
+            let (file, values, keys) = (known.file.display(), missing.count, &missing.keys);
+            tracing::error!(%file, values, ?keys, "no member has returned an intact copy, retrying");
+        }
+        known.missing = missing;
+    }
+
+    /// Returns the last revision that has replaced a value of which no member has an intact copy.
+    pub fn lost_revision(&self) -> Option<u64> {
+        let list = self.list.lock();
+        let lost = list.corrupt_files.iter().filter(|known| !known.missing.may_exist);
+        lost.filter_map(|known| known.missing.replaced_at).max()
+    }
+
     /// Marks the file if `error` is a corruption. With a `segment`, gc excludes it from now on.
     pub fn record(&self, segment: Option<SegmentId>, error: &StoreError) {
         let StoreError::Corruption { file, offset, reason } = error else {
@@ -173,6 +259,7 @@ impl Marks {
                 reason: reason.clone(),
                 first_seen_ms: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX),
                 count: 1,
+                missing: MissingValues::default(),
             });
             true
         });
@@ -206,14 +293,18 @@ impl Marks {
         !self.list.lock().corrupt_files.is_empty()
     }
 
-    /// Whether a corrupt file is not a quarantined segment, and so may belong to the index.
-    pub fn has_corrupt_index(&self) -> bool {
-        let list = self.list.lock();
-        list.corrupt_files.iter().any(|corrupt| corrupt.segment.is_none())
+    /// Whether a file belongs to the index, which cannot be repaired.
+    pub fn is_of_index(&self, corrupt: &CorruptFile) -> bool {
+        corrupt.file.starts_with(&self.index_dir)
     }
 
-    /// Returns the quarantined segments. Gc does not copy their records, and deletes them when they have no
-    /// live bytes.
+    /// Whether a file of the index is corrupt.
+    pub fn has_corrupt_index(&self) -> bool {
+        let list = self.list.lock();
+        list.corrupt_files.iter().any(|corrupt| self.is_of_index(corrupt))
+    }
+
+    /// Returns the quarantined segments. Only a repair copies their records.
     pub fn quarantined(&self) -> BTreeSet<SegmentId> {
         let list = self.list.lock();
         list.corrupt_files

@@ -3,7 +3,8 @@
 //! leader continues from the membership.
 //!
 //! A member that does not respond is never removed for that reason. It is replaced only if a node without
-//! data responds at its address, and removed only if it is surplus.
+//! data responds at its address, and removed only if it is surplus. A member that reports a corrupt index is
+//! removed, and then joins again: see `node/replacement.rs`.
 //!
 //! A read replica is never promoted and never surplus, and no change waits for it.
 
@@ -218,7 +219,12 @@ impl AutoMembership {
     /// without corruption.
     async fn check_other_voters(&self, lost: &MemberInfo, others: &[&MemberInfo]) -> Result<(), String> {
         check_majority(others)?;
-        if let Some(corruption) = self.node.corruption() {
+        let has_corrupt_file = self.node.store.marks().is_corrupt();
+        if let Some(corruption) = self
+            .node
+            .corruption()
+            .or(has_corrupt_file.then_some("see `kvctl status`"))
+        {
             return Err(format!(
                 "the leader {} reports corruption: {corruption}",
                 self.node.name
@@ -280,7 +286,7 @@ impl AutoMembership {
     pub async fn run(self: Arc<Self>) {
         while self.node.check_not_stopping().is_ok() {
             let is_leader = self.node.raft.metrics().role == ServerState::Leader;
-            if is_leader && let Err(status) = self.step().await {
+            if is_leader && let Err(status) = self.step().await.and(self.remove_corrupt().await) {
                 tracing::warn!(
                     error = status.message(),
                     "automatic membership change failed, retrying"
@@ -289,6 +295,28 @@ impl AutoMembership {
             }
             sleep(INTERVAL).await;
         }
+    }
+
+    /// Removes a member with a corrupt index, under the same conditions as one that lost its data.
+    async fn remove_corrupt(&self) -> Result<(), Status> {
+        let Some(id) = self.node.raft.member_with_corrupt_index().await else {
+            return Ok(());
+        };
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        let _changing = self.lock(deadline).await?;
+        let members = self.changes.agreed_members(deadline).await?;
+        let Some(corrupt) = members.iter().find(|member| member.id == id) else {
+            return Ok(());
+        };
+        let name = &corrupt.node.name;
+        if corrupt.voter {
+            let refused = |reason: String| errors::invalid_state(name, &reason, None);
+            let others = Vec::from_iter(members.iter().filter(|m| m.id != id && !m.node.read_replica));
+            check_no_learner(&others).map_err(refused)?;
+            self.check_other_voters(corrupt, &others).await.map_err(refused)?;
+        }
+        tracing::warn!(id, name, "replacing a member with a corrupt index");
+        self.changes.remove(corrupt, deadline).await
     }
 
     /// Makes the next change, if one is due.

@@ -7,6 +7,7 @@ pub mod gc;
 mod leadership;
 pub mod lease_expiry;
 mod replica_check;
+pub mod scrub;
 mod upgrade;
 
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use gc::GcWorker;
 use leadership::Leadership;
 use lease_expiry::Lessor;
 use replica_check::ReplicaCheck;
+use scrub::Scrubber;
 
 pub use replica_check::OwnHash;
 
@@ -33,6 +35,8 @@ pub use replica_check::OwnHash;
 pub struct Tasks {
     /// Garbage collection.
     pub gc: Arc<GcWorker>,
+    /// The scrubs.
+    pub scrubber: Arc<Scrubber>,
     /// The timers of the leases.
     pub lessor: Arc<Lessor>,
     /// The certificates of the ports.
@@ -58,6 +62,7 @@ impl Tasks {
         let auto_membership = AutoMembership::new(config, size, member_changes.clone(), node.clone(), dialer);
         Self {
             gc,
+            scrubber: Arc::new(Scrubber::new(node.clone(), config.scrub_interval)),
             lessor: Arc::new(lessor),
             certificates: Arc::new(certificates),
             member_changes,
@@ -80,9 +85,10 @@ impl Tasks {
         if config.auto_membership {
             spawn(self.auto_membership.clone().run());
         }
-        // A simulation has its own comparison of the replicas.
+        // A simulation has its own comparison of the replicas. The pauses of a scrub depend on real time.
         if !store.executor().is_simulated() {
             spawn(ReplicaCheck::new(node.clone(), own_hash, dialer).run());
+            spawn(self.scrubber.clone().run());
         }
     }
 }

@@ -63,6 +63,7 @@ mod integrity {
     mod marks;
     pub(crate) mod older_copy;
     mod recover;
+    mod repair;
     pub(crate) mod replicas;
 }
 

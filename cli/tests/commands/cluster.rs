@@ -126,6 +126,7 @@ fn corrupt_files_and_starting_members_are_shown() {
         reason: "CRC differs".into(),
         first_seen_ms: 1,
         count: 3,
+        ..CorruptFile::default()
     }];
     nodes[2].state.lock().status.ready = false;
     let status = nodes[0].run(&["status"]);

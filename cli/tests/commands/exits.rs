@@ -222,6 +222,7 @@ fn every_help_has_examples() {
         &["auth", "status"],
         &["auth", "can"],
         &["purge"],
+        &["scrub"],
         &["import"],
         &["diff"],
         &["revert"],

@@ -22,6 +22,8 @@ pub enum GcReason {
     Overlap,
     /// A manual run sorts the whole store: see [`super::plan_full`].
     Full,
+    /// The input is corrupt. The store plans these jobs itself.
+    Repair,
 }
 
 impl fmt::Display for GcReason {
@@ -33,6 +35,7 @@ impl fmt::Display for GcReason {
             GcReason::L0Debt => "L0 debt",
             GcReason::Overlap => "overlap",
             GcReason::Full => "full",
+            GcReason::Repair => "repair",
         })
     }
 }

@@ -108,6 +108,7 @@ pub static REQUESTS: &[Request] = &[
     read("/nezha.v1.MaintenanceService/GcStatus", "", EMPTY),
     read("/nezha.v1.MaintenanceService/Hash", "", r#"{"prefix":"<large/>"}"#),
     read("/nezha.v1.MaintenanceService/GcRun", "", UNDECODABLE),
+    read("/nezha.v1.MaintenanceService/Scrub", "", UNDECODABLE),
     read("/nezha.v1.MaintenanceService/GcPause", "", UNDECODABLE),
     read("/nezha.v1.MaintenanceService/GcResume", "", UNDECODABLE),
     read("/nezha.v1.MaintenanceService/Purge", "", UNDECODABLE),

@@ -220,7 +220,8 @@ fn check_index(
     });
     let checked = scanned
         .and_then(|()| check_history(stopped.index.as_ref(), &mut records, &mut live, report))
-        .and_then(|()| stopped.index.with_view(|view| check_system(view, report))?);
+        .and_then(|()| stopped.index.with_view(|view| check_system(view, report))?)
+        .and_then(|()| stopped.index.verify(&mut |_| {}));
     match checked {
         Ok(()) => compare_counts(&state, &found, &live, &stopped.index.live_bytes(), dir, report),
         // The totals of an incomplete scan are not comparable.

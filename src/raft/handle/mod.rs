@@ -40,7 +40,7 @@ use super::types::errors::{AdminError, ReadError, StartError, WriteError, leader
 use super::types::responder::CallbackResponder;
 use super::types::{MemberAddrs, NodeId, TypeConfig};
 use crate::watch::Hub;
-use nezha_store::index::feature_level;
+use nezha_store::index::{INDEX_CORRUPTION, feature_level};
 use nezha_store::txn::Refusal;
 use nezha_store::{ApplyResult, Store, command};
 
@@ -135,6 +135,7 @@ impl RaftHandle {
         let started = Raft::new(identity.node_id, config, network.clone(), log, state_machine).await;
         let raft = started.map_err(|error| match corruption.get() {
             Some(found) => StartError::Corruption(found.to_owned()),
+            None if error.to_string().contains(INDEX_CORRUPTION) => StartError::Corruption(error.to_string()),
             None => StartError::Raft(error),
         })?;
         is_started.store(true, Ordering::Release);

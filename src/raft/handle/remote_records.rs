@@ -6,12 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use nezha_api::{peer, transfer_time};
 use nezha_vlog::verify_record;
 use tokio::time::timeout;
+use tonic::Code;
 
 use super::RaftHandle;
+use crate::raft::types::NodeId;
+use nezha_store::gc::Fetched;
 use nezha_store::index::IndexEntry;
 
 /// Maximum time until a member returns a small record.
@@ -24,13 +28,43 @@ impl RaftHandle {
         self.store.set_remote_records(Box::new(move |entry, key| {
             let (raft, entry, key) = (raft.clone(), entry.clone(), Bytes::copy_from_slice(key));
             let (sender, record) = mpsc::channel();
-            runtime.spawn(async move { sender.send(raft.read_remote(&entry, key).await) });
-            record.recv().ok()?
+            runtime.spawn(async move { sender.send(raft.fetch_records(vec![(key, entry)]).await) });
+            match record.recv().ok()?.pop()? {
+                Fetched::Record(record) => Some(record),
+                Fetched::Lost | Fetched::Unavailable => None,
+            }
         }));
     }
 
+    /// Requests the records of index entries from the other members, all at once.
+    pub async fn fetch_records(self, wanted: Vec<(Bytes, IndexEntry)>) -> Vec<Fetched> {
+        let wait = READ_TIMEOUT + transfer_time(wanted.iter().map(|(_, entry)| entry.value_len()).sum());
+        let requests = wanted
+            .iter()
+            .map(|(key, entry)| timeout(wait, self.read_remote(entry, key.clone())));
+        let responses = join_all(requests).await.into_iter();
+        responses
+            .map(|fetched| fetched.unwrap_or(Fetched::Unavailable))
+            .collect()
+    }
+
+    /// Returns another member that reports a corrupt index.
+    pub async fn member_with_corrupt_index(&self) -> Option<NodeId> {
+        let mut others = self.metrics().members;
+        others.retain(|member| member.id != *self.raft.node_id());
+        // A learner blocks the replacement of a voter.
+        others.sort_by_key(|member| member.voter);
+        let states = join_all(
+            others
+                .iter()
+                .map(|member| self.network.describe(member.id, &member.node)),
+        )
+        .await;
+        Some(states.iter().find(|state| state.has_corrupt_index)?.node_id)
+    }
+
     /// Requests a record from all other members, and returns the first valid response.
-    async fn read_remote(&self, entry: &IndexEntry, key: Bytes) -> Option<Bytes> {
+    async fn read_remote(&self, entry: &IndexEntry, key: Bytes) -> Fetched {
         let request = peer::ReadRecordRequest {
             key: key.clone(),
             log_index: entry.log_index,
@@ -39,20 +73,28 @@ impl RaftHandle {
         let members = self.metrics().members;
         let others = members.iter().filter(|member| member.id != *self.raft.node_id());
         let mut responses: FuturesUnordered<_> = others
-            .map(|member| self.network.read_record(member.id, &member.node, request.clone()))
+            .map(|member| {
+                let response = self.network.read_record(member.id, &member.node, request.clone());
+                async move { (member.voter, response.await) }
+            })
             .collect();
         let is_valid = |record: &Bytes| {
             record.len() as u64 == entry.record_len(&key)
                 && verify_record(record, &key, entry.log_index).is_ok()
         };
-        let first = async {
-            loop {
-                if let Some(record) = responses.next().await?.filter(is_valid) {
-                    return Some(record);
-                }
-            }
+        // Raft may not have published the members yet.
+        let mut result = if members.is_empty() {
+            Fetched::Unavailable
+        } else {
+            Fetched::Lost
         };
-        let wait = READ_TIMEOUT + transfer_time(entry.value_len());
-        timeout(wait, first).await.ok()?
+        while let Some(response) = responses.next().await {
+            match response {
+                (_, Ok(record)) if is_valid(&record) => return Fetched::Record(record),
+                (false, _) | (true, Err(Code::NotFound)) => {}
+                (true, _) => result = Fetched::Unavailable,
+            }
+        }
+        result
     }
 }

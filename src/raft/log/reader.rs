@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures::Stream;
 use futures::stream;
@@ -11,6 +12,7 @@ use nezha_vlog::{Log, Seq};
 use openraft::OptionalSend;
 use openraft::storage::RaftLogReader;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::catch_up_limiter::{CatchUpLimiter, REPLICATION_BYTES};
 use super::writer::to_io;
@@ -21,6 +23,11 @@ use nezha_store::{Store, StoreError};
 
 /// Maximum number of entries that apply reads at once.
 const APPLY_ENTRIES: u64 = 512;
+/// Maximum time that replication waits for the repair of a corrupt entry. Then Raft stops: the leader does
+/// not purge entries that it streams to a member, so only a restart lets the repair continue.
+const REPAIR_WAIT: Duration = Duration::from_secs(30);
+/// Delay between two reads of a corrupt entry.
+const CORRUPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Reads the log for replication and for apply. Cheap to clone.
 #[derive(Clone)]
@@ -31,13 +38,15 @@ pub struct LogReader {
     corruption: FirstCorruption,
     executor: Executor,
     catch_up_limiter: CatchUpLimiter,
+    /// Since when all reads for replication have found corruption.
+    corrupt_since: Option<Instant>,
 }
 
 /// First corruption that a reader found in the log. openraft stops on it, but keeps only its text.
 #[derive(Clone)]
 pub(crate) struct FirstCorruption {
     text: Arc<OnceLock<String>>,
-    /// Receives a mark, so that this member does not lead after its restart.
+    /// Receives a mark, which starts a repair.
     store: Option<Arc<Store>>,
 }
 
@@ -47,21 +56,27 @@ impl FirstCorruption {
         self.text.get().map(String::as_str)
     }
 
-    fn record(&self, error: nezha_vlog::Error) -> io::Error {
-        use nezha_vlog::Error;
-        if !matches!(
-            error,
-            Error::Corruption { .. } | Error::MissingSegment { .. } | Error::NoSuchSegment(_)
-        ) {
-            return to_io(error);
-        }
+    /// Marks the segment, and returns the text of a corruption. Errors: any other `error`.
+    fn mark(&self, error: nezha_vlog::Error) -> io::Result<String> {
+        use nezha_vlog::Error::{Corruption, MissingSegment, NoSuchSegment};
+        let (Corruption { segment, .. } | MissingSegment { segment, .. } | NoSuchSegment(segment)) = error
+        else {
+            return Err(to_io(error));
+        };
         let text = error.to_string();
-        let _ = self.text.set(text.clone());
         if let Some(store) = &self.store {
             let error = StoreError::log(&store.data().log_dir(), error);
-            store.marks().record_other(&error);
+            store.marks().record(Some(segment), &error);
         }
-        io::Error::other(text)
+        Ok(text)
+    }
+
+    /// Returns the error that stops Raft.
+    fn record(&self, error: nezha_vlog::Error) -> io::Error {
+        match self.mark(error) {
+            Ok(text) => io::Error::other(self.text.get_or_init(|| text).clone()),
+            Err(other) => other,
+        }
     }
 }
 
@@ -86,6 +101,7 @@ impl LogReader {
             },
             executor,
             catch_up_limiter: CatchUpLimiter::new(),
+            corrupt_since: None,
         }
     }
 
@@ -237,8 +253,19 @@ impl RaftLogReader<TypeConfig> for LogReader {
             self.catch_up_limiter.consume(bytes);
             read
         };
-        let entries = entries.map_err(|error| self.corruption.record(error))?;
-        entries.into_iter().map(entry_from_vlog).collect()
+        match entries {
+            Ok(entries) => {
+                self.corrupt_since = None;
+                entries.into_iter().map(entry_from_vlog).collect()
+            }
+            // Each new leader reads old entries. Without them, openraft sends an empty request and retries.
+            Err(error) if self.corrupt_since.get_or_insert_with(Instant::now).elapsed() < REPAIR_WAIT => {
+                self.corruption.mark(error)?;
+                tokio::time::sleep(CORRUPT_RETRY_DELAY).await;
+                Ok(Vec::new())
+            }
+            Err(error) => Err(self.corruption.record(error)),
+        }
     }
 
     /// Returns the last log id of each leader in the range. openraft 0.10 expects this, although its

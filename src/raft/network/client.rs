@@ -127,18 +127,18 @@ impl NetworkFactory {
         self.identify(target, &addr).await.unwrap_or_default()
     }
 
-    /// Requests a value record from a member; `None` after any error.
+    /// Requests a value record from a member. Errors: `NotFound` if it has no intact copy.
     pub(in crate::raft) async fn read_record(
         &self,
         target: NodeId,
         node: &MemberAddrs,
         request: peer::ReadRecordRequest,
-    ) -> Option<bytes::Bytes> {
+    ) -> Result<bytes::Bytes, tonic::Code> {
         // A large record must not delay heartbeats or log entries.
         let client = self.client(target, node, ConnectionClass::Snapshot);
-        let mut rpc = client.rpc(client.class).ok()?;
-        let response = rpc.read_record(client.request(request)).await.ok()?;
-        Some(response.into_inner().record)
+        let mut rpc = client.rpc(client.class).map_err(|_| tonic::Code::Unavailable)?;
+        let response = rpc.read_record(client.request(request)).await;
+        Ok(response.map_err(|status| status.code())?.into_inner().record)
     }
 
     async fn identify(&self, target: NodeId, addr: &str) -> Option<peer::IdentifyResponse> {

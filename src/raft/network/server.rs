@@ -252,6 +252,7 @@ impl PeerService for PeerServer {
             disk_bytes,
             available_bytes,
             is_corrupt: marks.as_ref().is_some_and(|marks| marks.is_corrupt()),
+            has_corrupt_index: marks.as_ref().is_some_and(|marks| marks.has_corrupt_index()),
             is_minority: marks.is_some_and(|marks| marks.is_minority()),
             put_bytes: self
                 .running

@@ -94,8 +94,8 @@ pub enum StartError {
     /// Raft rejected the state on disk, or stopped immediately.
     #[error("starting Raft failed: {0}")]
     Raft(#[from] Fatal<TypeConfig>),
-    /// A log entry is corrupt. The text names file and offset.
-    #[error("{0}")]
+    /// A log entry or the index is corrupt. The text names file and offset.
+    #[error("{0}. Next: {next}", next = nezha_store::data_dir::REPLACE_NODE)]
     Corruption(String),
     /// Raft was already started.
     #[error("{0}")]

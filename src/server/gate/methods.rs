@@ -162,6 +162,8 @@ methods! {
         Both, Small, root, |_| Always;
     GC_RUN(v1::GcRunRequest): ["/nezha.v1.MaintenanceService/GcRun"],
         Client, Small, root, |_| Always;
+    SCRUB(v1::ScrubRequest): ["/nezha.v1.MaintenanceService/Scrub"],
+        Client, Small, root, |_| Always;
     GC_PAUSE(v1::GcPauseRequest): ["/nezha.v1.MaintenanceService/GcPause"],
         Client, Small, root, |_| Always;
     GC_RESUME(v1::GcResumeRequest): ["/nezha.v1.MaintenanceService/GcResume"],

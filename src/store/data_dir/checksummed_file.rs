@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use nezha_vlog::fs::Fs;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::error::{DataDirError, io_error};
 
@@ -30,6 +30,22 @@ pub(super) fn write(
     content: &impl Serialize,
 ) -> Result<(), DataDirError> {
     replace(fs, path, &encode(kind, content))
+}
+
+/// Writes `content` if `path` is corrupt, and returns whether it was.
+pub(super) fn repair(
+    fs: &dyn Fs,
+    path: &Path,
+    kind: &str,
+    content: &impl Serialize,
+) -> Result<bool, DataDirError> {
+    match read::<IgnoredAny>(fs, path, kind) {
+        Err(DataDirError::Corruption { reason, .. }) => {
+            tracing::error!(file = %path.display(), reason, "corrupt file found, writing it again");
+            write(fs, path, kind, content).map(|()| true)
+        }
+        read => read.map(|_| false),
+    }
 }
 
 /// Like [`write`], for encoded content.

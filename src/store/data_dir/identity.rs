@@ -62,8 +62,8 @@ impl Identity {
     }
 }
 
-#[derive(Serialize, Deserialize)]
-struct IdentityFile {
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct IdentityFile {
     identity: Identity,
     /// Differs from the current id after `kvd recover`. The configuration may still list the first members,
     /// which determine its upper half.
@@ -99,6 +99,7 @@ impl DataDir {
             let dir = self.path.clone();
             return Err(DataDirError::Missing { dir, found });
         }
+        self.identity_file.lock().clone_from(&file);
         Ok(file)
     }
 
@@ -113,7 +114,16 @@ impl DataDir {
     }
 
     fn write_identity_file(&self, file: &IdentityFile) -> Result<(), DataDirError> {
-        checksummed_file::write(self.fs.as_ref(), &self.path.join(IDENTITY), "identity", file)
+        checksummed_file::write(self.fs.as_ref(), &self.path.join(IDENTITY), "identity", file)?;
+        *self.identity_file.lock() = Some(file.clone());
+        Ok(())
+    }
+
+    /// Writes IDENTITY again if it is corrupt, and returns whether it was.
+    pub(crate) fn repair_identity(&self) -> Result<bool, DataDirError> {
+        self.identity_file.lock().as_ref().map_or(Ok(false), |file| {
+            checksummed_file::repair(self.fs.as_ref(), &self.path.join(IDENTITY), "identity", file)
+        })
     }
 
     /// Like [`DataDir::identity`], but also returns the identity of an interrupted recovery.

@@ -26,9 +26,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nezha_vlog::fs::{Fs, OsFs, create_dir_durable};
+use parking_lot::Mutex;
 
 pub use error::{DataDirError, REPLACE_NODE, io_error};
 pub use identity::Identity;
+use identity::IdentityFile;
 use lock::{LOCK, lock};
 pub use marks_file::MarksFile;
 pub use peers::{OlderCopy, PeerError, PeerRecords, Peers, RecordError, StartRecord};
@@ -38,6 +40,8 @@ pub use peers::{OlderCopy, PeerError, PeerRecords, Peers, RecordError, StartReco
 pub struct DataDir {
     fs: Arc<dyn Fs>,
     path: PathBuf,
+    /// Content of IDENTITY when it was last read or written, for its repair.
+    identity_file: Mutex<Option<IdentityFile>>,
     /// The kernel releases the lock when this file is closed, even if the process is killed.
     _lock: Option<fs::File>,
 }
@@ -74,6 +78,7 @@ impl DataDir {
         let data = DataDir {
             fs: on,
             path: path.into(),
+            identity_file: Mutex::default(),
             _lock: Some(lock),
         };
         data.make_private()?;
@@ -88,6 +93,7 @@ impl DataDir {
         Ok(DataDir {
             fs: Arc::new(OsFs),
             path: path.into(),
+            identity_file: Mutex::default(),
             _lock: Some(lock(path)?),
         })
     }
@@ -99,6 +105,7 @@ impl DataDir {
         Ok(DataDir {
             fs,
             path: path.into(),
+            identity_file: Mutex::default(),
             _lock: None,
         })
     }

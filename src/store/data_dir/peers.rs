@@ -167,6 +167,12 @@ impl Peers {
         checksummed_file::write(fs, &dir.join(PEERS), "peers", &Known::default().peers)
     }
 
+    /// Writes the file again if it is corrupt, and returns whether it was.
+    pub(crate) fn repair(&self) -> Result<bool, DataDirError> {
+        let _changing = self.changing.lock();
+        checksummed_file::repair(self.fs.as_ref(), &self.path, "peers", &self.records().0)
+    }
+
     /// Returns the recorded incarnation of member `id`.
     pub fn known(&self, id: u64) -> Option<u64> {
         self.lock().peers.get(&id).map(|peer| peer.incarnation)

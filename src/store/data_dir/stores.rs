@@ -43,6 +43,11 @@ impl DataDir {
         checksummed_file::write(self.fs.as_ref(), &self.current_path(), "current", &number)
     }
 
+    /// Writes CURRENT again if it is corrupt, and returns whether it was.
+    pub(crate) fn repair_current(&self, number: u64) -> Result<bool, DataDirError> {
+        checksummed_file::repair(self.fs.as_ref(), &self.current_path(), "current", &number)
+    }
+
     /// Removes the temporary file that a crash in [`DataDir::write_current`] may have left.
     pub fn remove_temporary_current(&self) -> Result<(), DataDirError> {
         checksummed_file::remove_temporary(self.fs.as_ref(), &self.current_path())

@@ -232,7 +232,7 @@ fn look_up(
 }
 
 /// Calls `visit` with each index entry in `range` that refers to one of `inputs`, until it breaks.
-pub(crate) fn scan(
+fn scan(
     super_version: &SuperVersion,
     inputs: &BTreeSet<SegmentId>,
     range: ScanRange,

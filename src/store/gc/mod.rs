@@ -1,6 +1,7 @@
 //! Runs the jobs that `nezha_gc` plans, and deletes the files that they make obsolete.
 //!
 //! A job copies the live records of some segments into value segments, and relocates their keys in the index.
+//! A scrub finds corrupt segments, and a repair is a job that replaces one.
 
 #[cfg(test)]
 pub(crate) mod gc_test;
@@ -9,9 +10,11 @@ mod live_entries;
 #[cfg(test)]
 mod many_segments_test;
 pub(crate) mod obsolete_files;
-mod recheck;
+mod repair;
 mod rewrite;
+mod scrub;
 pub(crate) mod segment_stats;
 
-pub use recheck::Recheck;
-pub use rewrite::{GcStep, RewriteStats, rewrite};
+pub use repair::{FetchRecords, Fetched, plan_repair, update_marks};
+pub use rewrite::{GcStep, RewriteStats, repair, rewrite};
+pub use scrub::scrub;

@@ -17,6 +17,7 @@ use nezha_gc::plan::{GcJob, LEVEL_HISTORY};
 use nezha_vlog::SegmentId;
 
 use super::live_entries::{SearchEvent, find_in_bucket, find_live};
+use super::repair::{FetchRecords, RepairReader};
 use crate::index::ValueLocation;
 use crate::{Relocation, Store, StoreError, SuperVersion, ValueReader, ValueRow};
 
@@ -61,6 +62,28 @@ pub fn rewrite(
     store_number: u64,
     on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
 ) -> Result<RewriteStats, StoreError> {
+    run(store, job, store_number, None, on_step)
+}
+
+/// Like [`rewrite`], but takes corrupt records from `fetch`. If one is missing, the job does not finish, and
+/// the mark of its input names the key.
+pub fn repair(
+    store: &Store,
+    job: &GcJob,
+    store_number: u64,
+    fetch: &mut FetchRecords<'_>,
+    on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
+) -> Result<RewriteStats, StoreError> {
+    run(store, job, store_number, Some(RepairReader::new(fetch)), on_step)
+}
+
+fn run(
+    store: &Store,
+    job: &GcJob,
+    store_number: u64,
+    mut repair: Option<RepairReader<'_>>,
+    on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
+) -> Result<RewriteStats, StoreError> {
     let super_version = store.super_version();
     if super_version.number() != store_number {
         return Ok(RewriteStats::default());
@@ -80,7 +103,7 @@ pub fn rewrite(
         store_replaced: false,
     };
     let (key_ranges, lookup_cost) = (job.key_ranges.as_deref(), store.options().gc_lookup_cost);
-    let mut flow = rewriter.copy_found(on_step, |visit| {
+    let mut flow = rewriter.copy_found(repair.as_mut(), on_step, |visit| {
         find_live(&super_version, &inputs, key_ranges, lookup_cost, visit)
     })?;
     // The history comes last, because it receives the index entries that clients have replaced in the
@@ -90,12 +113,18 @@ pub fn rewrite(
     while flow.is_continue()
         && let Some(bucket) = store.next_bucket_in(&super_version, &inputs, last_bucket)
     {
-        flow = rewriter.copy_found(on_step, |visit| {
+        flow = rewriter.copy_found(repair.as_mut(), on_step, |visit| {
             find_in_bucket(&super_version, &inputs, bucket, visit)
         })?;
         last_bucket = bucket;
     }
     let mut stats = rewriter.stats;
+    if let Some(RepairReader { missing, .. }) = repair.filter(|_| flow.is_continue()) {
+        if missing.count > 0 {
+            flow = ControlFlow::Break(());
+        }
+        super_version.marks().set_missing(job.inputs[0], missing);
+    }
     if flow.is_continue() {
         stats.finished = store.mark_obsolete(&super_version, inputs)?;
     }
@@ -130,6 +159,7 @@ impl Rewriter<'_> {
     /// Copies and relocates the records that `search` finds. Breaks if the job must stop.
     fn copy_found(
         &mut self,
+        mut repair: Option<&mut RepairReader<'_>>,
         on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
         search: impl FnOnce(&mut dyn FnMut(SearchEvent) -> ControlFlow<()>) -> Result<(), StoreError>,
     ) -> Result<ControlFlow<()>, StoreError> {
@@ -143,9 +173,17 @@ impl Rewriter<'_> {
                     entry,
                     replaced_at,
                 } => {
-                    records.push(key, entry);
-                    self.replaced_at.push_back(replaced_at);
-                    self.copy_ready(&mut records, on_step)
+                    if let Some(repair) = &mut repair {
+                        repair.push(key, entry, replaced_at);
+                        if !repair.is_full() {
+                            return ControlFlow::Continue(());
+                        }
+                        self.copy_repaired(repair, on_step)
+                    } else {
+                        records.push(key, entry);
+                        self.replaced_at.push_back(replaced_at);
+                        self.copy_ready(&mut records, on_step)
+                    }
                 }
             };
             *flow.as_ref().unwrap_or(&ControlFlow::Break(()))
@@ -153,7 +191,10 @@ impl Rewriter<'_> {
         let mut flow = flow?;
         if flow.is_continue() {
             records.submit();
-            flow = self.copy_ready(&mut records, on_step)?;
+            flow = match repair {
+                Some(repair) => self.copy_repaired(repair, on_step)?,
+                None => self.copy_ready(&mut records, on_step)?,
+            };
         }
         self.finish_output()?;
         Ok(if self.store_replaced {
@@ -170,22 +211,40 @@ impl Rewriter<'_> {
         on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, StoreError> {
         while let Some(row) = records.pop()? {
-            if on_step(GcStep::Copy(row.entry.record_len(&row.key))).is_break() {
-                return Ok(ControlFlow::Break(()));
-            }
-            self.copy(row)?;
-            if self.store_replaced {
+            let replaced_at = self.replaced_at.pop_front().flatten();
+            if self.copy(row, replaced_at, on_step)?.is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
         Ok(ControlFlow::Continue(()))
     }
 
-    fn copy(&mut self, row: ValueRow) -> Result<(), StoreError> {
+    /// Copies the batch of a repair.
+    fn copy_repaired(
+        &mut self,
+        repair: &mut RepairReader<'_>,
+        on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>, StoreError> {
+        for (row, replaced_at) in repair.read(self.super_version) {
+            if self.copy(row, replaced_at, on_step)?.is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn copy(
+        &mut self,
+        row: ValueRow,
+        replaced_at: Option<u64>,
+        on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>, StoreError> {
         let ValueRow { key, entry, record } = row;
-        let replaced_at = self.replaced_at.pop_front().flatten();
+        if self.store_replaced || on_step(GcStep::Copy(entry.record_len(&key))).is_break() {
+            return Ok(ControlFlow::Break(()));
+        }
         let (ValueLocation::At(from), Some(record)) = (entry.location, record) else {
-            return Ok(());
+            return Ok(ControlFlow::Continue(()));
         };
         let passed = self.split_keys.iter().take_while(|split| **split <= key).count();
         if passed > 0 {
@@ -213,7 +272,7 @@ impl Rewriter<'_> {
         {
             self.finish_output()?;
         }
-        Ok(())
+        Ok(ControlFlow::Continue(()))
     }
 
     fn writer(&mut self) -> Result<&mut (SegmentId, SegmentWriter), StoreError> {

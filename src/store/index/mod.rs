@@ -296,6 +296,8 @@ pub enum ScanItem {
 
 /// Part of the text of [`IndexError::NoSpace`], for callers that receive only the text.
 pub const NO_SPACE_LEFT: &str = "no space left on disk";
+/// The same for [`IndexError::Corruption`].
+pub const INDEX_CORRUPTION: &str = "index corruption";
 
 /// Error of an index. All of them are fatal for the node, except `Canceled` and `Corruption` on a read, which
 /// fail only that read.
@@ -332,7 +334,7 @@ pub enum IndexError {
         detail: String,
     },
     /// A file of the index is corrupt.
-    #[error("index corruption in {} at offset {offset}: {reason}", file.display())]
+    #[error("{INDEX_CORRUPTION} in {} at offset {offset}: {reason}", file.display())]
     Corruption {
         /// The corrupt file; the index directory if the engine does not report a file.
         file: PathBuf,
@@ -476,6 +478,12 @@ pub trait Index: Send + Sync {
     ///
     /// Errors: `DiskFull`; `Engine` if this cannot be determined.
     fn check_space(&self) -> Result<(), IndexError> {
+        Ok(())
+    }
+
+    /// Reads the files of the index, and verifies their checksums. Calls `on_read` with the bytes of each
+    /// row.
+    fn verify(&self, _on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
         Ok(())
     }
 

@@ -92,9 +92,15 @@ impl SuperVersion {
         key: &[u8],
         error: StoreError,
     ) -> Result<Bytes, StoreError> {
-        match (&error, self.remote_records.get()) {
-            (StoreError::Corruption { .. }, Some(read)) => read(entry, key).ok_or(error),
-            _ => Err(error),
+        match (error, self.remote_records.get()) {
+            (StoreError::Corruption { file, offset, reason }, Some(read)) => {
+                read(entry, key).ok_or_else(|| {
+                    let key = key.escape_ascii().to_string();
+                    let reason = format!("value of key \"{key:.256}\": {reason}");
+                    StoreError::Corruption { file, offset, reason }
+                })
+            }
+            (error, _) => Err(error),
         }
     }
 
@@ -203,10 +209,18 @@ impl SuperVersion {
         mod_revision: u64,
     ) -> Result<Option<Bytes>, StoreError> {
         let found = self.index.with_view(|view| {
-            HistoryReader::new(view).get(key, mod_revision.max(view.state().compacted()))
+            let state = view.state();
+            // The oldest bucket also has values that were replaced up to the compacted revision.
+            let oldest = state
+                .history
+                .buckets
+                .first()
+                .map_or(state.revision, |bucket| bucket.first - 1);
+            planted!("repair-other-version" => return view.get(key));
+            HistoryReader::new(view).get(key, mod_revision.max(oldest))
         })??;
-        let Some(entry) = found.filter(|entry| entry.log_index == log_index && !self.marks.is_minority())
-        else {
+        let is_wanted = |entry: &IndexEntry| entry.log_index == log_index || planted!("repair-other-version");
+        let Some(entry) = found.filter(|entry| is_wanted(entry) && !self.marks.is_minority()) else {
             return Ok(None);
         };
         Ok(Some(encode_record(

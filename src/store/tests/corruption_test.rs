@@ -10,8 +10,9 @@ use nezha_vlog::fs::CrashFs;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
-use crate::gc::{Recheck, RewriteStats, rewrite};
+use crate::gc::{Fetched, RewriteStats, rewrite};
 use crate::index::{MapEngine, ValueLocation};
+use crate::tests::repair_test::{fetch_from, repair_all, scrub_node};
 use crate::tests::store_test::Node;
 use crate::*;
 
@@ -41,7 +42,7 @@ fn purge(node: &mut Node) {
 }
 
 /// Flips a bit in the value of a key; returns its segment and file.
-fn flip(fs: &CrashFs, node: &Node, key: &[u8]) -> (SegmentId, PathBuf, u64) {
+pub(super) fn flip(fs: &CrashFs, node: &Node, key: &[u8]) -> (SegmentId, PathBuf, u64) {
     flip_at(fs, node, key, 700)
 }
 
@@ -271,17 +272,24 @@ fn marks_survive_a_crash_on_a_full_disk() {
 }
 
 #[test]
-fn a_mark_is_cleared_when_no_live_record_is_corrupt() {
-    let fs = CrashFs::new();
-    let mut node = filled(&fs);
-    let (segment, path, _) = flip(&fs, &node, &key(10));
-    assert_only_corrupt(&node, &[(key(10), path)]);
-    Recheck::default().run(&node.store).unwrap();
-    assert!(node.store.marks().is_corrupt());
-    node.put(&key(10), &[10; VALUE_BYTES]);
-    purge(&mut node);
-    Recheck::default().run(&node.store).unwrap();
+fn a_lost_value_is_named_until_it_is_overwritten() {
+    let (fs, other_fs) = (CrashFs::new(), CrashFs::new());
+    let (mut node, other) = (filled(&fs), filled(&other_fs));
+    flip(&other_fs, &other, &key(1));
+    let (segment, path, _) = flip(&fs, &node, &key(1));
+    assert_eq!(flip(&fs, &node, &key(2)).0, segment);
+    assert_eq!(scrub_node(&node), 1);
+    repair_all(&mut node, |_, _| Fetched::Unavailable);
+    let missing = |node: &Node| node.store.marks().corrupt_files().remove(0).missing;
+    assert!(missing(&node).may_exist && missing(&node).keys == [key(1), key(2)]);
+
+    repair_all(&mut node, fetch_from(&other));
+    assert!(!missing(&node).may_exist && missing(&node).keys == [key(1)]);
+    assert_only_corrupt(&node, &[(key(1), path)]);
+
+    node.put(&key(1), &[1; VALUE_BYTES]);
+    repair_all(&mut node, fetch_from(&other));
     assert!(!node.store.marks().is_corrupt());
-    let segment = stat(&node, segment);
-    assert!(segment.eligible && segment.live_bytes > 0, "{segment:?}");
+    assert_eq!(scrub_node(&node), 0);
+    assert_only_corrupt(&node, &[]);
 }

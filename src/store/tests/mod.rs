@@ -5,6 +5,7 @@ mod hash_test;
 pub mod metamorphic_test;
 #[cfg(debug_assertions)]
 mod planted_bugs_test;
+mod repair_test;
 pub mod seeds;
 pub mod steps_test;
 pub mod store_test;

@@ -48,3 +48,11 @@ fn bugs_of_the_history_are_caught() {
         "history::history_test::counterexamples::case_10_a_long_scan_survives_the_drop_of_its_bucket",
     );
 }
+
+#[test]
+fn repair_other_version_is_caught() {
+    is_caught(
+        "repair-other-version",
+        "tests::repair_test::any_flipped_bit_of_a_segment_is_found_and_repaired",
+    );
+}

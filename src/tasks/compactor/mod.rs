@@ -84,6 +84,9 @@ impl Compactor {
         if self.store.alarms().check(false).is_err() {
             return Ok(());
         }
+        if let Some(lost) = self.store.marks().lost_revision() {
+            self.drop_changes(lost).await?;
+        }
         let mut revision = expired.unwrap_or(0);
         if let [_, second, _, ..] = state.history.buckets[..]
             && is_close_to_stall(&space)
@@ -96,6 +99,28 @@ impl Compactor {
             tracing::debug!(revision, "compacting the history");
             // Apply refuses the entry if a client has compacted more in the meantime.
             self.write(Request::Compact(revision.cast_signed())).await?;
+        }
+        Ok(())
+    }
+
+    /// Drops the bucket with the changes of `revision`, because no snapshot can be sent while the history
+    /// refers to a lost value. Needs a second call if clients write in the meantime.
+    async fn drop_changes(&self, revision: u64) -> Result<(), WriteError> {
+        let state = self.store.index().state();
+        if state.history.bucket_of(revision).is_none() {
+            return Ok(());
+        }
+        tracing::warn!(revision, "compacting the history early: it has a lost value");
+        let next = state.history.buckets_from(revision).get(1);
+        let compacted = next.map_or(state.revision, |next| next.first);
+        if compacted > revision.max(state.compacted()) {
+            return self.write(Request::Compact(compacted.cast_signed())).await;
+        }
+        // A compaction keeps the changes of the current revision, unless they exceed the limit.
+        let clock_ms = self.store.executor().clock_ms();
+        for bytes_max in [1, state.history.bytes_max] {
+            self.write(Request::SetHistoryLimit(SetHistoryLimit { bytes_max, clock_ms }))
+                .await?;
         }
         Ok(())
     }

@@ -8,7 +8,7 @@
 //! `monitor_space` measures space and foreground latency several times a second, for the [`WriteController`]
 //! and for the rate of the running job. `monitor_followers` requests the free space of the followers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,6 @@ use super::blocking_rate_limiter::BlockingRateLimiter;
 use crate::raft::{AdminError, Purgeable, RaftHandle};
 use crate::space::rate_limiter::UNBOUNDED;
 use crate::space::write_admission::WriteController;
-use nezha_store::gc::Recheck;
 use nezha_store::gc::{GcStep, RewriteStats, rewrite};
 use nezha_store::{Store, StoreError};
 
@@ -36,7 +35,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 const ROTATED_BYTES_MIN: u64 = 4 << 20;
 /// Maximum time that a requested run waits until it can include this segment.
 /// A continuous backup releases the log within 5 s.
-const ROTATION_TIMEOUT: Duration = Duration::from_secs(6);
+pub(super) const ROTATION_TIMEOUT: Duration = Duration::from_secs(6);
 /// Niceness of the threads that copy: foreground threads get the processor first.
 const NICENESS: i32 = 10;
 
@@ -57,6 +56,8 @@ pub struct GcSettings {
 pub(super) enum JobError {
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error("disk full: {free} bytes free, {needed} needed")]
+    NoSpace { needed: u64, free: u64 },
     #[error("cannot purge the Raft log: {0}")]
     Purge(#[from] AdminError),
     #[error(transparent)]
@@ -94,6 +95,9 @@ pub(super) struct WorkerState {
     pub(super) bytes_copied: u64,
     pub(super) files_deleted: u64,
     pub(super) last_error: Option<String>,
+    /// The corrupt segments, and the time of their next repair.
+    pub(super) repairs: BTreeMap<SegmentId, Instant>,
+    pub(super) files_repaired: u64,
 }
 
 #[derive(Debug)]
@@ -152,12 +156,11 @@ impl GcWorker {
     }
 
     pub async fn run(self: Arc<Self>) {
-        let recheck = Arc::default();
         loop {
             let _ = tokio::time::timeout(PLAN_INTERVAL, self.wake.notified()).await;
             self.delete_obsolete_files().await;
             loop {
-                self.recheck_marks(&recheck).await;
+                self.repair_segments().await;
                 if self.job_limits().is_some() && std::mem::take(&mut self.state().must_rotate) {
                     // Gc continues if the log waits for space, or if a member lags.
                     let _ = tokio::time::timeout(ROTATION_TIMEOUT, self.rotate_log()).await;
@@ -201,24 +204,26 @@ impl GcWorker {
         }
         let log = self.store.log();
         let sealed_end = || log.segments().iter().rfind(|segment| segment.sealed)?.last;
-        let (before, (done, rotated)) = (sealed_end(), oneshot::channel());
-        // A failure of the log stops the node.
-        let _ = log.rotate(ROTATED_BYTES_MIN, Box::new(|_| _ = done.send(())));
-        let _ = rotated.await;
-        let end = sealed_end();
-        while end != before && Some(self.purgeable().index) < end {
-            tokio::time::sleep(ROTATION_TIMEOUT / 100).await;
-        }
+        let before = sealed_end();
+        self.seal_log(ROTATED_BYTES_MIN).await;
+        self.wait_purgeable(sealed_end().filter(|end| Some(*end) != before))
+            .await;
     }
 
-    async fn recheck_marks(&self, recheck: &Arc<Mutex<Recheck>>) {
-        let (store, recheck) = (self.store.clone(), recheck.clone());
-        let checking = self
+    /// Seals the active log segment if it has at least `bytes_min` bytes.
+    pub(super) async fn seal_log(&self, bytes_min: u64) {
+        let (done, rotated) = oneshot::channel();
+        // A failure of the log stops the node.
+        let _ = self
             .store
-            .executor()
-            .spawn_blocking(move || recheck.lock().run(&store));
-        if let Ok(Err(error)) = checking.await {
-            tracing::warn!(%error, "checking the corrupt files failed");
+            .log()
+            .rotate(bytes_min, Box::new(|_| _ = done.send(())));
+        let _ = rotated.await;
+    }
+
+    pub(super) async fn wait_purgeable(&self, index: Option<u64>) {
+        while index.is_some_and(|index| self.purgeable().index < index) {
+            tokio::time::sleep(ROTATION_TIMEOUT / 100).await;
         }
     }
 
@@ -267,6 +272,15 @@ impl GcWorker {
         let Some((job, store_number)) = planned.await?? else {
             return Ok(false);
         };
+        self.run_and_report(job, store_number).await.map(|_| true)
+    }
+
+    /// Runs a job, and shows it in the status and in the log.
+    pub(super) async fn run_and_report(
+        self: &Arc<Self>,
+        job: GcJob,
+        store_number: u64,
+    ) -> Result<RewriteStats, JobError> {
         self.state().running = Some(Progress {
             job: job.clone(),
             bytes_copied: 0,
@@ -281,7 +295,10 @@ impl GcWorker {
         let mut state = self.state();
         state.jobs_finished += u64::from(stats.finished);
         drop(state);
-        if let Some(Progress { job, started, .. }) = progress {
+        // The repair of a lost record is repeated without any result.
+        if let Some(Progress { job, started, .. }) = progress
+            && (job.reason != GcReason::Repair || stats != RewriteStats::default())
+        {
             tracing::info!(
                 reason = %job.reason,
                 inputs = job.inputs.len(),
@@ -294,7 +311,7 @@ impl GcWorker {
                 "gc job ended"
             );
         }
-        Ok(true)
+        Ok(stats)
     }
 
     async fn run_job(self: &Arc<Self>, job: GcJob, store_number: u64) -> Result<RewriteStats, JobError> {
@@ -309,14 +326,18 @@ impl GcWorker {
             self.raft.purge(last).await?;
         }
         let (sender, receiver) = oneshot::channel();
-        let worker = self.clone();
+        let (worker, runtime) = (self.clone(), tokio::runtime::Handle::current());
         // One thread per job: a thread cannot lower its niceness again, so the thread pool must not run jobs.
         self.store.executor().spawn_thread("gc", move || {
             if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
                 tracing::debug!(%error, "cannot lower the priority of the gc thread");
             }
+            let result = match job.reason {
+                GcReason::Repair => worker.repair(&job, store_number, &runtime),
+                _ => worker.rewrite(&job, store_number),
+            };
             // The receiver is dropped only when the process ends.
-            let _ = sender.send(worker.rewrite(&job, store_number));
+            let _ = sender.send(result);
         })?;
         Ok(receiver.await??)
     }
@@ -334,6 +355,11 @@ impl GcWorker {
             let sleep = |time| self.store.executor().sleep(time);
             self.store.executor().yield_now();
             rate_limiter.acquire(bytes, rate, || self.state().paused, sleep);
+            if self.has_new_corruption() {
+                // The requested run continues after the repair.
+                self.state().full_job_started &= job.reason != GcReason::Full;
+                return ControlFlow::Break(());
+            }
             if job.reason == GcReason::Full && self.needs_space() {
                 return ControlFlow::Break(());
             }
@@ -352,7 +378,7 @@ impl GcWorker {
     }
 
     /// Adds to the progress of the running job. Breaks if gc was paused.
-    fn record_copied(&self, bytes: u64) -> ControlFlow<()> {
+    pub(super) fn record_copied(&self, bytes: u64) -> ControlFlow<()> {
         let mut state = self.state();
         state.bytes_copied += bytes;
         if let Some(progress) = &mut state.running {
@@ -419,7 +445,7 @@ impl GcWorker {
         Ok(())
     }
 
-    async fn delete_obsolete_files(&self) {
+    pub(super) async fn delete_obsolete_files(&self) {
         let store = self.store.clone();
         let deleted = self
             .store

@@ -94,6 +94,7 @@ const VALID: &[Case] = &[
     ("MaintenanceService/Status", USERS, "{}"),
     ("MaintenanceService/GcStatus", ROOT, "{}"),
     ("MaintenanceService/GcRun", ROOT, "{}"),
+    ("MaintenanceService/Scrub", ROOT, "{}"),
     ("MaintenanceService/GcPause", ROOT, "{}"),
     ("MaintenanceService/GcResume", ROOT, "{}"),
     ("MaintenanceService/Hash", ROOT, r#"{"prefix":"<a/>"}"#),

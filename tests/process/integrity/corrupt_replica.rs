@@ -1,9 +1,10 @@
-//! Goal: a replica with corrupt files serves all data, reports the corrupt files, and continues gc of the
-//! other files. It copies no corrupt data, neither to its own new files nor to another member. A new member
-//! can replace it without data loss.
-//! Method: the test flips bits in a sealed log segment and in a sorted segment of one stopped node. The node
-//! runs gc and then becomes the leader. A new member requests a snapshot from it, which fails. Another member
-//! becomes the leader, and the new member replaces the corrupt one.
+//! Goal: a replica with corrupt files serves all data, and reports the corrupt files until it has repaired
+//! them. It copies no corrupt data, neither to its own new files nor to another member. A new member can
+//! replace it without data loss.
+//! Method: the tests flip bits in a sealed log segment and in a sorted segment of one running node. In one
+//! test, the node runs gc. In the other, gc is paused, and the node becomes the leader. A new member requests
+//! a snapshot from it, which fails. Another member becomes the leader, and the new member replaces the
+//! corrupt one.
 
 use std::path::{Path, PathBuf};
 
@@ -14,6 +15,7 @@ use crate::harness::collection;
 use crate::harness::random::{seed, value_of};
 use crate::harness::{block_on, eventually, retry};
 use crate::integrity::corruption::{Spot, find, log_files};
+use crate::integrity::marks::wait_status;
 use crate::integrity::replicas::check_replicas;
 
 const KEYS: usize = 200;
@@ -40,7 +42,7 @@ async fn put(cluster: &Cluster, seed: u64, keys: impl Iterator<Item = usize>) {
 }
 
 /// Sorted value segments of a node.
-fn value_files(dir: &Path) -> Vec<PathBuf> {
+pub fn value_files(dir: &Path) -> Vec<PathBuf> {
     let stores = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let values = stores
         .map(|store| store.join("values"))
@@ -81,8 +83,6 @@ async fn corrupt(cluster: &mut Cluster, seed: u64) -> (usize, [Spot; 2]) {
     let at = (cluster.leader().await + 1) % 3;
     collection::run_job(cluster, at).await;
     put(cluster, seed, 100..KEYS).await;
-    // Stop gracefully, so that the node does not replay the log at its next start.
-    cluster.nodes[at].stop();
     let dir = cluster.nodes[at].dir.clone();
     let sorted = find(&value_files(&dir), &value(seed, 3)).expect("the value must be in a sorted segment");
     let logs = log_files(&dir);
@@ -93,20 +93,46 @@ async fn corrupt(cluster: &mut Cluster, seed: u64) -> (usize, [Spot; 2]) {
         spot.offset += VALUE_BYTES as u64 / 2;
         spot.flip();
     }
-    cluster.nodes[at].start();
-    cluster.wait_serving().await;
-    cluster.wait_caught_up().await;
     (at, spots)
+}
+
+fn start() -> Cluster {
+    let mut cluster = Cluster::new(3).steady().with_options(&[
+        "--log-segment-bytes",
+        "1MiB",
+        "--log-cache-bytes",
+        "1MiB",
+        "--gc",
+        "manual",
+    ]);
+    cluster.start_all();
+    cluster
+}
+
+#[test]
+fn gc_and_reads_start_repairs() {
+    let seed = seed("gc_and_reads_start_repairs", 32);
+    let mut cluster = start();
+    block_on(async {
+        let (at, [sorted, logged]) = corrupt(&mut cluster, seed).await;
+        eventually("gc to find the corruption", SERVING_PATIENCE, || async {
+            let status = collection::run(&cluster, at).await;
+            (!logged.file.exists()).then_some(()).ok_or(format!("{status:?}"))
+        })
+        .await;
+        assert_serves_all(&cluster, at, seed).await;
+        wait_status(&cluster, at, |status| {
+            status.corrupt_files.is_empty() && !sorted.file.exists()
+        })
+        .await;
+    });
+    cluster.kill_and_check();
 }
 
 #[test]
 fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
     let seed = seed("a_corrupt_replica_copies_no_corruption_and_can_be_replaced", 32);
-    let mut cluster =
-        Cluster::new(3)
-            .steady()
-            .with_options(&["--log-segment-bytes", "1MiB", "--gc", "manual"]);
-    cluster.start_all();
+    let mut cluster = start();
     block_on(async {
         let (at, [sorted, logged]) = corrupt(&mut cluster, seed).await;
         let files = {
@@ -114,53 +140,11 @@ fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
             files.sort();
             files
         };
-        // A gc job reads the corrupt log segment. Gc continues with other files in the same run.
-        collection::run_job(&cluster, at).await;
-        let met = named(&cluster.status(at).await);
-        assert!(
-            met.contains(&name_of(&logged.file)),
-            "gc has not reported the corrupt log segment: {met:?}"
-        );
-
-        assert_serves_all(&cluster, at, seed).await;
-        let status = cluster.status(at).await;
-        assert_eq!(named(&status), files);
-        for corrupt in &status.corrupt_files {
-            assert!(corrupt.count > 0 && corrupt.first_seen_ms > 0, "{corrupt:?}");
-        }
-        let (code, output) = check_replicas(&cluster, &[]);
-        assert_eq!(code, 8, "{output}");
-        assert!(output.contains("corrupt at offset"), "{output}");
-
-        // Overwrites of the other keys produce garbage. The gc run ends without an error, and the status
-        // lists both corrupt files as pinned.
-        put(&cluster, seed, (0..KEYS).filter(|n| ![3, 120].contains(n))).await;
-        let status = collection::run(&cluster, at).await;
-        assert_eq!(status.last_error, "", "{status:?}");
-        let pinned = status
-            .pins
-            .iter()
-            .filter(|pin| pin.reason == "corruption")
-            .count();
-        assert_eq!(pinned, 2, "{:?}", status.pins);
-        assert_serves_all(&cluster, at, seed).await;
-
-        // The marks end when the records can be read again.
-        cluster.nodes[at].stop();
-        let flip = || [&sorted, &logged].map(Spot::flip);
-        flip();
-        cluster.nodes[at].start();
-        cluster.wait_caught_up().await;
-        eventually("the marks to end", SERVING_PATIENCE, || async {
-            let files = named(&cluster.status(at).await);
-            files.is_empty().then_some(()).ok_or(files.join(", "))
-        })
-        .await;
+        cluster.nodes[at].conn().gc_pause().await.unwrap();
 
         // The node detects new corruption at the latest when a snapshot is requested from it as the leader.
         // It must then transfer leadership to a member that can send the snapshot, instead of retrying until
         // its term ends.
-        flip();
         let healthy = cluster.leader().await;
         let asked = cluster.nodes[healthy].conn();
         for i in 0..3 {
@@ -197,6 +181,23 @@ fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
         let received = std::fs::read_to_string(&cluster.nodes[new].log).unwrap();
         assert!(received.contains("installed a snapshot"), "{received}");
         retry("a promotion", || asked.promote(&name)).await;
+
+        assert_serves_all(&cluster, at, seed).await;
+        let status = cluster.status(at).await;
+        assert_eq!(named(&status), files);
+        for corrupt in &status.corrupt_files {
+            assert!(corrupt.count > 0 && corrupt.first_seen_ms > 0, "{corrupt:?}");
+        }
+        let (code, output) = check_replicas(&cluster, &[]);
+        assert_eq!(code, 8, "{output}");
+        assert!(output.contains("corrupt at offset"), "{output}");
+
+        let pins = cluster.nodes[at].conn().gc_status().await.unwrap().pins;
+        assert_eq!(
+            pins.iter().filter(|pin| pin.reason == "corruption").count(),
+            2,
+            "{pins:?}"
+        );
         asked
             .remove_member(&cluster.nodes[at].name.clone())
             .await

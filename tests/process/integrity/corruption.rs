@@ -2,7 +2,7 @@
 //! corrupt value. The other two nodes continue to serve.
 //! Method: the test locates values in the log files of a stopped node, in a sealed and in the active segment,
 //! and flips one bit of one value. It starts the node, reads the value, runs `kvd check`, and repairs the
-//! file by flipping the bit back.
+//! file by flipping the bit back, unless the node has replaced it.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,11 @@ use tonic::Code;
 use crate::harness::block_on;
 use crate::harness::client::assert_refused;
 use crate::harness::cluster::Cluster;
+use crate::harness::membership::wait_logged;
 use crate::harness::random::{seed, value_of};
 
 const DATA_CORRUPT: i32 = 12;
-const VALUES: usize = 160;
+pub const VALUES: usize = 160;
 const VALUE_BYTES: usize = 20_000;
 
 /// Location of a value in the files of a node.
@@ -100,11 +101,9 @@ pub async fn conduct(cluster: &mut Cluster, at: usize, key: &str, right: &[u8], 
         }
         match conn.get_stale(key).await {
             Ok(got) if got.found && got.value == right => {
-                let corrupt = cluster.status(at).await.corrupt_files;
-                let is_named = corrupt
-                    .iter()
-                    .any(|corrupt| spot.file == Path::new(&corrupt.file));
-                assert!(is_named, "the test did not flip a bit of {key}: {corrupt:?}");
+                // A repair may already have cleared the mark.
+                let found = format!("corrupt file found file={}", spot.file.display());
+                wait_logged(&cluster.nodes[at], &found).await;
                 return Conduct::PassedOn;
             }
             Ok(got) if got.found => return Conduct::ServedWrongBytes,
@@ -158,12 +157,13 @@ fn a_flipped_bit_is_named_and_never_served() {
     let seed = seed("a_flipped_bit_is_named_and_never_served", 12);
     let mut cluster = filled(seed, |_| {});
     let at = 1;
+    let files = log_files(&cluster.nodes[at].dir);
+    assert!(files.len() > 2, "the log must have several segments: {files:?}");
     // An early value is in a sealed segment, and the last one is in the active segment.
     for n in [3, VALUES - 1] {
         cluster.nodes[at].kill();
         let (key, right) = (key(n), value(seed, &key(n)));
         let files = log_files(&cluster.nodes[at].dir);
-        assert!(files.len() > 2, "the log must have several segments: {files:?}");
         let mut spot = find(&files, &right).expect("the value must be in the log");
         spot.offset += VALUE_BYTES as u64 / 2;
         let active = spot.file == *files.last().unwrap();
@@ -193,7 +193,9 @@ fn a_flipped_bit_is_named_and_never_served() {
                 cluster.nodes[at].kill();
             }
         });
-        spot.flip();
+        if spot.file.exists() {
+            spot.flip();
+        }
         cluster.start_all();
         block_on(async {
             cluster.wait_serving().await;

@@ -4,7 +4,7 @@
 //! Method: a planted bug makes a snapshot lose its keys, and the test flips bits in values.
 
 use nezha_api::etcd::kv_client::KvClient;
-use nezha_api::etcd::{CompactionRequest, RangeRequest, WatchCreateRequest};
+use nezha_api::etcd::{RangeRequest, WatchCreateRequest};
 use nezha_api::v1::{Consistency, ScanRequest, StatusResponse};
 use tonic::Code;
 
@@ -40,7 +40,7 @@ async fn add_voter(cluster: &mut Cluster) {
     retry("a promotion", || conn.promote(&node.name)).await;
 }
 
-async fn wait_status(cluster: &Cluster, at: usize, is_done: impl Fn(&StatusResponse) -> bool) {
+pub async fn wait_status(cluster: &Cluster, at: usize, is_done: impl Fn(&StatusResponse) -> bool) {
     eventually("the marks to change", SERVING_PATIENCE, || async {
         let status = cluster.status(at).await;
         is_done(&status).then_some(()).ok_or(format!("{status:?}"))
@@ -164,11 +164,11 @@ fn without_a_majority_all_members_are_reported() {
     });
 }
 
-/// Regression: a restart cleared the mark, and reads of the record failed although other members had it.
+/// Regression: reads of the record failed although other members had it.
 #[test]
-fn a_corrupt_record_is_read_from_others_and_marked_until_it_is_overwritten() {
+fn a_corrupt_record_is_read_from_others_and_marked_until_it_is_repaired() {
     let seed = seed(
-        "a_corrupt_record_is_read_from_others_and_marked_until_it_is_overwritten",
+        "a_corrupt_record_is_read_from_others_and_marked_until_it_is_repaired",
         1,
     );
     let mut cluster = corruption::filled(seed, |cluster| {
@@ -182,6 +182,7 @@ fn a_corrupt_record_is_read_from_others_and_marked_until_it_is_overwritten() {
         let at = cluster.leader().await;
         find(&log_files(&cluster.nodes[at].dir), &value).unwrap().flip();
         let conn = cluster.nodes[at].conn();
+        conn.gc_pause().await.unwrap();
         assert!(conn.get(&key).await.unwrap().value == value);
         eventually("another leader", SERVING_PATIENCE, || async {
             (cluster.leader().await != at)
@@ -190,8 +191,6 @@ fn a_corrupt_record_is_read_from_others_and_marked_until_it_is_overwritten() {
         })
         .await;
 
-        cluster.nodes[at].stop();
-        cluster.nodes[at].start();
         assert_eq!(cluster.status(at).await.corrupt_files.len(), 1);
         cluster.wait_serving().await;
         assert_no_transfer(&cluster, at, "corrupt files").await;
@@ -211,12 +210,15 @@ fn a_corrupt_record_is_read_from_others_and_marked_until_it_is_overwritten() {
         assert!(past.kvs[0].value == value);
         assert_eq!(cluster.status(at).await.corrupt_files.len(), 1);
 
-        let revision = conn.put("other", "write").await.unwrap().header.unwrap().revision;
-        let compaction = CompactionRequest {
-            revision: revision.cast_signed(),
-            ..CompactionRequest::default()
-        };
-        etcd.compact(compaction).await.unwrap();
-        wait_status(&cluster, at, |status| status.corrupt_files.is_empty()).await;
+        // The restart ends the pause. No read follows, so only the durable mark can start the repair.
+        let file = cluster.status(at).await.corrupt_files.remove(0).file;
+        cluster.nodes[at].stop();
+        cluster.nodes[at].start();
+        let is_deleted = || !std::fs::exists(&file).unwrap();
+        wait_status(&cluster, at, |status| {
+            status.corrupt_files.is_empty() && is_deleted()
+        })
+        .await;
     });
+    cluster.kill_and_check();
 }

@@ -364,6 +364,8 @@ fn a_follower_with_a_corrupt_file_serves_large_ranges() {
             &log_files(&cluster.nodes[follower].dir),
             &value(50, 100_000)[..64],
         );
+        // A repair would clear the mark.
+        cluster.nodes[follower].conn().gc_pause().await.unwrap();
         spot.unwrap().flip();
         let mut client = client(&cluster.nodes[follower].conn());
         let range = client.range(all_keys()).await.unwrap().into_inner();

@@ -156,16 +156,19 @@ fn a_lost_majority_creates_no_new_cluster_and_joins_the_recovered_one() {
 #[test]
 fn no_member_is_replaced_while_another_is_corrupt() {
     let seed = random::seed("no_member_is_replaced_while_another_is_corrupt", 1);
-    let mut cluster = corruption::filled(seed, |cluster| automate(cluster, 3));
+    let mut cluster = corruption::filled(seed, |cluster| {
+        automate(cluster, 3);
+        cluster.nodes[1].extra.push("--log-cache-bytes=1MiB".into());
+    });
     let key = corruption::key(0);
-    cluster.nodes[1].stop();
     let files = corruption::log_files(&cluster.nodes[1].dir);
     let mut spot = corruption::find(&files, &corruption::value(seed, &key)).unwrap();
     spot.offset += 100;
-    spot.flip();
-    cluster.nodes[1].start();
     block_on(async {
         cluster.wait_caught_up().await;
+        // A repair would clear the mark.
+        cluster.nodes[1].conn().gc_pause().await.unwrap();
+        spot.flip();
         cluster.nodes[1].conn().get_stale(&key).await.unwrap();
         wipe(&mut cluster.nodes[2]);
         cluster.nodes[2].start();

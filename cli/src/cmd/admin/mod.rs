@@ -9,4 +9,5 @@ pub mod leader;
 pub mod log_level;
 pub mod member;
 pub mod purge;
+pub mod scrub;
 pub mod status;

@@ -3,9 +3,10 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use nezha_api::client::{Client, ClientError};
-use nezha_api::v1::{CorruptFile, Member, ResponseHeader, Role, StatusResponse};
+use nezha_api::v1::{Member, ResponseHeader, Role, StatusResponse};
 use serde::Serialize;
 
+use super::scrub::corruption;
 use crate::args::Format;
 use crate::clocks::{ClockOffset, differing_clocks};
 use crate::context::Context;
@@ -506,16 +507,6 @@ impl Health {
             "The cluster is healthy: {up} of {voters} voters are reachable, leader {name} (term {term})."
         );
         health(true, true, text)
-    }
-}
-
-fn corruption(found: &CorruptFile) -> String {
-    let CorruptFile {
-        file, offset, reason, ..
-    } = found;
-    match found.count {
-        ..=1 => format!("{file} offset {offset}: {reason}"),
-        count => format!("{file} offset {offset}: {reason} ({count} times)"),
     }
 }
 

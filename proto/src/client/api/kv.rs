@@ -261,5 +261,6 @@ has_header!(
     GcRunResponse,
     GcPauseResponse,
     GcResumeResponse,
+    ScrubResponse,
     HashResponse
 );

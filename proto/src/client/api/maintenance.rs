@@ -86,6 +86,13 @@ impl Client {
         Ok(response.await?.0)
     }
 
+    /// Starts a scrub, and returns its number. Does not wait: see [`Client::status`].
+    pub async fn scrub(&self, endpoint: &str) -> Result<u64, ClientError> {
+        let send = |mut service: Service, request| async move { service.scrub(request).await };
+        let response = self.call_member(endpoint, CallKind::Read, v1::ScrubRequest {}, send);
+        Ok(response.await?.1.number)
+    }
+
     /// Pauses gc, including the running job. Idempotent.
     pub async fn gc_pause(&self, endpoint: &str) -> Result<ResponseHeader, ClientError> {
         let send = |mut service: Service, request| async move { service.gc_pause(request).await };

@@ -235,6 +235,27 @@ impl MaintenanceHandler {
             "Number of files with corrupt records.",
             store.marks().corrupt_files().len() as u64,
         );
+        to.counter(
+            "nezha_repaired_files_total",
+            "Number of corrupt segments that were replaced.",
+            self.gc.files_repaired(),
+        );
+        let scrub = self.scrubber.status();
+        to.gauge(
+            "nezha_scrub_running",
+            "Whether a scrub is running.",
+            scrub.running,
+        );
+        to.gauge(
+            "nezha_scrub_last_finished_timestamp_seconds",
+            "End of the last complete scrub; 0 before the first one.",
+            scrub.last_finished_ms / 1000,
+        );
+        to.gauge(
+            "nezha_scrub_last_corrupt_files",
+            "Number of corrupt files that the last complete scrub has found.",
+            scrub.last_corrupt_files,
+        );
         to.gauge(
             "nezha_replica_inconsistent",
             "Whether the keys of this member differ from those of another member that may be correct.",

@@ -4,6 +4,7 @@
 mod clients;
 mod hash;
 mod metrics;
+mod scrub;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
@@ -12,10 +13,9 @@ use nezha_api::errors;
 use nezha_api::etcd::{AlarmMember, AlarmType};
 use nezha_api::peer::CheckLeaderRequest;
 use nezha_api::v1::{
-    CorruptFile, GcDebt, GcJob, GcLevel, GcPauseRequest, GcPauseResponse, GcPin, GcResumeRequest,
-    GcResumeResponse, GcRunRequest, GcRunResponse, GcSpace, GcStatusRequest, GcStatusResponse, HashRequest,
-    HashResponse, LogLevelRequest, LogLevelResponse, PurgeRequest, PurgeResponse, Role, StatusRequest,
-    StatusResponse,
+    GcDebt, GcJob, GcLevel, GcPauseRequest, GcPauseResponse, GcPin, GcResumeRequest, GcResumeResponse,
+    GcRunRequest, GcRunResponse, GcSpace, GcStatusRequest, GcStatusResponse, HashRequest, HashResponse,
+    LogLevelRequest, LogLevelResponse, PurgeRequest, PurgeResponse, Role, StatusRequest, StatusResponse,
 };
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
@@ -33,6 +33,7 @@ use crate::server::memory::{Account, Accountant, Admitted, Reply};
 use crate::space::{Space, WriteStalls};
 use crate::tasks::certificate_expiry::Certificates;
 use crate::tasks::gc::GcWorker;
+use crate::tasks::scrub::Scrubber;
 use crate::tasks::{Tasks, gc};
 use nezha_store::KEY_BYTES_MAX;
 use nezha_store::Store;
@@ -54,6 +55,7 @@ pub struct MaintenanceHandler {
     node: Arc<NodeState>,
     kv: Arc<KvHandler>,
     gc: Arc<GcWorker>,
+    scrubber: Arc<Scrubber>,
     certificates: Arc<Certificates>,
     gate: Arc<Gate>,
     accountant: Arc<Accountant>,
@@ -82,6 +84,7 @@ impl MaintenanceHandler {
             node: kv.node.clone(),
             kv,
             gc: tasks.gc.clone(),
+            scrubber: tasks.scrubber.clone(),
             certificates: tasks.certificates.clone(),
             hasher,
             running_check: Arc::default(),
@@ -275,16 +278,6 @@ fn gc_space(space: Space, write_stalls: WriteStalls) -> GcSpace {
     }
 }
 
-fn corrupt_file(found: nezha_store::CorruptFile) -> CorruptFile {
-    CorruptFile {
-        file: found.file.display().to_string(),
-        offset: found.offset,
-        reason: found.reason,
-        first_seen_ms: found.first_seen_ms,
-        count: found.count,
-    }
-}
-
 fn gc_response(node: &NodeState, status: gc::Status) -> GcStatusResponse {
     let level = |(level, files): (u32, gc::LevelStats)| GcLevel {
         level,
@@ -391,13 +384,9 @@ impl MaintenanceHandler {
             live_bytes: state.live_bytes,
             disk_bytes,
             disk_free_bytes,
-            corrupt_files: self
-                .store
-                .marks()
-                .corrupt_files()
-                .into_iter()
-                .map(corrupt_file)
-                .collect(),
+            // In this order: a scrub that has ended has set its marks.
+            scrub: Some(self.scrubber.status()),
+            corrupt_files: self.corrupt_files(&call),
             value_bytes_max: self.kv.value_bytes_max(),
             key_bytes_max: KEY_BYTES_MAX,
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),

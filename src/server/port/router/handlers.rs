@@ -104,6 +104,7 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         GC_STATUS => maintenance.gc_status,
         HASH => maintenance.hash,
         GC_RUN => maintenance.gc_run,
+        SCRUB => maintenance.scrub,
         GC_PAUSE => maintenance.gc_pause,
         GC_RESUME => maintenance.gc_resume,
         PURGE => maintenance.purge,

@@ -6,6 +6,7 @@
 
 mod errors;
 pub(super) mod options;
+mod verify;
 mod view;
 
 pub use options::{RocksOptions, block_cache};
@@ -328,6 +329,11 @@ impl Index for RocksIndex {
         }
         self.unchecked_bytes.store(0, Ordering::Relaxed);
         Ok(())
+    }
+
+    fn verify(&self, on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
+        // Corruption replaces the member, so a second pass must confirm it.
+        self.verify_files(on_read).or_else(|_| self.verify_files(on_read))
     }
 
     fn commit(&self, set: WriteSet) -> Result<(), IndexError> {

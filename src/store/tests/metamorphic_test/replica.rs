@@ -347,6 +347,7 @@ impl<'a> Replica<'a> {
             GcReason::Garbage => "job: garbage",
             GcReason::L0Debt => "job: L0 debt",
             GcReason::Overlap => "job: overlap",
+            GcReason::Repair => "job: repair",
             GcReason::Full => unreachable!("only `plan_full` returns it"),
         });
         let store = Arc::clone(&self.store);

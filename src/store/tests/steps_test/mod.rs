@@ -1,5 +1,5 @@
-//! Goal: a crash at any step of a gc job, a snapshot transfer, an install or the following open loses no
-//! write, leaves no obsolete file, and never mixes two stores (I4, I5, I6).
+//! Goal: a crash at any step of a gc job, a repair, a snapshot transfer, an install or the following open
+//! loses no write, leaves no obsolete file, and never mixes two stores (I4, I5, I6).
 //! Method: file system and index report each step that changes durable state. Before and after each step, the
 //! test simulates a killed process and power cuts on copies: any part of the unsynced bytes survives, and any
 //! prefix of the unflushed commits. It opens each copy, compares it with a model and with the needed files,
@@ -19,6 +19,7 @@ use rand::rngs::StdRng;
 
 use self::model::{Installed, Subject, add, write};
 use self::recorder::{Action, Counts, Phase, Step, Target};
+use super::corruption_test::flip;
 use super::store_test::Node;
 use crate::gc::gc_test::{inputs, job, purge};
 use crate::gc::{GcStep, rewrite};
@@ -164,6 +165,24 @@ const REPLACED_STEPS: &[Expected] = &[
     (Phase::Reopen, UNLINK_LOG),
     (Phase::Reopen, UNLINK_CURRENT_TEMPORARY),
     (Phase::Reopen, REMOVE_STORE),
+];
+
+const REPAIR_STEPS: &[Expected] = &[
+    (
+        Phase::Repair,
+        &[(Action::Write, Target::Marks), (Action::Sync, Target::Marks)],
+    ),
+    (Phase::Repair, ROTATE),
+    (Phase::Repair, APPEND),
+    (Phase::Repair, CREATE),
+    (Phase::Repair, COMPLETE),
+    (Phase::Repair, RELOCATE),
+    (Phase::Repair, FLUSH),
+    (Phase::Repair, UNLINK_LOG),
+    (Phase::Repair, UNLINK_VALUES),
+    (Phase::Reopen, RECOVER),
+    (Phase::Reopen, UNLINK_TEMPORARY),
+    (Phase::Reopen, UNLINK_VALUES),
 ];
 
 /// Runs `job` while clients write. Returns the number of copied records that they overwrote.
@@ -378,6 +397,44 @@ fn crash_at_any_step_of_a_job_that_an_install_stops() {
         add(&mut total, receiver.counts());
     }
     assert_steps(&total, REPLACED_STEPS);
+}
+
+#[test]
+fn crash_at_any_step_of_a_repair() {
+    let mut total = Counts::new();
+    for seed in seeds(3) {
+        let _guard = PrintSeedOnPanic(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut subject = receiver(seed, &mut rng);
+        // Recovery refuses a corrupt last write.
+        let long_values = |subject: &Subject| {
+            let (mut rows, last) = (subject.model().rows(), subject.node.last());
+            rows.retain(|_, (value, index)| value.len() >= 1000 && *index < last);
+            rows
+        };
+        let is_active = |subject: &Subject, index: u64| {
+            let active = subject.node.store.log().segments().pop().unwrap();
+            active.first.is_some_and(|first| first <= index)
+        };
+        while !long_values(&subject)
+            .values()
+            .any(|(_, index)| is_active(&subject, *index))
+        {
+            subject.write(&mut rng);
+        }
+        for key in long_values(&subject).keys() {
+            flip(&subject.recorder.disk, &subject.node, key);
+        }
+        subject.node.store.marks().save();
+        subject.model().is_corrupt = true;
+        let model = subject.model().clone();
+        subject.recorder.enter(Phase::Repair);
+        model.repair(&mut subject.node);
+        subject.recorder.enter(None);
+        assert_eq!(subject.node.rows(), subject.model().rows());
+        add(&mut total, subject.counts());
+    }
+    assert_steps(&total, REPAIR_STEPS);
 }
 
 /// Asserts that exactly the expected kinds of steps were reached.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use nezha_vlog::format::segment_path;
 use nezha_vlog::fs::{CrashFs, Fs};
-use nezha_vlog::{Command, Entry, Payload};
+use nezha_vlog::{Command, Entry, Payload, RecoveryCase, encode_record};
 use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -15,8 +15,9 @@ use rand::rngs::StdRng;
 use super::ports::{StepEngine, StepFs};
 use super::recorder::{Counts, Crash, Phase, Recorder};
 use crate::gc::gc_test::{inputs, job, purge, verified_rows};
-use crate::gc::rewrite;
+use crate::gc::{Fetched, rewrite};
 use crate::index::MapEngine;
+use crate::tests::repair_test::{repair_all, scrub_node};
 use crate::tests::store_test;
 use crate::tests::store_test::{Node, Rows, id, open_store, root};
 use crate::*;
@@ -40,6 +41,8 @@ pub struct Model {
     /// Last acknowledged log index.
     pub acked: u64,
     pub installed: Installed,
+    /// The test has flipped bits.
+    pub is_corrupt: bool,
 }
 
 impl Model {
@@ -48,6 +51,15 @@ impl Model {
             Installed::Yes => &mut self.new,
             _ => &mut self.old,
         }
+    }
+
+    /// Scrubs `node`, and repairs it with the values of this model.
+    pub fn repair(&self, node: &mut Node) {
+        scrub_node(node);
+        repair_all(node, |key, &IndexEntry { log_index, .. }| {
+            Fetched::Record(encode_record(log_index, key, &self.old[&log_index][key].0))
+        });
+        assert_eq!((scrub_node(node), node.store.marks().is_corrupt()), (0, false));
     }
 
     /// Returns the rows after the last write.
@@ -81,6 +93,7 @@ impl Subject {
             new: BTreeMap::new(),
             acked: 0,
             installed: Installed::No,
+            is_corrupt: false,
         }));
         let reopened = Arc::new(Mutex::new(Counts::new()));
         let check = {
@@ -195,6 +208,15 @@ fn reopen(crash: &Crash, model: &Model) -> Counts {
 /// Asserts that the store after a crash has exactly the acknowledged rows and the needed files, before and
 /// after gc, and that it accepts writes.
 fn check_crash(crash: &Crash, model: &Model) {
+    // After a torn write, recovery verifies all values of the active segment, and refuses a corrupt one (I9).
+    if model.is_corrupt
+        && crash.is_power_cut
+        && let Err(nezha_vlog::Error::RecoveryFailed { case, reason, .. }) =
+            Log::open(Arc::new(crash.fs.fork()), &root().join("log"), options().log)
+    {
+        assert_eq!(case, RecoveryCase::DurableDataCorrupt);
+        return assert!(reason.to_string().contains("value record"), "{reason}");
+    }
     let engine = Arc::clone(&crash.engine) as Arc<dyn Engine>;
     let (mut node, purged) = open(&crash.fs, engine);
     let installed = node.store.index().state().installed_at.is_some();
@@ -209,6 +231,9 @@ fn check_crash(crash: &Crash, model: &Model) {
         "existing and needed files after the open"
     );
     node.apply();
+    if model.is_corrupt {
+        model.repair(&mut node);
+    }
     let last = node.last();
     assert!(
         last >= model.acked,
@@ -279,7 +304,7 @@ fn needed(store: &Store, purged: Option<LogId>) -> BTreeSet<PathBuf> {
     needed
 }
 
-/// Returns all existing files.
+/// Returns all existing files, except MARKS.
 fn files(fs: &CrashFs) -> BTreeSet<PathBuf> {
     fn walk(fs: &CrashFs, dir: &Path, files: &mut BTreeSet<PathBuf>) {
         for name in fs.list(dir).unwrap() {
@@ -292,5 +317,6 @@ fn files(fs: &CrashFs) -> BTreeSet<PathBuf> {
     }
     let mut found = BTreeSet::new();
     walk(fs, &root(), &mut found);
+    found.retain(|path| !path.ends_with("MARKS"));
     found
 }

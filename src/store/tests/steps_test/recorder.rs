@@ -46,6 +46,8 @@ pub enum Phase {
     Continue,
     /// Gc job in the old store, during which the new one is installed.
     RewriteReplaced,
+    /// Scrub, and repair of the corrupt segments.
+    Repair,
     /// Open after a crash.
     Reopen,
 }
@@ -78,6 +80,7 @@ pub enum Target {
     LogDir,
     LogSegment,
     StoreDir,
+    Marks,
     ValuesDir,
     ValueSegment,
     ValueTemporary,
@@ -107,6 +110,7 @@ impl Target {
             ["log"] => Target::LogDir,
             ["log", _] => Target::LogSegment,
             [_] => Target::StoreDir,
+            [_, "MARKS" | "MARKS.tmp"] => Target::Marks,
             [_, "values"] => Target::ValuesDir,
             [_, "index"] => Target::Index,
             [_, "values", name] if name.ends_with(".tmp") => Target::ValueTemporary,
@@ -130,6 +134,7 @@ pub struct Crash {
     pub seed: u64,
     /// First crash after this kind of step.
     pub first: bool,
+    pub is_power_cut: bool,
 }
 
 /// Checks the state after a crash.
@@ -226,6 +231,7 @@ impl Recorder {
                 engine: Arc::new(engine),
                 seed,
                 first: first && kind == 0,
+                is_power_cut: kind != 0,
             });
         }
     }

@@ -1,0 +1,124 @@
+//! `kvctl scrub`
+
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use indicatif::ProgressBar;
+use nezha_api::ClientError;
+use nezha_api::v1::CorruptFile;
+use serde_json::json;
+
+use super::each_endpoint::{Outcome, print_each};
+use crate::context::Context;
+use crate::error::{CliError, Exit};
+use crate::output::{format_bytes, progress_bar};
+
+const EXAMPLES: &str = "\
+Examples:
+  kvctl scrub
+  kvctl --endpoints 10.0.0.1:7379,10.0.0.2:7379,10.0.0.3:7379 scrub --no-wait
+
+Verifies all checksums of each endpoint at a low rate, and then waits up to a minute for repairs.
+An interrupt or timeout ends only the wait.
+Exits with 0 if no corrupt file remains, 8 if one does, 6 if the scrub failed or the member restarted.
+JSON keys: endpoint, outcome (requested, intact, repaired, corrupt, failed, or null if unknown), error;
+after a scrub also verified_bytes and corrupt_files (the number found).";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum time to wait for repairs after the scrub.
+const REPAIR_WAIT: Duration = Duration::from_secs(60);
+
+/// Arguments of `kvctl scrub`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct ScrubArgs {
+    /// Only start the scrub; `kvctl status` shows corrupt files
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// Scrubs all endpoints at once.
+pub async fn run(context: &Context, args: ScrubArgs) -> Result<(), CliError> {
+    // The bar disappears with its last clone, before the results are printed.
+    let bar = progress_bar(context, "verified {bytes} of about {total_bytes}", 0);
+    let bars = RefCell::new(vec![bar; context.endpoints.len()]);
+    let scrub = async |endpoint: &str| {
+        let bar = bars.borrow_mut().pop().expect("one for each endpoint");
+        let outcome = match context.client.scrub(endpoint).await {
+            Ok(number) if !args.no_wait => wait(context, endpoint, number, &bar).await,
+            started => started.map(|_| Outcome::of("outcome", Ok("requested"), ToString::to_string)),
+        };
+        outcome.unwrap_or_else(|error| Outcome::of("outcome", Err(error), String::clone))
+    };
+    print_each(context, scrub).await
+}
+
+/// Waits for the end of scrub `number`, and then for the repairs.
+async fn wait(
+    context: &Context,
+    endpoint: &str,
+    number: u64,
+    bar: &ProgressBar,
+) -> Result<Outcome, ClientError> {
+    context.progress.set("the scrub continues");
+    bar.inc_length(context.client.status(endpoint).await?.1.disk_bytes);
+    let (mut shown, mut ended) = (0, None);
+    let (scrub, corrupt) = loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let (_, status) = context.client.status(endpoint).await?;
+        let (scrub, corrupt) = (status.scrub.unwrap_or_default(), status.corrupt_files);
+        bar.set_position(bar.position().saturating_sub(shown) + scrub.verified_bytes);
+        shown = scrub.verified_bytes;
+        if scrub.requested < number {
+            break (scrub, corrupt);
+        }
+        if scrub.ended >= number {
+            let (at, scrub) = ended.get_or_insert((Instant::now(), scrub));
+            if at.elapsed() > REPAIR_WAIT || corrupt.iter().all(|file| file.is_blocked) {
+                break (scrub.clone(), corrupt);
+            }
+        }
+    };
+    let (found, bytes) = (scrub.last_corrupt_files, format_bytes(scrub.verified_bytes));
+    let (outcome, exit, text) = if !corrupt.is_empty() {
+        let files = Vec::from_iter(corrupt.iter().map(corruption));
+        ("corrupt", Some(Exit::Corruption), files.join("\n"))
+    } else if scrub.requested < number {
+        let text = "the member has restarted; run the command again";
+        ("failed", Some(Exit::Unhealthy), text.to_owned())
+    } else if !scrub.error.is_empty() {
+        ("failed", Some(Exit::Unhealthy), scrub.error)
+    } else if found > 0 {
+        (
+            "repaired",
+            None,
+            format!("verified {bytes}, corrupt files repaired: {found}"),
+        )
+    } else {
+        ("intact", None, format!("verified {bytes}, no corruption"))
+    };
+    Ok(Outcome {
+        fields: json!({ "outcome": outcome, "verified_bytes": scrub.verified_bytes, "corrupt_files": found }),
+        error: exit.map(|exit| CliError::Member {
+            exit,
+            text: format!("{endpoint}: {text}"),
+        }),
+        text,
+    })
+}
+
+/// Describes a corrupt file, and the next step.
+pub fn corruption(found: &CorruptFile) -> String {
+    let mut text = format!("{} offset {}: {}", found.file, found.offset, found.reason);
+    if found.count > 1 {
+        text += &format!(" ({} times)", found.count);
+    }
+    for key in &found.missing_keys {
+        text += &format!(", key \"{}\"", key.escape_ascii());
+    }
+    if !found.advice.is_empty() {
+        text += &format!(". {}", found.advice);
+    }
+    text
+}

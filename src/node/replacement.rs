@@ -1,0 +1,56 @@
+//! `--auto-membership` on a member whose index or log cannot be repaired: it replaces itself.
+//!
+//! The process executes its program again, because the threads and files of a failed node cannot be closed
+//! safely. The new program asks the leader for a new id like a removed member, and keeps its data until the
+//! leader has agreed. The decision is not durable: after a restart, the member tries its data again.
+
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::time::Duration;
+
+use super::exit::NodeError;
+use crate::logging;
+use crate::membership::bootstrap::BootstrapError;
+use crate::raft::StartError;
+use nezha_store::StoreError;
+use nezha_store::data_dir::{DataDirError, Identity};
+
+/// Environment variable that is `true` if the previous program of this process could not use its data.
+const REPLACE: &str = "NEZHA_REPLACE_MEMBER";
+/// Limits the rate of restarts.
+const RESTART_DELAY: Duration = Duration::from_millis(500);
+
+/// Executes the program again if corruption has caused `error`. Otherwise returns.
+pub(super) fn restart_if_corrupt(error: &NodeError) {
+    let must_replace = match error {
+        // The member can probably start, and then repairs its log or reports its index.
+        NodeError::Corruption { was_ready, .. } => !was_ready,
+        NodeError::RemovedCorrupt(_)
+        | NodeError::Raft(StartError::Corruption(_))
+        | NodeError::Bootstrap(BootstrapError::DataDir(DataDirError::Corruption { .. }))
+        | NodeError::Store(
+            StoreError::Corruption { .. }
+            | StoreError::Inconsistent { .. }
+            | StoreError::DataDir(DataDirError::Corruption { .. }),
+        ) => true,
+        _ => return,
+    };
+    tracing::error!(%error, must_replace, "corrupt data, restarting automatically (--auto-membership)");
+    std::thread::sleep(RESTART_DELAY);
+    logging::flush();
+    let mut args = std::env::args_os();
+    let mut command = Command::new(args.next().unwrap_or_default());
+    let failure = command.args(args).env(REPLACE, must_replace.to_string()).exec();
+    nezha_api::errln!("{error}; restarting failed: {failure}");
+}
+
+/// Returns the identity that this process must replace, if any. `found` is the one in the data directory.
+pub(super) fn replaced_identity(found: &Result<Option<Identity>, BootstrapError>) -> Option<Identity> {
+    std::env::var_os(REPLACE).filter(|value| value == "true")?;
+    match found {
+        Ok(identity) => identity.clone(),
+        // The leader identifies the member by its name, its address and its configuration.
+        Err(BootstrapError::DataDir(DataDirError::Corruption { .. })) => Some(Identity::fresh(0, 0, "")),
+        Err(_) => None,
+    }
+}

@@ -1,0 +1,150 @@
+//! Plans the repair of a corrupt segment, reads its records, and clears its mark.
+//!
+//! A repair is a gc job that takes the corrupt live records from other members. It thereby also removes
+//! corrupt garbage, headers and tables, and is as safe in a crash as any other job (I6). If no member returns
+//! a record, the job still relocates all others, and the segment stays marked.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nezha_gc::plan::{GcJob, GcReason, LEVEL_HISTORY, LEVEL_LOG};
+use nezha_vlog::{SegmentId, encode_record};
+
+use crate::index::IndexEntry;
+use crate::marks::MissingValues;
+use crate::{Store, SuperVersion, ValueReader, ValueRow};
+
+/// Maximum number of records that are requested at once. They share one round trip.
+const BATCH_RECORDS: usize = 128;
+/// A batch ends with the record that reaches this length, in bytes.
+const BATCH_BYTES: u64 = 4 << 20;
+
+/// Response of the other members to the request for a record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Fetched {
+    /// The verified record.
+    Record(Bytes),
+    /// All voters have responded, and none has an intact copy.
+    Lost,
+    /// A voter has not responded, and no other member has an intact copy.
+    Unavailable,
+}
+
+/// Requests the records of index entries from the other members, and returns one result for each. Blocking.
+pub type FetchRecords<'a> = dyn FnMut(Vec<(Bytes, IndexEntry)>) -> Vec<Fetched> + 'a;
+
+/// Clears the marks of files that are obsolete or deleted. Returns the segments that need a repair. Blocking.
+pub fn update_marks(store: &Store) -> BTreeSet<SegmentId> {
+    let super_version = store.super_version();
+    let marks = super_version.marks();
+    marks.save();
+    let mut segments = BTreeSet::new();
+    for corrupt in marks.corrupt_files() {
+        match corrupt.segment() {
+            Some(id) if is_in_use(store, &super_version, id) => _ = segments.insert(id),
+            None if !matches!(store.data().fs().exists(&corrupt.file), Ok(false)) => {}
+            _ => marks.clear(&corrupt),
+        }
+    }
+    segments
+}
+
+/// Whether a segment is neither obsolete nor deleted.
+pub(super) fn is_in_use(store: &Store, super_version: &SuperVersion, id: SegmentId) -> bool {
+    !store.obsolete_files().segments().contains(&id)
+        && (super_version.segment_bytes(id).is_some() || super_version.index().live_bytes().contains_key(&id))
+}
+
+/// Returns the job that repairs a segment; `None` while apply may still add references to it. Blocking.
+pub fn plan_repair(super_version: &SuperVersion, id: SegmentId) -> Option<GcJob> {
+    let (log, index) = (super_version.log(), super_version.index());
+    if let Some(segment) = log.segment(id) {
+        // The last entries of the segment may have been truncated.
+        let last = segment.last.min(log.last_log_id().map(|last| last.index));
+        if !segment.sealed || last > index.state().applied.map(|applied| applied.index) {
+            return None;
+        }
+    }
+    let sorted = super_version.values().get(id);
+    let sorted = sorted.filter(|segment| segment.summary().level != LEVEL_HISTORY);
+    let keys = sorted
+        .as_ref()
+        .and_then(|segment| super_version.key_range(segment).ok());
+    let input_bytes = super_version.segment_bytes(id).unwrap_or(0);
+    let copy_bytes = index.live_bytes().get(&id).copied().unwrap_or(0);
+    Some(GcJob {
+        reason: GcReason::Repair,
+        inputs: vec![id],
+        output_level: sorted.map_or(LEVEL_LOG + 1, |segment| segment.summary().level),
+        key_ranges: keys.map(|keys| vec![keys]),
+        split_keys: Vec::new(),
+        input_bytes,
+        copy_bytes,
+        freed_bytes: input_bytes.saturating_sub(copy_bytes),
+    })
+}
+
+/// Reads the live records of a corrupt segment in batches: from this member, or else from the others.
+pub(super) struct RepairReader<'a> {
+    fetch: &'a mut FetchRecords<'a>,
+    /// Rows without their records, and the revisions that have replaced them.
+    batch: Vec<(ValueRow, Option<u64>)>,
+    batch_bytes: u64,
+    pub(super) missing: MissingValues,
+}
+
+impl<'a> RepairReader<'a> {
+    pub(super) fn new(fetch: &'a mut FetchRecords<'a>) -> Self {
+        Self {
+            fetch,
+            batch: Vec::new(),
+            batch_bytes: 0,
+            missing: MissingValues::default(),
+        }
+    }
+
+    /// Adds a live record to the batch.
+    pub(super) fn push(&mut self, key: Bytes, entry: IndexEntry, replaced_at: Option<u64>) {
+        self.batch_bytes += entry.record_len(&key);
+        let record = None;
+        self.batch.push((ValueRow { key, entry, record }, replaced_at));
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.batch.len() >= BATCH_RECORDS || self.batch_bytes >= BATCH_BYTES
+    }
+
+    /// Returns the rows of the batch in their order, without the missing ones. Blocking.
+    pub(super) fn read(&mut self, super_version: &Arc<SuperVersion>) -> Vec<(ValueRow, Option<u64>)> {
+        let mut rows = std::mem::take(&mut self.batch);
+        self.batch_bytes = 0;
+        let mut local = ValueReader::local(Arc::clone(super_version));
+        for (row, _) in &rows {
+            local.push(row.key.clone(), row.entry.clone());
+        }
+        local.submit();
+        let mut wanted = Vec::new();
+        for (row, _) in &mut rows {
+            match local.pop() {
+                Ok(Some(read)) => *row = read,
+                // Also after an I/O error, which a bad sector causes.
+                _ => wanted.push((row.key.clone(), row.entry.clone())),
+            }
+        }
+        let unread = rows.iter_mut().filter(|(row, _)| row.record.is_none());
+        for ((row, replaced_at), fetched) in unread.zip((self.fetch)(wanted)) {
+            if let Fetched::Record(record) = fetched {
+                row.record = Some(record);
+            } else if let Ok(cached) = super_version.read_local(&row.entry, &row.key) {
+                // The entry cache has the last intact copy.
+                row.record = Some(encode_record(row.entry.log_index, &row.key, &cached));
+            } else {
+                self.missing
+                    .add(&row.key, *replaced_at, fetched == Fetched::Unavailable);
+            }
+        }
+        rows.retain(|(row, _)| row.record.is_some());
+        rows
+    }
+}

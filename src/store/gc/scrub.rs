@@ -1,0 +1,119 @@
+//! Verifies the checksums of all files of an open store, with the same functions as `kvd check`.
+
+use std::io;
+
+use nezha_vlog::inspect::{Item, walk_segment};
+use nezha_vlog::{SegmentId, record_len};
+use rustix::io::Errno;
+
+use super::repair::is_in_use;
+use crate::data_dir::Peers;
+use crate::{Store, StoreError, SuperVersion};
+
+/// Verifies the files that exist at the call, and returns the number of corrupt ones. Marks segments and
+/// files of the index, and writes corrupt small files again.
+///
+/// Calls `on_read` with the bytes of each record or row; it may sleep. Pins a SuperVersion only for one
+/// segment, so that gc continues to free space.
+/// Errors: the first one that is not a corruption, after all other files are verified. Blocking.
+pub fn scrub(store: &Store, peers: &Peers, on_read: &mut dyn FnMut(u64)) -> Result<u64, StoreError> {
+    let current = {
+        // An install also writes CURRENT.
+        let _commits = store.commits();
+        store.data().repair_current(store.super_version().number())
+    };
+    let small_files = [current, store.data().repair_identity(), peers.repair()];
+    let mut results = Vec::from(small_files.map(|result| Ok(result?)));
+
+    let (index, marks) = {
+        let super_version = store.super_version();
+        (super_version.index.clone(), super_version.marks.clone())
+    };
+    let verified = index.verify(on_read).map_err(StoreError::from);
+    results.push(is_corrupt(
+        verified.inspect_err(|error| marks.record(None, error)),
+    ));
+    drop(index);
+
+    let mut ids = Vec::from_iter(store.log().segments().iter().map(|segment| segment.id));
+    let values = store.super_version().values().segments();
+    ids.extend(values.into_iter().map(|segment| segment.summary().id));
+    for id in ids {
+        let super_version = store.super_version();
+        if let Err(error) = verify_segment(store, &super_version, id, on_read)
+            && is_in_use(store, &super_version, id)
+        {
+            let error = unreadable_as_corruption(error);
+            super_version.marks().record(Some(id), &error);
+            results.push(is_corrupt(Err(error)));
+        }
+    }
+    results.into_iter().map(|result| result.map(u64::from)).sum()
+}
+
+fn is_corrupt(verified: Result<(), StoreError>) -> Result<bool, StoreError> {
+    match verified {
+        Err(StoreError::Corruption { .. }) => Ok(true),
+        other => other.map(|()| false),
+    }
+}
+
+/// Returns the first corruption of a segment, unless gc has deleted it.
+fn verify_segment(
+    store: &Store,
+    super_version: &SuperVersion,
+    id: SegmentId,
+    on_read: &mut dyn FnMut(u64),
+) -> Result<(), StoreError> {
+    let (fs, values, log_dir) = (
+        store.data().fs().as_ref(),
+        super_version.values(),
+        &super_version.log_dir,
+    );
+    if let Some(segment) = values.get(id) {
+        let walked = segment.reopen_uncached(fs).and_then(|segment| {
+            segment.walk(&mut |_, record| on_read(record_len(record.key.len(), record.value.len())))
+        });
+        return walked.map_err(|error| StoreError::values(values.dir(), error));
+    }
+    let Some(segment) = store.log().segment(id) else {
+        return Ok(());
+    };
+    let mut first = Ok(());
+    let walked = walk_segment(fs, log_dir, &segment, &mut |item| match item {
+        Item::Group(group) => on_read(group.len),
+        Item::Corruption {
+            segment,
+            offset,
+            reason,
+        } if first.is_ok() => {
+            first = Err(nezha_vlog::Error::Corruption {
+                segment,
+                offset,
+                reason,
+            });
+        }
+        _ => on_read(0),
+    });
+    first.and(walked).map_err(|error| StoreError::log(log_dir, error))
+}
+
+/// Converts the errors of a bad sector, and of a truncated or missing file. A repair replaces these too.
+fn unreadable_as_corruption(error: StoreError) -> StoreError {
+    match error {
+        StoreError::Log(nezha_vlog::Error::Io { path, source, .. })
+        | StoreError::Values(nezha_gc::Error::Io { path, source, .. })
+            if matches!(
+                source.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof
+            ) || Errno::from_io_error(&source) == Some(Errno::IO) =>
+        {
+            StoreError::Corruption {
+                file: path,
+                offset: 0,
+                reason: source.to_string(),
+            }
+        }
+        other => other,
+    }
+}

@@ -1,0 +1,67 @@
+//! Verifies the checksums of the files of an open index.
+//!
+//! The open index has its manifest and many blocks in memory, and would not notice their corruption before
+//! its next start. A second, read-only instance without a cache therefore reads the files.
+
+use rocksdb::statistics::Ticker;
+use rocksdb::{DB, ReadOptions};
+
+use super::errors::engine_error;
+use super::{RocksIndex, RocksOptions, read_state};
+use crate::index::{Index, IndexError};
+
+const READAHEAD_BYTES: usize = 512 << 10;
+
+impl RocksIndex {
+    /// Memory: the index and filter blocks of all files, about 2 bytes for each key.
+    pub(super) fn verify_files(&self, on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
+        let failed = |error| engine_error("verify", &self.dir, &error);
+        let uncached = RocksOptions {
+            block_cache_bytes: 0,
+            ..RocksOptions::default()
+        };
+        let mut options = uncached.build();
+        options.enable_statistics();
+        options.set_max_sequential_skip_in_iterations(u64::MAX);
+        options.set_max_file_opening_threads(1);
+        let flushed = self.flushed().map(|id| id.index);
+        // Fails only if the index is read-only. The second instance keeps all its files open.
+        let is_writable = self.db.disable_file_deletions().is_ok();
+        let mut open = |is_direct| {
+            options.set_use_direct_reads(is_direct);
+            DB::open_for_read_only(&options, &self.dir, false)
+        };
+        // Not every file system supports direct I/O.
+        let opened = open(true).or_else(|_| open(false));
+        if is_writable {
+            self.db.enable_file_deletions().map_err(failed)?;
+        }
+        let db = opened.map_err(failed)?;
+        let mut read_options = ReadOptions::default();
+        read_options.set_readahead_size(READAHEAD_BYTES);
+        // Compactions read the blocks of dropped buckets too.
+        #[expect(deprecated)]
+        read_options.set_ignore_range_deletions(true);
+        let mut rows = db.raw_iterator_opt(read_options);
+        rows.seek_to_first();
+        while let Some((key, value)) = rows.item() {
+            on_read((key.len() + value.len()) as u64);
+            rows.next();
+        }
+        rows.status().map_err(failed)?;
+        let applied = read_state(&self.dir, |key| db.get(key))?.applied;
+        // RocksDB returns no error in these two cases.
+        let reason = if options.get_ticker_count(Ticker::BlockChecksumMismatchCount) > 0 {
+            "checksum mismatch in the filter or the properties of a table file"
+        } else if applied.map(|id| id.index) < flushed {
+            "the manifest lacks a flush"
+        } else {
+            return Ok(());
+        };
+        Err(IndexError::Corruption {
+            file: self.dir.clone(),
+            offset: 0,
+            reason: reason.to_owned(),
+        })
+    }
+}

@@ -1,0 +1,136 @@
+//! Runs a scrub at each `--scrub-interval`, and on request. See `store/gc/scrub.rs`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nezha_api::v1::ScrubStatus;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::node_state::NodeState;
+use nezha_store::LastScrub;
+use nezha_store::gc::scrub;
+
+/// Interval at which the schedule is compared with the clock.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay after a scrub has failed.
+const RETRY_DELAY: Duration = Duration::from_secs(3600);
+/// A scrub works for at least this time, and then sleeps [`PAUSE_FACTOR`] times as long. It so takes a
+/// twentieth of one processor and of the time of any disk, and slows down if clients keep them busy.
+const WORK_TIME: Duration = Duration::from_millis(1);
+const PAUSE_FACTOR: u32 = 19;
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// Runs the scrubs of one node, one at a time.
+pub struct Scrubber {
+    node: Arc<NodeState>,
+    /// Zero: only on request.
+    interval: Duration,
+    /// Without the durable fields, which the marks have.
+    status: Mutex<ScrubStatus>,
+    wake: Notify,
+}
+
+impl Scrubber {
+    /// Creates the scrubber, and starts nothing.
+    pub fn new(node: Arc<NodeState>, interval: Duration) -> Self {
+        Self {
+            node,
+            interval,
+            status: Mutex::default(),
+            wake: Notify::new(),
+        }
+    }
+
+    /// Requests a scrub that starts after this call, and returns its number.
+    pub fn request(&self) -> u64 {
+        let mut status = self.status.lock();
+        status.requested = status.ended + u64::from(status.running) + 1;
+        self.wake.notify_one();
+        status.requested
+    }
+
+    /// Returns the progress of the running scrub, and the result of the last one.
+    pub fn status(&self) -> ScrubStatus {
+        // In this order: a scrub that has ended has recorded its result.
+        let status = self.status.lock().clone();
+        let last = self.node.store.marks().last_scrub();
+        ScrubStatus {
+            last_finished_ms: last.finished_ms,
+            last_corrupt_files: last.corrupt_files,
+            ..status
+        }
+    }
+
+    /// Runs until the runtime ends.
+    pub async fn run(self: Arc<Self>) {
+        loop {
+            let this = self.clone();
+            let delay = self
+                .node
+                .store
+                .executor()
+                .spawn_blocking(move || this.run_if_due());
+            let _ = tokio::time::timeout(delay.await.unwrap_or(RETRY_DELAY), self.wake.notified()).await;
+        }
+    }
+
+    /// Returns the delay until the next call. Blocking.
+    fn run_if_due(&self) -> Duration {
+        let (store, is_scheduled) = (&self.node.store, self.is_scheduled());
+        {
+            let mut status = self.status.lock();
+            if !is_scheduled && status.requested <= status.ended {
+                return CHECK_INTERVAL;
+            }
+            (status.running, status.verified_bytes) = (true, 0);
+        }
+        tracing::info!("scrub started");
+        let (started, interval_start_ms) = (Instant::now(), store.executor().clock_ms());
+        let mut resumed = started;
+        let result = scrub(store, &self.node.raft.identity().peers, &mut |bytes| {
+            self.status.lock().verified_bytes += bytes;
+            if resumed.elapsed() >= WORK_TIME {
+                store
+                    .executor()
+                    .sleep((resumed.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+                resumed = Instant::now();
+            }
+        });
+        let (error, delay) = match result {
+            Ok(corrupt_files) => {
+                let finished_ms = store.executor().clock_ms();
+                store.marks().set_last_scrub(LastScrub {
+                    interval_start_ms,
+                    finished_ms,
+                    corrupt_files,
+                });
+                tracing::info!(
+                    corrupt_files,
+                    seconds = started.elapsed().as_secs_f64(),
+                    "scrub ended"
+                );
+                (String::new(), CHECK_INTERVAL)
+            }
+            Err(error) => {
+                tracing::error!(%error, "scrub failed");
+                (error.to_string(), RETRY_DELAY)
+            }
+        };
+        let mut status = self.status.lock();
+        (status.running, status.error) = (false, error);
+        status.ended += 1;
+        delay
+    }
+
+    /// Whether the interval has passed. Starts it in a new store, and after the clock went back. Blocking.
+    fn is_scheduled(&self) -> bool {
+        let (marks, now_ms) = (self.node.store.marks(), self.node.store.executor().clock_ms());
+        let mut last = marks.last_scrub();
+        if !(1..=now_ms).contains(&last.interval_start_ms) {
+            last.interval_start_ms = now_ms;
+            marks.set_last_scrub(last);
+        }
+        !self.interval.is_zero() && Duration::from_millis(now_ms - last.interval_start_ms) >= self.interval
+    }
+}
