@@ -228,6 +228,14 @@ impl Marks {
     /// Returns the last revision that has replaced a value of which no member has an intact copy.
     pub fn lost_revision(&self) -> Option<u64> {
         let list = self.list.lock();
+        // The history may have older versions of the keys that are still to be written.
+        if list
+            .corrupt_files
+            .iter()
+            .any(|known| !known.missing.keys.is_empty())
+        {
+            return None;
+        }
         let lost = list.corrupt_files.iter().filter(|known| !known.missing.may_exist);
         lost.filter_map(|known| known.missing.replaced_at).max()
     }

@@ -21,6 +21,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
+use super::scrub::{Scrubber, VoterScrubs};
 use crate::config::Config;
 use crate::membership::bootstrap;
 use crate::membership::changes::{MemberChanges, check_node};
@@ -47,6 +48,7 @@ pub struct AutoMembership {
     config_hash: Option<u32>,
     size: Option<Arc<ClusterSize>>,
     changes: Arc<MemberChanges>,
+    scrubs: VoterScrubs,
     node: Arc<NodeState>,
     dialer: Dialer,
     /// Held from the checks of a change until its end.
@@ -59,6 +61,7 @@ impl AutoMembership {
         config: &Config,
         size: Option<Arc<ClusterSize>>,
         changes: Arc<MemberChanges>,
+        scrubber: Arc<Scrubber>,
         node: Arc<NodeState>,
         dialer: Dialer,
     ) -> Self {
@@ -67,6 +70,7 @@ impl AutoMembership {
             config_hash: bootstrap::configured_hash(config),
             size,
             changes,
+            scrubs: VoterScrubs::new(scrubber, dialer.clone()),
             node,
             dialer,
             changing: Mutex::default(),
@@ -115,6 +119,9 @@ impl AutoMembership {
             // No majority depends on a learner. If it had to wait for a lost voter, each would block the
             // other.
             if lost.voter && !planted!("replace-two-at-once") {
+                if request.has_data {
+                    self.scrubs.check(lost, &others).await.map_err(refused)?;
+                }
                 self.check_other_voters(lost, &others).await.map_err(refused)?;
             }
             tracing::warn!(
@@ -313,6 +320,7 @@ impl AutoMembership {
             let refused = |reason: String| errors::invalid_state(name, &reason, None);
             let others = Vec::from_iter(members.iter().filter(|m| m.id != id && !m.node.read_replica));
             check_no_learner(&others).map_err(refused)?;
+            self.scrubs.check(corrupt, &others).await.map_err(refused)?;
             self.check_other_voters(corrupt, &others).await.map_err(refused)?;
         }
         tracing::warn!(id, name, "replacing a member with a corrupt index");

@@ -59,10 +59,18 @@ impl Tasks {
     ) -> Self {
         let lessor = Lessor::new(node.raft.clone(), node.store.clone(), config.election_timeout);
         let member_changes = Arc::new(MemberChanges::new(node.clone()));
-        let auto_membership = AutoMembership::new(config, size, member_changes.clone(), node.clone(), dialer);
+        let scrubber = Arc::new(Scrubber::new(node.clone(), config.scrub_interval));
+        let auto_membership = AutoMembership::new(
+            config,
+            size,
+            member_changes.clone(),
+            scrubber.clone(),
+            node.clone(),
+            dialer,
+        );
         Self {
             gc,
-            scrubber: Arc::new(Scrubber::new(node.clone(), config.scrub_interval)),
+            scrubber,
             lessor: Arc::new(lessor),
             certificates: Arc::new(certificates),
             member_changes,

@@ -1,13 +1,18 @@
 //! Runs a scrub at each `--scrub-interval`, and on request. See `store/gc/scrub.rs`.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nezha_api::v1::ScrubStatus;
+use futures::future::join_all;
+use nezha_api::client::Dialer;
+use nezha_api::v1::{ScrubRequest, ScrubStatus, StatusRequest};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::membership::member_client;
 use crate::node_state::NodeState;
+use crate::raft::{MemberInfo, NodeId};
 use nezha_store::LastScrub;
 use nezha_store::gc::scrub;
 
@@ -20,6 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(3600);
 const WORK_TIME: Duration = Duration::from_millis(1);
 const PAUSE_FACTOR: u32 = 19;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Timeout of the calls to another member.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the scrubs of one node, one at a time.
 pub struct Scrubber {
@@ -132,5 +139,73 @@ impl Scrubber {
             marks.set_last_scrub(last);
         }
         !self.interval.is_zero() && Duration::from_millis(now_ms - last.interval_start_ms) >= self.interval
+    }
+}
+
+/// The scrubs that the leader requests before it replaces a corrupt member. That member deletes its data,
+/// which may include the only intact copy of a record.
+pub(super) struct VoterScrubs {
+    local: Arc<Scrubber>,
+    dialer: Dialer,
+    /// Number of the requested scrub, by the ids of the corrupt member and of the voter.
+    numbers: Mutex<HashMap<(NodeId, NodeId), u64>>,
+}
+
+impl VoterScrubs {
+    pub(super) fn new(local: Arc<Scrubber>, dialer: Dialer) -> Self {
+        let numbers = Mutex::default();
+        Self {
+            local,
+            dialer,
+            numbers,
+        }
+    }
+
+    /// Checks that all `voters` have ended a scrub since the first call for `corrupt`, and starts the missing
+    /// ones. The caller must then check their marks.
+    pub(super) async fn check(&self, corrupt: &MemberInfo, voters: &[&MemberInfo]) -> Result<(), String> {
+        let checks = voters.iter().map(async |voter| {
+            let state = match tokio::time::timeout(CALL_TIMEOUT, self.has_ended(corrupt.id, voter)).await {
+                Ok(Some(true)) => return Ok(()),
+                Ok(Some(false)) => "has not completed it yet",
+                Ok(None) | Err(_) => "does not respond",
+            };
+            let name = &voter.node.name;
+            Err(format!(
+                "a corrupt member is replaced after a scrub of all other voters, and {name} {state}"
+            ))
+        });
+        join_all(checks).await.into_iter().collect()
+    }
+
+    /// Returns `None` if a call fails.
+    async fn has_ended(&self, corrupt: NodeId, voter: &MemberInfo) -> Option<bool> {
+        let (node, mut remote) = (&self.local.node, None);
+        let status = if voter.id == node.node_id {
+            self.local.status()
+        } else {
+            let client = remote.insert(
+                member_client::connect(&self.dialer, &node.raft, voter)
+                    .await
+                    .ok()?,
+            );
+            client
+                .status(StatusRequest::default())
+                .await
+                .ok()?
+                .into_inner()
+                .scrub?
+        };
+        // A voter that has restarted has forgotten the request.
+        let number = self.numbers.lock().get(&(corrupt, voter.id)).copied();
+        if let Some(number) = number.filter(|number| *number <= status.requested) {
+            return Some(status.ended >= number && status.error.is_empty());
+        }
+        let number = match &mut remote {
+            Some(client) => client.scrub(ScrubRequest {}).await.ok()?.into_inner().number,
+            None => self.local.request(),
+        };
+        self.numbers.lock().insert((corrupt, voter.id), number);
+        Some(false)
     }
 }

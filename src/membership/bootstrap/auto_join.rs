@@ -84,6 +84,7 @@ pub async fn establish(
     let formation = Formation::new(dialer, config, initial, node);
     let request = JoinRequest {
         cluster_id: removed.map_or(0, |removed| removed.cluster_id),
+        has_data: removed.is_some(),
         config_hash: configured_hash(config).unwrap_or(0),
         incarnation,
         name: config.name.clone(),

@@ -431,10 +431,19 @@ impl PeerService for PeerServer {
     ) -> Result<Response<peer::ReadRecordResponse>, Status> {
         let from = self.identity.check(request.metadata())?;
         let (super_version, wanted) = (self.running()?.store.super_version(), request.into_inner());
-        let find = move || super_version.find_record(&wanted.key, wanted.log_index, wanted.mod_revision);
-        let Ok(Ok(Some(record))) = self.identity.executor.spawn_blocking(find).await else {
-            return Err(Status::not_found("this member has no intact copy of the record"));
+        let find = move || {
+            let (applied, marks) = (super_version.index().state().applied, super_version.marks());
+            let is_current = applied.is_some_and(|id| id.index >= wanted.log_index) && !marks.is_minority();
+            match super_version.find_record(&wanted.key, wanted.log_index, wanted.mod_revision) {
+                Ok(Some(record)) => Ok(record),
+                // The caller treats the record as lost if all voters return NOT_FOUND.
+                Ok(None) if is_current => Err(Status::not_found("this member no longer has the record")),
+                Err(error) if marks.is_quarantined(&error) => Err(Status::not_found(error.to_string())),
+                _ => Err(Status::unavailable("this member cannot read the record now")),
+            }
         };
+        let found = self.identity.executor.spawn_blocking(find).await;
+        let record = found.map_err(|error| Status::unavailable(error.to_string()))??;
         Ok(self.identity.respond(from, peer::ReadRecordResponse { record }))
     }
 

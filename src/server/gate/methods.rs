@@ -153,7 +153,7 @@ methods! {
         ["/etcdserverpb.Cluster/MemberList"] json ["cluster/member/list"],
         Both, Small, any_user, |list| if list.linearizable { LeaderRead } else { Local };
 
-    // Members request STATUS, GC_STATUS and HASH from each other.
+    // Members request STATUS, GC_STATUS, HASH and SCRUB from each other.
     STATUS(v1::StatusRequest): ["/nezha.v1.MaintenanceService/Status"],
         Both, Small, any_user, |_| Always;
     GC_STATUS(v1::GcStatusRequest): ["/nezha.v1.MaintenanceService/GcStatus"],
@@ -163,7 +163,7 @@ methods! {
     GC_RUN(v1::GcRunRequest): ["/nezha.v1.MaintenanceService/GcRun"],
         Client, Small, root, |_| Always;
     SCRUB(v1::ScrubRequest): ["/nezha.v1.MaintenanceService/Scrub"],
-        Client, Small, root, |_| Always;
+        Both, Small, root, |_| Always;
     GC_PAUSE(v1::GcPauseRequest): ["/nezha.v1.MaintenanceService/GcPause"],
         Client, Small, root, |_| Always;
     GC_RESUME(v1::GcResumeRequest): ["/nezha.v1.MaintenanceService/GcResume"],

@@ -1,13 +1,11 @@
 //! Verifies the checksums of all files of an open store, with the same functions as `kvd check`.
 
-use std::io;
-
 use nezha_vlog::inspect::{Item, walk_segment};
 use nezha_vlog::{SegmentId, record_len};
-use rustix::io::Errno;
 
 use super::repair::is_in_use;
 use crate::data_dir::Peers;
+use crate::read::super_version::unreadable_as_corruption;
 use crate::{Store, StoreError, SuperVersion};
 
 /// Verifies the files that exist at the call, and returns the number of corrupt ones. Marks segments and
@@ -96,24 +94,4 @@ fn verify_segment(
         _ => on_read(0),
     });
     first.and(walked).map_err(|error| StoreError::log(log_dir, error))
-}
-
-/// Converts the errors of a bad sector, and of a truncated or missing file. A repair replaces these too.
-fn unreadable_as_corruption(error: StoreError) -> StoreError {
-    match error {
-        StoreError::Log(nezha_vlog::Error::Io { path, source, .. })
-        | StoreError::Values(nezha_gc::Error::Io { path, source, .. })
-            if matches!(
-                source.kind(),
-                io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof
-            ) || Errno::from_io_error(&source) == Some(Errno::IO) =>
-        {
-            StoreError::Corruption {
-                file: path,
-                offset: 0,
-                reason: source.to_string(),
-            }
-        }
-        other => other,
-    }
 }

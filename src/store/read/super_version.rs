@@ -1,6 +1,7 @@
 //! The pinned read state of a store.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -8,6 +9,7 @@ use nezha_gc::plan::KeyRange;
 use nezha_gc::{ValueSegment, ValueSegments};
 use nezha_vlog::{Log, SegmentBytes, SegmentId, encode_record};
 use parking_lot::Mutex;
+use rustix::io::Errno;
 
 use crate::error::StoreError;
 use crate::history::HistoryReader;
@@ -154,7 +156,7 @@ impl SuperVersion {
         } else {
             self.values_result(self.values.try_read_value(at, key, log_index))
         };
-        match read {
+        match read.map_err(unreadable_as_corruption) {
             Err(StoreError::Corruption { .. }) => Ok(None),
             read => read,
         }
@@ -175,7 +177,9 @@ impl SuperVersion {
         segment: SegmentId,
         read: impl FnOnce() -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        read().inspect_err(|error| self.marks.record(Some(segment), error))
+        read()
+            .map_err(unreadable_as_corruption)
+            .inspect_err(|error| self.marks.record(Some(segment), error))
     }
 
     fn log_result<T>(&self, read: Result<T, nezha_vlog::Error>) -> Result<T, StoreError> {
@@ -247,5 +251,23 @@ impl SuperVersion {
         self.values
             .get(segment)
             .map(|segment| segment.summary().record_bytes)
+    }
+}
+
+/// Converts the errors of a bad sector, and of a truncated or missing file. A repair replaces these too.
+pub(crate) fn unreadable_as_corruption(error: StoreError) -> StoreError {
+    match error {
+        StoreError::Log(nezha_vlog::Error::Io { path, source, .. })
+        | StoreError::Values(nezha_gc::Error::Io { path, source, .. })
+            if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof)
+                || Errno::from_io_error(&source) == Some(Errno::IO) =>
+        {
+            StoreError::Corruption {
+                file: path,
+                offset: 0,
+                reason: source.to_string(),
+            }
+        }
+        other => other,
     }
 }

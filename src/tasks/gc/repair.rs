@@ -33,8 +33,8 @@ impl GcWorker {
 
     /// Makes one attempt for each corrupt segment that is due.
     pub(super) async fn repair_segments(self: &Arc<Self>) {
+        let (started, mut failed) = (Instant::now(), Vec::new());
         for id in self.due_repairs().await {
-            let started = Instant::now();
             if self.state().paused {
                 return;
             }
@@ -48,9 +48,13 @@ impl GcWorker {
                 Ok(false) => {}
                 Err(error) => tracing::warn!(%error, segment = %id, "repair failed, retrying"),
             }
-            let pause = (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
-            self.state().repairs.insert(id, Instant::now() + pause);
+            failed.push(id);
         }
+        // One pause for all segments, so that other jobs also run if many repairs fail.
+        let due = Instant::now() + (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
+        self.state()
+            .repairs
+            .extend(failed.into_iter().map(|id| (id, due)));
     }
 
     /// Clears the marks whose cause is gone, and returns the corrupt segments whose repair is due.

@@ -61,6 +61,12 @@ async fn run_until(node: &Node, args: &[&str], code: i32) -> String {
     .await
 }
 
+async fn run_on_all(cluster: &Cluster, args: &[&str]) {
+    for node in &cluster.nodes {
+        run_until(node, args, 0).await;
+    }
+}
+
 /// Flips a bit in the header, the key or the value of the record of key `n`.
 fn flip_record(node: &Node, seed: u64, n: usize, rng: &mut StdRng) {
     let (files, value) = (
@@ -129,6 +135,7 @@ fn all_members_repair_their_records_from_each_other() {
         for _ in 0..2 {
             let mut keys = Vec::from_iter(0..VALUES);
             keys.shuffle(&mut rng);
+            run_on_all(&cluster, &["gc", "pause"]).await;
             for (i, node) in cluster.nodes.iter().enumerate() {
                 // Some records have only one intact copy.
                 for n in &keys[i * 3..i * 3 + 5] {
@@ -136,6 +143,7 @@ fn all_members_repair_their_records_from_each_other() {
                 }
             }
             let flipped = Instant::now();
+            run_on_all(&cluster, &["gc", "resume"]).await;
             for node in &cluster.nodes {
                 run_until(node, &["scrub", "--no-wait"], 0).await;
                 assert_serves(node, seed, keys[..11].iter().copied()).await;
@@ -182,9 +190,11 @@ fn a_lost_value_is_named_and_a_write_ends_the_problem() {
     let seed = seed("a_lost_value_is_named_and_a_write_ends_the_problem", 1);
     let (mut cluster, mut rng) = (start(seed, |_| {}), rng(seed, 0));
     block_on(async {
+        run_on_all(&cluster, &["gc", "pause"]).await;
         for node in &cluster.nodes {
             (0..2).for_each(|n| flip_record(node, seed, n, &mut rng));
         }
+        run_on_all(&cluster, &["gc", "resume"]).await;
         let output = run_until(&cluster.nodes[0], &["scrub"], 8).await;
         assert!(output.contains(&key(0)) && output.contains(&key(1)), "{output}");
         for node in &cluster.nodes {
@@ -253,8 +263,7 @@ fn a_member_replaces_itself_only_while_the_others_are_intact() {
         let other = cluster.nodes[1].conn();
         other.gc_pause().await.unwrap();
         flip_record(&cluster.nodes[1], seed, 0, &mut rng);
-        assert_serves(&cluster.nodes[1], seed, 0..1).await;
-
+        // No read finds this record: only the scrub that the leader requests.
         flip_file(&cluster.nodes[2], "index/CURRENT", &mut rng);
         let output = run_until(&cluster.nodes[2], &["scrub"], 8).await;
         assert!(output.contains("cannot be repaired. Next:"), "{output}");
@@ -266,7 +275,6 @@ fn a_member_replaces_itself_only_while_the_others_are_intact() {
         // The same for a member that cannot start.
         other.gc_pause().await.unwrap();
         flip_record(&cluster.nodes[1], seed, 0, &mut rng);
-        assert_serves(&cluster.nodes[1], seed, 0..1).await;
         cluster.nodes[2].stop();
         flip_file(&cluster.nodes[2], "./PEERS", &mut rng);
         cluster.nodes[2].start();

@@ -25,7 +25,7 @@ impl MaintenanceHandler {
             } else if missing.count == 0 {
                 "The member repairs the file automatically, unless gc is paused or the disk is full"
             } else if missing.may_exist {
-                "No reachable member has an intact value. Next: start the other members"
+                "No reachable member has an intact value. Next: start the other members, or remove lost ones"
             } else if missing.keys.is_empty() {
                 "A value of the history is lost. The leader compacts the history automatically"
             } else {
