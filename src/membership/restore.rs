@@ -12,7 +12,7 @@ use nezha_api::log::request::Request;
 use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
 use nezha_backup::{BackupError, BackupFile, Catalog, Item, RestorePoint, Target};
-use nezha_store::{StoreError, command};
+use nezha_store::{StoreError, command, log_position};
 use nezha_vlog::{Entry, Payload};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -136,7 +136,7 @@ impl<'a> BackupReader<'a> {
     /// Checks that the store has the state that the cluster had at the `end` of the file, and starts the next
     /// file.
     fn end_file(&mut self, store: &OfflineStore, end: LogPosition) -> Result<(), RestoreError> {
-        let found = store.store.index().state().position(end.cluster_id, end.time_ms);
+        let found = log_position(&store.store.index().state(), end.cluster_id, end.time_ms);
         if found != end {
             return Err(self.corrupt(format!("it restores {found:?}, but the cluster had {end:?}")));
         }

@@ -56,7 +56,7 @@ pub use index::consistency::{Inconsistency, LogFacts, check_order, check_segment
 pub use marks::{CorruptFile, Difference, LastScrub, Marks};
 pub use read::super_version::SuperVersion;
 pub use read::value_reader::{ValueReader, ValueRow};
-pub use snapshot::export::{export, export_with_hash};
+pub use snapshot::export::{export, export_with_hash, log_position};
 pub use snapshot::import::SnapshotImport;
 pub use snapshot::pins::{SnapshotPin, SnapshotPins};
 pub use snapshot::stager::StagedSnapshot;

@@ -248,7 +248,10 @@ impl Catalog {
             if name != chain && !is_newest && files.iter().all(is_old) {
                 obsolete.extend(files);
             } else if let Some(kept) = files.iter().rfind(|file| file.is_snapshot() && is_old(file)) {
-                obsolete.extend(files.iter().filter(|file| file.end().index < kept.end().index));
+                // A restarted backup continues at the last log file, which may precede the snapshot.
+                let last_log = files.iter().rfind(|file| !file.is_snapshot()).unwrap_or(kept);
+                let first_index = kept.end().index.min(last_log.end().index);
+                obsolete.extend(files.iter().filter(|file| file.end().index < first_index));
             }
         }
         obsolete.sort_by_key(|file| !file.is_snapshot());

@@ -103,3 +103,11 @@ fn a_newer_chain_without_a_snapshot_is_reported() {
     assert_eq!(catalog("a1 a1-4 b6-9").missing_files().len(), 1);
     assert_eq!(plan("a1 a1-4 b6-9 c12", End), "c12");
 }
+
+#[test]
+fn retention_keeps_the_last_log_file() {
+    assert_eq!(
+        names(catalog("a1 a1-3 a3-4 a6").obsolete_files(99, "a")),
+        "a1 a1-3"
+    );
+}

@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nezha_api::v1::LogPosition;
 use nezha_vlog::encode_record;
 
 use super::format::{Change, FrameWriter, Item, KeyMeta, Row};
@@ -73,6 +74,21 @@ pub fn export_with_hash(
     };
     let hash = hash_view(super_version, &*view, &everything, is_canceled).map_err(io::Error::other)?;
     Ok([&hash.digest[..], &checksum.to_le_bytes()].concat().into())
+}
+
+/// Returns the position of a state in a backup.
+pub fn log_position(state: &AppliedState, cluster_id: u64, time_ms: u64) -> LogPosition {
+    let applied = state.applied.unwrap_or_default();
+    LogPosition {
+        cluster_id,
+        term: applied.term,
+        index: applied.index,
+        revision: state.revision,
+        keys: state.keys,
+        live_bytes: state.live_bytes,
+        // The member may have a slow clock, or may have needed time to catch up.
+        time_ms: time_ms.max(state.history.time_ms),
+    }
 }
 
 /// Returns the checksum of the snapshot.

@@ -2,10 +2,9 @@
 //! reports the age of the newest backup, also after a restart.
 
 use nezha_api::log::BackupProgress;
-use nezha_api::v1::LogPosition;
 
 use super::row::{self, Row, SystemBatch};
-use crate::index::{AppliedState, Index, IndexError};
+use crate::index::{Index, IndexError};
 
 /// Maximum number of continuous backups for which the log is kept.
 const CHAINS_MAX: usize = 8;
@@ -53,23 +52,6 @@ impl Backups {
     /// Whether a continuous backup has ever run. It may continue after any pause.
     pub fn has_chain(&self) -> bool {
         !self.chains.is_empty()
-    }
-}
-
-impl AppliedState {
-    /// Returns the position of this state in a backup.
-    pub fn position(&self, cluster_id: u64, time_ms: u64) -> LogPosition {
-        let applied = self.applied.unwrap_or_default();
-        LogPosition {
-            cluster_id,
-            term: applied.term,
-            index: applied.index,
-            revision: self.revision,
-            keys: self.keys,
-            live_bytes: self.live_bytes,
-            // The member may have a slow clock, or may have needed time to catch up.
-            time_ms: time_ms.max(self.history.time_ms),
-        }
     }
 }
 

@@ -11,7 +11,7 @@ use nezha_api::v1::{
     GetPositionRequest, GetPositionResponse, LogPosition, ReadLogRequest, ReadLogResponse,
     ReadSnapshotRequest, ReadSnapshotResponse, RecordBackupRequest, RecordBackupResponse,
 };
-use nezha_store::{StoreError, command};
+use nezha_store::{StoreError, command, log_position};
 use tonic::Status;
 
 use super::kv::KvHandler;
@@ -57,12 +57,7 @@ impl BackupHandler {
     ) -> Reply<GetPositionResponse> {
         let time_ms = self.catch_up(&call).await?;
         let (header, log) = (self.node.local_header(), self.node.store.log());
-        let position = self
-            .node
-            .store
-            .index()
-            .state()
-            .position(header.cluster_id, time_ms);
+        let position = log_position(&self.node.store.index().state(), header.cluster_id, time_ms);
         // The term differs if all members were started from older copies of their disks.
         let is_in_log = |after: &LogPosition| {
             after.cluster_id == position.cluster_id && after.index <= position.index && {
@@ -103,7 +98,7 @@ impl BackupHandler {
         let (transfer_id, state) = self.transfers.start().await?;
         Ok(Admitted::from(ReadSnapshotResponse {
             transfer_id,
-            position: Some(state.position(header.cluster_id, time_ms)),
+            position: Some(log_position(&state, header.cluster_id, time_ms)),
             estimated_bytes: state.live_bytes + state.keys * FRAME_OVERHEAD_BYTES + state.history.bytes(),
             header: Some(header),
             ..ReadSnapshotResponse::default()
