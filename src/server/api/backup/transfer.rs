@@ -163,7 +163,8 @@ impl Transfers {
                 if !last.state_hash.is_empty() {
                     return Ok(last);
                 }
-                limiter.consume(last.chunk.len() as u64);
+                // Half the rate of a lagging member, because a snapshot need not overtake the writes.
+                limiter.consume(2 * last.chunk.len() as u64);
             }
             let wrong_offset = || errors::invalid_request("offset", "is not that of the next chunk");
             let _ = responder.send(
