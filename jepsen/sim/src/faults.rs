@@ -149,6 +149,13 @@ impl Runner<'_> {
                 if self.alive[position] {
                     self.count_fault(name);
                     self.may_exit[position] = true;
+                    self.recorder.fault(nezha_checker::history::Fault {
+                        kind: name.to_owned(),
+                        members: vec![self.hosts[position].name.clone()],
+                        detail: String::new(),
+                        began: 0,
+                        ended: None,
+                    });
                     self.hosts[position]
                         .disk()
                         .inject(*operation, *skip, InjectedError::Eio);

@@ -111,9 +111,12 @@ fn all_commands_work_with_a_bucket() {
         chain.run("list", USAGE);
         let mut first = chain.start("run");
         chain.wait_revision(&first, 1);
+        let logged = put(node, "after the snapshot").await;
         file.run("save", 0);
         file.run("save", USAGE);
         file.assert_restores(&cluster).await;
+        // A chain without a log file is not continued.
+        chain.wait_revision(&first, logged);
 
         if std::env::var_os("NEZHA_TEST_ALL").is_some() {
             server.kill().unwrap();

@@ -55,7 +55,8 @@ pub fn log_files(dir: &Path) -> Vec<PathBuf> {
 /// Searches the files for the given bytes.
 pub fn find(files: &[PathBuf], bytes: &[u8]) -> Option<Spot> {
     files.iter().find_map(|file| {
-        let content = std::fs::read(file).unwrap();
+        // A running node may have deleted an obsolete file.
+        let content = std::fs::read(file).ok()?;
         // The first eight bytes are rare, so a search for them alone is fast.
         let starts = content
             .windows(8)

@@ -180,9 +180,9 @@ fn a_corrupt_record_is_read_from_others_and_marked_until_it_is_repaired() {
     let value = corruption::value(seed, &key);
     block_on(async {
         let at = cluster.leader().await;
-        find(&log_files(&cluster.nodes[at].dir), &value).unwrap().flip();
         let conn = cluster.nodes[at].conn();
         conn.gc_pause().await.unwrap();
+        find(&log_files(&cluster.nodes[at].dir), &value).unwrap().flip();
         assert!(conn.get(&key).await.unwrap().value == value);
         eventually("another leader", SERVING_PATIENCE, || async {
             (cluster.leader().await != at)

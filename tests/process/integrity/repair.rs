@@ -124,6 +124,14 @@ async fn wait_intact(cluster: &Cluster, at: usize) {
             .ok_or(output + &members)
     })
     .await;
+    // A reader may pin a file after its repair, and `kvd check` would report it.
+    let conn = cluster.nodes[at].conn();
+    eventually("the deletion of repaired files", SERVING_PATIENCE, || async {
+        let pins = retry("a status", || conn.gc_status()).await.pins;
+        let is_deleted = pins.iter().all(|pin| pin.reason != "read");
+        is_deleted.then_some(()).ok_or(format!("{pins:?}"))
+    })
+    .await;
 }
 
 #[test]

@@ -12,7 +12,9 @@ pub(crate) fn check(history: &History, options: &Options) -> Findings {
     let mut findings = Findings::new("corruption", options);
     let mut check_error = |why: &str, ended: Option<u64>, position: Option<usize>| {
         let explains = |fault: &Fault| {
-            CORRUPTING_FAULTS.contains(&fault.kind.as_str())
+            // kvd reports a read that fails with EIO as corruption.
+            let is_injected_eio = fault.kind == "eio" && why.contains("(os error 5)");
+            (is_injected_eio || CORRUPTING_FAULTS.contains(&fault.kind.as_str()))
                 && ended.is_none_or(|ended| fault.began <= ended)
                 && fault
                     .members
