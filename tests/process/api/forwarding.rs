@@ -33,6 +33,7 @@ async fn call<A: Message + Default + 'static>(
 fn is_local(path: &str) -> bool {
     let services = ["Maintenance", "PipelineService", "etcdserverpb.Cluster"];
     let reads = ["/Get", "/Scan", "/Range", "/Txn", "/Versions", "/RevisionAt"];
+    let backup_reads = ["/GetPosition", "/ReadSnapshot", "/ReadLog"];
     let auth_reads = [
         "/Authenticate",
         "/AuthStatus",
@@ -43,7 +44,11 @@ fn is_local(path: &str) -> bool {
         "/Can",
     ];
     services.iter().any(|service| path.contains(service)) && !path.ends_with("/Alarm")
-        || reads.iter().chain(&auth_reads).any(|read| path.ends_with(read))
+        || reads
+            .iter()
+            .chain(&auth_reads)
+            .chain(&backup_reads)
+            .any(|read| path.ends_with(read))
 }
 
 fn needs_leader(result: &Result<(), Status>) -> bool {
