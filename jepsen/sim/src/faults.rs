@@ -54,6 +54,18 @@ impl Runner<'_> {
         *self.ran.faults.entry(name.to_owned()).or_default() += 1;
     }
 
+    /// Records that the disk of a member may return EIO. It also does so between a power cut at a call and
+    /// the end of the process.
+    pub(crate) fn expect_eio(&mut self, position: usize) {
+        self.recorder.fault(nezha_checker::history::Fault {
+            kind: "eio".to_owned(),
+            members: vec![self.hosts[position].name.clone()],
+            detail: String::new(),
+            began: 0,
+            ended: Some(0),
+        });
+    }
+
     pub(crate) fn inject(&mut self, fault: &Fault) {
         let name = fault.name();
         match fault {
@@ -73,6 +85,7 @@ impl Runner<'_> {
                 let position = self.resolve(*target);
                 if self.alive[position] {
                     self.count_fault(name);
+                    self.expect_eio(position);
                     self.hosts[position].power_cut_at(*point);
                 }
             }
@@ -149,13 +162,7 @@ impl Runner<'_> {
                 if self.alive[position] {
                     self.count_fault(name);
                     self.may_exit[position] = true;
-                    self.recorder.fault(nezha_checker::history::Fault {
-                        kind: name.to_owned(),
-                        members: vec![self.hosts[position].name.clone()],
-                        detail: String::new(),
-                        began: 0,
-                        ended: None,
-                    });
+                    self.expect_eio(position);
                     self.hosts[position]
                         .disk()
                         .inject(*operation, *skip, InjectedError::Eio);
@@ -288,6 +295,7 @@ impl Runner<'_> {
             if !self.is_healed && self.rng.random_ratio(1, 2) {
                 let position = self.hosts.len() - 1;
                 let point = plan::power_cut_point(&mut self.rng);
+                self.expect_eio(position);
                 self.hosts[position].power_cut_at(point);
             }
         }

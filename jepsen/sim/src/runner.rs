@@ -291,6 +291,7 @@ impl<'a> Runner<'a> {
             1 | 2 => plan::rare_power_cut_point(&mut self.rng),
             _ => return,
         };
+        self.expect_eio(position);
         self.hosts[position].power_cut_at(point);
     }
 
