@@ -35,7 +35,7 @@ export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
 help:
 	@echo "make run          build and run a three-node cluster on 127.0.0.1 (DATA_DIR, CLIENT_PORT, PEER_PORT)"
-	@echo "make up           build the image and run a three-node cluster in containers (docs/quickstart.md)"
+	@echo "make up           build the image and run three nodes in containers (docs/using/quickstart.md)"
 	@echo "make down         remove the containers and keep their data, unless VOLUMES=delete"
 	@echo "make restore      like make up, with the data of the backup NEZHA_BACKUP (KVD_RESTORE_AT, KVD_RESTORE_REVISION)"
 	@echo "make check        run lints and unit tests; needs neither root nor Docker"

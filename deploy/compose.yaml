@@ -29,7 +29,7 @@ x-node: &node
 
 x-cluster: &cluster
   KVD_INITIAL_CLUSTER: n1=n1.peers:7380,n2=n2.peers:7380,n3=n3.peers:7380
-  # Encrypts the connections between members. docs/security.md describes certificates, which also authenticate them.
+  # Encrypts the connections between members. Certificates also authenticate them: docs/operating/security.md.
   KVD_PEER_AUTO_TLS: "true"
   # Only the members and this machine reach the network `peers`.
   KVD_INSECURE: "true"
@@ -67,7 +67,8 @@ services:
     networks: {clients: {}, peers: {aliases: [n3.peers]}}
     volumes: ["n3:/data"]
 
-  # Replaces a permanently lost member, as in docs/recovery.md. Add it with the addresses below, and then run:
+  # Replaces a permanently lost member, as in docs/operating/recovery.md.
+  # Add it with the addresses below, and then run:
   # compose.sh --profile spare up --detach --no-deps n4
   n4:
     <<: *node

@@ -271,7 +271,7 @@ def postgresql(section, options):
 def kubernetes(section, options):
     section.run("python3", "-B", "deploy/test/manifests_test.py")
     section.run("tests/kubernetes/run.py", *(["--all"] if options.all else []))
-    if section.can_run("commands of docs/kubernetes.md", machine.ISOLATION, machine.ETCD):
+    if section.can_run("commands of docs/using/control-plane.md", machine.ISOLATION, machine.ETCD):
         section.run("deploy/test/docs_test.py", "kubernetes")
 
 
@@ -282,7 +282,7 @@ def pods(section, options):
 
 def docs(section, options):
     for page in ("security", "recovery"):
-        if section.can_run(f"commands of docs/{page}.md", machine.ISOLATION):
+        if section.can_run(f"commands of docs/operating/{page}.md", machine.ISOLATION):
             section.run("deploy/test/docs_test.py", page)
     with IMAGES:
         section.run("deploy/test/docs_test.py", "local")

@@ -1,4 +1,5 @@
-# All settings, for `kubectl apply -k` and for Helm. docs/kubernetes.md describes the installation. Kustomize rejects empty values.
+# All settings, for `kubectl apply -k` and for Helm.
+# docs/operating/kubernetes.md describes the installation. Kustomize rejects empty values.
 
 # The image, and thereby the version of Nezha.
 image: nezha:dev
@@ -8,13 +9,14 @@ image: nezha:dev
 # Number of members: 3, 5 or 7. The leader adds and removes members when it changes.
 replicas: 3
 
-# kvd uses a quarter of the memory limit for its index cache: see docs/reference/limits.md. A CPU limit would delay heartbeats and commits.
+# kvd uses a quarter of the memory limit for its index cache: see docs/using/limits.md.
+# A CPU limit would delay heartbeats and commits.
 resources:
   requests: {cpu: 250m, memory: 2Gi}
   limits: {memory: 2Gi}
 
 # The volume claim of each member. Add storageClassName to select a class other than the default one. Kubernetes rejects a change
-# after the installation: see "Scale" in docs/kubernetes.md.
+# after the installation: see "Scale" in docs/operating/kubernetes.md.
 volume:
   accessModes: [ReadWriteOnce]
   resources:

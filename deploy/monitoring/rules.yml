@@ -1,4 +1,5 @@
-# Alerts for a cluster. docs/monitoring.md explains what to do. The job in Prometheus must have the name `nezha`.
+# Alerts for a cluster. docs/operating/monitoring.md explains what to do.
+# The job in Prometheus must have the name `nezha`.
 
 groups:
   - name: nezha

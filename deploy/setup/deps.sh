@@ -125,7 +125,7 @@ install_h2load() {
     install_packages
 }
 
-# For docs/postgresql.md and tests/postgresql/. Patroni comes from PyPI: Debian 12 has only version 3.0.
+# For docs/using/postgresql.md and tests/postgresql/. Patroni comes from PyPI: Debian 12 has only version 3.0.
 install_postgresql() {
     local patroni=$target/patroni
     need postgresql exists "/usr/lib/postgresql/*/bin/postgres"
@@ -169,7 +169,7 @@ install_seaweedfs() (
     mkdir -p "$target" && ln -sfT "$folder" "$target/seaweedfs"
 )
 
-# For docs/kubernetes.md, tests/kubernetes/ and tests/kubernetes/bench.py. Links target/kubernetes to
+# For docs/using/control-plane.md, tests/kubernetes/ and tests/kubernetes/bench.py. Links target/kubernetes to
 # $KUBERNETES_DIR, or to an installation in the cache. Debian has no package of the API server.
 install_kubernetes() (
     folder=${KUBERNETES_DIR:-$cache/kubernetes-$KUBERNETES_VERSION}
@@ -192,7 +192,7 @@ install_kubernetes() (
     fi
     need openssl has openssl
     if is_root; then
-        # For docs/kubernetes.md, and for the real node of tests/kubernetes/node/.
+        # For docs/operating/kubernetes.md, and for the real node of tests/kubernetes/node/.
         need jq has jq
         need containerd has containerd
         need containernetworking-plugins exists /usr/lib/cni/bridge

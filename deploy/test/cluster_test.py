@@ -235,7 +235,7 @@ class Test:
         self.fault("all are stopped and started", OTHER_MS, lambda: docker("start", *ids))
 
     def back_up(self):
-        """Runs the continuous backup under load. The commands of docs/quickstart.md test the restore."""
+        """Runs the continuous backup under load. docs/using/quickstart.md tests the restore."""
         shutil.rmtree(self.backup, ignore_errors=True)
         run("install", "-d", "-m", "0700", "-o", hardening.USER, self.backup)
         self.cluster.compose("--profile", "backup", "up", "--detach", "backup")

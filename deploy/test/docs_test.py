@@ -24,22 +24,26 @@ from engine import COMPOSE, EVERYTHING, ROOT, Failed, require, run
 
 # The files, or their sections, by what their commands need. Each one has its own shell.
 GROUPS = {
-    "local": ["docs/quickstart.md#without-containers", "docs/history.md", "docs/watches.md"],
-    "containers": ["docs/quickstart.md#with-containers", "docs/failures.md"],
-    "recovery": ["docs/recovery.md"],
-    "security": ["docs/security.md"],
-    "postgresql": ["docs/postgresql.md"],
-    "kubernetes": ["docs/kubernetes.md#kubernetes-on-nezha"],
-    "pods": ["docs/kubernetes.md#nezha-on-kubernetes"],
+    "local": [
+        "docs/using/quickstart.md#without-containers",
+        "docs/using/history.md",
+        "docs/using/watches.md",
+    ],
+    "containers": ["docs/using/quickstart.md#with-containers", "docs/operating/failures.md"],
+    "recovery": ["docs/operating/recovery.md"],
+    "security": ["docs/operating/security.md"],
+    "postgresql": ["docs/using/postgresql.md"],
+    "kubernetes": ["docs/using/control-plane.md"],
+    "pods": ["docs/operating/kubernetes.md"],
 }
-# These parts run with their own network. The values are the commands that isolate the shell. The first
-# section of docs/kubernetes.md has this command in its text.
+# These parts run with their own network. The values are the commands that isolate the shell.
+# docs/using/control-plane.md has this command in its text.
 ISOLATED = {
-    "docs/recovery.md": [ROOT / "tests/isolate.sh"],
-    "docs/security.md": [ROOT / "tests/isolate.sh"],
-    "docs/postgresql.md": [ROOT / "tests/postgresql/isolate.sh"],
-    "docs/kubernetes.md#kubernetes-on-nezha": [],
-    "docs/kubernetes.md#nezha-on-kubernetes": [ROOT / "tests/kubernetes/node/run.py", "--"],
+    "docs/operating/recovery.md": [ROOT / "tests/isolate.sh"],
+    "docs/operating/security.md": [ROOT / "tests/isolate.sh"],
+    "docs/using/postgresql.md": [ROOT / "tests/postgresql/isolate.sh"],
+    "docs/using/control-plane.md": [],
+    "docs/operating/kubernetes.md": [ROOT / "tests/kubernetes/node/run.py", "--"],
 }
 # `make build` keeps the existing programs. If a command fails, the shell prints the end of the logs.
 ISOLATED_PREAMBLE = """make() { command make --old-file=build "$@"; }
@@ -205,8 +209,8 @@ def main():
     for file in GROUPS[group]:
         clean_up(group)
         began = time.monotonic()
-        # docs/failures.md needs a running cluster. The other files start their own.
-        if file == "docs/failures.md":
+        # docs/operating/failures.md needs a running cluster. The other files start their own.
+        if file == "docs/operating/failures.md":
             run("make", "up", cwd=ROOT, env=ENV, timeout=300)
         try:
             commands = run_file(file, text_of(file))

@@ -463,7 +463,7 @@ fn check_majority(others: &[&MemberInfo]) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the other voters are not a majority: {remaining} of {all}. Next: see docs/recovery.md"
+        "the other voters are not a majority: {remaining} of {all}. Next: see docs/operating/recovery.md"
     ))
 }
 

@@ -152,7 +152,7 @@ impl Comparison {
             .collect();
         let consequence = if is_minority {
             "they are the majority, so this member serves no reads. Next: replace this member, see \
-             docs/recovery.md"
+             docs/operating/recovery.md"
         } else {
             "no majority shows which are correct. Next: keep all data directories, start all members, and \
              run `kvctl check replicas`"

@@ -71,8 +71,8 @@ def run_fixed(servers, against_itself):
             # Further steps would also wait for messages that do not arrive.
             return [f"{name}: {failure}", *problems]
     if not against_itself:
-        if table() not in (ROOT / "docs/etcd.md").read_text():
-            problems.append("docs/etcd.md does not contain the table of differences; --table prints it")
+        if table() not in (ROOT / "docs/using/etcd.md").read_text():
+            problems.append("docs/using/etcd.md does not contain the table of differences; --table prints it")
         for name, call in CRASHES:
             check(name, *call, [None, servers[1].call(*call)])
         problems += [f"no call shows this difference: {what}" for what in comparison.unused()]

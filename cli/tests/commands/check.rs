@@ -68,7 +68,7 @@ fn the_first_key_that_differs_is_named() {
         assert_eq!(
             words[0],
             "The replicas are inconsistent: keys and values of n3 differ from the majority. Stop n3, and \
-             see docs/recovery.md."
+             see docs/operating/recovery.md."
         );
         assert_eq!(results(&words), ["majority", "majority", "differs"]);
         let last = format!("First key that differs: {key} (present on n1, n2, missing on n3)");

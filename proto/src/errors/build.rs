@@ -236,7 +236,7 @@ pub fn data_corrupt(node: &str, file: &str, offset: u64, reason: &str) -> Status
     metadata.insert(field::OFFSET.into(), offset.to_string());
     let text = format!(
         "{node}: {file} is corrupt at offset {offset}: {reason}; \
-         run `kvctl status`, and see docs/recovery.md"
+         run `kvctl status`, and see docs/operating/recovery.md"
     );
     Status::with_error_details(
         Reason::DataCorrupt.code(),

@@ -135,7 +135,7 @@ impl Authority {
     ///
     /// Errors: one file is missing or invalid; the CA expires before `needed_until`.
     pub fn open(dir: &Path, needed_until: SystemTime) -> Result<Self, TlsError> {
-        const NEW_CA: &str = "create a new CA in another --dir (docs/security.md)";
+        const NEW_CA: &str = "create a new CA in another --dir (docs/operating/security.md)";
         let (cert, key) = (dir.join("ca.pem"), dir.join("ca-key.pem"));
         if !cert.exists() && !key.exists() {
             // Revocation lists refer to a CA by name, so its successor needs another one.

@@ -193,7 +193,7 @@ async fn send_to_leader(
     }
     Err(format!(
         "no leader has responded. Next: start the other members; if a majority has lost its data, see \
-         docs/recovery.md. Errors: {}",
+         docs/operating/recovery.md. Errors: {}",
         problems.join("; ")
     ))
 }

@@ -172,7 +172,7 @@ impl<'a> Formation<'a> {
         if let Some(caller) = &*self.node.caller.borrow() {
             return Err(Obstacle::Exists(format!(
                 "the member at {caller} has data of the cluster. Next: restore the data of this node, or \
-                 see docs/recovery.md; for an empty cluster, stop that member and restart this node"
+                 see docs/operating/recovery.md; for an empty cluster, stop that member and restart this node"
             )));
         }
         if cluster_ids.len() > 1 {

@@ -51,7 +51,7 @@ fn stop(store: &Store, ours: nezha_vlog::LogId, theirs: nezha_vlog::LogId) -> St
     let text = format!(
         "log conflict: entry {ours} is committed here, but the leader has entry {theirs}. Other members \
          have lost acknowledged writes. Keep this data directory: it may have the only copy. Next: see \
-         docs/recovery.md"
+         docs/operating/recovery.md"
     );
     tracing::error!("{text}");
     crate::platform::exit(store.executor(), EXIT_CONFLICT);

@@ -9,7 +9,7 @@ fn the_minimum_version_of_rust_is_the_same_everywhere() {
     let version = package.unwrap().rust_version.as_ref().unwrap();
     let version = format!("{}.{}", version.major, version.minor);
     for (file, text) in [
-        ("docs/quickstart.md", format!("Rust {version} or newer")),
+        ("docs/using/quickstart.md", format!("Rust {version} or newer")),
         ("README.md", format!("Rust {version} or newer")),
         ("deploy/setup/deps.sh", format!("Rust {version} or newer")),
         ("deploy/Dockerfile", format!("rust:{version}-")),

@@ -1,4 +1,4 @@
-"""An S3 server on the node, for backups. The commands of docs/kubernetes.md use the same settings."""
+"""An S3 server on the node, for backups. docs/operating/kubernetes.md uses the same settings."""
 
 import json
 import socket

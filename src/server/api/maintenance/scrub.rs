@@ -21,7 +21,7 @@ impl MaintenanceHandler {
             let (is_of_index, missing) = (marks.is_of_index(&found), found.missing);
             let advice = if is_of_index {
                 "The index cannot be repaired. Next: if the other members have no errors, replace this one \
-                 (docs/recovery.md); --auto-membership does so automatically"
+                 (docs/operating/recovery.md); --auto-membership does so automatically"
             } else if missing.count == 0 {
                 "The member repairs the file automatically, unless gc is paused or the disk is full"
             } else if missing.may_exist {

@@ -224,7 +224,7 @@ impl ReplicasReport {
                     let others = self.names(|result| result.as_ref().is_ok_and(|hash| hash.hash != majority));
                     format!(
                         "The replicas are inconsistent: {data} of {others} differ from the majority. Stop \
-                         {others}, and see docs/recovery.md."
+                         {others}, and see docs/operating/recovery.md."
                     )
                 }
                 None => format!(
