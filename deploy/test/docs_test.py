@@ -27,6 +27,7 @@ GROUPS = {
     "local": [
         "docs/using/quickstart.md#without-containers",
         "docs/using/history.md",
+        "docs/using/kvctl.md",
         "docs/using/watches.md",
     ],
     "containers": ["docs/using/quickstart.md#with-containers", "docs/operating/failures.md"],
@@ -36,6 +37,8 @@ GROUPS = {
     "kubernetes": ["docs/using/control-plane.md"],
     "pods": ["docs/operating/kubernetes.md"],
 }
+# The second page continues the first one, in the same shell.
+CONTINUED = {"docs/operating/kubernetes.md": "docs/operating/kubernetes-recovery.md"}
 # These parts run with their own network. The values are the commands that isolate the shell.
 # docs/using/control-plane.md has this command in its text.
 ISOLATED = {
@@ -133,6 +136,8 @@ def text_of(part):
     """Returns the text of a file or section, with the settings of this test. Fails if GROUPS omits commands of the file."""
     file = part.partition("#")[0]
     text = (ROOT / file).read_text()
+    if file in CONTINUED:
+        text += (ROOT / CONTINUED[file]).read_text()
     if part not in ISOLATED:
         for default, own in REPLACEMENTS.items():
             text = text.replace(default, own)

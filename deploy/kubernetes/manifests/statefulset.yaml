@@ -58,7 +58,7 @@ spec:
           image: ""
           args: []
           resources: {}
-          # This Secret exists only during a restore: see docs/operating/kubernetes.md.
+          # This Secret exists only during a restore: see docs/operating/kubernetes-recovery.md.
           envFrom: [{secretRef: {name: nezha-restore, optional: true}}]
           env:
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}

@@ -1,17 +1,21 @@
-//! Goal: the top level is the agreed one, folders stay small, and lines keep the width of `rustfmt.toml`.
+//! Goal: the top level is the agreed one, folders and documents stay small, and lines keep the width of
+//! `rustfmt.toml`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::tree::{self, Tree};
 
-const TOP_FOLDERS: &str = "proto src vlog gc cli jepsen benches deploy docs tests .cargo .ci";
+const TOP_FOLDERS: &str = "proto src vlog gc cli jepsen benches deploy docs tests .cargo .ci .github";
 const TOP_FILES: &str = "Cargo.toml Cargo.lock Makefile LICENSE README.md ARCHITECTURE.md CONTRIBUTING.md \
-                         CHANGELOG.md clippy.toml deny.toml rustfmt.toml .dockerignore .gitignore";
+                         CHANGELOG.md SECURITY.md clippy.toml deny.toml rustfmt.toml .dockerignore .gitignore";
 /// Maximum number of entries of a folder, besides [`ROOT_FILES`] and [`DATA_FOLDERS`].
 const ENTRIES_MAX: usize = 15;
 const ROOT_FILES: [&str; 4] = ["Cargo.toml", "lib.rs", "main.rs", "mod.rs"];
 /// Folders with test data or benchmark results. The check does not limit their entries.
 const DATA_FOLDERS: [&str; 3] = ["testdata/", "results/", "plots/"];
+/// Maximum number of lines of a document that is not generated.
+const DOCUMENT_LINES_MAX: usize = 300;
+const README_LINES_MAX: usize = 119;
 
 fn violations(tree: &Tree) -> Vec<String> {
     let settings: toml::Table = toml::from_str(&tree["rustfmt.toml"]).expect("rustfmt.toml parses");
@@ -32,6 +36,16 @@ fn violations(tree: &Tree) -> Vec<String> {
                     .entry(parts[..depth].concat())
                     .or_default()
                     .insert(parts[depth]);
+            }
+        }
+        if file.ends_with(".md") && !text.starts_with("<!-- Generated") {
+            let limit = match file.as_str() {
+                "README.md" => README_LINES_MAX,
+                _ => DOCUMENT_LINES_MAX,
+            };
+            let lines = text.lines().count();
+            if lines > limit {
+                found.insert(format!("{file} has {lines} lines, limit {limit}"));
             }
         }
         // The rows of a table cannot be broken.
@@ -64,6 +78,10 @@ fn planted_violations_are_found() {
         ("rustfmt.toml", "max_width = 4"),
         ("values/lib.rs", ""),
         ("NOTES.md", ""),
+        ("README.md", &"\n".repeat(120)),
+        ("docs/README.md", &"\n".repeat(300)),
+        ("docs/long.md", &"\n".repeat(301)),
+        ("docs/options.md", &"<!-- Generated -->\n".repeat(301)),
         ("gc/lib.rs", "1234\n12345"),
     ]);
     for folder in ["src", "gc/testdata"] {
@@ -71,6 +89,8 @@ fn planted_violations_are_found() {
     }
     let expected = [
         "NOTES.md does not belong to the top level",
+        "README.md has 120 lines, limit 119",
+        "docs/long.md has 301 lines, limit 300",
         "gc/lib.rs:2: more than 4 columns",
         "src/ has 16 entries, limit 15",
         "values does not belong to the top level",

@@ -1,4 +1,4 @@
-"""An S3 server on the node, for backups. docs/operating/kubernetes.md uses the same settings."""
+"""An S3 server on the node, for backups. docs/operating/kubernetes-recovery.md uses the same settings."""
 
 import json
 import socket
