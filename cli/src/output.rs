@@ -9,6 +9,8 @@ use nezha_api::etcd;
 use nezha_api::v1::{KeyMetadata, ResponseHeader, Row};
 use serde::Serialize;
 
+pub use nezha_api::status::{cluster_id, format_bytes};
+
 use crate::args::Format;
 use crate::context::Context;
 use crate::encoding::Encoding;
@@ -223,11 +225,6 @@ pub fn metadata(pair: &etcd::KeyValue) -> KeyMetadata {
     }
 }
 
-/// Formats a cluster id as hexadecimal digits.
-pub fn cluster_id(id: u64) -> String {
-    format!("{id:016x}")
-}
-
 /// Formats a lease id as hexadecimal digits.
 pub fn lease_id(id: i64) -> String {
     format!("{id:016x}")
@@ -240,44 +237,5 @@ pub fn format_value(value: &[u8], is_terminal: bool) -> String {
         format!("{head}... ({})", format_bytes(value.len() as u64))
     } else {
         Encoding::Auto.encode(value)
-    }
-}
-
-/// Formats a size with a binary unit: `17B`, `64MiB`, `1.5GiB`.
-pub fn format_bytes(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    if bytes < 1024 {
-        return format!("{bytes}B");
-    }
-    let mut value = bytes as f64 / 1024.0;
-    let mut unit = 0;
-    while value >= 1023.95 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    let rounded = format!("{value:.1}");
-    let text = rounded.strip_suffix(".0").unwrap_or(&rounded);
-    format!("{text}{}", UNITS[unit])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sizes() {
-        let cases = [
-            (0, "0B"),
-            (1023, "1023B"),
-            (1024, "1KiB"),
-            (1536, "1.5KiB"),
-            (64 << 20, "64MiB"),
-            ((1 << 20) - 1, "1MiB"),
-            (3 << 40, "3TiB"),
-            (u64::MAX, "16EiB"),
-        ];
-        for (bytes, text) in cases {
-            assert_eq!(format_bytes(bytes), text);
-        }
     }
 }

@@ -77,6 +77,7 @@ fn an_unreachable_member_stays_in_the_table() {
         "{words:?}"
     );
     assert!(words[4].contains("refused"), "{words:?}");
+    assert!(words[5].starts_with("Next step for n3: Start"), "{words:?}");
     let json = nodes[0].run(&["status", "-w", "json"]);
     assert_eq!(json.code, Some(6));
     let json = json.json();
@@ -85,6 +86,7 @@ fn an_unreachable_member_stays_in_the_table() {
         (Some(false), Some(true))
     );
     assert_eq!(json["members"][2]["reachable"], false);
+    assert_eq!(json["problems"][0]["kind"], "unreachable");
     assert_eq!(json["members"][0]["live_bytes"], 3 << 20);
     assert_eq!(json["cluster_id"], "0000000000000abc");
 }
@@ -93,6 +95,7 @@ fn an_unreachable_member_stays_in_the_table() {
 fn status_without_a_majority() {
     let mut nodes = Fake::cluster(3);
     nodes.truncate(1);
+    nodes[0].state.lock().status.read_error = "no majority".into();
     let status = nodes[0].run(&["status"]);
     assert_eq!(status.code, Some(6), "{status:?}");
     assert_eq!(

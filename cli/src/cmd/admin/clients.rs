@@ -1,13 +1,13 @@
 //! `kvctl clients`: the connections of all members.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
 use futures::future::join_all;
 use nezha_api::client::{Client, ClientError};
 use nezha_api::errln;
+use nezha_api::status::client_rates;
 use nezha_api::v1::{ClientConnection, ClientsResponse, Member};
 use serde::Serialize;
 
@@ -96,21 +96,14 @@ async fn measure(client: &Client, endpoint: &str) -> Result<(ClientsResponse, Cl
 }
 
 fn rows_of(before: &ClientsResponse, after: ClientsResponse, members: &[Member]) -> Vec<Row> {
-    let id = |connection: &ClientConnection| (connection.forwarded_by, connection.number);
-    let old: BTreeMap<_, _> = before.connections.iter().map(|old| (id(old), old)).collect();
-    let millis = after.uptime_ms.saturating_sub(before.uptime_ms).max(1);
     let row = |new: ClientConnection| {
-        let rate = |counter: fn(&ClientConnection) -> u64| {
-            let old = old.get(&id(&new)).map_or(0, |old| counter(old));
-            (counter(&new).saturating_sub(old) * 1000 + millis / 2) / millis
-        };
         let via = members.iter().find(|member| member.id == new.forwarded_by);
         Row {
             member: after.name.clone(),
             via: via.map(|member| member.name.clone()),
-            calls_per_second: rate(|connection| connection.calls),
-            received_bytes_per_second: rate(|connection| connection.received_bytes),
-            sent_bytes_per_second: rate(|connection| connection.sent_bytes),
+            calls_per_second: new.calls,
+            received_bytes_per_second: new.received_bytes,
+            sent_bytes_per_second: new.sent_bytes,
             address: new.address,
             name: new.name,
             open_calls: new.open_calls,
@@ -119,7 +112,7 @@ fn rows_of(before: &ClientsResponse, after: ClientsResponse, members: &[Member])
             watches: new.watches,
         }
     };
-    after.connections.into_iter().map(row).collect()
+    client_rates(before, &after).into_iter().map(row).collect()
 }
 
 fn table(format: Format, rows: Vec<Row>) -> String {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use indicatif::ProgressBar;
 use nezha_api::ClientError;
-use nezha_api::v1::CorruptFile;
+use nezha_api::status::corruption;
 use serde_json::json;
 
 use super::each_endpoint::{Outcome, print_each};
@@ -106,19 +106,4 @@ async fn wait(
         }),
         text,
     })
-}
-
-/// Describes a corrupt file, and the next step.
-pub fn corruption(found: &CorruptFile) -> String {
-    let mut text = format!("{} offset {}: {}", found.file, found.offset, found.reason);
-    if found.count > 1 {
-        text += &format!(" ({} times)", found.count);
-    }
-    for key in &found.missing_keys {
-        text += &format!(", key \"{}\"", key.escape_ascii());
-    }
-    if !found.advice.is_empty() {
-        text += &format!(". {}", found.advice);
-    }
-    text
 }

@@ -361,6 +361,7 @@ impl MaintenanceHandler {
         let unreachable = self.raft.unreachable_members().into_iter();
         let unreachable = unreachable.map(|(member, failure)| {
             let (name, addr, seconds) = (member.name, member.peer_addr, failure.since.elapsed().as_secs());
+            // `Report` recognises the member by the start of this text.
             format!(
                 "{name} ({addr}) has been unreachable for {seconds} s: {}",
                 failure.cause

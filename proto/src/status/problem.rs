@@ -1,0 +1,112 @@
+//! The problems that a report can have, and the next step for each.
+
+use serde::Serialize;
+
+/// The kind of a problem.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ProblemKind {
+    /// No endpoint has responded.
+    NoResponse,
+    /// The endpoints belong to different clusters.
+    MixedClusters,
+    /// At most half of the voters have responded.
+    NoMajority,
+    /// A majority has responded, but no confirmed leader.
+    NoLeader,
+    /// The leader rejects writes.
+    WritesRejected,
+    /// A log entry waits too long for its commit.
+    SlowCommit,
+    /// Linearizable reads through a member fail.
+    ReadsFail,
+    /// No endpoint has returned the list of members.
+    NoMemberList,
+    /// A member has not responded.
+    Unreachable,
+    /// A member cannot reach another one.
+    PeerUnreachable,
+    /// A member has a corrupt file.
+    Corruption,
+    /// The keys of a member differ from those of others.
+    Inconsistency,
+    /// A log write waits for disk space.
+    DiskFull,
+    /// A member still replays its log.
+    NotReady,
+    /// An endpoint is not in the list of members.
+    NotMember,
+    /// The cluster is still healthy, but needs action. The text has the next step.
+    Warning,
+}
+
+impl ProblemKind {
+    fn advice(self) -> &'static str {
+        match self {
+            Self::NoResponse => "Check that kvd runs, and check `--endpoints` and the certificates.",
+            Self::MixedClusters => "List only the members of one cluster in `--endpoints`.",
+            Self::NoMajority => {
+                "Start or reconnect the unreachable voters. If they are running, ask them for the status: \
+                 they may form a majority. If their disks are lost, follow docs/operating/recovery.md."
+            }
+            Self::NoLeader => {
+                "Wait a few seconds for the election. If no leader appears, check the connections between \
+                 the peer ports, and read the logs of the members."
+            }
+            Self::WritesRejected => {
+                "Remove the cause that the message names. `kvctl gc status` shows what uses the disks."
+            }
+            Self::SlowCommit => {
+                "Check the disks and the network of the slow members. Writes continue when a majority has \
+                 the entry."
+            }
+            Self::ReadsFail => {
+                "Use the other members for now. Check the errors and the lag of this member, and its \
+                 connection to the leader."
+            }
+            Self::NoMemberList => "Try again. If the list stays unavailable, read the log of the leader.",
+            Self::Unreachable => {
+                "Start the member if it has stopped; otherwise check its address, certificates and log. If \
+                 its disk is lost, replace it (docs/operating/recovery.md)."
+            }
+            Self::PeerUnreachable => {
+                "Check the network, the peer addresses and the peer certificates of both members."
+            }
+            Self::Corruption => "Check the disk of the member. See docs/operating/integrity.md.",
+            Self::Inconsistency => {
+                "Run `kvctl check replicas` before you delete any data. See docs/operating/recovery.md."
+            }
+            Self::DiskFull => {
+                "Enlarge the disk, or remove other files from it. Never delete files of the data directory."
+            }
+            Self::NotReady => "Wait until the member has caught up. It needs a leader for this.",
+            Self::NotMember => "Check the address, and compare it with `kvctl member list`.",
+            Self::Warning => "",
+        }
+    }
+}
+
+/// A problem of the cluster or of one member.
+#[derive(Clone, Debug, Serialize)]
+pub struct Problem {
+    /// Its kind.
+    pub kind: ProblemKind,
+    /// Name of the member, or its endpoint if the name is unknown. `None`: the whole cluster.
+    pub member: Option<String>,
+    /// What is wrong.
+    pub text: String,
+    /// What to do, with commands in backticks. Empty for a warning.
+    pub advice: &'static str,
+}
+
+impl Problem {
+    pub(super) fn new(kind: ProblemKind, member: Option<&str>, text: &str) -> Self {
+        Self {
+            kind,
+            member: member.map(str::to_owned),
+            text: text.to_owned(),
+            advice: kind.advice(),
+        }
+    }
+}
