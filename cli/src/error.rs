@@ -235,6 +235,7 @@ fn hint(error: &ClientError) -> Option<&'static str> {
                 "nothing was changed; check `kvctl status`, or retry with a longer --timeout"
             })
         }
+        ClientError::LeaseNotRenewed { .. } => Some("check `kvctl status`, or raise --ttl"),
         error if is_unimplemented(error) => {
             Some("nothing was changed; `kvctl status` shows the version of each member")
         }

@@ -1,17 +1,47 @@
-//! gRPC API of Nezha: generated types, errors and the Rust client.
+//! The Rust client of Nezha, a Raft-replicated, strongly consistent key-value store with the API of etcd.
+//!
+//! Start a cluster with `kvd local --data-dir demo`, add `nezha-api` and `tokio` to your dependencies, and
+//! run this program:
+//!
+//! ```no_run
+#![doc = include_str!("../examples/hello.rs")]
+//! ```
+//!
+//! | Task | Start at | Program in `examples/` |
+//! |---|---|---|
+//! | Read many keys | [`Client::scan`] | `files.rs` |
+//! | Change several keys atomically | [`Client::txn`], [`etcd::TxnRequest::when`] | `files.rs` |
+//! | Follow changes | [`Client::watch`] | `discovery.rs` |
+//! | Write keys that end with their process | [`Client::session`] | `discovery.rs` |
+//! | Take a lock, or elect a leader | [`Session::lock`] | `election.rs` |
+//! | Set timeouts, TLS and the user | [`ClientOptions`] | |
+//!
+//! The client finds the leader, and [retries](client) each request for which that is safe. A write that fails
+//! with [`ClientError::OutcomeUnknown`] may still take effect: use a [`Condition`] if you must repeat it.
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
 pub mod chunks;
 pub mod client;
+#[doc(hidden)]
 pub mod codec;
 pub mod errors;
 mod print_macros;
 mod redacted;
+#[doc(hidden)]
 pub mod replicas;
+#[doc(hidden)]
+pub mod status;
+#[doc(hidden)]
 pub mod time;
+#[doc(hidden)]
+pub mod usage;
+#[doc(hidden)]
 pub mod version;
 
-pub use client::{Client, ClientError, ClientOptions};
+pub use client::{Client, ClientError, ClientOptions, Condition, Lock, Session};
+#[doc(no_inline)]
+pub use v1::Consistency;
 
 /// One module for each package.
 #[allow(missing_docs, clippy::all, reason = "generated code")]
@@ -32,9 +62,11 @@ pub mod etcd {
 }
 
 /// Requests in the Raft log, package `nezha.log.v1`. Not public.
+#[doc(hidden)]
 pub use generated::nezha::log::v1 as log;
 
 /// API between members, package `nezha.peer.v1`. Not public.
+#[doc(hidden)]
 pub use generated::nezha::peer::v1 as peer;
 
 /// The .proto files of the client API, as an encoded `FileDescriptorSet`.
@@ -49,6 +81,7 @@ pub const MESSAGE_BYTES_MAX: usize = VALUE_BYTES_CEILING + (4 << 20);
 
 /// Maximum number of submessages that a server decodes from one request. A submessage of two bytes needs more
 /// than 100 bytes after decoding. Valid transactions have fewer submessages.
+#[doc(hidden)]
 pub const SUBMESSAGES_MAX: usize = 100_000;
 
 /// Size above which a request has more time than its timeout, in bytes; see [`transfer_time`].

@@ -37,8 +37,7 @@ pub trait Dial: Send + Sync {
 
 /// Opens connections: over TCP by default. Cheap to clone.
 ///
-/// A connection over TCP ends only if the server does not respond, or if there is no progress for a minute
-/// ([`ProgressTimeout`]).
+/// A connection over TCP ends only if the server does not respond, or if there is no progress for a minute.
 #[derive(Clone)]
 pub struct Dialer {
     kind: Kind,
@@ -94,6 +93,7 @@ impl Dialer {
     }
 
     /// Connects without TLS if a TLS handshake fails. An attacker on the network can force this.
+    #[doc(hidden)]
     pub fn with_plaintext_fallback(mut self) -> Dialer {
         self.allows_plaintext = true;
         self
@@ -105,6 +105,7 @@ impl Dialer {
     }
 
     /// Returns a dialer that uses `dial`.
+    #[doc(hidden)]
     pub fn by(dial: Arc<dyn Dial>) -> Dialer {
         Dialer::new(Kind::Other(dial))
     }
@@ -143,6 +144,7 @@ impl Dialer {
 
     /// Returns a dialer that uses TLS if an endpoint starts with `https://`: with the options of this dialer,
     /// or else with the CAs of the operating system.
+    #[doc(hidden)]
     pub fn for_endpoints(&self, endpoints: &[String]) -> Result<Dialer, TlsError> {
         let is_secure = endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
         match self.kind {
@@ -152,6 +154,7 @@ impl Dialer {
     }
 
     /// Returns a channel that connects on first use, and reconnects after a failure. Never blocks.
+    #[doc(hidden)]
     pub fn lazy(&self, endpoint: Endpoint) -> Channel {
         let endpoint = self.with_http2_options(endpoint);
         match &self.kind {
@@ -164,6 +167,7 @@ impl Dialer {
     }
 
     /// Returns a connected channel.
+    #[doc(hidden)]
     pub async fn connect(&self, endpoint: Endpoint) -> Result<Channel, Error> {
         let endpoint = self.with_http2_options(endpoint);
         match &self.kind {

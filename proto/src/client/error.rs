@@ -1,4 +1,5 @@
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -57,6 +58,23 @@ pub enum ClientError {
         /// Progress of the scan.
         at: Box<ScanPosition>,
     },
+    /// The lease of a session has expired, was revoked, or is no longer renewed.
+    #[error("the session is over: its lease has ended, or is no longer renewed")]
+    SessionEnded,
+    /// A session no longer owns its lock, or no longer waits for it.
+    #[error("the key of the lock was deleted, or its lease has ended")]
+    LockLost,
+    /// The lease of a lock may expire soon.
+    #[error("the lease was not renewed for {elapsed:?}, and its TTL is {ttl:?}")]
+    LeaseNotRenewed {
+        /// Minimum time since the last renewal.
+        elapsed: Duration,
+        /// Time to live of the lease.
+        ttl: Duration,
+    },
+    /// A session was closed during an outage. Its lease expires after the TTL.
+    #[error("no response to the revocation of the lease")]
+    LeaseNotRevoked,
     /// The response violates the API.
     #[error("{endpoint}: malformed response: {what}")]
     Malformed {

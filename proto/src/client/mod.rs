@@ -28,14 +28,21 @@ use std::sync::Arc;
 
 pub use api::cluster::MemberRef;
 pub use api::kv::{Condition, DeleteResult, GetResult, PutResult, VersionedValue};
+pub use api::lock::Lock;
 pub use api::scan::Scan;
+pub use api::session::Session;
 pub use api::txn::prefix_range;
 pub use api::watch::{Watch, WatchUpdate};
+#[doc(hidden)]
 pub use call::describe_status;
-pub use dial::{Dial, Dialer};
+#[doc(hidden)]
+pub use dial::Dial;
+pub use dial::Dialer;
+#[doc(hidden)]
 pub use endpoint::strip_scheme;
 pub use error::{ClientError, EndpointFailure, FailureKind, ScanPosition};
 pub use login::Credentials;
+#[doc(hidden)]
 pub use member_channel::{CLUSTER_ID_HEADER, FROM_HEADER, MemberChannel, TO_HEADER, header_number};
 pub use nezha_transport::{ConnectorOptions, TlsConnector, TlsError};
 pub use options::ClientOptions;

@@ -5,8 +5,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use nezha_api::client::{Client, ClientOptions, Condition, Watch, prefix_range};
-use nezha_api::etcd::{RangeRequest, WatchCreateRequest};
+use nezha_api::client::{Client, ClientError, ClientOptions, Condition, Lock, Watch, prefix_range};
+use nezha_api::etcd::{RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
 use nezha_jepsen::cluster::tls;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -294,4 +294,27 @@ fn kvctl_lock_terminates_the_command_when_the_lock_is_lost() {
         let output = exits(owner, 11);
         assert!(output.contains(cause), "{output}");
     }
+}
+
+#[test]
+fn the_fence_of_a_lock_rejects_the_writes_of_a_former_owner() {
+    let cluster = Cluster::serving(1);
+    let client = client(&cluster.nodes);
+    let write = async |lock: &Lock<'_>| {
+        let txn = TxnRequest::when([lock.fence()], [RequestOp::put("report", "")]);
+        client.txn(txn).await.unwrap().succeeded
+    };
+    block_on(async {
+        let session = client.session(600).await.unwrap();
+        let former = session.lock("job").await.unwrap();
+        assert!(write(&former).await);
+        session.unlock("job").await.unwrap();
+        assert!(!write(&former).await);
+
+        // The same key exists again.
+        let current = session.lock("job").await.unwrap();
+        assert!(current.fencing_token() > former.fencing_token());
+        assert!(write(&current).await && !write(&former).await);
+        assert!(matches!(former.lost().await, ClientError::LockLost));
+    });
 }

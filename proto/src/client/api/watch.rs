@@ -59,7 +59,7 @@ struct WatchStream {
 }
 
 impl Client {
-    /// Creates a watch; see [`prefix_range`](crate::client::prefix_range). [`Watch::next`] sends the request.
+    /// Creates a watch; see [`WatchCreateRequest::prefix`]. [`Watch::next`] sends the request.
     /// The client sets `fragment` and `progress_notify`.
     pub fn watch(&self, request: WatchCreateRequest) -> Watch {
         Watch {
@@ -95,6 +95,16 @@ impl Watch {
                     self.failures = None;
                     return Err(error);
                 }
+            }
+        }
+    }
+
+    /// As [`Watch::next`], but skips progress notifications: returns at least one event.
+    pub async fn next_events(&mut self) -> Result<Vec<Event>, ClientError> {
+        loop {
+            let events = self.next().await?.events;
+            if !events.is_empty() {
+                return Ok(events);
             }
         }
     }

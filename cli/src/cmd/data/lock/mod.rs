@@ -1,18 +1,17 @@
 //! `kvctl lock`: runs a command while it owns a lock.
 
-mod mutex;
 mod process;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::Args;
+use nezha_api::{ClientError, Session, errln};
 use tokio::time::Instant;
 
 use super::lease::parse_ttl;
 use crate::context::Context;
 use crate::error::{CliError, Exit, exit_code_of, exit_code_of_signal};
-use mutex::Mutex;
 use process::{Process, Signals};
 
 const EXAMPLES: &str = "\
@@ -51,23 +50,29 @@ pub struct LockArgs {
 pub async fn run(context: &Context, args: LockArgs) -> Result<ExitCode, CliError> {
     let mut signals = Signals::new()?;
     let name = context.key(&args.name)?;
-    let mutex = tokio::select! {
-        mutex = Mutex::new(context, &name, args.ttl) => mutex?,
+    // The grant fails if the cluster is unreachable. All later requests are retried without a limit.
+    let grant = context.client.lease_grant(args.ttl, 0);
+    let on_outage = |error: &ClientError| errln!("request for the lock failed, retrying: {error}");
+    let session = tokio::select! {
+        session = Session::new(context.client_without_deadline()?, grant, on_outage) => session?,
         signal = signals.next() => return Ok(exit_code_of_signal(signal.as_raw())),
     };
-    let result = run_locked(context, &args, &mutex, &mut signals).await;
-    mutex.release().await;
+    let result = run_locked(context, &args, &session, &name, &mut signals).await;
+    if let Err(cause) = session.close().await {
+        errln!("lock not released, it expires with its lease: {cause}");
+    }
     result
 }
 
 async fn run_locked(
     context: &Context,
     args: &LockArgs,
-    mutex: &Mutex,
+    session: &Session,
+    name: &[u8],
     signals: &mut Signals,
 ) -> Result<ExitCode, CliError> {
-    let revision = tokio::select! {
-        revision = mutex.acquire() => revision?,
+    let lock = tokio::select! {
+        lock = session.lock(name) => lock?,
         () = sleep_until(context.deadline) => {
             let timeout = humantime::format_duration(context.timeout);
             return Err(CliError::Member {
@@ -79,20 +84,20 @@ async fn run_locked(
         signal = signals.next() => return Ok(exit_code_of_signal(signal.as_raw())),
     };
     let variables = [
-        ("KVCTL_LOCK_KEY", context.encoding.encode(mutex.key())),
-        ("KVCTL_LOCK_REVISION", revision.to_string()),
+        ("KVCTL_LOCK_KEY", context.encoding.encode(lock.key())),
+        ("KVCTL_LOCK_REVISION", lock.fencing_token().to_string()),
     ];
     let mut process = Process::spawn(&args.command, variables)?;
-    let mut lost = std::pin::pin!(mutex.lost(revision));
+    let mut lost = std::pin::pin!(lock.lost());
     loop {
         tokio::select! {
             // After a pause of kvctl, the command may have ended without the lock.
             biased;
             cause = &mut lost => {
-                process.terminate(mutex.grace_period()).await?;
+                process.terminate(session.grace_period()).await?;
                 return Err(CliError::Member {
                     exit: Exit::LockLost,
-                    text: format!("lock lost, command terminated: {cause}"),
+                    text: format!("lock lost, command terminated: {}", CliError::Client(cause)),
                 });
             }
             status = process.wait() => return Ok(exit_code_of(status?)),

@@ -4,12 +4,10 @@ use clap::Args;
 use indicatif::ProgressBar;
 use nezha_api::client::prefix_range;
 use nezha_api::errors::Reason;
-use nezha_api::etcd::compare::{CompareTarget, TargetUnion};
 use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::response_op::Response;
 use nezha_api::etcd::{Compare, PutRequest, RequestOp, TxnRequest};
 use nezha_api::{ClientError, errln};
-use prost::bytes::Bytes;
 use serde::Serialize;
 
 use super::changes::{Changes, ChangesArgs};
@@ -131,7 +129,7 @@ async fn probe_txn_keys(context: &Context, prefix: &[u8], keys: usize) -> Result
     let mut keys = keys.min(TXN_KEYS_MAX);
     loop {
         let probe = TxnRequest {
-            compare: vec![has_revision(prefix_range(prefix).0, 0); keys],
+            compare: vec![Compare::mod_revision_is(prefix_range(prefix).0, 0); keys],
             ..TxnRequest::default()
         };
         match context.client.txn(probe).await {
@@ -253,7 +251,7 @@ fn transaction(batch: &[Step]) -> TxnRequest {
         let mut range = select(step.key.to_vec(), false, None);
         range.keys_only = true;
         txn.compare
-            .push(has_revision(step.key.clone(), step.mod_revision));
+            .push(Compare::mod_revision_is(step.key.clone(), step.mod_revision));
         txn.success.push(operation(match step.value.clone() {
             Some(value) => Request::RequestPut(PutRequest {
                 key: step.key.clone(),
@@ -266,13 +264,4 @@ fn transaction(batch: &[Step]) -> TxnRequest {
         txn.failure.push(operation(Request::RequestRange(range)));
     }
     txn
-}
-
-fn has_revision(key: Bytes, mod_revision: u64) -> Compare {
-    Compare {
-        key,
-        target: CompareTarget::Mod.into(),
-        target_union: Some(TargetUnion::ModRevision(mod_revision.cast_signed())),
-        ..Compare::default()
-    }
 }
