@@ -43,6 +43,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".etcdserverpb.AuthUserChangePasswordRequest",
             ".nezha.log.v1.Secret",
         ])
+        .server_mod_attribute(".", "#[doc(hidden)]")
         .include_file("api.rs")
         .bytes(".")
         .codec_path("crate::codec::SizedCodec")

@@ -2,6 +2,7 @@
 //! disk.
 
 /// Prints to stdout, followed by a newline. Ignores errors.
+#[doc(hidden)]
 #[macro_export]
 macro_rules! outln {
     ($($text:tt)*) => {{
@@ -11,6 +12,7 @@ macro_rules! outln {
 }
 
 /// Prints to stderr, followed by a newline. Ignores errors.
+#[doc(hidden)]
 #[macro_export]
 macro_rules! errln {
     ($($text:tt)*) => {{

@@ -5,14 +5,14 @@
 //! writes state in the metadata field [`field::PROPOSED`] whether the command may have been proposed: only if
 //! not, a retry is safe.
 //!
-//! Servers use the builders in this module ([`not_leader`], [`key_too_large`], ...); clients use
-//! [`ApiError::from_status`].
+//! [`ApiError::from_status`] decodes these details.
 
 mod api_error;
 mod build;
 mod reason;
 
 pub use api_error::{ApiError, LeaderHint, is_connect_error, is_safe_to_retry, is_timeout};
+#[doc(hidden)]
 pub use build::*;
 pub use reason::Reason;
 

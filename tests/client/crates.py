@@ -1,0 +1,54 @@
+#!/usr/bin/env python3
+"""Packages the crates that can be published, and checks that each archive has all files that its build reads."""
+
+import argparse
+import json
+import os
+import pathlib
+import re
+import subprocess
+import tarfile
+import tempfile
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+# The crates, and the files that each one needs besides its code, README and licence.
+CRATES = {"nezha-api": ["NOTICE", "build.rs"], "nezha-transport": []}
+
+
+def cargo(*words, **env):
+    return subprocess.check_output(["cargo", *words, "--locked"], cwd=ROOT, env=os.environ | env)
+
+
+def check(package, target):
+    folder, stem = pathlib.Path(package["manifest_path"]).parent, f"{package['name']}-{package['version']}"
+    with tarfile.open(f"{target}/package/{stem}.crate") as archive:
+        packed = {folder / each.name.removeprefix(f"{stem}/"): archive.extractfile(each).read() for each in archive}
+    code = [*folder.glob("src/**/*.rs"), *folder.glob("examples/*.rs"), *folder.glob("proto/**/*.proto")]
+    needed = code + [folder / name for name in ("README.md", "LICENSE", *CRATES[package["name"]])]
+    for file in code:
+        included = re.findall(r'(?:include\w*!\(\s*|#\[path = )"(\S+\.\w+)"', file.read_text())
+        needed += [(file.parent / name).resolve() for name in included]
+    missing = [str(file) for file in needed if packed.get(file) != file.read_bytes()]
+    assert not missing, f"{stem}.crate lacks {missing}"
+    print(f"{stem}.crate has all {len(set(needed))} files that it needs")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--all", action="store_true", help="also compile the archives, and deny warnings of rustdoc")
+    options = parser.parse_args()
+    packages = json.loads(cargo("metadata", "--format-version=1", "--no-deps"))["packages"]
+    public = {package["name"]: package for package in packages if package["publish"] != []}
+    assert public.keys() == CRATES.keys(), f"only {list(CRATES)} may lack `publish = false`, found {list(public)}"
+    # In a used directory, cargo could compile nezha-api with an older archive of nezha-transport.
+    with tempfile.TemporaryDirectory(dir=ROOT / "target") as target:
+        selection = [f"--target-dir={target}", *(f"--package={name}" for name in CRATES)]
+        cargo("package", "--allow-dirty", *selection, *([] if options.all else ["--no-verify"]), RUSTC_WRAPPER="")
+        for package in public.values():
+            check(package, target)
+        if options.all:
+            cargo("doc", "--no-deps", *selection, RUSTC_WRAPPER="", RUSTDOCFLAGS="--deny=warnings")
+
+
+if __name__ == "__main__":
+    main()
