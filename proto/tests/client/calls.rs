@@ -14,13 +14,18 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::support::{Script, Server, closed_endpoint, hang, header, listen_apart, respond, written};
+use crate::support::{
+    Script, Server, advance_clock, closed_endpoint, hang, header, listen_apart, respond, wait_for,
+    without_pings, written,
+};
 
 /// Short retry delays; a long timeout.
 fn options() -> ClientOptions {
     ClientOptions {
-        timeout: Duration::from_secs(30),
-        attempt_timeout: Duration::from_secs(10),
+        timeout: Duration::from_secs(50),
+        attempt_timeout: Duration::from_secs(20),
+        connect_timeout: Duration::from_secs(20),
+        dialer: without_pings(),
         backoff_base: Duration::from_millis(1),
         backoff_max: Duration::from_millis(20),
         sync_interval: None,
@@ -136,21 +141,25 @@ async fn write_with_unknown_outcome_is_not_retried() {
     }
 }
 
-#[tokio::test]
+/// Writes to a server that hangs. The paused clock advances only after the request has arrived.
+async fn put_until_timeout(client: &Client, server: &Server, value_bytes: usize) -> ClientError {
+    let put = client.put("k", vec![7; value_bytes], Condition::None);
+    let arrival = wait_for(server, |counts| counts.puts.load(Ordering::SeqCst) > 0);
+    tokio::join!(put, arrival).0.unwrap_err()
+}
+
+#[tokio::test(start_paused = true)]
 async fn write_timeout_is_outcome_unknown() {
     let server = Server::with_put(hang()).await;
-    let options = ClientOptions {
-        timeout: Duration::from_secs(1),
-        ..options()
-    };
-    let client = Client::connect([&server.endpoint], options).unwrap();
-    let error = client.put("k", "v", Condition::None).await.unwrap_err();
+    let start = Instant::now();
+    let error = put_until_timeout(&client(&[&server.endpoint]), &server, 1).await;
+    assert_eq!(start.elapsed().as_secs(), options().timeout.as_secs());
     assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error:?}");
     assert_eq!(server.puts(), 1);
 }
 
 /// A large value has more time than the timeout, but never more than the deadline.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_large_value_extends_the_timeout_and_not_the_deadline() {
     let server = Server::with_put(hang()).await;
     let start = Instant::now();
@@ -160,13 +169,8 @@ async fn a_large_value_extends_the_timeout_and_not_the_deadline() {
         ..options()
     };
     let client = Client::connect([&server.endpoint], options).unwrap();
-    let value = vec![7; 2 << 20];
-    client.put("k", value, Condition::None).await.unwrap_err();
-    let took = start.elapsed();
-    assert!(
-        took >= Duration::from_millis(600) && took < Duration::from_secs(5),
-        "{took:?}"
-    );
+    put_until_timeout(&client, &server, 2 << 20).await;
+    assert_eq!(start.elapsed(), Duration::from_millis(700));
     let late = client.put("k", "v", Condition::None).await.unwrap_err();
     assert!(
         matches!(&late, ClientError::Unavailable { failures } if failures.is_empty()),
@@ -185,7 +189,10 @@ async fn write_is_not_retried_shortly_before_the_deadline() {
         ..options()
     };
     let client = Client::connect([&server.endpoint], options).unwrap();
-    client.put("k", "v", Condition::None).await.unwrap_err();
+    // On an overloaded machine, a call may end before it has sent anything.
+    for _ in (0..100).take_while(|_| server.puts() < 2) {
+        client.put("k", "v", Condition::None).await.unwrap_err();
+    }
     let timeouts = server.counts.put_timeouts.lock();
     let shortest = timeouts.iter().min().unwrap();
     assert!(*shortest >= Duration::from_millis(50), "{shortest:?}");
@@ -302,15 +309,14 @@ async fn read_timeout_is_retried_at_another_endpoint() {
         })
     });
     let healthy = Server::with_get(get).await;
-    let options = ClientOptions {
-        attempt_timeout: Duration::from_secs(1),
-        ..options()
-    };
-    let client = Client::connect([&healthy.endpoint], options).unwrap();
+    let client = client(&[&healthy.endpoint]);
     // The first response names the hanging server as the leader, so the second read goes there first.
     client.get("k", Consistency::Linearizable).await.unwrap();
-    let get = client.get("k", Consistency::Linearizable).await.unwrap();
-    assert_eq!(get.found.unwrap().value, "v");
+    let (get, ()) = tokio::join!(client.get("k", Consistency::Linearizable), async {
+        wait_for(&hanging, |counts| counts.gets.load(Ordering::SeqCst) > 0).await;
+        advance_clock(options().attempt_timeout).await;
+    });
+    assert_eq!(get.unwrap().found.unwrap().value, "v");
     assert_eq!((hanging.gets(), healthy.gets()), (1, 2));
 }
 
@@ -347,12 +353,19 @@ async fn stale_reads_avoid_a_member_that_is_not_ready() {
 #[tokio::test]
 async fn error_has_the_cause_for_each_endpoint() {
     let closed = [closed_endpoint().await, closed_endpoint().await];
-    let options = ClientOptions {
-        timeout: Duration::from_secs(1),
-        ..options()
+    let mut options = options();
+    options.timeout = Duration::from_millis(500);
+    // On an overloaded machine, the call may time out before or while it connects.
+    let error = loop {
+        let client = Client::connect(&closed, options.clone()).unwrap();
+        let error = client.put("k", "v", Condition::None).await.unwrap_err();
+        if error.to_string().matches("refused").count() == 2 || options.timeout.as_secs() > 30 {
+            break error;
+        }
+        options.timeout *= 2;
+        // Only one round of attempts, so that none starts shortly before the timeout.
+        (options.backoff_base, options.backoff_max) = (options.timeout * 1000, options.timeout * 1000);
     };
-    let client = Client::connect(&closed, options).unwrap();
-    let error = client.put("k", "v", Condition::None).await.unwrap_err();
     let ClientError::Unavailable { failures } = &error else {
         panic!("{error:?}")
     };

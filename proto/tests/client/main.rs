@@ -7,5 +7,6 @@
 mod calls;
 mod pipeline;
 mod scan;
+mod session;
 mod support;
 mod watch;

@@ -9,12 +9,12 @@ use nezha_api::errors::{self, Reason};
 use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{Event, KeyValue, ResponseHeader, WatchCreateRequest, WatchResponse};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use crate::support::{Script, Server, WatchCall};
+use crate::support::{Script, Server, WatchCall, advance_clock, without_pings};
 
-/// Only matters for a failing test.
+/// Timeout of the client and of the test. Only a failing test waits so long.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A watch, and the streams that it opens on two servers.
@@ -25,7 +25,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn new(start_revision: i64, timeout: Duration) -> Fixture {
+    async fn new(start_revision: i64) -> Fixture {
         let (sender, calls) = mpsc::unbounded_channel();
         let script = || Script {
             watches: Some(sender.clone()),
@@ -33,7 +33,9 @@ impl Fixture {
         };
         let servers = [Server::start(script()).await, Server::start(script()).await];
         let options = ClientOptions {
-            timeout,
+            timeout: PATIENCE,
+            connect_timeout: PATIENCE,
+            dialer: without_pings(),
             attempt_timeout: PATIENCE,
             backoff_base: Duration::from_millis(1),
             sync_interval: None,
@@ -81,12 +83,14 @@ impl Fixture {
         ))
     }
 
-    /// Creates each new watch and then fails its stream with `status`, until the watch returns an error.
+    /// Creates each new watch and then fails its stream with `status`, until the watch returns an error. Each
+    /// stream takes an eighth of the timeout.
     async fn fail_all(&mut self, status: Status) -> ClientError {
         loop {
             tokio::select! {
                 update = self.watch.next() => return update.unwrap_err(),
                 Some(call) = self.calls.recv() => {
+                    advance_clock(PATIENCE / 8).await;
                     let _ = call.responses.send(Ok(created(9))).await;
                     let _ = call.responses.send(Err(status.clone())).await;
                 }
@@ -143,7 +147,7 @@ fn fragment(revisions: &[i64]) -> WatchResponse {
 
 #[tokio::test]
 async fn a_watch_resumes_after_the_last_update() {
-    let mut fixture = Fixture::new(0, PATIENCE).await;
+    let mut fixture = Fixture::new(0).await;
     fixture.accept(0, vec![created(5)]).await;
     assert_eq!(fixture.next().await.unwrap(), (5, vec![]));
 
@@ -159,7 +163,7 @@ async fn a_watch_resumes_after_the_last_update() {
 
 #[tokio::test]
 async fn fragments_are_joined_and_an_incomplete_revision_is_read_again() {
-    let mut fixture = Fixture::new(3, PATIENCE).await;
+    let mut fixture = Fixture::new(3).await;
     fixture.accept(3, vec![created(9), fragment(&[3, 4])]).await;
     let all = vec![created(9), fragment(&[3, 4]), fragment(&[4]), events(&[4])];
     fixture.accept(3, all).await;
@@ -169,7 +173,7 @@ async fn fragments_are_joined_and_an_incomplete_revision_is_read_again() {
 /// The fault harness checks the server through the client.
 #[tokio::test]
 async fn wrong_responses_are_not_repaired() {
-    let mut fixture = Fixture::new(3, PATIENCE).await;
+    let mut fixture = Fixture::new(3).await;
     fixture
         .accept(3, vec![created(9), progress(8), events(&[5, 5, 2])])
         .await;
@@ -179,7 +183,7 @@ async fn wrong_responses_are_not_repaired() {
 
 #[tokio::test]
 async fn canceled_watches_are_errors() {
-    let mut fixture = Fixture::new(3, PATIENCE).await;
+    let mut fixture = Fixture::new(3).await;
     let compacted = WatchResponse {
         canceled: true,
         compact_revision: 7,
@@ -207,8 +211,10 @@ async fn canceled_watches_are_errors() {
 
 #[tokio::test]
 async fn a_watch_gives_up_after_the_timeout_and_can_continue() {
-    let mut fixture = Fixture::new(3, Duration::from_millis(500)).await;
+    let mut fixture = Fixture::new(3).await;
+    let start = Instant::now();
     let error = fixture.fail_all(errors::stopping("n1")).await;
+    assert!(start.elapsed() >= PATIENCE);
     assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
     fixture.accept(3, vec![created(9), events(&[3])]).await;
     assert_eq!(fixture.next().await.unwrap(), (3, vec![3]));
@@ -216,7 +222,7 @@ async fn a_watch_gives_up_after_the_timeout_and_can_continue() {
 
 #[tokio::test]
 async fn canceled_calls_lose_nothing() {
-    let mut fixture = Fixture::new(3, PATIENCE).await;
+    let mut fixture = Fixture::new(3).await;
     assert!(fixture.watch.next().now_or_never().is_none());
     // The stream opens although the caller does not wait.
     let call = timeout(PATIENCE, fixture.calls.recv()).await.unwrap().unwrap();
@@ -231,7 +237,7 @@ async fn canceled_calls_lose_nothing() {
 
 #[tokio::test]
 async fn a_progress_request_is_repeated_and_a_drop_cancels_the_stream() {
-    let mut fixture = Fixture::new(3, PATIENCE).await;
+    let mut fixture = Fixture::new(3).await;
     fixture.watch.request_progress();
     fixture.accept(3, vec![created(9)]).await;
     let mut call = fixture.accept(3, vec![created(9), events(&[3])]).await;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use nezha_api::MESSAGE_BYTES_MAX;
+use nezha_api::client::Dialer;
 use nezha_api::etcd::{WatchRequest, WatchResponse};
 use nezha_api::v1::kv_service_server::{KvService, KvServiceServer};
 use nezha_api::v1::pipeline_service_server::{PipelineService, PipelineServiceServer};
@@ -140,6 +141,13 @@ struct Service {
 
 #[tonic::async_trait]
 impl KvService for Service {
+    async fn list_children(
+        &self,
+        _: Request<nezha_api::v1::ListChildrenRequest>,
+    ) -> Result<Response<nezha_api::v1::ListChildrenResponse>, Status> {
+        Err(Status::unimplemented("ListChildren"))
+    }
+
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let nth = self.counts.puts.fetch_add(1, Ordering::SeqCst) + 1;
         self.counts.put_timeouts.lock().extend(stated_timeout(&request));
@@ -313,6 +321,31 @@ impl Drop for Server {
             runtime.shutdown_background();
         }
     }
+}
+
+/// Waits for `condition` in real time. A paused clock of tokio stands still until then, because it does not
+/// advance during a blocking task.
+pub async fn wait_for(server: &Server, condition: fn(&Counts) -> bool) {
+    let (counts, start) = (server.counts.clone(), std::time::Instant::now());
+    let waiting = tokio::task::spawn_blocking(move || {
+        while !condition(&counts) {
+            assert!(start.elapsed() < Duration::from_secs(60), "no request arrived");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    });
+    waiting.await.unwrap();
+}
+
+/// Advances the running clock of the client, so that a test can reach a long timeout.
+pub async fn advance_clock(duration: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(duration).await;
+    tokio::time::resume();
+}
+
+/// Returns a dialer for tests that advance the clock, which would make the response to a ping late.
+pub fn without_pings() -> Dialer {
+    Dialer::default().with_ping_interval(Duration::from_secs(3600))
 }
 
 /// Listens on a separate loopback address, so that no other test can take the port while it is closed.
