@@ -12,12 +12,10 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 use crate::etcd::TxnRequest;
-use crate::v1::PipelineRequest;
 use crate::{SUBMESSAGES_MAX, errors};
 
-// Numbers of the fields that lead to lists: `txn`, its `success` and `failure`, and `request_txn` of their
-// operations.
-const OF_PIPELINE: &[u32] = &[6];
+// Numbers of the fields that lead to lists: `success` and `failure` of a transaction, and `request_txn` of
+// their operations.
 const OF_TXN: &[u32] = &[2, 3];
 const OF_OPERATION: &[u32] = &[4];
 
@@ -77,15 +75,9 @@ impl<U: Message + Default + 'static> Decoder for LimitedDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        let with_lists = [
-            (TypeId::of::<TxnRequest>(), OF_TXN),
-            (TypeId::of::<PipelineRequest>(), OF_PIPELINE),
-        ];
-        if buffer.remaining() > SUBMESSAGES_MAX
-            && let Some((_, nested)) = with_lists.iter().find(|(id, _)| *id == TypeId::of::<U>())
-        {
+        if buffer.remaining() > SUBMESSAGES_MAX && TypeId::of::<U>() == TypeId::of::<TxnRequest>() {
             // The buffer of tonic is contiguous.
-            let count = count_submessages(buffer.chunk(), nested);
+            let count = count_txn_submessages(buffer.chunk());
             check_submessages(
                 count.map_err(|error| errors::invalid_request("message", &error.to_string()))?,
             )?;
@@ -114,13 +106,7 @@ pub fn check_submessages(count: usize) -> Result<(), Status> {
 
 /// Counts the submessages in an encoded transaction, up to about [`SUBMESSAGES_MAX`].
 pub fn count_txn_submessages(txn: &[u8]) -> Result<usize, DecodeError> {
-    count_submessages(txn, OF_TXN)
-}
-
-/// Counts the submessages in an encoded message, whose fields `nested` lead to further lists. Stops above
-/// [`SUBMESSAGES_MAX`].
-fn count_submessages(message: &[u8], nested: &'static [u32]) -> Result<usize, DecodeError> {
-    let (mut count, mut messages) = (0, vec![(message, nested)]);
+    let (mut count, mut messages) = (0, vec![(txn, OF_TXN)]);
     while let Some((mut rest, nested)) = messages.pop() {
         while !rest.is_empty() && count <= SUBMESSAGES_MAX {
             let (number, wire_type) = decode_key(&mut rest)?;
