@@ -64,7 +64,9 @@ fn a_put_with_a_ttl_grants_a_lease() {
     let put = ["put", "lock", "me", "--if-absent", "--ttl", "30s"];
     let first = server.run(&put);
     server.run(&put).is(1, "");
-    // The lease of the second put is revoked.
+    // Regression: a refused put left its lease.
+    server.run(&["put", "", "v", "--ttl", "1h"]).is(4, "");
+    // Only the lease of the first put remains.
     let leases = server.run(&["lease", "list"]);
     first.is(0, &format!("OK\nlease {}", leases.text()));
     let lease = server.run(&["lease", "time-to-live", leases.text().trim_end()]);

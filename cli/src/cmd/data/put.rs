@@ -1,8 +1,8 @@
 use std::io::Read;
 
 use clap::Args;
-use nezha_api::VALUE_BYTES_CEILING;
 use nezha_api::client::Condition;
+use nezha_api::{ClientError, VALUE_BYTES_CEILING};
 use serde::Serialize;
 
 use super::lease::{parse_id, parse_ttl};
@@ -23,6 +23,7 @@ Examples:
   kvctl put session/7 alice --lease 694d77aa9e38260f
 
 Prints OK, and with --ttl the id of the new lease, which `kvctl lease keep-alive` renews.
+Each --ttl grants one lease, and the server limits their number: let many keys share one --lease.
 JSON keys: succeeded, mod_revision, lease (with --lease or --ttl), cluster_id, node_id, leader_id, term,
 revision.";
 
@@ -80,15 +81,26 @@ pub async fn run(context: &Context, args: PutArgs) -> Result<(), CliError> {
         }
         None => args.lease.unwrap_or(0),
     };
-    let result = client.put_with_lease(key, value, condition, lease).await?;
+    let result = client.put_with_lease(key, value, condition, lease).await;
+    // After other errors, the key may be written.
+    let is_refused = match &result {
+        Ok(result) => !result.succeeded,
+        Err(error) => matches!(
+            error,
+            ClientError::Refused { .. } | ClientError::Unavailable { .. }
+        ),
+    };
+    if args.ttl.is_some() && is_refused {
+        // Callers that retry would otherwise use up their quota of leases. If this fails, the lease expires.
+        context
+            .progress
+            .set("the key was not written, and its lease expires");
+        let _ = client.lease_revoke(lease).await;
+    }
+    let result = result?;
     context
         .progress
         .set("the write has completed, but not its output");
-    if args.ttl.is_some() && !result.succeeded {
-        // Callers that wait for a lock would otherwise leave many unused leases. If this fails, the lease
-        // expires.
-        let _ = client.lease_revoke(lease).await;
-    }
     let lease = (result.succeeded && lease != 0).then(|| lease_id(lease));
     match context.plain_format() {
         Format::Json | Format::Jsonl => {
