@@ -55,6 +55,7 @@ pub static REQUESTS: &[Request] = &[
     write("/nezha.v1.KvService/Delete", "", r#"{"key":"<neighbour/absent>"}"#),
     read("/nezha.v1.KvService/Get", "value", r#"{"key":"<large/0>"}"#),
     read("/nezha.v1.KvService/Scan", "range", r#"{"prefix":"<large/>"}"#),
+    read("/nezha.v1.KvService/ListChildren", "", r#"{"prefix":"<large/>","sizes":true}"#),
     read("/nezha.v1.PipelineService/Pipeline", "get", r#"{"get":{"key":"<large/0>"}}"#),
     write("/nezha.v1.PipelineService/Pipeline", "put",
         r#"{"put":{"key":"<neighbour/key>","value":"<200000>"}}"#),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use nezha_api::client::prefix_range;
 use nezha_api::errors;
 use nezha_api::etcd::WatchCreateRequest;
-use nezha_api::v1::ScanRequest;
+use nezha_api::v1::{ListChildrenRequest, ScanRequest};
 use nezha_store::KEY_BYTES_MAX;
 use nezha_store::index::ScanRange;
 use tonic::Status;
@@ -25,6 +25,15 @@ pub fn watch_range(request: &WatchCreateRequest) -> (Bytes, Bytes) {
 /// Returns `key` and `range_end` of the keys of a lock or an election.
 pub fn lock_range(name: &[u8]) -> (Bytes, Bytes) {
     prefix_range(&[name, b"/"].concat())
+}
+
+/// Returns the remaining range of a ListChildren.
+pub fn children_range(request: &ListChildrenRequest) -> Result<ScanRange, Status> {
+    scan_range(&ScanRequest {
+        prefix: request.prefix.clone(),
+        start: request.start.clone(),
+        ..ScanRequest::default()
+    })
 }
 
 /// Converts prefix, bounds and resume key of a Scan to the remaining range.

@@ -56,6 +56,8 @@ methods! {
         Client, Small, |get| read_key(&get.key), |_| Local;
     SCAN(v1::ScanRequest): ["/nezha.v1.KvService/Scan"],
         Client, Small, scan, |_| Local;
+    LIST_CHILDREN(v1::ListChildrenRequest): ["/nezha.v1.KvService/ListChildren"],
+        Client, Small, children, |_| Local;
     // Each operation passes the gate as PUT, DELETE or GET.
     PIPELINE(()): ["/nezha.v1.PipelineService/Pipeline"],
         Client, Pipeline, any_user, |_| Local;

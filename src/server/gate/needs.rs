@@ -6,7 +6,7 @@ use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::{etcd, v1};
 use nezha_store::system::auth::{Action, Need};
 
-use super::key_ranges::{lock_range, scan_range, watch_range};
+use super::key_ranges::{children_range, lock_range, scan_range, watch_range};
 
 pub(super) fn anybody<Q>(_: &Q) -> Vec<Need> {
     vec![Need::Nothing]
@@ -31,6 +31,11 @@ pub(super) fn write_key(key: &Bytes, reads: bool) -> Vec<Need> {
 /// The handler refuses an invalid range.
 pub(super) fn scan(request: &v1::ScanRequest) -> Vec<Need> {
     Vec::from_iter(scan_range(request).map(|range| Need::Keys(Action::Read, range)))
+}
+
+/// The handler refuses an invalid range.
+pub(super) fn children(request: &v1::ListChildrenRequest) -> Vec<Need> {
+    Vec::from_iter(children_range(request).map(|range| Need::Keys(Action::Read, range)))
 }
 
 /// As in etcd, a stream opens without a user, and each of its watches is checked.

@@ -1,5 +1,8 @@
 //! Reads of keys and values from a pinned state.
 
+pub mod children;
+#[cfg(test)]
+mod children_test;
 pub mod super_version;
 pub mod value_reader;
 #[cfg(test)]

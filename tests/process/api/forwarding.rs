@@ -32,7 +32,15 @@ async fn call<A: Message + Default + 'static>(
 /// Whether each member serves an empty request itself.
 fn is_local(path: &str) -> bool {
     let services = ["Maintenance", "PipelineService", "etcdserverpb.Cluster"];
-    let reads = ["/Get", "/Scan", "/Range", "/Txn", "/Versions", "/RevisionAt"];
+    let reads = [
+        "/Get",
+        "/Scan",
+        "/ListChildren",
+        "/Range",
+        "/Txn",
+        "/Versions",
+        "/RevisionAt",
+    ];
     let backup_reads = ["/GetPosition", "/ReadSnapshot", "/ReadLog"];
     let auth_reads = [
         "/Authenticate",

@@ -60,6 +60,7 @@ const VALID: &[Case] = &[
     ("KvService/Get", READ, KEY),
     ("KvService/Get", READ, r#"{"key":"<a/key>","consistency":"CONSISTENCY_STALE"}"#),
     ("KvService/Scan", READ, r#"{"prefix":"<a/>"}"#),
+    ("KvService/ListChildren", READ, r#"{"prefix":"<a/>","sizes":true}"#),
     ("KvService/Delete", WRITE, KEY),
     ("PipelineService/Pipeline", WRITE, r#"{"put":{"key":"<a/key>"}}"#),
     ("PipelineService/Pipeline", READ, r#"{"get":{"key":"<a/key>"}}"#),

@@ -172,6 +172,18 @@ impl Client {
         self.get_request(key.into(), 0, consistency, true).await
     }
 
+    /// Returns one page of the children of a prefix.
+    pub async fn list_children(
+        &self,
+        request: v1::ListChildrenRequest,
+    ) -> Result<v1::ListChildrenResponse, ClientError> {
+        let kind = read_kind(request.consistency());
+        self.call_unary(kind, request, |channel, request| async move {
+            rpc::kv(channel).list_children(request).await
+        })
+        .await
+    }
+
     /// Checks whether the member at `endpoint` serves linearizable reads, by reading `key`. Not retried.
     ///
     /// Errors: the member is unreachable, still replays its Raft log, or knows no leader with a majority.

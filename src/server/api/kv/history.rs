@@ -124,7 +124,7 @@ impl KvHandler {
 
     /// Runs `read` on a blocking thread, with a view that has `revision` (0: the current one). Also returns
     /// the files of the view.
-    async fn read_at<T: Send + 'static>(
+    pub(super) async fn read_at<T: Send + 'static>(
         &self,
         revision: u64,
         call: &CallContext,

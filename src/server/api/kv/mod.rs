@@ -1,6 +1,7 @@
 //! Gets, scans, puts and deletes of `nezha.v1`, for unary calls and pipelines. Also proposes the commands of
 //! the other handlers.
 
+mod children;
 mod history;
 mod index_lookups;
 mod read;

@@ -58,6 +58,7 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
     unary! {
         PUT => kv.put,
         DELETE => kv.delete,
+        LIST_CHILDREN => kv.list_children,
         ETCD_PUT => txn.put,
         DELETE_RANGE => txn.delete_range,
         COMPACT => kv.compact,
