@@ -145,6 +145,14 @@ pub enum Command {
     Del(data::del::DelArgs),
     /// List keys and values in key order
     Scan(data::scan::ScanArgs),
+    /// List one level of a tree of keys
+    #[command(after_help = data::tree::LS_EXAMPLES)]
+    Ls(data::tree::LsArgs),
+    /// Show the number and size of the keys below a prefix, the largest subtree first
+    #[command(after_help = data::tree::DU_EXAMPLES)]
+    Du(data::tree::DuArgs),
+    /// Write the keys of a file in the format of `scan -w jsonl`
+    Load(data::load::LoadArgs),
     /// Print each change of the keys with a prefix, or run a command for it
     Watch(data::watch::WatchArgs),
     /// List the past versions of a key

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nezha_api::client::{Client, ClientError, ClientOptions, Credentials};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::args::{Format, Global, VERSION};
@@ -41,6 +41,12 @@ impl Progress {
     /// Returns the text; `None` for the default text.
     pub fn text(&self) -> Option<String> {
         self.0.lock().clone()
+    }
+
+    /// Returns the text for an exit. Blocks all further calls, so that the command cannot start writes that
+    /// the text omits.
+    pub fn freeze(&self) -> Option<String> {
+        MutexGuard::leak(self.0.lock()).take()
     }
 }
 

@@ -3,9 +3,11 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::ValueEnum;
+use serde::Deserialize;
 
 /// Encoding of keys in arguments and output.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Encoding {
     /// Arguments as UTF-8; output as UTF-8 if printable, otherwise escaped (base64 in JSON)
     #[default]

@@ -2,7 +2,6 @@
 #![forbid(unsafe_code)]
 
 mod args;
-mod clocks;
 mod cmd;
 mod context;
 mod encoding;
@@ -27,6 +26,7 @@ use error::{CliError, Exit};
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> ExitCode {
+    nezha_manual::write_if_requested(Cli::command);
     let matches = Cli::command().get_matches();
     let endpoints_from = match matches.value_source("endpoints") {
         Some(ValueSource::CommandLine) => "--endpoints",
@@ -58,6 +58,7 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
         Command::Put(_)
         | Command::Compact(_)
         | Command::Import(_)
+        | Command::Load(_)
         | Command::Revert(_)
         | Command::Del(_)
         | Command::Txn(_)
@@ -75,6 +76,8 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
         | Command::Diff(_)
         | Command::Backup(_)
         | Command::Scan(_)
+        | Command::Ls(_)
+        | Command::Du(_)
         | Command::Watch(_)
         | Command::Health(_)
         | Command::Status(_)
@@ -89,7 +92,7 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
     if !matches!(cli.command, Command::Lock(_))
         && let Ok(interrupt) = signal(SignalKind::interrupt())
     {
-        let progress = matches!(cli.command, Command::Revert(_)).then(|| progress.clone());
+        let progress = matches!(cli.command, Command::Revert(_) | Command::Load(_)).then(|| progress.clone());
         tokio::spawn(exit_when_interrupted(interrupt, progress, writes));
     }
     // The timeout limits only the start of these commands.
@@ -124,6 +127,9 @@ async fn run_command(
         Command::Get(args) => data::get::run(context, args).await,
         Command::Del(args) => data::del::run(context, args).await,
         Command::Scan(args) => data::scan::run(context, args).await,
+        Command::Ls(args) => data::tree::ls(context, args).await,
+        Command::Du(args) => data::tree::du(context, args).await,
+        Command::Load(args) => data::load::run(context, args).await,
         Command::History(args) => data::history::run(context, args).await,
         Command::Diff(args) => data::undo::diff::run(context, args).await,
         Command::Revert(args) => data::undo::revert::run(context, args).await,
@@ -158,7 +164,7 @@ async fn exit_after(timeout: Duration, progress: Progress, writes: bool) {
     } else {
         "the output is incomplete"
     };
-    let text = progress.text();
+    let text = progress.freeze();
     nezha_api::errln!("{}", timed_out(timeout, text.as_deref().unwrap_or(usual)));
     std::process::exit(Exit::Timeout as i32);
 }
@@ -173,7 +179,7 @@ fn timed_out(timeout: Duration, progress: &str) -> String {
 /// Exits on Ctrl-C, also while the command is blocked by a full pipe.
 async fn exit_when_interrupted(mut interrupt: Signal, progress: Option<Progress>, writes: bool) {
     if interrupt.recv().await.is_some() {
-        let note = match progress.and_then(|progress| progress.text()) {
+        let note = match progress.and_then(|progress| progress.freeze()) {
             Some(text) => format!("; {text}"),
             None if writes => "; the request may still take effect".to_owned(),
             None => String::new(),

@@ -1,8 +1,10 @@
-//! Goal: kvctl and kvd end without a panic if they cannot write their output.
-//! Method: stdout or stderr is /dev/full. `cli/tests/commands/` tests the output itself.
+//! Goal: kvctl and kvd end without a panic if they cannot write their output, and a load survives a failover.
+//! Method: /dev/full as stdout or stderr, and kill -9. `cli/tests/commands/` tests the output itself.
 
+use std::io::Write;
 use std::process::Stdio;
 
+use crate::harness::block_on;
 use crate::harness::cluster::Cluster;
 use crate::harness::process::{command, program};
 
@@ -59,4 +61,32 @@ fn output_that_cannot_be_written_is_no_panic() {
             cluster.stop_all();
         }
     }
+}
+
+/// kvctl has only the address of the leader. The pipe keeps it busy until the kill.
+#[test]
+fn a_load_continues_after_a_kill_of_the_leader() {
+    const KEYS: usize = 5000;
+    let mut cluster = Cluster::serving(3);
+    let leader = block_on(cluster.leader());
+    let mut load = command(&program("kvctl"));
+    load.args([
+        "--endpoints",
+        &cluster.nodes[leader].client,
+        "--timeout=5m",
+        "load",
+        "-",
+    ]);
+    let mut load = load.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    for round in 1..=5 {
+        let rows = (0..KEYS).map(|key| format!("{{\"key\":\"k/{key}\",\"value\":\"{round}\"}}\n"));
+        let stdin = load.stdin.as_mut().unwrap();
+        stdin.write_all(String::from_iter(rows).as_bytes()).unwrap();
+    }
+    cluster.nodes[leader].kill();
+    writeln!(load.stdin.take().unwrap(), r#"{{"key":"k/last","value":"5"}}"#).unwrap();
+    let output = load.wait_with_output().unwrap();
+    assert!(output.stdout.starts_with(b"written: 25001 "), "{output:?}");
+    let (_, rows, errors) = cluster.nodes[(leader + 1) % 3].kvctl(&["--timeout=1m", "scan", "k/"]);
+    assert_eq!(rows.matches("\t5\n").count(), KEYS + 1, "{errors}");
 }

@@ -2,6 +2,7 @@ use std::io::{self, BufWriter, Write};
 
 use clap::Args;
 use nezha_api::v1::{Row, ScanRequest};
+use serde::Serialize;
 
 use crate::args::{Consistency, Format};
 use crate::context::Context;
@@ -167,12 +168,22 @@ impl Printer {
         Ok(())
     }
 
+    /// Writes a key on its own line, or `json` in the JSON formats.
+    pub fn key<T: Serialize>(&mut self, key: &[u8], json: impl FnOnce() -> T) -> Result<(), CliError> {
+        let written = match self.format {
+            Format::Simple | Format::Table => writeln!(self.out, "{}", self.encoding.encode(key)),
+            Format::Json | Format::Jsonl => self.write_json(&json()),
+        };
+        self.rows += 1;
+        written.map_err(CliError::io("write to stdout"))
+    }
+
     pub fn flush(&mut self) -> Result<(), CliError> {
         self.out.flush().map_err(CliError::io("write to stdout"))
     }
 
     /// Ends the JSON document.
-    fn finish(&mut self) -> Result<(), CliError> {
+    pub fn finish(&mut self) -> Result<(), CliError> {
         let end: &[u8] = match (self.format, self.rows) {
             (Format::Json, 0) => b"[]\n",
             (Format::Json, _) => b"\n]\n",
@@ -224,20 +235,20 @@ impl Printer {
                 );
                 writeln!(self.out, "{}", line.trim_end())
             }
-            Format::Json => {
-                self.out.write_all(if self.rows == 0 { b"[\n" } else { b",\n" })?;
-                let json = self.json(row);
-                serde_json::to_writer(&mut self.out, &json).map_err(io::Error::from)
-            }
-            Format::Jsonl => {
-                let json = self.json(row);
-                serde_json::to_writer(&mut self.out, &json).map_err(io::Error::from)?;
-                self.out.write_all(b"\n")
+            Format::Json | Format::Jsonl => {
+                self.write_json(&RowJson::new(self.encoding, row, self.keys_only))
             }
         }
     }
 
-    fn json(&self, row: &Row) -> RowJson {
-        RowJson::new(self.encoding, row, self.keys_only)
+    fn write_json(&mut self, json: &impl Serialize) -> io::Result<()> {
+        let (before, after) = match (self.format, self.rows) {
+            (Format::Json, 0) => ("[\n", ""),
+            (Format::Json, _) => (",\n", ""),
+            _ => ("", "\n"),
+        };
+        self.out.write_all(before.as_bytes())?;
+        serde_json::to_writer(&mut self.out, json)?;
+        self.out.write_all(after.as_bytes())
     }
 }

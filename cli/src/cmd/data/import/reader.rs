@@ -6,6 +6,7 @@ use nezha_api::etcd::{KeyValue, RangeRequest, RangeResponse};
 use nezha_api::{Client, ClientError};
 use tonic::Code;
 
+use crate::cmd::data::load::batch::pair_bytes;
 use crate::encoding::Encoding;
 use crate::error::{CliError, Exit, exit_of};
 use crate::output::lease_id;
@@ -20,11 +21,6 @@ const PAGE_BYTES: usize = 16 << 20;
 
 /// Number of keys of each lease; lease 0 stands for the keys without a lease.
 pub type KeyCounts = HashMap<i64, u64>;
-
-/// Returns the size of key and value.
-pub fn pair_bytes(pair: &KeyValue) -> usize {
-    pair.key.len() + pair.value.len()
-}
 
 /// Reads the selected keys of one store.
 pub struct Reader {

@@ -5,19 +5,13 @@ use std::collections::{HashMap, HashSet};
 use futures::{StreamExt, TryStreamExt, stream};
 use nezha_api::ClientError;
 use nezha_api::errors::Reason;
-use nezha_api::etcd::request_op::Request;
-use nezha_api::etcd::{KeyValue, PutRequest, RequestOp, TxnRequest};
+use nezha_api::etcd::KeyValue;
 
-use super::reader::{KeyCounts, Reader, pair_bytes};
+use super::reader::{KeyCounts, Reader};
+use crate::cmd::data::load::batch::{CONCURRENT_LEASES, TXN_PUTS_MAX, is_key_error, pair_bytes, write_first};
 use crate::context::Context;
 use crate::error::{CliError, exit_of};
 
-/// Maximum number of puts in a transaction: the default of `--max-txn-ops`.
-const TXN_PUTS_MAX: usize = 128;
-/// Maximum size of a transaction with several puts, in bytes.
-const TXN_BYTES_MAX: usize = 4 << 20;
-/// Number of leases that are copied at the same time.
-const CONCURRENT_LEASES: usize = 64;
 /// Maximum length of a key in an error message, in bytes.
 const PRINTED_KEY_BYTES: usize = 200;
 
@@ -55,7 +49,7 @@ impl<'a> Writer<'a> {
         let copied: Vec<_> = copies.buffer_unordered(CONCURRENT_LEASES).try_collect().await?;
         self.is_expired.extend(copied);
         for batch in page.chunks(TXN_PUTS_MAX) {
-            self.write_batch(batch).await?;
+            self.write_batch(batch.to_vec()).await?;
         }
         Ok(())
     }
@@ -83,37 +77,25 @@ impl<'a> Writer<'a> {
         granted.map(|_| (id, false)).map_err(write_error)
     }
 
-    /// Writes keys in one transaction. Splits it if it is too large or is refused, until the key that causes
-    /// the error is alone.
-    async fn write_batch(&mut self, batch: &[KeyValue]) -> Result<(), CliError> {
-        let mut pending = vec![batch.iter().collect::<Vec<_>>()];
-        while let Some(mut pairs) = pending.pop() {
+    async fn write_batch(&mut self, mut pairs: Vec<KeyValue>) -> Result<(), CliError> {
+        loop {
             pairs.retain(|pair| !self.is_expired[&pair.lease]);
-            let Some(first) = pairs.first() else { continue };
-            let bytes: usize = pairs.iter().copied().map(pair_bytes).sum();
-            if pairs.len() == 1 || bytes <= TXN_BYTES_MAX {
-                match self.context.client.txn(puts(&pairs)).await {
-                    Ok(response) => {
-                        self.revisions.push(response.header.unwrap_or_default().revision);
-                        self.bytes += bytes as u64;
-                        for pair in pairs {
-                            *self.written.entry(pair.lease).or_default() += 1;
-                        }
-                        continue;
+            let Some(first) = pairs.first() else { return Ok(()) };
+            match write_first(&self.context.client, &pairs).await {
+                Ok((count, revision)) => {
+                    self.revisions.push(revision);
+                    for pair in pairs.drain(..count) {
+                        self.bytes += pair_bytes(&pair) as u64;
+                        *self.written.entry(pair.lease).or_default() += 1;
                     }
-                    Err(error) if !may_succeed_if_split(&error) => return Err(write_error(error)),
-                    Err(_) if pairs.len() > 1 => {}
-                    Err(error) if error.reason() == Some(Reason::LeaseNotFound) => {
-                        self.is_expired.insert(first.lease, true);
-                        continue;
-                    }
-                    Err(error) => return Err(self.key_error(&first.key, &error)),
                 }
+                Err(error) if error.reason() == Some(Reason::LeaseNotFound) => {
+                    self.is_expired.insert(first.lease, true);
+                }
+                Err(error) if is_key_error(&error) => return Err(self.key_error(&first.key, &error)),
+                Err(error) => return Err(write_error(error)),
             }
-            let second_half = pairs.split_off(pairs.len() / 2);
-            pending.extend([second_half, pairs]);
         }
-        Ok(())
     }
 
     fn key_error(&self, key: &[u8], error: &ClientError) -> CliError {
@@ -125,35 +107,6 @@ impl<'a> Writer<'a> {
             text: format!("cannot write the key {head}{dots} to the target: {error}"),
         }
     }
-}
-
-fn puts(pairs: &[&KeyValue]) -> TxnRequest {
-    let put = |pair: &&KeyValue| RequestOp {
-        request: Some(Request::RequestPut(PutRequest {
-            key: pair.key.clone(),
-            value: pair.value.clone(),
-            lease: pair.lease,
-            ..PutRequest::default()
-        })),
-    };
-    TxnRequest {
-        success: pairs.iter().map(put).collect(),
-        ..TxnRequest::default()
-    }
-}
-
-/// Whether one key of a transaction, or the number of its keys, has caused the error.
-fn may_succeed_if_split(error: &ClientError) -> bool {
-    matches!(
-        error.reason(),
-        Some(
-            Reason::LeaseNotFound
-                | Reason::KeyTooLarge
-                | Reason::ValueTooLarge
-                | Reason::InvalidRequest
-                | Reason::LimitExceeded
-        )
-    )
 }
 
 /// Omits the usual hint "nothing was changed", because earlier requests have changed the target.

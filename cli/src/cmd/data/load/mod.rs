@@ -1,0 +1,277 @@
+//! `kvctl load`: writes the rows of a file.
+//!
+//! The transactions of one page of rows run concurrently. A page contains each key once, and starts after the
+//! previous page is written, so that the last row of a key wins.
+
+pub mod batch;
+mod rows;
+
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet};
+use std::fs::OpenOptions;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use indicatif::ProgressBar;
+use nezha_api::errors::Reason;
+use nezha_api::etcd::KeyValue;
+use nezha_api::{Client, ClientError, ClientOptions, errln};
+use serde::Serialize;
+
+use crate::context::Context;
+use crate::error::{CliError, Exit, exit_of};
+use crate::output::{format_bytes, progress_bar, show};
+use batch::{CONCURRENT_LEASES, TXN_PUTS_MAX, is_key_error, pair_bytes, write_first};
+use rows::{Row, Rows};
+
+const EXAMPLES: &str = r#"Examples:
+  kvctl scan user/ -w jsonl > users.jsonl && kvctl load users.jsonl
+  echo '{"key":"greeting","value":"hello"}' | kvctl load -
+
+Each line has key and value, and may have key_encoding, value_encoding and lease. Other fields are ignored.
+Overwrites existing keys; the last row of a key wins. Skips rows whose lease does not exist in this cluster.
+The load is not atomic. It repeats writes whose outcome is unknown, so a stalled member may apply a row again
+later. After an error or Ctrl-C, it prints how many rows are written, and the line from which to continue.
+JSON keys: written, bytes, skipped."#;
+
+/// A batch is repeated this often after an unknown outcome, each time after this pause.
+const RETRIES_MAX: u32 = 5;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const CACHED_LEASES_MAX: usize = 100_000;
+
+/// Arguments of `kvctl load`.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct LoadArgs {
+    /// File with one JSON object per line, or - to read stdin
+    file: PathBuf,
+    /// Skip the lines before this one, to continue a load
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    from_line: u64,
+}
+
+/// Counts of rows. A row that a later row of its page replaces has the outcome of that row.
+#[derive(Default, Serialize)]
+struct Counts {
+    written: u64,
+    bytes: u64,
+    skipped: u64,
+    #[serde(skip)]
+    unknown: u64,
+    /// All rows up to this line are written or skipped.
+    #[serde(skip)]
+    complete_lines: u64,
+}
+
+/// The rows of one key in a page.
+#[derive(Default)]
+struct Origin {
+    first_line: u64,
+    last_line: u64,
+    rows: u64,
+    bytes: u64,
+}
+
+fn count_rows(origins: &[Origin]) -> u64 {
+    origins.iter().map(|origin| origin.rows).sum()
+}
+
+/// Loads the rows. Each error states how many of them were written.
+pub async fn run(context: &Context, args: LoadArgs) -> Result<(), CliError> {
+    context.progress.set("nothing was changed");
+    let bar = |template, length| progress_bar(context, template, length);
+    let (rows, bar) = if args.file.as_os_str() == "-" {
+        (
+            Rows::spawn(std::io::stdin(), args.from_line),
+            bar("load: {msg}, {elapsed}", 0),
+        )
+    } else {
+        let file = OpenOptions::new().read(true).open(&args.file);
+        let file = file.map_err(CliError::io(format!("open {}", args.file.display())))?;
+        let length = file.metadata().map_or(0, |metadata| metadata.len());
+        let bar = bar("load: {bar:30} {msg}, {elapsed}", length);
+        (Rows::spawn(bar.wrap_read(file), args.from_line), bar)
+    };
+    bar.enable_steady_tick(Duration::from_secs(1));
+    // The client discovers the other members, so that the load continues if its endpoint fails.
+    let mut options = context.options.clone();
+    options.sync_interval = ClientOptions::default().sync_interval;
+    let loader = Loader {
+        context,
+        client: Client::connect(&context.endpoints, options)?,
+        bar,
+        counts: RefCell::default(),
+        has_ended: RefCell::default(),
+    };
+    loader.counts.borrow_mut().complete_lines = args.from_line - 1;
+    let result = loader.write_all(rows).await;
+    loader.bar.finish_and_clear();
+    let counts @ Counts { written, skipped, .. } = loader.counts.into_inner();
+    if skipped > 0 {
+        errln!(
+            "warning: skipped {skipped} rows whose leases do not exist; to load them as permanent keys, \
+             filter the input with `jq -c 'del(.lease)'`"
+        );
+    }
+    result.map_err(|error| CliError::Member {
+        exit: error.exit(),
+        text: format!("{error}\n{}", context.progress.text().unwrap_or_default()),
+    })?;
+    context
+        .progress
+        .set(format!("the load has finished, and has written {written} rows"));
+    let text = format!(
+        "written: {written} ({}), skipped: {skipped}",
+        format_bytes(counts.bytes)
+    );
+    show(context, &counts, &text)
+}
+
+struct Loader<'a> {
+    context: &'a Context,
+    client: Client,
+    bar: ProgressBar,
+    counts: RefCell<Counts>,
+    /// Whether a lease has ended, by its id.
+    has_ended: RefCell<HashMap<i64, bool>>,
+}
+
+impl Loader<'_> {
+    async fn write_all(&self, mut rows: Rows) -> Result<(), CliError> {
+        loop {
+            let mut page = rows.next_page().await;
+            let Some(&(_, last_line)) = page.last() else {
+                return rows.finish();
+            };
+            self.skip_ended_leases(&mut page).await.map_err(request_error)?;
+            let (pairs, origins) = deduplicate(page);
+            self.update(|counts| counts.unknown = count_rows(&origins));
+            let batches = pairs.chunks(TXN_PUTS_MAX).zip(origins.chunks(TXN_PUTS_MAX));
+            let results = join_all(batches.map(|(pairs, origins)| self.write_batch(pairs, origins))).await;
+            if let Some((origin, error)) = results.into_iter().find_map(Result::err) {
+                self.update(|counts| counts.complete_lines = origin.first_line - 1);
+                if !is_key_error(&error) {
+                    return Err(request_error(error));
+                }
+                let (exit, text) = (exit_of(&error), format!("line {}: {error}", origin.last_line));
+                return Err(CliError::Member { exit, text });
+            }
+            self.update(|counts| counts.complete_lines = last_line);
+        }
+    }
+
+    /// Removes the rows whose leases do not exist. A refused put would still append its value to the log.
+    async fn skip_ended_leases(&self, page: &mut Vec<Row>) -> Result<(), ClientError> {
+        if self.has_ended.borrow().len() > CACHED_LEASES_MAX {
+            self.has_ended.borrow_mut().clear();
+        }
+        let is_new = |id: &i64| *id != 0 && !self.has_ended.borrow().contains_key(id);
+        let leases: HashSet<_> = page.iter().map(|(pair, _)| pair.lease).filter(is_new).collect();
+        let look_up = async |id| (id, self.client.lease_time_to_live(id, false).await);
+        let mut lookups = stream::iter(leases)
+            .map(look_up)
+            .buffer_unordered(CONCURRENT_LEASES);
+        while let Some((id, lease)) = lookups.next().await {
+            self.has_ended.borrow_mut().insert(id, lease?.ttl < 0);
+        }
+        let skipped = page.extract_if(.., |(pair, _)| self.is_expired(pair)).count();
+        self.update(|counts| counts.skipped += skipped as u64);
+        Ok(())
+    }
+
+    fn is_expired(&self, pair: &KeyValue) -> bool {
+        self.has_ended.borrow().get(&pair.lease) == Some(&true)
+    }
+
+    /// Writes pairs in their order. On failure, returns the first one whose write was not acknowledged.
+    async fn write_batch<'a>(
+        &self,
+        mut pairs: &[KeyValue],
+        mut origins: &'a [Origin],
+    ) -> Result<(), (&'a Origin, ClientError)> {
+        let mut retries = 0;
+        while let Some(first) = origins.first() {
+            let live = pairs.iter().take_while(|pair| !self.is_expired(pair)).count();
+            let result = match live {
+                0 => Ok(1),
+                _ => write_first(&self.client, &pairs[..live])
+                    .await
+                    .map(|(count, _)| count),
+            };
+            let count = match result {
+                Ok(count) => count,
+                Err(error) if error.reason() == Some(Reason::LeaseNotFound) => {
+                    self.has_ended.borrow_mut().insert(pairs[0].lease, true);
+                    continue;
+                }
+                Err(ClientError::OutcomeUnknown { .. }) if retries < RETRIES_MAX => {
+                    retries += 1;
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    continue;
+                }
+                Err(error) => {
+                    // Otherwise an earlier attempt may have written the rows.
+                    if retries == 0 {
+                        self.update(|counts| counts.unknown -= count_rows(origins));
+                    }
+                    return Err((first, error));
+                }
+            };
+            let done = &origins[..count];
+            self.update(|counts| {
+                counts.unknown -= count_rows(done);
+                if live > 0 {
+                    counts.written += count_rows(done);
+                    counts.bytes += done.iter().map(|origin| origin.bytes).sum::<u64>();
+                } else {
+                    counts.skipped += count_rows(done);
+                }
+            });
+            (pairs, origins) = (&pairs[count..], &origins[count..]);
+        }
+        Ok(())
+    }
+
+    /// Changes the counts, and the texts of the bar and of an early end.
+    fn update(&self, change: impl FnOnce(&mut Counts)) {
+        let mut counts = self.counts.borrow_mut();
+        change(&mut counts);
+        let (written, unknown, line) = (counts.written, counts.unknown, counts.complete_lines + 1);
+        self.context.progress.set(format!(
+            "the load is incomplete (rows written: {written}, skipped: {}, outcome unknown: {unknown}); to \
+             continue, correct any error and repeat the command with --from-line {line}",
+            counts.skipped
+        ));
+        self.bar
+            .set_message(format!("{written} rows, {}", format_bytes(counts.bytes)));
+    }
+}
+
+/// Returns the last pair of each key and its rows, in the order of their first lines.
+fn deduplicate(page: Vec<Row>) -> (Vec<KeyValue>, Vec<Origin>) {
+    let (mut positions, mut keys) = (HashMap::with_capacity(page.len()), Vec::new());
+    for (pair, line) in page {
+        let position = *positions.entry(pair.key.clone()).or_insert(keys.len());
+        if position == keys.len() {
+            keys.push((KeyValue::default(), Origin::default()));
+            keys[position].1.first_line = line;
+        }
+        let (last, origin) = &mut keys[position];
+        origin.last_line = line;
+        origin.rows += 1;
+        origin.bytes += pair_bytes(&pair) as u64;
+        *last = pair;
+    }
+    keys.into_iter().unzip()
+}
+
+/// Omits the hint "nothing was changed", which refers only to the last request.
+fn request_error(error: ClientError) -> CliError {
+    match (exit_of(&error), error.to_string()) {
+        (Exit::Denied, _) => error.into(),
+        (exit, text) => CliError::Member { exit, text },
+    }
+}

@@ -1,0 +1,119 @@
+//! Parses the lines of `kvctl scan -w jsonl` on a thread of its own.
+
+use std::io::{BufRead, BufReader, Read};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use futures::executor::block_on;
+use nezha_api::VALUE_BYTES_CEILING;
+use nezha_api::etcd::KeyValue;
+use serde::Deserialize;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::batch::pair_bytes;
+use crate::cmd::data::lease::parse_id;
+use crate::encoding::Encoding;
+use crate::error::CliError;
+use crate::output::format_bytes;
+
+/// Limits of a page, and of the rows that are read ahead. A larger row is alone in its page.
+const PAGE_ROWS_MAX: usize = 4096;
+const PAGE_BYTES_MAX: usize = 4 << 20;
+/// JSON needs up to six bytes for each byte of a value.
+const LINE_BYTES_MAX: u64 = 6 * VALUE_BYTES_CEILING as u64 + (1 << 20);
+
+/// A key with its value and lease, and the number of its line.
+pub type Row = (KeyValue, u64);
+
+#[derive(Deserialize)]
+#[serde(expecting = "an object with a key and a value")]
+struct RowJson {
+    key: String,
+    #[serde(default)]
+    key_encoding: Encoding,
+    value: Option<String>,
+    #[serde(default)]
+    value_encoding: Encoding,
+    lease: Option<String>,
+}
+
+/// The rows of the input, up to its end or its first invalid line.
+pub struct Rows {
+    queue: mpsc::Receiver<(Row, Option<OwnedSemaphorePermit>)>,
+    thread: JoinHandle<Result<(), CliError>>,
+}
+
+impl Rows {
+    /// Starts to read `input`. Ignores the lines before `from_line`.
+    pub fn spawn(input: impl Read + Send + 'static, from_line: u64) -> Rows {
+        let (sender, queue) = mpsc::channel(PAGE_ROWS_MAX);
+        let thread = std::thread::spawn(move || {
+            let (mut input, mut text) = (BufReader::with_capacity(64 << 10, input), Vec::new());
+            let memory = Arc::new(Semaphore::new(PAGE_BYTES_MAX));
+            for line in 1.. {
+                text.clear();
+                let parsed = match input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut text) {
+                    Ok(0) => break,
+                    Ok(bytes) if bytes as u64 == LINE_BYTES_MAX => {
+                        Err(format!("line too long: limit {}", format_bytes(LINE_BYTES_MAX)))
+                    }
+                    Ok(_) if line < from_line || text.trim_ascii().is_empty() => continue,
+                    Ok(_) => parse(text.trim_ascii_end()),
+                    Err(error) => Err(format!("cannot read the input: {error}")),
+                };
+                let pair = parsed.map_err(|cause| CliError::Usage(format!("line {line}: {cause}")))?;
+                let bytes = pair_bytes(&pair).min(PAGE_BYTES_MAX) as u32;
+                let permit = block_on(memory.clone().acquire_many_owned(bytes)).ok();
+                if sender.blocking_send(((pair, line), permit)).is_err() {
+                    break;
+                }
+            }
+            Ok(())
+        });
+        Rows { queue, thread }
+    }
+
+    /// Waits for a row, and returns all rows that were read; none at the end.
+    pub async fn next_page(&mut self) -> Vec<Row> {
+        let mut page = Vec::new();
+        self.queue.recv_many(&mut page, PAGE_ROWS_MAX).await;
+        page.into_iter().map(|(row, _permit)| row).collect()
+    }
+
+    /// Returns the error of the invalid line, if any. Call it after the last page.
+    pub fn finish(self) -> Result<(), CliError> {
+        self.thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}
+
+fn parse(line: &[u8]) -> Result<KeyValue, String> {
+    let row: RowJson = serde_json::from_slice(line).map_err(|error| {
+        let cause = error.to_string().replace(" at line 1 column ", " at column ");
+        format!(r#"{cause:.200}; each line must have the form {{"key":"k","value":"v"}}"#)
+    })?;
+    // The error of the decoder would print the whole value.
+    let decode = |name: &str, encoding: Encoding, text: &str| {
+        let invalid = |_| format!("the {name} is not valid {}", encoding.name());
+        encoding.decode(text).map_err(invalid)
+    };
+    let value = row
+        .value
+        .ok_or("the row has no value; run the scan without --keys-only")?;
+    let lease = row.lease.as_deref().map_or(Ok(0), parse_id);
+    let pair = KeyValue {
+        key: decode("key", row.key_encoding, &row.key)?.into(),
+        value: decode("value", row.value_encoding, &value)?.into(),
+        lease: lease.map_err(|cause| format!("invalid lease: {cause}"))?,
+        ..KeyValue::default()
+    };
+    if pair.key.is_empty() {
+        return Err("the key is empty".into());
+    }
+    if pair.key.len().max(pair.value.len()) > VALUE_BYTES_CEILING {
+        let ceiling = format_bytes(VALUE_BYTES_CEILING as u64);
+        return Err(format!("row too large: it has more than {ceiling}"));
+    }
+    Ok(pair)
+}
