@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use nezha::{
     CertsOptions, CheckBackupOptions, Config, DumpFormat, LocalOptions, NodeParts, OfflineError, Options,
     Recovered, SecretsOptions, exit,
@@ -146,6 +146,7 @@ struct Offline {
 }
 
 fn main() {
+    nezha_manual::write_if_requested(Cli::command);
     // All new files are private to the user, also those of RocksDB, which has no option for this.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let cli = Cli::parse();

@@ -120,10 +120,12 @@ pub struct Config {
     #[arg(value_name = "DURATION", default_value = "5s", value_parser = parse_progress_interval)]
     pub watch_progress_interval: Duration,
     /// Size at which a log segment is sealed
-    #[arg(long, hide = true, default_value = "128MiB", value_parser = bytes_in(MIB..=2048 * MIB))]
+    #[arg(long, hide = true, value_name = "BYTES", default_value = "128MiB")]
+    #[arg(value_parser = bytes_in(MIB..=2048 * MIB))]
     pub log_segment_bytes: u64,
     /// Memory for recent log entries, used by replication and reads
-    #[arg(long, hide = true, default_value = "32MiB", value_parser = bytes_in(MIB..=64 * 1024 * MIB))]
+    #[arg(long, hide = true, value_name = "BYTES", default_value = "32MiB")]
+    #[arg(value_parser = bytes_in(MIB..=64 * 1024 * MIB))]
     pub log_cache_bytes: u64,
     /// Memory for the key index [default, or 0: a quarter of the memory of this machine or cgroup; the nodes
     /// of kvd local share it]
@@ -131,7 +133,8 @@ pub struct Config {
     #[arg(value_parser = parse_bytes)]
     pub index_cache_bytes: u64,
     /// Number of nodes that share the memory of this machine; kvd local and the benchmarks set it
-    #[arg(long, hide = true, default_value = "1", value_parser = clap::value_parser!(u64).range(1..=1000))]
+    #[arg(long, hide = true, value_name = "N", default_value = "1")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub(super) machine_nodes: u64,
     /// When gc runs
     #[arg(long, value_name = "MODE", default_value = "auto")]
@@ -146,7 +149,8 @@ pub struct Config {
     pub space_amplification_max_per_mille: u32,
     /// Garbage that is allowed regardless of --space-amplification-max [default: 1GiB, or eight log segments
     /// if that is more]
-    #[arg(long, hide = true, default_value = "0", value_parser = parse_bytes)]
+    #[arg(long, hide = true, value_name = "BYTES", default_value = "0")]
+    #[arg(hide_default_value = true, value_parser = parse_bytes)]
     pub space_floor_bytes: u64,
     /// Free disk space reserved for gc; puts that would use it are rejected [default: 5% of the disk, at most
     /// 512MiB]
@@ -158,7 +162,8 @@ pub struct Config {
     pub lagging_log_bytes_max: u64,
     /// Limit on the rate of outgoing snapshots in bytes per second, 0 for none; tests use it to interrupt a
     /// transfer
-    #[arg(long, hide = true, default_value = "0", value_parser = parse_bytes)]
+    #[arg(long, hide = true, value_name = "BYTES", default_value = "0")]
+    #[arg(value_parser = parse_bytes)]
     pub snapshot_bytes_per_second: u64,
     /// Interval between heartbeats of the leader
     #[arg(long, value_name = "DURATION", default_value = "200ms", value_parser = parse_duration)]

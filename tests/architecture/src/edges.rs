@@ -14,6 +14,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "nezha-vlog",
             "nezha-api",
             "nezha-backup",
+            "nezha-manual",
             "nezha-transport",
         ],
     ),
@@ -25,7 +26,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("nezha-ycsb", &["nezha-api"]),
     ("nezha-ycsb-etcd", &["nezha-api", "nezha-ycsb"]),
     ("nezha-backup", &["nezha-api", "nezha-vlog"]),
-    ("kvctl", &["nezha-api", "nezha-backup", "nezha-ycsb"]),
+    (
+        "kvctl",
+        &["nezha-api", "nezha-backup", "nezha-manual", "nezha-ycsb"],
+    ),
+    ("nezha-manual", &[]),
     (
         "nezha-baselines",
         &["nezha", "nezha-store", "nezha-gc", "nezha-vlog"],
