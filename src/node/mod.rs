@@ -6,6 +6,7 @@ mod parts;
 mod ports;
 mod replacement;
 mod serve;
+mod systemd;
 mod tls;
 
 pub(crate) mod signals;
@@ -96,6 +97,7 @@ async fn serve(config: Config, parts: NodeParts) -> Result<(), NodeError> {
     tokio::select! {
         started = Node::start(config, parts) => {
             let mut node = started?;
+            let reporter = tokio::spawn(systemd::report_state(node.state.clone()));
             let ended = tokio::select! {
                 error = node.ended() => Some(error),
                 signal = stop.wait() => {
@@ -108,8 +110,12 @@ async fn serve(config: Config, parts: NodeParts) -> Result<(), NodeError> {
                 tracing::warn!("second signal, ending immediately");
                 logging::flush_and_exit(exit::OTHER);
             });
+            reporter.abort();
             let ended = match ended {
-                None => node.wait_removed_if_surplus().await,
+                None => {
+                    systemd::report_stopping();
+                    node.wait_removed_if_surplus().await
+                }
                 failed => failed,
             };
             // The client that removed this member may still be waiting for the response.
@@ -260,6 +266,7 @@ impl Node {
         let (identity, others) = match found {
             Some(identity) => (identity, None),
             None => {
+                systemd::report_waiting();
                 let (dialer, removed) = (&net.dialer, removed.as_ref());
                 let node = NewNode {
                     incarnation,
@@ -283,6 +290,7 @@ impl Node {
         let peer_server = PeerServer::new(peer_identity.clone(), !is_new);
         peer_port.open(peer_server.clone());
         let (others, needed) = if is_new {
+            systemd::report_waiting();
             let others = match others {
                 Some(others) => others,
                 None => bootstrap::others(&net.dialer, &config).await?,
@@ -320,8 +328,11 @@ impl Node {
             audit_log,
         );
         let services = Arc::new(services);
+        // The page samples the real time, and metrics that all nodes of a simulation share.
+        let page = (!state.store.executor().is_simulated())
+            .then(|| server::StatusPage::start(&config, &services, net.dialer.clone()));
         tasks.start(&config, &state, net.dialer, services.own_hash());
-        router.open(&services);
+        router.open(&services, page);
         // The node ends if one of these two ends.
         let raft_ended = tokio::spawn({
             let state = state.clone();
@@ -470,6 +481,7 @@ async fn create_cluster(
     if raft.is_initialized().await? {
         return Ok(());
     }
+    systemd::report_waiting();
     if let Some(members) = bootstrap::initial_members(dialer, config, identity).await? {
         tracing::info!(members = members.len(), "creating the cluster");
         raft.initialize(members).await?;

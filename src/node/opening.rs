@@ -10,8 +10,8 @@ use nezha_api::client::Dialer;
 use nezha_gc::plan::Limits;
 use nezha_vlog::fs::{DiskSpace, Fs};
 
-use super::NodeParts;
 use super::replacement::replaced_identity;
+use super::{NodeParts, systemd};
 use crate::config::{Config, GcMode, MIB};
 use crate::membership::bootstrap;
 use crate::membership::bootstrap::{BootstrapError, auto_join};
@@ -150,6 +150,7 @@ pub(super) async fn open_store(
     parts: &NodeParts,
     data: &Arc<DataDir>,
 ) -> Result<(Store, nezha_vlog::Writer), NodeError> {
+    systemd::set_status("opening the store");
     let log = nezha_vlog::Options::default()
         .with_segment_bytes(config.log_segment_bytes)
         .with_cache_bytes(config.log_cache_bytes);
@@ -191,6 +192,7 @@ pub(super) async fn restore_backup(
     {
         let (store, writer) = open_store(config, parts, data).await?;
         let (target, options, id) = (target.to_owned(), config.restore.clone(), identity.node_id);
+        systemd::set_status("restoring the backup");
         let work = move || restore(&target, &options, OfflineStore::new(store, writer), (id, voters));
         run_blocking(&parts.platform.executor, "restoring the backup", work).await??;
         data.finish_recovery().map_err(BootstrapError::from)?;

@@ -35,7 +35,7 @@ pub(super) fn restart_if_corrupt(error: &NodeError) {
         ) => true,
         _ => return,
     };
-    tracing::error!(%error, must_replace, "corrupt data, restarting automatically (--auto-membership)");
+    tracing::error!(%error, must_replace, "corrupt data, restarting automatically");
     std::thread::sleep(RESTART_DELAY);
     logging::flush();
     let mut args = std::env::args_os();
@@ -49,7 +49,7 @@ pub(super) fn replaced_identity(found: &Result<Option<Identity>, BootstrapError>
     std::env::var_os(REPLACE).filter(|value| value == "true")?;
     match found {
         Ok(identity) => identity.clone(),
-        // The leader identifies the member by its name, its address and its configuration.
+        // The node finds its cluster through PEERS, and the leader identifies it by name and address.
         Err(BootstrapError::DataDir(DataDirError::Corruption { .. })) => Some(Identity::fresh(0, 0, "")),
         Err(_) => None,
     }

@@ -1,6 +1,6 @@
 //! Runs a node as a process: options, logging, panics, exit code.
 
-use super::{exit, replacement, signals};
+use super::{exit, replacement, signals, systemd};
 use crate::config::{Config, LogFormat, Options};
 use crate::logging;
 use crate::node::{self, NodeParts};
@@ -29,7 +29,10 @@ pub fn run_process(program: &str, options: Options, parts: impl FnOnce(&Config) 
     let Err(error) = node::run(config, parts) else {
         return 0;
     };
-    if auto_membership {
+    systemd::set_status(&error.to_string().replace('\n', " "));
+    // A new start can repair this corruption, but the unit does not restart kvd after its exit code.
+    let is_repairable = matches!(error, exit::NodeError::Corruption { was_ready: true, .. });
+    if auto_membership || (is_repairable && systemd::is_supervisor()) {
         replacement::restart_if_corrupt(&error);
     }
     let code = error.exit_code();

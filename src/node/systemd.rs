@@ -1,0 +1,77 @@
+//! Reports the state of the node to systemd, for a unit with `Type=notify`.
+//!
+//! `systemctl start` returns when the member has caught up, so that a rolling restart keeps a majority. It
+//! does not wait for a majority, because the operator may start the other machines only afterwards.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sd_notify::NotifyState::{self, Ready, Status, Stopping};
+use tokio::time::{Instant, sleep};
+
+use crate::node_state::NodeState;
+
+/// Time without a leader after which the start is complete.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which the start is complete although the member still lags. The boot waits for the start.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Whether systemd has started this process.
+pub(super) fn is_supervisor() -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+}
+
+fn notify(states: &[NotifyState]) {
+    if let Err(error) = sd_notify::notify(states) {
+        tracing::warn!(%error, "notifying systemd failed");
+    }
+}
+
+/// Sets the text that `systemctl status` shows.
+pub(super) fn set_status(text: &str) {
+    notify(&[Status(text)]);
+}
+
+/// Completes the start of a new member, whose next steps need the other members.
+pub(super) fn report_waiting() {
+    notify(&[Ready, Status("waiting for the other members")]);
+}
+
+/// Reports a requested stop. Not for failures: systemd would kill a process that executes its program again.
+pub(super) fn report_stopping() {
+    notify(&[Stopping, Status("stopping")]);
+}
+
+/// Completes the start, and then reports each change of the role. Returns at once without systemd.
+pub(super) async fn report_state(state: Arc<NodeState>) {
+    if !is_supervisor() {
+        return;
+    }
+    let began = Instant::now();
+    let (mut had_leader, mut reported) = (began, None);
+    loop {
+        let info = state.leader_info();
+        let status = match &info.leader {
+            None => "no leader, waiting for a majority of the members".to_owned(),
+            Some(_) if !state.is_ready() => "catching up with the Raft log".to_owned(),
+            Some(leader) if leader.id == state.node_id => "serving as the leader".to_owned(),
+            Some(leader) => format!("serving, the leader is {}", leader.endpoint),
+        };
+        let status = state.corruption().map_or(status, str::to_owned);
+        if info.leader.is_some() {
+            had_leader = Instant::now();
+        }
+        let is_started =
+            state.is_ready() || had_leader.elapsed() > LEADER_TIMEOUT || began.elapsed() > CATCH_UP_TIMEOUT;
+        let current = Some((status.clone(), is_started));
+        if reported != current {
+            reported = current;
+            set_status(&status);
+            if is_started {
+                notify(&[Ready]);
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
