@@ -30,19 +30,20 @@ TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(STRICT),--strict)
 # The programs that deploy/setup/deps.sh has installed for a user without root.
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
-.PHONY: help run up down restore check test test-all verify fix build tools jepsen jepsen-bugs sim sim-bugs fuzz bench paper scale report \
-    deps-build deps-lint deps-test deps-bench deps-paper
+.PHONY: help run up down restore check test test-all verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench paper scale report \
+    deps-build deps-package deps-lint deps-test deps-bench deps-paper
 
 help:
 	@echo "make run          build and run a three-node cluster on 127.0.0.1 (DATA_DIR, CLIENT_PORT, PEER_PORT)"
 	@echo "make up           build the image and run three nodes in containers (docs/using/quickstart.md)"
 	@echo "make down         remove the containers and keep their data, unless VOLUMES=delete"
 	@echo "make restore      like make up, with the data of the backup NEZHA_BACKUP (KVD_RESTORE_AT, KVD_RESTORE_REVISION)"
+	@echo "make package      build a Debian package, an archive and the image into target/package"
 	@echo "make check        run lints and unit tests; needs neither root nor Docker"
 	@echo "make test         run all tests that this machine allows, long ones in part; ONLY=process,unit selects sections"
 	@echo "make test-all     the same, with the long tests completely (about two hours)"
 	@echo "make verify       check formatting, lints, licences and crate dependencies; changes no source file"
-	@echo "make fix          format the code and apply the fixes of clippy"
+	@echo "make fix          format the code, apply the fixes of clippy, and generate the option references"
 	@echo "make jepsen       inject faults into clusters for HOURS=n (1) and check the responses to clients (needs root)"
 	@echo "make jepsen-bugs  check that the fault tests find each planted bug (needs root)"
 	@echo "make sim          simulate clusters with SEEDS=n (10000) random seeds; each run is reproducible"
@@ -81,10 +82,20 @@ verify: deps-lint
 fix: deps-lint
 	cargo fmt --all
 	cargo clippy $(CARGO_SELECT) --all-targets --fix --allow-dirty --allow-staged
+	cargo build $(CARGO_SELECT) --bin kvd --bin kvctl
+	deploy/package/options.sh write target/debug
 
 # The release build of kvd and kvctl, in target/release.
 build:
 	cargo build --release $(CARGO_SELECT) --bin kvd --bin kvctl
+
+package: deps-package
+	NEZHA_VERSION=$$(deploy/package/version.sh) cargo build --profile dist $(CARGO_SELECT) --bin kvd --bin kvctl
+	deploy/package/build.sh target/dist target/package
+
+# Installs and tests the files of a release. `make test` does the same with target/release.
+package-test: package
+	python3 -B deploy/test/package_test.py target/package
 
 # The fault harness, kvctl, and a kvd with planted bugs, in target/debug.
 tools:
@@ -129,6 +140,9 @@ report: deps-bench
 
 deps-build:
 	deploy/setup/deps.sh build cache
+
+deps-package:
+	deploy/setup/deps.sh build cache package
 
 deps-lint:
 	deploy/setup/deps.sh build cache protoc

@@ -5,7 +5,7 @@
 #            were built on this machine into an image of the same Debian release. Default: the one in
 #            Dockerfile if it exists locally or in a reachable registry, else debian.
 # BINARIES   With `debian`: the directory of kvd and kvctl. Default: target/release, which `make build`
-#            fills. For a release, use target/dist.
+#            fills. `make package` passes those of the package.
 # VERSION    With a Rust image: the version to compile in, see Dockerfile. Copied binaries already contain
 #            their version.
 set -euo pipefail
@@ -36,6 +36,7 @@ if [ "$base" = debian ]; then
         fi
     done
     cp "$binaries/kvd" "$binaries/kvctl" /etc/ssl/certs/ca-certificates.crt target/image/
+    deploy/package/licenses.py target/image/licenses
     version=$(target/image/kvd --version | cut -d' ' -f2)
     base=$(deploy/base.sh)
     recent=(--filter until=1h)

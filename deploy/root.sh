@@ -1,5 +1,5 @@
 #!/bin/bash
-# Creates the root file system of the image: the two programs, the libraries that they load, and CA
+# Creates the root file system of the image: the two programs, the libraries that they load, licences, and CA
 # certificates. Runs in the build stage. Usage: root.sh ROOT VOLUME [BINARIES]. In VOLUME, it creates an
 # empty directory `data` with the mode of new volumes.
 #
@@ -10,14 +10,17 @@ cd "$(dirname "$0")/.."
 
 root=${1:?directory for the root file system is missing} volume=${2:?directory for the volume is missing}
 certificates=/etc/ssl/certs/ca-certificates.crt
+docs=$root/usr/share/doc
 if [ "$#" -gt 2 ]; then
     binaries=$3
 elif command -v cargo >/dev/null; then
     deploy/setup/deps.sh build
     cargo build --profile dist --workspace --locked --bin kvd --bin kvctl
     binaries=target/dist
+    deploy/package/licenses.py "$docs/nezha"
 else
     binaries=target/image certificates=target/image/ca-certificates.crt
+    install -D -m 0644 -t "$docs/nezha" target/image/licenses/*
 fi
 
 mkdir -p "$root/usr/local/bin" "$root/etc"
@@ -36,6 +39,8 @@ fi
 for library in $(awk '$2 == "=>" { print $3 } $1 ~ /^\// && NF == 2 { print $1 }' <<<"$loaded" | sort -u); do
     install -D -m 0755 "$(readlink -f "$library")" "$root/$library"
 done
+for package in libc6 libstdc++6; do install -D -m 0644 -t "$docs/$package" "/usr/share/doc/$package/copyright"; done
+cp -r /usr/share/common-licenses "$root/usr/share/"
 # Backups and restores verify the certificate of an S3 server.
 install -D -m 0644 "$certificates" "$root/etc/ssl/certs/ca-certificates.crt"
 # The C library resolves the names of members: first with /etc/hosts, then with DNS.

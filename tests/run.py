@@ -12,6 +12,7 @@ import collections
 import json
 import os
 import pathlib
+import random
 import re
 import subprocess
 import sys
@@ -38,8 +39,8 @@ USER_SETTINGS = re.compile(r"(KVD|KVCTL|ETCD|ETCDCTL|PATRONI|COMPOSE|AWS)_.*|NEZ
 STOPPING = threading.Event()
 
 
-# Held while a section builds images: `containers` temporarily replaces target/release/kvd, and `docs` copies
-# it.
+# Held while a section builds images: `containers` temporarily replaces target/release/kvd, and `docs` and
+# `package` copy it.
 IMAGES = threading.Lock()
 
 
@@ -118,6 +119,27 @@ class Section:
         return self.log.read_text(errors="replace")
 
 
+# The long process tests of backups and repairs. Without --all, the seed draws one test of each pattern.
+LONG_TESTS = [
+    r"backup::crash_steps::",
+    r"backup::(stalled::|s3::|continuous::(the_chain|only_files|a_purged)|restore::(three_members|the_option))",
+    r"integrity::repair::(a_member_|a_lost_value|a_leader|a_new_leader|corrupt_garbage)",
+]
+
+
+def not_drawn(section, names):
+    """Returns the long tests that this run omits, and writes them and the seed to the section's log."""
+    seed = int(os.environ.get("NEZHA_SEED", random.getrandbits(32)))
+    rng, omitted = random.Random(seed), []
+    for pattern in [] if "NEZHA_TEST_ALL" in os.environ else LONG_TESTS:
+        group = [name for name in names if re.match(pattern, name)]
+        omitted += rng.sample(group, len(group))[1:]
+    if omitted:
+        with open(section.log, "a") as log:
+            print(f"NEZHA_SEED={seed} omits these tests; `make test-all` runs them:", *sorted(omitted), sep="\n  ", file=log)
+    return omitted
+
+
 class TestPrograms:
     """The test programs that cargo has built, by package and target."""
 
@@ -140,9 +162,13 @@ class TestPrograms:
         modules = collections.defaultdict(list)
         for name, module in re.findall(r"^((?:\w+::)*?(\w+)::(?:tests::)?\w+): test$", listed, re.MULTILINE):
             modules[module].append(name)
+        allowed = []
         for module, names in modules.items():
             if not section.can_run(f"{target}::{module} ({len(names)} tests)", *needs.get(module, ())):
                 words += tuple(f"--skip={name}" for name in names)
+            else:
+                allowed += names
+        words += tuple(f"--skip={name}" for name in not_drawn(section, allowed))
         section.run(program, "--exact", *words, cwd=ROOT / package, NEZHA_BIN_DIR=str(PROGRAMS), **env)
 
 
@@ -204,6 +230,7 @@ def verify(section, options):
 
 
 def unit(section, options):
+    section.run("deploy/package/options.sh", "check", TOOLS)
     for program in sorted(set(TESTS.found) - set(ELSEWHERE)):
         TESTS.run(section, *program)
     if options.all:
@@ -244,8 +271,21 @@ def containers(section, options):
     section.run("deploy/test/cluster_test.py", *([] if options.all else ["--pick", 3]))
 
 
+def package(section, options):
+    if section.can_run("GitHub workflows", machine.ACTIONLINT):
+        section.run("target/actionlint/bin/actionlint", *ROOT.glob(".github/workflows/*"))
+    if section.can_run("installation", machine.DOCKER, machine.SYSTEMD):
+        with IMAGES:
+            section.compile("deploy/package/build.sh", PROGRAMS, LOGS / "package", "nezha:package-test", DPKG_DEB_COMPRESSOR_TYPE="none")
+        section.run("python3", "-B", "deploy/test/package_test.py", LOGS / "package")
+
+
 def monitoring(section, options):
     section.run("deploy/monitoring/test.py")
+
+
+def browser(section, options):
+    section.run("python3", "-B", "tests/browser/status_page.py", PROGRAMS, LOGS / "browser")
 
 
 def etcd(section, options):
@@ -261,6 +301,13 @@ def etcd(section, options):
     script("go_client.py", [machine.ETCD, machine.GO])
     script("kvctl_import.py", [machine.ETCD])
     script("suites.py", [machine.ETCD, machine.GO, machine.ISOLATION], *(["--all"] if options.all else []))
+
+
+def client(section, options):
+    for language, needs in {"rust": [], "python": [machine.ETCD3GW], "go": [machine.GO]}.items():
+        if section.can_run(f"examples in {language}", *needs):
+            section.run("python3", "-B", "tests/client/examples.py", language)
+    section.compile("nice", "tests/client/crates.py", *(["--all"] if options.all else []))
 
 
 def postgresql(section, options):
@@ -306,9 +353,12 @@ LANES = [
     [
         Section("etcd", "the etcd API, compared with a real etcd", etcd, after=BUILDS[:1]),
         Section("monitoring", "each alert rule fires; metrics and dashboard", monitoring, MONITORING, after=BUILDS),
+        Section("client", "the examples of the clients; `cargo package` of the Rust client", client, after=BUILDS),
+        Section("browser", "the status page in Chromium while members fail", browser, [machine.CHROMIUM], after=BUILDS[:1]),
         Section("postgresql", "PostgreSQL with Patroni fails over on Nezha", postgresql, PATRONI, after=BUILDS[:1]),
         Section("kubernetes", "a Kubernetes control plane stores its state in Nezha", kubernetes, CONTROL_PLANE, after=BUILDS[:1]),
         Section("pods", "Nezha runs as pods on a real Kubernetes node", pods, PODS, after=BUILDS[:1]),
+        Section("package", "the Debian package on three machines with systemd; workflows", package, after=BUILDS[:1]),
         Section("docs", "all commands in the documentation", docs, after=BUILDS[:1]),
     ],
     [

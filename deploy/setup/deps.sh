@@ -1,5 +1,5 @@
 #!/bin/bash
-# Installs what is missing: Debian packages with apt, sccache and Patroni with pip, and Kubernetes and
+# Installs what is missing: Debian packages with apt, sccache and Patroni with pip, and Kubernetes, actionlint and
 # SeaweedFS with micromamba. Each tool takes its mirror from the settings of this machine. Needs no network if
 # nothing is missing.
 #
@@ -8,10 +8,11 @@
 # tests/run.py reports the tests that cannot run.
 set -euo pipefail
 
-USAGE="usage: deps.sh build|cache|protoc|test|postgresql|kubernetes|seaweedfs|bench|h2load..."
+USAGE="usage: deps.sh build|cache|protoc|package|test|postgresql|kubernetes|seaweedfs|bench|h2load..."
 PATRONI_VERSION=4.1.5
 KUBERNETES_VERSION=1.34.3
 SEAWEEDFS_VERSION=4.18
+ACTIONLINT_VERSION=1.7.12
 scripts=$(cd "$(dirname "$0")" && pwd)
 target=$scripts/../../target
 cache=${XDG_CACHE_HOME:-${HOME:-}/.cache}/nezha
@@ -111,6 +112,13 @@ install_cache() (
     SCCACHE_SERVER_UDS=$cache/sccache.socket "$cache/sccache/bin/sccache" --zero-stats >/dev/null 2>&1 9>&-
 )
 
+# For `make package`. deploy/base.sh creates the base image with debootstrap.
+install_package() {
+    need dpkg-dev has dpkg-shlibdeps
+    if is_root; then need debootstrap has debootstrap; fi
+    install_packages
+}
+
 # For the reports of benchmarks and fault tests.
 install_bench() {
     # One Python must have both.
@@ -158,16 +166,19 @@ conda_install() { # folder, description, package...
     fi
 }
 
-# The S3 server of tests/process/backup/s3.rs, linked as target/seaweedfs. Debian has no package of it.
-install_seaweedfs() (
-    folder=$cache/seaweedfs-$SEAWEEDFS_VERSION
+# Installs a program that Debian lacks, and links it as target/PACKAGE.
+install_program() ( # package, version
+    folder=$cache/$1-$2 program="$1 $2"
     fail() {
-        echo "cannot install SeaweedFS $SEAWEEDFS_VERSION: $1" >&2
+        echo "cannot install $program: $1" >&2
         exit 1
     }
-    conda_install "$folder" "SeaweedFS $SEAWEEDFS_VERSION" seaweedfs="$SEAWEEDFS_VERSION"
-    mkdir -p "$target" && ln -sfT "$folder" "$target/seaweedfs"
+    conda_install "$folder" "$program" "$1=$2"
+    mkdir -p "$target" && ln -sfT "$folder" "$target/$1"
 )
+
+# The S3 server of tests/process/backup/s3.rs.
+install_seaweedfs() { install_program seaweedfs "$SEAWEEDFS_VERSION"; }
 
 # For docs/using/control-plane.md, tests/kubernetes/ and tests/kubernetes/bench.py. Links target/kubernetes to
 # $KUBERNETES_DIR, or to an installation in the cache. Debian has no package of the API server.
@@ -215,9 +226,13 @@ install_test() {
     need golang-go has go
     need golang-etcd-server-dev exists /usr/share/gocode/src/go.etcd.io/etcd/tests/e2e
     install_packages
+    # tests/browser/ opens the status page.
+    need chromium has chromium
+    install_packages
     install_bench
     install_kubernetes
     install_seaweedfs
+    install_program actionlint "$ACTIONLINT_VERSION"
     # Only root can run the tests that use the remaining packages.
     is_root || return 0
     need iproute2 has ip
@@ -229,9 +244,8 @@ install_test() {
     install_postgresql
     need docker.io has docker
     if ! docker compose version >/dev/null 2>&1; then need docker-compose has docker-compose; fi
-    # deploy/base.sh creates the base image with debootstrap.
-    need debootstrap has debootstrap
     install_packages
+    install_package
 }
 
 if ! has cargo >/dev/null; then
@@ -240,7 +254,7 @@ if ! has cargo >/dev/null; then
 fi
 for group in "${@:-}"; do
     case "$group" in
-    build | protoc | postgresql | kubernetes | seaweedfs | bench | h2load) "install_$group" ;;
+    build | protoc | package | postgresql | kubernetes | seaweedfs | bench | h2load) "install_$group" ;;
     cache) install_cache || echo "continuing without a compiler cache: each profile compiles all dependencies" >&2 ;;
     test) install_test || true ;;
     *)

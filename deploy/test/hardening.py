@@ -13,7 +13,7 @@ DOCKERS = {".dockerenv", "etc/hosts", "etc/hostname", "etc/resolv.conf", "etc/mt
 
 
 def check_image(image):
-    """Checks that the image contains only two programs, their libraries and four text files. Returns the libraries."""
+    """Checks that the image contains only two programs, their libraries, licences and four text files. Returns the libraries."""
     config = inspect(image)["Config"]
     require(config["User"] == f"{USER}:{USER}", f"the image's user is {config['User']}")
     require(list(config["Volumes"]) == ["/data"], f"volumes {config['Volumes']}")
@@ -37,7 +37,8 @@ def check_image(image):
             continue
         files.add(name)
     libraries = {name for name in files if ".so" in pathlib.PurePath(name).name}
-    extra = files - PROGRAMS - TEXTS - DOCKERS - libraries
+    licenses = {name for name in files if name.startswith(("usr/share/doc/", "usr/share/common-licenses/"))}
+    extra = files - PROGRAMS - TEXTS - DOCKERS - libraries - licenses
     require(PROGRAMS | TEXTS <= files, f"missing files in the image: {(PROGRAMS | TEXTS) - files}")
     require(not extra, f"unexpected files in the image: {sorted(extra)}")
     return sorted(libraries)

@@ -12,6 +12,7 @@ fn the_minimum_version_of_rust_is_the_same_everywhere() {
         ("docs/using/quickstart.md", format!("Rust {version} or newer")),
         ("README.md", format!("Rust {version} or newer")),
         ("deploy/setup/deps.sh", format!("Rust {version} or newer")),
+        (".github/make.sh", format!("rust:{version}-")),
         ("deploy/Dockerfile", format!("rust:{version}-")),
     ] {
         let path = metadata.workspace_root.join(file);

@@ -1,0 +1,73 @@
+#!/usr/bin/env python3
+"""Writes the licences of Nezha, of Rust's standard library, and of all dependencies of kvd and kvctl into a folder.
+
+Usage: licenses.py FOLDER
+"""
+
+import collections
+import json
+import os
+import pathlib
+import re
+import shutil
+import subprocess
+import sys
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+LICENSE_FILE = re.compile(r"((un)?licen[sc]e|copying|copyright|notice)(?!.*\.(rs|py|sh)$)", re.IGNORECASE)
+INTRODUCTION = """\
+kvd and kvctl are built from the following crates, and from the C and C++ code that these bundle.
+This file has all their licence files. If a component offers the GPL or AGPL as an alternative,
+Nezha uses the other licence: Apache-2.0 for RocksDB, and BSD-3-Clause for zstd.
+"""
+
+
+def output(*words):
+    return subprocess.check_output(words, cwd=ROOT, text=True).strip()
+
+
+def dependencies():
+    """Returns the external crates that the programs depend on, without those of tests and build scripts."""
+    host = output("rustc", "--print=host-tuple")
+    metadata = json.loads(output("cargo", "metadata", "--locked", "--format-version=1", f"--filter-platform={host}"))
+    edges = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
+    found = [crate["id"] for crate in metadata["packages"] if crate["name"] in ("nezha", "kvctl")]
+    for crate in found:
+        for edge in edges[crate]:
+            if edge["pkg"] not in found and any(kind["kind"] is None for kind in edge["dep_kinds"]):
+                found.append(edge["pkg"])
+    return [crate for crate in metadata["packages"] if crate["id"] in found and crate["source"]]
+
+
+def license_files(crate, standard_texts):
+    """Returns the licence files of a crate at any depth, by their labels."""
+    folder = pathlib.Path(crate["manifest_path"]).parent
+    paths = [pathlib.Path(parent, name) for parent, _, names in os.walk(folder) for name in names if LICENSE_FILE.match(name)]
+    files = {str(path.relative_to(folder)): path for path in sorted(paths)}
+    if not any(path.parent == folder for path in paths):
+        declared = crate["license"] or ""
+        texts = [standard_texts / f"{name}.txt" for name in re.split(r" OR |/", declared)]
+        text = next((text for text in texts if text.exists()), None)
+        if not text:
+            sys.exit(f"licenses.py: {folder} has no licence file, and {standard_texts} has no text for '{declared}'")
+        files[f"standard text; copyright {', '.join(crate['authors']) or 'the authors of ' + crate['name']}"] = text
+    return files
+
+
+def main(folder):
+    rust = pathlib.Path(output("rustc", "--print=sysroot"), "share/doc/rust")
+    users = collections.defaultdict(list)
+    for crate in dependencies():
+        for label, path in license_files(crate, rust / "licenses").items():
+            text = path.read_text(encoding="utf-8", errors="replace").strip("\n")
+            users[text].append(f"{crate['name']} {crate['version']} ({crate['license']}): {label}")
+    sections = ["\n".join(["=" * 80, *labels, "-" * 80, text, ""]) for text, labels in users.items()]
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "THIRD-PARTY.txt").write_text("\n".join([INTRODUCTION, *sections]), encoding="utf-8")
+    shutil.copyfile(rust / "COPYRIGHT-library.html", folder / "THIRD-PARTY-rust.html")
+    shutil.copyfile(ROOT / "LICENSE", folder / "LICENSE")
+    shutil.copyfile(ROOT / "proto/NOTICE", folder / "NOTICE")
+
+
+if __name__ == "__main__":
+    sys.exit(main(pathlib.Path(sys.argv[1])) if len(sys.argv) == 2 else __doc__)

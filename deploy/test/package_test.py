@@ -1,0 +1,195 @@
+#!/usr/bin/env python3
+"""Tests the files that deploy/package/build.sh has written into a folder, on three fresh Debian machines with systemd.
+
+The test runs all commands of docs/operating/production.md. A comment in the first line of each block names its machines.
+
+Usage: package_test.py FOLDER
+"""
+
+import pathlib
+import re
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from docs_test import blocks
+from engine import ROOT, docker, out, require, run, until
+
+MACHINES = ROOT / "deploy/package/machines.sh"
+NAME = "nezha-package"
+HOSTS = ["n1", "n2", "n3"]
+# Time limit of each command and of each wait, in seconds.
+TIMEOUT = 300
+PAGE = [body for _, body, _ in blocks((ROOT / "docs/operating/production.md").read_text())]
+INSTALL, CERTIFICATES, CONFIGURE, USERS, BACKUP, RESTORE, RESTART = PAGE
+WIPE = "systemctl stop nezha nezha-backup; find /var/lib/nezha -mindepth 1 -delete"
+
+
+def shell(host, script):
+    return docker("exec", f"{NAME}-{host}", "bash", "-euo", "pipefail", "-c", script, timeout=TIMEOUT)
+
+
+def everywhere(script):
+    """Runs a script on one machine after the other, so that it hangs if it waits for a later machine."""
+    return [shell(host, script) for host in HOSTS]
+
+
+def in_parallel(script):
+    with ThreadPoolExecutor() as pool:
+        return list(pool.map(lambda host: shell(host, script), HOSTS))
+
+
+def admin(script):
+    return shell("n1", f". ~/kvctl.env; {script}")
+
+
+def follow(block):
+    place = re.match(r".*# on (n1|each machine)", block)[1]
+    return shell("n1", block) if place == "n1" else everywhere(block)
+
+
+def show(host, name, unit="nezha"):
+    return shell(host, f"systemctl show --value --property={name} {unit}")
+
+
+def wait_for(host, name, text, unit="nezha"):
+    until(f"{name} of {unit} on {host} has {text!r}", TIMEOUT, lambda: text in show(host, name, unit))
+
+
+def expect(text, output):
+    require(text in output, f"expected {text!r} in:\n{output[:2000]}")
+
+
+def expect_data():
+    until("the cluster is healthy", TIMEOUT, lambda: admin("kvctl status"))
+    expect("hello", admin("kvctl get app/greeting"))
+
+
+def check_files(folder, package, work):
+    """Package, archive and image have the same programs and licences. Returns a package with a higher version."""
+    [archive], [image] = folder.glob("*-linux-*.tar.gz"), folder.glob("*-image-*.tar.gz")
+    checked = out("sha256sum", "--check", "SHA256SUMS", cwd=folder)
+    for file in (package, archive, image):
+        expect(f"{file.name}: OK", checked)
+    run("dpkg-deb", "--raw-extract", package, work / "package")
+    run("tar", "--extract", "--strip-components=1", "--file", archive, cwd=work)
+    container = docker("create", docker("load", "--quiet", "--input", image).split()[-1])
+    try:
+        docker("cp", f"{container}:/usr", work / "image")
+    finally:
+        docker("rm", "--volumes", container)
+    licenses = "share/doc/nezha/THIRD-PARTY.txt"
+    for file in ("local/bin/kvd", "local/bin/kvctl", licenses):
+        for prefix in (work, work / "package/usr"):
+            run("cmp", work / "image" / file, prefix / file.removeprefix("local/"))
+    require(".debug_info" not in out("readelf", "--sections", work / "bin/kvd"), "kvd is not stripped")
+    for text in ("\nopenraft ", "rocksdb/LICENSE.leveldb", "aws-lc/LICENSE", "zstd/LICENSE", "c_src/mimalloc/"):
+        expect(text, (work / licenses).read_text(encoding="utf-8"))
+    run("sed", "-i", "/^Version:/s/$/+next/", work / "package/DEBIAN/control")
+    run("dpkg-deb", "-Znone", "--build", work / "package", work / "next.deb")
+    return work / "next.deb"
+
+
+def installation():
+    in_parallel(INSTALL)
+    expect("inactive", show("n1", "ActiveState"))
+    expect("disabled", show("n1", "UnitFileState"))
+    expect(r"log\-segment\-bytes", shell("n1", "zcat /usr/share/man/man1/kvd.1.gz"))
+    expect("retention", shell("n1", "zcat /usr/share/man/man1/kvctl-backup-run.1.gz"))
+    complete = "COMP_WORDS=(kvctl ba) COMP_CWORD=1; _kvctl kvctl ba kvctl; echo $COMPREPLY"
+    expect("backup", shell("n1", f". /usr/share/bash-completion/completions/kvctl; {complete}"))
+    shell("n1", "cd /usr/share; ls zsh/*/_{kvd,kvctl} fish/*/{kvd,kvctl}.fish nezha/{monitoring/rules.yml,proto/nezha/v1}")
+    units = "/lib/systemd/system/nezha*.service"
+    warnings = shell("n1", f"systemd-analyze verify --man=no {units} 2>&1")
+    require(not warnings, warnings)
+    shell("n1", f"systemd-analyze security --offline=yes --threshold=20 {units}")
+
+
+def single_member_with_etcd():
+    shell("n3", "apt-get install -y --no-download etcd-server etcd-client; systemctl start etcd nezha")
+    wait_for("n3", "StatusText", "serving as the leader")
+    shell("n3", "etcdctl --command-timeout=1m put store etcd; kvctl put store nezha")
+    expect("etcd\nnezha", shell("n3", "etcdctl --command-timeout=1m get store; kvctl get store"))
+    # In a container, systemd silently omits the parts of a sandbox that it cannot set up.
+    process = f"/proc/{show('n3', 'MainPID')}"
+    expect("nezha", shell("n3", f"stat --format=%U {process}"))
+    expect(" / ro,", shell("n3", f"cat {process}/mountinfo"))
+    shell("n3", WIPE)
+
+
+def three_members():
+    for block in (CERTIFICATES, CONFIGURE, USERS):
+        follow(block)
+    # A renewal keeps the CA, and the members can still read their files.
+    shell("n1", f"cp certs/ca.pem .; {CERTIFICATES} cmp ca.pem /etc/nezha/tls/ca.pem; rm certs/ca-key.pem")
+    everywhere("""echo 'initial-cluster-state = "existing"' >>/etc/nezha/kvd.toml""")
+    expect_data()
+    expect("code 14", admin("kvctl --cert certs/users/app.pem --key certs/users/app-key.pem put other 1 || echo code $?"))
+
+
+def backup_and_restore():
+    follow(BACKUP)
+    shell("n1", "kvd check-backup /var/backups/nezha")
+    everywhere(WIPE)
+    follow(RESTORE)
+    expect_data()
+    # From now on, lost data would stay lost.
+    everywhere("sed -i /^restore-from/d /etc/nezha/kvd.toml")
+    admin("systemctl start nezha-backup")
+
+
+def upgrade():
+    before = [show(host, "MainPID") for host in HOSTS]
+    for output in in_parallel("dpkg --install next.deb"):
+        expect("systemctl try-restart", output)
+    require(before == [show(host, "MainPID") for host in HOSTS], "the package has restarted a member")
+    follow(RESTART)
+    require(all(old != show(host, "MainPID") for old, host in zip(before, HOSTS)), "a member was not restarted")
+    expect_data()
+    expect("running", show("n1", "SubState", "nezha-backup"))
+
+
+def failures():
+    shell("n2", "systemctl kill --signal=KILL nezha")
+    expect("failed", shell("n3", "echo KVD_NAME=n2 >/etc/nezha/kvd.env; systemctl restart nezha || echo failed"))
+    expect("13", show("n3", "ExecMainStatus"))
+    expect("failed", show("n3", "ActiveState"))
+    shell("n3", "rm /etc/nezha/kvd.env; systemctl start nezha")
+    wait_for("n2", "NRestarts", "1")
+    expect_data()
+
+
+def removal():
+    in_parallel("cp /etc/nezha/kvd.toml .; dpkg --remove nezha; cmp kvd.toml /etc/nezha/kvd.toml")
+    everywhere("! grep -sxE 'kvd|kvctl' /proc/*/comm")
+    in_parallel("dpkg --purge nezha; test ! -e /etc/nezha/kvd.toml; ! ls /etc/systemd/system/*/nezha*")
+    shell("n3", "systemctl is-active etcd")
+    in_parallel(INSTALL)
+    everywhere("cp kvd.toml /etc/nezha/")
+    # The first member has no majority.
+    shell("n1", "systemctl start nezha; kvctl backup verify /var/backups/nezha")
+    wait_for("n1", "StatusText", "no leader")
+    everywhere("systemctl start nezha")
+    expect_data()
+
+
+def main(folder):
+    [package] = folder.glob("*.deb")
+    try:
+        with tempfile.TemporaryDirectory() as work:
+            run(MACHINES, "up", NAME, package, check_files(folder, package, pathlib.Path(work)), timeout=4 * TIMEOUT)
+        for step in (installation, single_member_with_etcd, three_members, backup_and_restore, upgrade, failures, removal):
+            began = time.monotonic()
+            step()
+            print(f"{step.__name__}: passed in {time.monotonic() - began:.0f} s", flush=True)
+    except Exception:
+        for host in HOSTS:
+            print(docker("exec", f"{NAME}-{host}", "journalctl", "--unit=nezha*", "--lines=30", check=False), flush=True)
+        raise
+    finally:
+        run(MACHINES, "down", NAME)
+
+
+if __name__ == "__main__":
+    sys.exit(main(pathlib.Path(sys.argv[1]).resolve()) if len(sys.argv) == 2 else __doc__)
