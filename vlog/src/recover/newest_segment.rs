@@ -272,18 +272,16 @@ impl NewestSegmentScan<'_> {
         })
     }
 
-    /// Verifies the values that `groups` has skipped. After a clean end, these are the values of the last
-    /// group with entries, which may contain the last acknowledged write of a client. After an unfinished
-    /// write, these are all values of the segment, because the disk may have failed before the crash.
+    /// Verifies the values of the last group with entries, which may contain the last acknowledged write of a
+    /// client. Earlier values are verified when they are read, so that a running member can repair them.
     fn verify_values(&self, end: &ValidEnd) -> Result<(), Error> {
-        let (from, upto) = match end.case {
+        let upto = match end.case {
             // `groups` has verified the last group.
-            RecoveryCase::CleanEnd => (end.last_entries, end.last_write),
-            RecoveryCase::SealedWithoutSuccessor => (end.last_entries, end.offset),
-            _ => (Some(SEGMENT_HEADER_LEN), end.offset),
+            RecoveryCase::CleanEnd => end.last_write,
+            _ => end.offset,
         };
         let mut reader = FrameReader::new(self.file.clone(), self.id, self.len);
-        let mut at = from.unwrap_or(upto);
+        let mut at = end.last_entries.unwrap_or(upto);
         while at < upto {
             let group = reader.group_header(self.content.salt, at).map_err(|e| (at, e));
             let verified = group.and_then(|group| reader.group(&group, true).map(|_| group.end()));

@@ -120,3 +120,27 @@ fn a_last_group_with_a_flipped_bit_is_corrupt() {
         }
     }
 }
+
+#[test]
+fn a_torn_write_does_not_change_which_corrupt_values_prevent_the_open() {
+    let fs = CrashFs::new();
+    let (log, mut writer, _) = open(&fs).unwrap();
+    (1..=3).for_each(|index| append(&log, &mut writer, index, &[index as u8; 100]));
+    let open_with_corrupt = |index: u8| {
+        let mut bytes = fs.get(&segment_path(Path::new(DIR), SEGMENT)).unwrap();
+        let value = bytes
+            .windows(100)
+            .position(|bytes| bytes == [index; 100])
+            .unwrap();
+        bytes[value + 50] ^= 1;
+        open_file(&bytes[..bytes.len() - 1])
+    };
+    let (log, ..) = open_with_corrupt(1).unwrap();
+    assert_eq!(log.last_log_id().unwrap().index, 2);
+    assert!(matches!(
+        log.entries(1..2, u64::MAX),
+        Err(Error::Corruption { .. })
+    ));
+    let refusal = open_with_corrupt(2).map(drop).unwrap_err();
+    assert_eq!(refusal.recovery_case(), Some(RecoveryCase::DurableDataCorrupt));
+}

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use nezha_vlog::format::segment_path;
 use nezha_vlog::fs::{CrashFs, Fs};
-use nezha_vlog::{Command, Entry, Payload, RecoveryCase, encode_record};
+use nezha_vlog::{Command, Entry, Payload, encode_record};
 use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -208,15 +208,6 @@ fn reopen(crash: &Crash, model: &Model) -> Counts {
 /// Asserts that the store after a crash has exactly the acknowledged rows and the needed files, before and
 /// after gc, and that it accepts writes.
 fn check_crash(crash: &Crash, model: &Model) {
-    // After a torn write, recovery verifies all values of the active segment, and refuses a corrupt one (I9).
-    if model.is_corrupt
-        && crash.is_power_cut
-        && let Err(nezha_vlog::Error::RecoveryFailed { case, reason, .. }) =
-            Log::open(Arc::new(crash.fs.fork()), &root().join("log"), options().log)
-    {
-        assert_eq!(case, RecoveryCase::DurableDataCorrupt);
-        return assert!(reason.to_string().contains("value record"), "{reason}");
-    }
     let engine = Arc::clone(&crash.engine) as Arc<dyn Engine>;
     let (mut node, purged) = open(&crash.fs, engine);
     let installed = node.store.index().state().installed_at.is_some();

@@ -134,7 +134,6 @@ pub struct Crash {
     pub seed: u64,
     /// First crash after this kind of step.
     pub first: bool,
-    pub is_power_cut: bool,
 }
 
 /// Checks the state after a crash.
@@ -231,7 +230,6 @@ impl Recorder {
                 engine: Arc::new(engine),
                 seed,
                 first: first && kind == 0,
-                is_power_cut: kind != 0,
             });
         }
     }
