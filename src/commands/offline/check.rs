@@ -21,6 +21,7 @@ use nezha_store::{LogFacts, check_order, check_segments, system};
 /// Checks all frames, records and checksums of the log and of the value segments, the record of each index
 /// entry (same key and log index), and the totals that the index stores: keys, live bytes, and live bytes per
 /// segment. Checks the history in the same way, and decodes each row of the system table.
+/// Ignores corrupt records in obsolete segments, such as repaired ones: the next start deletes them.
 /// Errors: the directory cannot be read at all. Corruption is in the report.
 /// Blocking: locks the directory and reads all files. Memory: constant.
 pub fn check(dir: &Path) -> Result<CheckReport, OfflineError> {
@@ -110,11 +111,20 @@ fn check_log(
             segment,
             offset,
             reason,
-        } => corruptions.push((segment_path(&log_dir, segment), offset, reason)),
+        } => corruptions.push((segment, offset, reason)),
         Item::Frame { .. } | Item::Group(_) | Item::Record { .. } => {}
     })?;
-    for (path, offset, reason) in corruptions {
-        report.problem(&path, offset, reason);
+    if let Some(Ok(log)) = &summary.recovery {
+        let (live, purged) = (stopped.index.live_bytes(), log.purged.map(|id| id.index));
+        let purged = log
+            .segments
+            .iter()
+            .take_while(|segment| segment.sealed && segment.last <= purged);
+        let last_purged = purged.last().map(|segment| segment.id);
+        corruptions.retain(|(id, ..)| Some(*id) > last_purged || live.contains_key(id));
+    }
+    for (segment, offset, reason) in corruptions {
+        report.problem(&segment_path(&log_dir, segment), offset, reason);
     }
     let recovered = match summary.recovery {
         Some(Ok(recovered)) => Some(recovered),
@@ -157,13 +167,14 @@ fn check_values(stopped: &StoppedNode, report: &mut CheckReport) {
     for error in &stopped.unreadable {
         problem(report, error);
     }
+    let live = stopped.index.live_bytes();
     for segment in stopped.values.segments() {
         let summary = segment.summary();
         report.values.segments += 1;
         report.values.bytes += summary.file_bytes;
         match segment.walk(&mut |_, _| report.values.records += 1) {
-            Ok(()) => {}
-            Err(error) => problem(report, &error),
+            Err(error) if live.contains_key(&summary.id) => problem(report, &error),
+            _ => {}
         }
     }
 }

@@ -2,6 +2,8 @@
 //! nothing.
 //! Method: a real directory with log, value segments and RocksDB; one fault at a time.
 
+mod obsolete;
+
 use std::collections::BTreeMap;
 use std::fs;
 

@@ -25,14 +25,14 @@ impl RaftHandle {
     /// From now on, the store reads the corrupt records that clients need from the other members.
     pub fn pass_on_corrupt_reads(&self) {
         let (raft, runtime) = (self.clone(), tokio::runtime::Handle::current());
-        self.store.set_remote_records(Box::new(move |entry, key| {
-            let (raft, entry, key) = (raft.clone(), entry.clone(), Bytes::copy_from_slice(key));
-            let (sender, record) = mpsc::channel();
-            runtime.spawn(async move { sender.send(raft.fetch_records(vec![(key, entry)]).await) });
-            match record.recv().ok()?.pop()? {
+        self.store.set_remote_records(Box::new(move |wanted| {
+            let (raft, (sender, fetched)) = (raft.clone(), mpsc::channel());
+            runtime.spawn(async move { sender.send(raft.fetch_records(wanted).await) });
+            let record = |fetched| match fetched {
                 Fetched::Record(record) => Some(record),
                 Fetched::Lost | Fetched::Unavailable => None,
-            }
+            };
+            fetched.recv().into_iter().flatten().map(record).collect()
         }));
     }
 

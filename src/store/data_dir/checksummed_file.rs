@@ -11,6 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use nezha_vlog::fs::Fs;
+use rustix::io::Errno;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
@@ -32,20 +33,24 @@ pub(super) fn write(
     replace(fs, path, &encode(kind, content))
 }
 
-/// Writes `content` if `path` is corrupt, and returns whether it was.
+/// Writes `content` if `path` is corrupt, unreadable or missing, and returns whether it was.
 pub(super) fn repair(
     fs: &dyn Fs,
     path: &Path,
     kind: &str,
     content: &impl Serialize,
 ) -> Result<bool, DataDirError> {
-    match read::<IgnoredAny>(fs, path, kind) {
-        Err(DataDirError::Corruption { reason, .. }) => {
-            tracing::error!(file = %path.display(), reason, "corrupt file found, writing it again");
-            write(fs, path, kind, content).map(|()| true)
+    let reason = match read::<IgnoredAny>(fs, path, kind) {
+        Ok(Some(_)) => return Ok(false),
+        Ok(None) => "file is missing".to_owned(),
+        Err(DataDirError::Corruption { reason, .. }) => reason,
+        Err(DataDirError::Io { source, .. }) if Errno::from_io_error(&source) == Some(Errno::IO) => {
+            source.to_string()
         }
-        read => read.map(|_| false),
-    }
+        Err(error) => return Err(error),
+    };
+    tracing::error!(file = %path.display(), reason, "corrupt file found, writing it again");
+    write(fs, path, kind, content).map(|()| true)
 }
 
 /// Like [`write`], for encoded content.

@@ -170,7 +170,12 @@ impl Peers {
     /// Writes the file again if it is corrupt, and returns whether it was.
     pub(crate) fn repair(&self) -> Result<bool, DataDirError> {
         let _changing = self.changing.lock();
-        checksummed_file::repair(self.fs.as_ref(), &self.path, "peers", &self.records().0)
+        let records = self.records().0;
+        // The first record creates the file.
+        if records.is_empty() && matches!(self.fs.exists(&self.path), Ok(false)) {
+            return Ok(false);
+        }
+        checksummed_file::repair(self.fs.as_ref(), &self.path, "peers", &records)
     }
 
     /// Returns the recorded incarnation of member `id`.

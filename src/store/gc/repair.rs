@@ -13,10 +13,9 @@ use nezha_vlog::{SegmentId, encode_record};
 
 use crate::index::IndexEntry;
 use crate::marks::MissingValues;
+use crate::read::super_version::REMOTE_RECORDS_MAX;
 use crate::{Store, SuperVersion, ValueReader, ValueRow};
 
-/// Maximum number of records that are requested at once. They share one round trip.
-const BATCH_RECORDS: usize = 128;
 /// A batch ends with the record that reaches this length, in bytes.
 const BATCH_BYTES: u64 = 4 << 20;
 
@@ -112,7 +111,7 @@ impl<'a> RepairReader<'a> {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.batch.len() >= BATCH_RECORDS || self.batch_bytes >= BATCH_BYTES
+        self.batch.len() >= REMOTE_RECORDS_MAX || self.batch_bytes >= BATCH_BYTES
     }
 
     /// Returns the rows of the batch in their order, without the missing ones. Blocking.

@@ -4,31 +4,25 @@ use nezha_vlog::inspect::{Item, walk_segment};
 use nezha_vlog::{SegmentId, record_len};
 
 use super::repair::is_in_use;
-use crate::data_dir::Peers;
+use crate::data_dir::{Peers, io_error};
 use crate::read::super_version::unreadable_as_corruption;
 use crate::{Store, StoreError, SuperVersion};
 
 /// Verifies the files that exist at the call, and returns the number of corrupt ones. Marks segments and
-/// files of the index, and writes corrupt small files again.
+/// files of the index, and writes corrupt or missing small files again.
 ///
 /// Calls `on_read` with the bytes of each record or row; it may sleep. Pins a SuperVersion only for one
 /// segment, so that gc continues to free space.
 /// Errors: the first one that is not a corruption, after all other files are verified. Blocking.
 pub fn scrub(store: &Store, peers: &Peers, on_read: &mut dyn FnMut(u64)) -> Result<u64, StoreError> {
-    let current = {
-        // An install also writes CURRENT.
-        let _commits = store.commits();
-        store.data().repair_current(store.super_version().number())
-    };
-    let small_files = [current, store.data().repair_identity(), peers.repair()];
-    let mut results = Vec::from(small_files.map(|result| Ok(result?)));
+    let mut results = vec![repair_small_files(store, peers)];
 
     let (index, marks) = {
         let super_version = store.super_version();
         (super_version.index.clone(), super_version.marks.clone())
     };
     let verified = index.verify(on_read).map_err(StoreError::from);
-    results.push(is_corrupt(
+    results.push(count_corrupt(
         verified.inspect_err(|error| marks.record(None, error)),
     ));
     drop(index);
@@ -43,16 +37,29 @@ pub fn scrub(store: &Store, peers: &Peers, on_read: &mut dyn FnMut(u64)) -> Resu
         {
             let error = unreadable_as_corruption(error);
             super_version.marks().record(Some(id), &error);
-            results.push(is_corrupt(Err(error)));
+            results.push(count_corrupt(Err(error)));
         }
     }
-    results.into_iter().map(|result| result.map(u64::from)).sum()
+    results.into_iter().sum()
 }
 
-fn is_corrupt(verified: Result<(), StoreError>) -> Result<bool, StoreError> {
+/// Returns the number of files that were corrupt or missing.
+fn repair_small_files(store: &Store, peers: &Peers) -> Result<u64, StoreError> {
+    let (data, log_dir) = (store.data(), store.data().log_dir());
+    // A wiped directory must not regain its identity: the member would start without its votes and its log.
+    data.fs().list(&log_dir).map_err(io_error("list", &log_dir))?;
+    let current = {
+        // An install also writes CURRENT.
+        let _commits = store.commits();
+        data.repair_current(store.super_version().number())?
+    };
+    Ok(u64::from(current) + u64::from(data.repair_identity()?) + u64::from(peers.repair()?))
+}
+
+fn count_corrupt(verified: Result<(), StoreError>) -> Result<u64, StoreError> {
     match verified {
-        Err(StoreError::Corruption { .. }) => Ok(true),
-        other => other.map(|()| false),
+        Err(StoreError::Corruption { .. }) => Ok(1),
+        other => other.map(|()| 0),
     }
 }
 

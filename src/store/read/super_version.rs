@@ -16,9 +16,12 @@ use crate::history::HistoryReader;
 use crate::index::{Index, IndexEntry, ValueLocation};
 use crate::marks::Marks;
 
-/// Returns the verified record of an index entry and its key from another member; `None` if no member returns
+/// Maximum number of records that are requested from other members at once. They share one round trip.
+pub(crate) const REMOTE_RECORDS_MAX: usize = 128;
+
+/// Returns the verified record of each key and index entry from another member; `None` if no member returns
 /// it. Blocking.
-pub type ReadRemote = Box<dyn Fn(&IndexEntry, &[u8]) -> Option<Bytes> + Send + Sync>;
+pub type ReadRemote = Box<dyn Fn(Vec<(Bytes, IndexEntry)>) -> Vec<Option<Bytes>> + Send + Sync>;
 /// Shared by all stores of a node; empty until Raft runs.
 pub(crate) type RemoteRecords = Arc<OnceLock<ReadRemote>>;
 
@@ -81,27 +84,27 @@ impl SuperVersion {
     /// Errors: as [`SuperVersion::read_local`], if no other member returns the record either. Blocking.
     pub fn read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
         self.read_local(entry, key).or_else(|error| {
-            let record = self.read_remote(entry, key, error)?;
+            let record = self.read_remote(key, error, |read| {
+                read(vec![(Bytes::copy_from_slice(key), entry.clone())]).pop()?
+            })?;
             Ok(record.slice(record.len() - entry.value_len()..))
         })
     }
 
-    /// Returns the record of `key` from another member if `error` is a corruption, and otherwise `error`.
-    /// Blocking.
+    /// Returns the record of `key` that `fetch` takes from another member if `error` is a corruption, and
+    /// otherwise `error`. Blocking.
     pub(crate) fn read_remote(
         &self,
-        entry: &IndexEntry,
         key: &[u8],
         error: StoreError,
+        fetch: impl FnOnce(&ReadRemote) -> Option<Bytes>,
     ) -> Result<Bytes, StoreError> {
         match (error, self.remote_records.get()) {
-            (StoreError::Corruption { file, offset, reason }, Some(read)) => {
-                read(entry, key).ok_or_else(|| {
-                    let key = key.escape_ascii().to_string();
-                    let reason = format!("value of key \"{key:.256}\": {reason}");
-                    StoreError::Corruption { file, offset, reason }
-                })
-            }
+            (StoreError::Corruption { file, offset, reason }, Some(read)) => fetch(read).ok_or_else(|| {
+                let key = key.escape_ascii().to_string();
+                let reason = format!("value of key \"{key:.256}\": {reason}");
+                StoreError::Corruption { file, offset, reason }
+            }),
             (error, _) => Err(error),
         }
     }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use nezha_api::etcd::KeyValue;
 use nezha_vlog::{SegmentBytes, SegmentId, verify_record};
 
-use super::super_version::SuperVersion;
+use super::super_version::{REMOTE_RECORDS_MAX, ReadRemote, SuperVersion};
 use crate::error::StoreError;
 use crate::index::{IndexEntry, ValueLocation};
 
@@ -133,7 +133,7 @@ impl ValueReader {
     /// Returns the next row with its verified value; `None` until more rows are pushed or submitted.
     ///
     /// Errors: as [`SuperVersion::read`]; the next call continues after the failed row.
-    /// Blocking: at most one read.
+    /// Blocking: at most one read, unless the record is corrupt.
     pub fn pop(&mut self) -> Result<Option<ValueRow>, StoreError> {
         if self.peek().is_none() {
             return Ok(None);
@@ -248,6 +248,8 @@ struct ReadBatch {
     is_waiting: bool,
     /// Length of its only record if that exceeds [`BATCH_BYTES`], and otherwise 0.
     long_bytes: u64,
+    /// Responses of other members for corrupt records, by the number of their slot.
+    fetched: BTreeMap<usize, Option<Bytes>>,
 }
 
 /// Adjacent records that one read returns.
@@ -282,6 +284,7 @@ impl ReadBatch {
         ReadBatch {
             slots: slots.into(),
             popped: 0,
+            fetched: BTreeMap::new(),
             order,
             is_waiting: false,
             reads,
@@ -367,11 +370,36 @@ impl ReadBatch {
             // Inline values, single reads, and corrupt records: this read returns the error with file and
             // offset.
             _ => match super_version.read_record(&entry, &key) {
-                Err(error) if !is_local => Some(super_version.read_remote(&entry, &key, error)?),
+                Err(error) if !is_local => {
+                    let fetch =
+                        |read: &ReadRemote| self.fetch(super_version, read, (key.clone(), entry.clone()));
+                    Some(super_version.read_remote(&key, error, fetch)?)
+                }
                 read => read?,
             },
         };
         Ok(Some(ValueRow { key, entry, record }))
+    }
+
+    /// Returns the record of the last popped `row` from another member. Requests the next corrupt records of
+    /// the batch in the same round trip.
+    fn fetch(
+        &mut self,
+        super_version: &SuperVersion,
+        read: &ReadRemote,
+        row: (Bytes, IndexEntry),
+    ) -> Option<Bytes> {
+        let number = self.popped - 1;
+        if !self.fetched.contains_key(&number) {
+            let later = (self.popped..)
+                .zip(&self.slots)
+                .filter(|(_, slot)| super_version.read_record(&slot.entry, &slot.key).is_err())
+                .map(|(number, slot)| (number, (slot.key.clone(), slot.entry.clone())));
+            let corrupt = std::iter::once((number, row)).chain(later);
+            let (numbers, wanted): (Vec<_>, _) = corrupt.take(REMOTE_RECORDS_MAX).unzip();
+            self.fetched.extend(numbers.into_iter().zip(read(wanted)));
+        }
+        self.fetched.remove(&number)?
     }
 
     /// Replaces a failed read by one read per record, so that only the corrupt records fail.

@@ -293,3 +293,28 @@ fn a_lost_value_is_named_until_it_is_overwritten() {
     assert_eq!(scrub_node(&node), 0);
     assert_only_corrupt(&node, &[]);
 }
+
+#[test]
+fn a_range_read_fetches_its_corrupt_records_in_one_round_trip() {
+    let fs = CrashFs::new();
+    let (node, other) = (filled(&fs), filled(&CrashFs::new()).store.super_version());
+    let (sender, requests) = std::sync::mpsc::channel();
+    node.store.set_remote_records(Box::new(move |wanted| {
+        sender.send(wanted.len()).unwrap();
+        let read = |(name, entry): &(Bytes, _)| {
+            other
+                .read_record(entry, name)
+                .unwrap()
+                .filter(|_| *name != key(4))
+        };
+        wanted.iter().map(read).collect()
+    }));
+    (0..40).step_by(2).for_each(|n| drop(flip(&fs, &node, &key(n))));
+    let mut reader = ValueReader::new(node.store.super_version());
+    let mut rows = (0..60).map(|n| (key(n).into(), node.store.index().get(&key(n)).unwrap().unwrap()));
+    for n in 0..60 {
+        let value = reader.next_of(&mut rows).ok().map(|row| row.unwrap().value());
+        assert_eq!(value, (n != 4).then(|| vec![n; VALUE_BYTES].into()));
+    }
+    assert_eq!(Vec::from_iter(requests.try_iter()), [20]);
+}

@@ -148,3 +148,45 @@ fn flipped_bits_of_an_open_index_are_found() {
     assert!(missed.is_empty(), "{missed:#?}");
     verify().unwrap();
 }
+
+#[test]
+fn a_bad_sector_of_the_index_is_marked() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = filled(&CrashFs::new(), RocksBelow(dir.path().into()));
+    let file = dir.path().join("data/store-1/index/CURRENT");
+    std::fs::remove_file(&file).unwrap();
+    // A read of the address 0 fails with EIO.
+    std::os::unix::fs::symlink("/proc/self/mem", file).unwrap();
+    assert_eq!(scrub_node(&node), 1);
+    assert!(
+        node.store.marks().corrupt_files()[0]
+            .reason
+            .contains("Input/output error")
+    );
+}
+
+#[test]
+fn deleted_small_files_are_written_again_unless_the_directory_is_wiped() {
+    let fs = CrashFs::new();
+    let data = Arc::new(data_dir::DataDir::unlocked(Arc::new(fs.clone()), "/data".as_ref()).unwrap());
+    data.create_identity(&data_dir::Identity::fresh(1, 1, "n1"))
+        .unwrap();
+    let (store, ..) = Store::open(
+        data.clone(),
+        Arc::new(MapEngine::default()),
+        StoreOptions::default(),
+    )
+    .unwrap();
+    let peers = data.peers().unwrap();
+    peers.record_start(2, 7, 0, 1, "n2:1").unwrap();
+    let files = ["IDENTITY", "CURRENT", "PEERS"].map(|name| data.path().join(name));
+    let contents = || files.each_ref().map(|file| fs.get(file));
+    let delete_and_scrub = || {
+        files.iter().for_each(|file| fs.remove(file).unwrap());
+        (scrub(&store, &peers, &mut |_| {}).ok(), contents())
+    };
+    let intact = contents();
+    assert_eq!(delete_and_scrub(), (Some(3), intact));
+    fs.remove_dir_all(&data.log_dir()).unwrap();
+    assert_eq!(delete_and_scrub(), (None, [None, None, None]));
+}

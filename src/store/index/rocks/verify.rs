@@ -15,6 +15,22 @@ const READAHEAD_BYTES: usize = 512 << 10;
 impl RocksIndex {
     /// Memory: the index and filter blocks of all files, about 2 bytes for each key.
     pub(super) fn verify_files(&self, on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
+        self.read_files(on_read).map_err(|error| match error {
+            // A bad sector. RocksDB returns EIO only as text, which differs between glibc and musl.
+            IndexError::Engine { dir, detail, .. }
+                if detail.contains("Input/output error") || detail.contains("I/O error") =>
+            {
+                IndexError::Corruption {
+                    file: dir,
+                    offset: 0,
+                    reason: detail,
+                }
+            }
+            other => other,
+        })
+    }
+
+    fn read_files(&self, on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
         let failed = |error| engine_error("verify", &self.dir, &error);
         let uncached = RocksOptions {
             block_cache_bytes: 0,
