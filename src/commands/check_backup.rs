@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use clap::Args;
-use nezha_backup::{BackupError, Catalog, RestorePoint, Span, Target};
+use nezha_backup::{BackupError, BackupFile, Catalog, IndexHash, RestorePoint, Span, Target};
 use nezha_store::data_dir::DataDir;
 use nezha_store::{StoreError, export_with_hash};
+use tokio::runtime::Handle;
 
 use crate::membership::restore::{BackupReader, RestoreError};
 use crate::node::exit;
@@ -42,64 +43,103 @@ fn check(options: &CheckBackupOptions) -> Result<(), RestoreError> {
     let _entered = runtime.enter();
     let target = Target::new(&options.target)?;
     let catalog = runtime.block_on(Catalog::read(&target))?;
-    let (mut hashes, mut hashed_revision, mut revision) = (0, 0, 0);
+    let mut periods = Vec::new();
     for span in catalog.spans() {
-        check_span(&target, &span, &options.temp_dir)?;
-        hashes += span.snapshots.len();
-        hashed_revision = span.snapshots.last().map_or(0, |last| last.end().revision);
-        revision = span.last().end().revision;
-    }
-    catalog.missing_files().pop().map_or(Ok(()), Err)?;
-    if options.json {
-        let json = serde_json::json!({
-            "hashes": hashes,
-            "hashed_revision": hashed_revision,
-            "revision": revision,
+        periods.push(Period {
+            from_revision: span.start().revision,
+            snapshot_revision: span.snapshots.last().map_or(0, |last| last.end().revision),
+            hashed_revision: check_span(&target, &span, &options.temp_dir)?,
+            to_revision: span.last().end().revision,
         });
-        nezha_api::outln!("{json}");
+    }
+    let problem = catalog.missing_files().pop().or(catalog.bad_files().next());
+    problem.map_or(Ok(()), Err)?;
+    if options.json {
+        nezha_api::outln!("{}", serde_json::json!(periods));
     } else {
-        nezha_api::outln!(
-            "the backup can be restored: its last revision is {revision}. The state hash equals that of \
-             the cluster at each snapshot, last at revision {hashed_revision}"
-        );
+        periods.iter().for_each(Period::print);
     }
     Ok(())
 }
 
-fn check_span(target: &Target, span: &Span<'_>, temp_dir: &Path) -> Result<(), RestoreError> {
+/// The revisions of a span, and how far its state hashes reach.
+#[derive(serde::Serialize)]
+struct Period {
+    from_revision: u64,
+    /// Of the last snapshot.
+    snapshot_revision: u64,
+    /// Of the last state hash.
+    hashed_revision: u64,
+    to_revision: u64,
+}
+
+impl Period {
+    fn print(&self) {
+        let (from, to) = (self.from_revision, self.to_revision);
+        let (snapshot, hashed) = (self.snapshot_revision, self.hashed_revision);
+        nezha_api::outln!("the backup can be restored from revision {from} to {to}. Equal to the cluster:");
+        nezha_api::outln!("  at revision {snapshot}: the state hash (last snapshot)");
+        if hashed > snapshot {
+            nezha_api::outln!("  at revision {hashed}: the state hash, but values only by length");
+        }
+        if to > hashed {
+            nezha_api::outln!("  at revision {to}: only the number and the size of the keys");
+        }
+    }
+}
+
+/// Returns the revision of the last state hash.
+fn check_span(target: &Target, span: &Span<'_>, temp_dir: &Path) -> Result<u64, RestoreError> {
+    let compare = |file: &BackupFile, source: &str, found: Bytes, stated: &Bytes| {
+        // The hash in a log file lacks the last part, the checksum of the values.
+        if found == stated || !file.is_snapshot() && found[..found.len() - size_of::<u32>()] == stated[..] {
+            return Ok(());
+        }
+        Err(BackupError::Corruption {
+            file: target.name_of(file),
+            offset: 0,
+            reason: format!(
+                "{source} restores the state hash {found:x}, but the cluster had {stated:x}. Next: run \
+                 `kvctl check replicas`, because one member may differ, and then save a new backup"
+            ),
+        })
+    };
+    let last_hash = Handle::current()
+        .block_on(target.read_header(span.last()))?
+        .last_hash;
     // The hash that the previous snapshot and the log give at the position of this snapshot.
     let mut replayed = None;
+    let mut hashed_revision = 0;
     for (position, snapshot) in span.snapshots.iter().enumerate() {
         let next_index = span.snapshots.get(position + 1).map(|next| next.end().index);
         let last_index = next_index.unwrap_or(u64::MAX);
-        let (file, files) = (
-            target.name_of(snapshot),
-            span.files_from(snapshot, |end| end.index >= last_index),
-        );
+        let files = span.files_from(snapshot, |end| end.index >= last_index);
         let dir = tempfile::TempDir::with_prefix_in("nezha-check-", temp_dir).map_err(BackupError::Io)?;
         let mut store = OfflineStore::open(Arc::new(DataDir::open(dir.path()).map_err(StoreError::from)?))?;
-        let report = |percent| nezha_api::errln!("restoring {file} and its log: {percent}%");
+        let name = target.name_of(snapshot);
+        let report = |percent| nezha_api::errln!("restoring {name} and its log: {percent}%");
         let mut reader = BackupReader::new(target, &files, &report);
         let stated = reader.install_snapshot(&mut store)?;
-        for (source, found) in [
-            ("this snapshot", Some(state_hash(&store)?)),
-            ("the log before it", replayed),
-        ] {
-            if let Some(found) = found.filter(|found| *found != stated) {
-                let reason =
-                    format!("{source} restores the state hash {found:x}, but the cluster had {stated:x}");
-                return Err(BackupError::Corruption {
-                    file,
-                    offset: 0,
-                    reason,
-                }
-                .into());
-            }
+        compare(snapshot, "this snapshot", state_hash(&store)?, &stated)?;
+        if let Some(found) = replayed {
+            compare(snapshot, "the log before it", found, &stated)?;
+        }
+        hashed_revision = snapshot.end().revision;
+        if let Some(IndexHash { applied_index, hash }) = &last_hash
+            && next_index.is_none()
+            && *applied_index > snapshot.end().index
+        {
+            reader.replay_log(&mut store, RestorePoint::End, *applied_index)?;
+            hashed_revision = store.store.index().revision();
+            let source = format!("the log up to revision {hashed_revision}");
+            compare(span.last(), &source, state_hash(&store)?, hash)?;
+            let applied = files.partition_point(|file| file.end().index <= *applied_index);
+            reader = BackupReader::new(target, &files[applied..], &report);
         }
         reader.replay_log(&mut store, RestorePoint::End, last_index)?;
         replayed = next_index.map(|_| state_hash(&store)).transpose()?;
     }
-    Ok(())
+    Ok(hashed_revision)
 }
 
 fn state_hash(store: &OfflineStore) -> Result<Bytes, BackupError> {

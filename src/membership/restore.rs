@@ -44,7 +44,11 @@ pub fn restore(
     let report = |percent| tracing::info!(from = target, percent, "restoring a backup");
     report(0);
     let (target, point) = (Target::new(target)?, options.point());
-    let files = Handle::current().block_on(Catalog::read(&target))?.plan(point)?;
+    let catalog = Handle::current().block_on(Catalog::read(&target))?;
+    for error in catalog.bad_files() {
+        tracing::warn!(%error, "file cannot be restored");
+    }
+    let files = catalog.plan(point)?;
     let mut reader = BackupReader::new(&target, &files, &report);
     reader.install_snapshot(&mut store)?;
     reader.replay_log(&mut store, point, u64::MAX)?;

@@ -6,7 +6,7 @@ use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
 
 use crate::error::BackupError;
-use crate::file::{BackupFile, EXTENSION, FIRST_NAME, Header};
+use crate::file::{BackupFile, BadFile, EXTENSION, FIRST_NAME, Header};
 use crate::target::Target;
 
 /// The state to restore.
@@ -71,12 +71,13 @@ impl<'c> Span<'c> {
     }
 }
 
-/// The files of a target. Memory: about 350 bytes for each file.
+/// The files of a target. Memory: about 400 bytes for each file.
 #[derive(Debug)]
 pub struct Catalog {
     target: Target,
     /// By chain, and then by the log index at which they start. A snapshot precedes the log after it.
     files: Vec<BackupFile>,
+    bad_files: Vec<BadFile>,
 }
 
 impl Catalog {
@@ -91,7 +92,11 @@ impl Catalog {
         }
         files.sort_by(|a, b| order(a).cmp(&order(b)));
         let target = target.clone();
-        Catalog { target, files }
+        Catalog {
+            target,
+            files,
+            bad_files: Vec::new(),
+        }
     }
 
     /// Lists the chains of a folder, without single backups.
@@ -112,7 +117,7 @@ impl Catalog {
 
     /// Lists a target, and reads the header of each single backup.
     ///
-    /// Errors: `Invalid` if it has no snapshot; `Corruption` of such a header.
+    /// Errors: if it has no snapshot, the `Corruption` of such a header, or else `Invalid`.
     pub async fn read(target: &Target) -> Result<Catalog, BackupError> {
         let (mut files, singles) = match target.as_file().await? {
             Some(file) => (Vec::new(), vec![file]),
@@ -126,16 +131,45 @@ impl Catalog {
                 (Catalog::of_chains(target).await?.files, singles)
             }
         };
+        let mut bad_files = Vec::new();
         for meta in singles {
-            let mut file = BackupFile::new(meta, Header::default());
-            file.header = target.read_header(&file).await?;
-            files.push(file);
+            match target
+                .read_header(&BackupFile::new(meta.clone(), Header::default()))
+                .await
+            {
+                Err(BackupError::Corruption { file, offset, reason }) => bad_files.push(BadFile {
+                    meta,
+                    file,
+                    offset,
+                    reason,
+                }),
+                header => files.push(BackupFile::new(meta, header?)),
+            }
         }
         if !files.iter().any(BackupFile::is_snapshot) {
             let reason = "no backup found. Next: check the path, or wait for the first snapshot";
-            return Err(target.invalid(reason));
+            return Err(bad_files
+                .first()
+                .map_or(target.invalid(reason), |bad| bad.error("")));
         }
-        Ok(Catalog::new(target, files))
+        Ok(Catalog {
+            bad_files,
+            ..Catalog::new(target, files)
+        })
+    }
+
+    /// Returns an error for each single backup that the catalog omits because its header is invalid.
+    pub fn bad_files(&self) -> impl Iterator<Item = BackupError> {
+        self.bad_files.iter().map(|bad| bad.error(""))
+    }
+
+    /// A restore to the end must not silently return an older state than the newest one.
+    fn bad_file_after(&self, end: &LogPosition) -> Option<BackupError> {
+        let bad = self.bad_files.iter().find(|bad| bad.may_follow(end))?;
+        Some(bad.error(&format!(
+            ". It may be the newest backup. Next: replace or remove it, or add --restore-revision {}",
+            end.revision
+        )))
     }
 
     /// Returns all files, by chain.
@@ -197,7 +231,7 @@ impl Catalog {
     /// Returns the snapshot and the log files that a restore of `point` needs, from the newest span that has
     /// it.
     ///
-    /// Errors: `Invalid` if no span has the point; `MissingFiles` if that is the cause.
+    /// Errors: `Invalid` if no span has the point; `MissingFiles` or `Corruption` if that is the cause.
     pub fn plan(&self, point: RestorePoint) -> Result<Vec<BackupFile>, BackupError> {
         let compare = |position: &LogPosition| match point {
             RestorePoint::End => std::cmp::Ordering::Less,
@@ -214,6 +248,7 @@ impl Catalog {
                 return self
                     .missing_log(&span)
                     .or(self.missing_snapshot())
+                    .or(self.bad_file_after(span.last().end()))
                     .map_or(Ok(files), Err);
             }
             if files.last().is_some_and(|last| compare(last.end()).is_ge()) {

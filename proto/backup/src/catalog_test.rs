@@ -1,7 +1,7 @@
 use nezha_api::v1::LogPosition;
 
 use crate::RestorePoint::{End, Revision, Time};
-use crate::{BackupFile, Catalog, Header, RestorePoint, Target};
+use crate::{BackupFile, Catalog, Header, RestorePoint, Target, chain_name};
 
 /// Parses files such as `a5`, a snapshot of chain a, and `a5-9`, a log file. Index, revision and time are
 /// equal. Chain z belongs to another cluster.
@@ -25,7 +25,7 @@ fn catalog(files: &str) -> Catalog {
                 chain,
                 after,
                 end,
-                log_bytes: 0,
+                ..Header::default()
             },
         }
     };
@@ -110,4 +110,39 @@ fn retention_keeps_the_last_log_file() {
         names(catalog("a1 a1-3 a3-4 a6").obsolete_files(99, "a")),
         "a1 a1-3"
     );
+}
+
+#[tokio::test]
+async fn a_bad_single_backup_blocks_only_a_restore_that_may_need_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = Target::new(dir.path().to_str().unwrap()).unwrap();
+    let at = |time_ms| LogPosition {
+        time_ms,
+        revision: 7,
+        ..LogPosition::default()
+    };
+    let header = Header {
+        end: at(5000),
+        ..Header::default()
+    };
+    let file = target.create("good.nzb", &header, 0).await.unwrap();
+    file.finish("hash".into()).await.unwrap();
+    for (name, modified_s, may_be_newer) in [
+        (chain_name(&at(1000)), 9, false),
+        (chain_name(&at(9000)), 1, true),
+        ("bad".to_owned(), 1, false),
+        ("bad".to_owned(), 9, true),
+    ] {
+        let path = dir.path().join(format!("{name}.nzb"));
+        let modified = std::time::UNIX_EPOCH + std::time::Duration::from_secs(modified_s);
+        std::fs::File::create(&path)
+            .unwrap()
+            .set_modified(modified)
+            .unwrap();
+        let catalog = Catalog::read(&target).await.unwrap();
+        assert!(catalog.bad_files().next().unwrap().to_string().contains(&name));
+        assert_eq!(names(&catalog.plan(Revision(7)).unwrap()), "good.nzb");
+        assert_eq!(catalog.plan(End).is_err(), may_be_newer, "{name}");
+        std::fs::remove_file(path).unwrap();
+    }
 }

@@ -6,6 +6,7 @@
 //! TIME-CLUSTER/log-AFTER-INDEX-REVISION-TIME_MS.nzb      its log entries from AFTER + 1 to INDEX
 //! ```
 
+use bytes::Bytes;
 use futures::TryStreamExt;
 use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
@@ -31,6 +32,38 @@ fn cluster_of(chain: &str) -> Option<u64> {
     u64::from_str_radix(chain.split_once("Z-")?.1, 16).ok()
 }
 
+/// A single backup with an invalid header, whose state is therefore unknown.
+#[derive(Debug)]
+pub(crate) struct BadFile {
+    pub(crate) meta: ObjectMeta,
+    pub(crate) file: String,
+    pub(crate) offset: u64,
+    pub(crate) reason: String,
+}
+
+impl BadFile {
+    /// Whether its name, or else the time of its last change, allows a state after `position`.
+    pub(crate) fn may_follow(&self, position: &LogPosition) -> bool {
+        match self
+            .meta
+            .location
+            .filename()
+            .and_then(|name| name.strip_suffix(EXTENSION))
+        {
+            Some(name) if cluster_of(name).is_some() => *name >= *chain_name(position),
+            _ => self.meta.last_modified.timestamp_millis() >= position.time_ms as i64,
+        }
+    }
+
+    pub(crate) fn error(&self, advice: &str) -> BackupError {
+        BackupError::Corruption {
+            file: self.file.clone(),
+            offset: self.offset,
+            reason: format!("{}{advice}", self.reason),
+        }
+    }
+}
+
 /// The first frame of a file.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Header {
@@ -46,6 +79,20 @@ pub struct Header {
     /// Approximate size of the log since the last snapshot, before compression.
     #[prost(uint64, tag = "4")]
     pub log_bytes: u64,
+    /// In a log file: the newest state hash of the chain. Its log index may lie in an earlier file.
+    #[prost(message, optional, tag = "5")]
+    pub last_hash: Option<IndexHash>,
+}
+
+/// The state hash of a member without the checksums of values, which is the start of that of a snapshot.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct IndexHash {
+    /// Log index of the hashed state.
+    #[prost(uint64, tag = "1")]
+    pub applied_index: u64,
+    /// The hash.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub hash: Bytes,
 }
 
 impl Header {
@@ -66,6 +113,7 @@ impl Header {
         let header = Header {
             chain: chain.to_owned(),
             log_bytes: 0,
+            last_hash: None,
             after: Some(numbers.next()?).filter(|_| kind == "log"),
             end: LogPosition {
                 cluster_id: cluster_of(chain)?,

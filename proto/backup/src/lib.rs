@@ -20,7 +20,7 @@ mod target;
 
 pub use catalog::{Catalog, RestorePoint, Span};
 pub use error::BackupError;
-pub use file::{BackupFile, EXTENSION, Header, chain_name};
+pub use file::{BackupFile, EXTENSION, Header, IndexHash, chain_name};
 pub use format::{FileWriter, Item};
 pub use lock::TargetLock;
 pub use target::Target;

@@ -3,8 +3,10 @@
 
 use std::time::{Duration, SystemTime};
 
+use nezha_backup::Item;
+
 use super::golden::copy_golden;
-use super::{Target, USAGE, put, serve, terminate, wait_output, wait_until};
+use super::{DATA_REFUSED, Target, USAGE, put, serve, terminate, wait_output, wait_until};
 use crate::harness::block_on;
 use crate::harness::cluster::Cluster;
 use crate::harness::ledger::Ledger;
@@ -82,6 +84,7 @@ fn only_files_that_the_retention_does_not_need_are_deleted() {
         terminate(backup);
         let retained = SystemTime::now() - Duration::from_secs(2);
         // The first two rows are the single backup and the gap after it.
+        assert_eq!(target.states(), ["restorable", "gap", "restorable"]);
         let chain = &target.list()[2];
         assert!(
             humantime::parse_rfc3339(chain["from_time"].as_str().unwrap()).unwrap() <= retained,
@@ -108,5 +111,35 @@ fn an_empty_cluster_cannot_continue_a_backup_but_a_restored_one_can() {
         terminate(backup);
         assert!(target.list().iter().any(|row| row["to_revision"] == revision));
         target.check(0);
+    });
+}
+
+#[test]
+fn the_deep_check_compares_a_state_hash_after_the_last_snapshot() {
+    let cluster = Cluster::serving(1);
+    let target = Target::new(&cluster, "backup");
+    block_on(async {
+        let backup = target.start("run");
+        wait_until(&backup, || target.has(1) && !target.files("log").is_empty());
+        terminate(backup);
+        let revision = put(&cluster.nodes[0], "key").await;
+        // Each start requests a hash immediately.
+        let backup = target.start("run");
+        let hashed = format!("at revision {revision}: the state hash, but values");
+        wait_until(&backup, || target.check(0).contains(&hashed));
+        terminate(backup);
+
+        // The same file with another hash, and with valid checksums.
+        let folder = nezha_backup::Target::new(&target.location).unwrap();
+        let last = folder.last_log_file().await.unwrap().unwrap();
+        let mut header = folder.read_header(&last).await.unwrap();
+        header.last_hash.as_mut().unwrap().hash = vec![0; 32].into();
+        let mut file = folder.create(&header.path_in_chain(), &header, 0).await.unwrap();
+        let mut items = folder.read(vec![last]);
+        while let Item::Data { data, .. } = items.recv().await.unwrap().unwrap() {
+            file.write(data).await.unwrap();
+        }
+        file.finish(Default::default()).await.unwrap();
+        assert!(target.check(DATA_REFUSED).contains("but the cluster had 0000"));
     });
 }

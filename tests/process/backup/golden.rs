@@ -118,7 +118,11 @@ fn the_golden_files_restore_their_known_content() {
     let scratch = Cluster::new(1);
     let target = copy_golden(&scratch);
     assert!(target.run("verify", 0).contains("are intact"));
-    assert!(target.check(0).contains("the backup can be restored"));
+    assert!(
+        target
+            .check(0)
+            .contains("at revision 13: only the number and the size")
+    );
     let [row] = &target.list()[..] else {
         panic!("expected one row")
     };

@@ -1,10 +1,12 @@
 //! Goal: all commands work with a bucket: multipart uploads, the lock, and a restart of the server.
-//! Method: a real SeaweedFS that checks signatures. It delays writes for 15 s after each start, so the test
-//! restarts it only with `NEZHA_TEST_ALL`.
+//! Method: a real SeaweedFS with TLS that checks signatures. It delays writes for 15 s after each start, so
+//! the test restarts it only with `NEZHA_TEST_ALL`.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
+
+use nezha_transport::Authority;
 
 use super::{Target, USAGE, put, put_blocks, terminate, wait_output, wait_until};
 use crate::harness::block_on;
@@ -19,6 +21,7 @@ struct SeaweedFs {
     first_port: u16,
     /// The root of the bucket.
     bucket: Target,
+    tls_options: [String; 2],
 }
 
 impl SeaweedFs {
@@ -32,9 +35,21 @@ impl SeaweedFs {
             .unwrap();
         let mut bucket = Target::new(cluster, "");
         bucket.location = "s3://bucket".to_owned();
+        let (ca, ca_file) = (
+            Authority::new("CA of S3").unwrap(),
+            cluster.root().join("s3-ca.pem"),
+        );
+        std::fs::write(&ca_file, ca.pem()).unwrap();
+        let (cert, key) = ca
+            .issue("s3", &["127.0.0.1"])
+            .unwrap()
+            .write(cluster.root(), "s3")
+            .unwrap();
+        let tls_options =
+            [("cert", cert), ("key", key)].map(|(name, file)| format!("-s3.{name}.file={}", file.display()));
         let env = [
-            ("AWS_ENDPOINT", &*format!("http://127.0.0.1:{first_port}")),
-            ("AWS_ALLOW_HTTP", "true"),
+            ("AWS_ENDPOINT", &*format!("https://127.0.0.1:{first_port}")),
+            ("SSL_CERT_FILE", ca_file.to_str().unwrap()),
             ("AWS_ACCESS_KEY_ID", "test"),
             ("AWS_SECRET_ACCESS_KEY", "secret"),
             ("NO_PROXY", "127.0.0.1"),
@@ -42,7 +57,11 @@ impl SeaweedFs {
         bucket
             .env
             .extend(env.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        SeaweedFs { first_port, bucket }
+        SeaweedFs {
+            first_port,
+            bucket,
+            tls_options,
+        }
     }
 
     fn ports(&self) -> impl Iterator<Item = (&str, u16)> {
@@ -60,7 +79,8 @@ impl SeaweedFs {
         for (service, port) in self.ports() {
             options += &format!(" -{service}.port={port} -{service}.port.grpc={}", port + 1);
         }
-        let line = Vec::from_iter([WEED].into_iter().chain(options.split(' ')).chain([&*dir]));
+        let paths = [&*dir, &self.tls_options[0], &self.tls_options[1]];
+        let line = Vec::from_iter([WEED].into_iter().chain(options.split(' ')).chain(paths));
         let server = self.bucket.spawn(&line);
         wait_until(&server, || {
             self.put_file()

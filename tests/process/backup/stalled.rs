@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-use super::{TIMEOUT, Target, USAGE, finish, put, put_blocks, serve, terminate, wait_output, wait_until};
+use super::{TIMEOUT, Target, USAGE, finish, put, put_blocks, serve, terminate, wait_until};
 use crate::harness::cluster::{Cluster, Node};
 use crate::harness::collection::with_small_segments;
 use crate::harness::membership::wait_logged;
@@ -97,20 +97,25 @@ async fn overwrite_without_stall(node: &Node) {
     };
     // New keys count as garbage until the next measurement, so the first writes may have stalled.
     let before = stalls().await;
-    for block in (0..BLOCKS).chain(0..BLOCKS) {
+    let mut free_bytes = None;
+    for block in (0..BLOCKS).chain(0..BLOCKS).step_by(2) {
         // On a busy machine, a client can outrun gc without any backup. The wait for pinned files is limited,
         // so that the idle timeout of the snapshot does not release them.
         let started = Instant::now();
-        eventually("gc to catch up", TIMEOUT, || async {
+        free_bytes = eventually("gc to catch up", TIMEOUT, || async {
             let status = status().await;
             let space = status.space.unwrap();
             let is_pinned = status.job.is_none() && space.pinned_garbage_bytes > 8 << 20;
-            let may_write =
-                space.state == "normal" || is_pinned && started.elapsed() > Duration::from_secs(3);
-            may_write.then_some(()).ok_or(format!("{space:?}"))
+            let has_waited = started.elapsed() > Duration::from_secs(3);
+            // The state is that of the last measurement, which may precede many writes.
+            let is_measured = free_bytes != Some(space.disk_free_bytes) || has_waited;
+            let may_write = space.state == "normal" && is_measured || is_pinned && has_waited;
+            may_write
+                .then_some(Some(space.disk_free_bytes))
+                .ok_or(format!("{space:?}"))
         })
         .await;
-        put_blocks(node, [block]).await;
+        put_blocks(node, [block, block + 1]).await;
     }
     assert_eq!(stalls().await, before);
 }
@@ -122,7 +127,7 @@ fn a_backup_that_stalls_in_the_log_delays_no_write() {
     block_on(async {
         put_blocks(node, 0..BLOCKS).await;
         let backup = target.start("run");
-        wait_output(&backup, "saved a snapshot");
+        wait_until(&backup, || target.has(1) && !target.files("log").is_empty());
         backup.signal(Signal::STOP);
         overwrite_without_stall(node).await;
         let revision = put(node, "last").await;

@@ -1,13 +1,14 @@
 //! `kvctl backup run`. One loop copies the log, and another one writes snapshots and deletes old files, so
-//! that a long snapshot does not delay the log. The target has all state that a restart needs.
+//! that a long snapshot does not delay the log. A third loop requests state hashes for `kvd check-backup`.
+//! The target has all state that a restart needs.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use nezha_api::v1::{LogPosition, ReadLogRequest};
-use nezha_backup::{BackupError, Catalog, Header, Target, TargetLock, chain_name};
+use nezha_backup::{BackupError, Catalog, Header, IndexHash, Target, TargetLock, chain_name};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -34,6 +35,10 @@ const LOG_BYTES_MIN: u64 = 256 << 20;
 const LIST_INTERVAL: Duration = Duration::from_hours(1);
 /// Longest pause after failed snapshots, each of which loads a member.
 const SNAPSHOT_RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
+/// Maximum time that a snapshot waits for the log. A member aborts it after 30 s without a request.
+const LOG_WAIT: Duration = Duration::from_secs(20);
+/// A hash reads the whole index of a member. The pause after it is this many times as long.
+const HASH_PAUSE_FACTOR: u32 = 100;
 
 /// Arguments of `kvctl backup run`.
 #[derive(Debug, Args)]
@@ -134,11 +139,14 @@ async fn write_chains(
             snapshot_index: Cell::new(u64::MAX),
             log_bytes: Cell::new(header.log_bytes),
             copying_snapshot: Mutex::new(()),
+            last_hash: RefCell::new(header.last_hash),
         };
+        let hashes = chain.request_hashes(source.clone());
         let snapshots = chain.write_snapshots(source.clone());
         tokio::select! {
             ended = chain.write_log(source) => ended?,
             Err(error) = snapshots => return Err(error),
+            never = hashes => match never {},
         }
         previous = Some(chain.end.get());
     }
@@ -198,6 +206,7 @@ struct Chain<'a> {
     /// Time of the cluster at the last poll.
     cluster_time_ms: Cell<u64>,
     copying_snapshot: Mutex<()>,
+    last_hash: RefCell<Option<IndexHash>>,
 }
 
 impl Chain<'_> {
@@ -227,6 +236,8 @@ impl Chain<'_> {
     /// Writes a log file if one is due, or waits. Returns whether a member has the next log entry.
     async fn poll_log(&self, source: &mut Source, due: &mut Instant) -> Result<bool, CliError> {
         let (asked_at, after) = (Instant::now(), self.end.get());
+        // Before the position, which then includes the hashed state.
+        let last_hash = self.last_hash.borrow().clone();
         let from = source
             .select(Some(after), |member| member.log_bytes.is_some())
             .await?;
@@ -239,7 +250,7 @@ impl Chain<'_> {
             return Ok(from.log_bytes.is_some());
         }
         if from.position.index > after.index {
-            self.copy_log(&from).await?;
+            self.copy_log(&from, last_hash).await?;
             self.log_bytes
                 .update(|earlier| earlier + from.log_bytes.unwrap_or(0));
             self.end.set(from.position);
@@ -256,7 +267,7 @@ impl Chain<'_> {
         Ok(true)
     }
 
-    async fn copy_log(&self, from: &Candidate) -> Result<(), CliError> {
+    async fn copy_log(&self, from: &Candidate, last_hash: Option<IndexHash>) -> Result<(), CliError> {
         let (member, after) = (&from.member, self.end.get().index);
         let (started, bytes) = (Instant::now(), from.log_bytes.unwrap_or(0));
         let header = Header {
@@ -264,6 +275,7 @@ impl Chain<'_> {
             after: Some(after),
             end: from.position,
             log_bytes: self.log_bytes.get() + bytes,
+            last_hash,
         };
         let mut file = self
             .args
@@ -291,6 +303,30 @@ impl Chain<'_> {
         file.write(response.entries).await?;
         file.finish(Default::default()).await?;
         Ok(())
+    }
+
+    async fn request_hashes(&self, mut source: Source) -> Infallible {
+        loop {
+            // A snapshot has its own hash.
+            while self.snapshot_index.get() == u64::MAX || self.copying_snapshot.try_lock().is_err() {
+                sleep(POLL_INTERVAL).await;
+            }
+            let mut pause = LOG_INTERVAL;
+            // The loop of the log reports an unreachable cluster.
+            if let Ok(from) = source.select(None, |member| !member.is_leader).await {
+                let started = Instant::now();
+                match from.member.hash(self.end.get().cluster_id).await {
+                    Ok(hash) => *self.last_hash.borrow_mut() = Some(hash),
+                    Err(error) => {
+                        source.skip_member();
+                        let error = CliError::from(error).cause();
+                        print_event(format!("hashing the state failed  error={error}"));
+                    }
+                }
+                pause = pause.max(started.elapsed() * HASH_PAUSE_FACTOR);
+            }
+            sleep(pause).await;
+        }
     }
 
     async fn write_snapshots(&self, mut source: Source) -> Result<Infallible, CliError> {
@@ -332,6 +368,14 @@ impl Chain<'_> {
         transfer
             .member
             .check_cluster(transfer.position.cluster_id, self.end.get().cluster_id)?;
+        // A snapshot that appears before the log has reached it would leave a gap after the previous one.
+        let deadline = Instant::now() + LOG_WAIT;
+        while last_snapshot.is_some()
+            && self.end.get().index < transfer.position.index
+            && Instant::now() < deadline
+        {
+            sleep(POLL_INTERVAL).await;
+        }
         let header = transfer.header(self.name.clone());
         let bytes = transfer
             .copy(self.context, target, &header.path_in_chain(), &header)

@@ -68,7 +68,11 @@ fn periods(catalog: &Catalog) -> Vec<Period> {
 
 /// Prints the periods that can be restored, and the gaps.
 pub async fn list(context: &Context, target: &Target) -> Result<(), CliError> {
-    let (periods, format) = (periods(&Catalog::read(target).await?), context.table_format());
+    let catalog = Catalog::read(target).await?;
+    catalog
+        .bad_files()
+        .for_each(|error| nezha_api::errln!("warning: {error}"));
+    let (periods, format) = (periods(&catalog), context.table_format());
     if matches!(format, Format::Json | Format::Jsonl) {
         return print_json_list(format, &periods);
     }
@@ -88,6 +92,7 @@ pub async fn list(context: &Context, target: &Target) -> Result<(), CliError> {
 pub async fn verify(context: &Context, target: &Target) -> Result<(), CliError> {
     let catalog = Catalog::read(target).await?;
     let (mut problems, files) = (catalog.missing_files(), catalog.files());
+    problems.extend(catalog.bad_files());
     let (mut count, mut bytes) = (0, 0);
     let mut progress = ByteProgress::new(context, "verifying", files.iter().map(|file| file.bytes).sum());
     let mut items = target.read(files.to_vec());

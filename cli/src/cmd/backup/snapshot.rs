@@ -43,12 +43,10 @@ impl Transfer {
 
     /// Returns the header of the file of this snapshot.
     pub fn header(&self, chain: String) -> Header {
-        let (after, end) = (None, self.position);
         Header {
             chain,
-            after,
-            end,
-            log_bytes: 0,
+            end: self.position,
+            ..Header::default()
         }
     }
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use nezha_api::client::{EndpointFailure, FailureKind};
-use nezha_api::v1::{GetPositionRequest, LogPosition, RecordBackupRequest};
+use nezha_api::v1::{Agreement, GetPositionRequest, HashRequest, LogPosition, RecordBackupRequest};
 use nezha_api::{Client, ClientError, ClientOptions};
+use nezha_backup::IndexHash;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::RETRY_DELAY;
@@ -102,6 +103,25 @@ impl Member {
         })
     }
 
+    /// Hashes the current state of the member, without reading values.
+    pub async fn hash(&self, cluster_id: u64) -> Result<IndexHash, ClientError> {
+        let request = HashRequest {
+            keys_only: true,
+            history_start: 1,
+            system_start: Some(Default::default()),
+            ..HashRequest::default()
+        };
+        let (header, response) = self.client.hash(&self.endpoint, request).await?;
+        self.check_cluster(header.cluster_id, cluster_id)?;
+        if response.agreement() != Agreement::Unspecified {
+            return Err(self.unavailable(FailureKind::NotServing, "differs from other members".to_owned()));
+        }
+        Ok(IndexHash {
+            applied_index: response.applied_index,
+            hash: response.hash,
+        })
+    }
+
     /// Records the progress of a backup in the cluster.
     pub async fn record(&self, chain: &str, log_index: u64, restorable_ms: u64) -> Result<(), ClientError> {
         let request = RecordBackupRequest {
@@ -160,10 +180,16 @@ impl Source {
         after: Option<LogPosition>,
         is_preferred: fn(&Candidate) -> bool,
     ) -> Result<Candidate, ClientError> {
-        let mut selected = self.ask_members(after, is_preferred).await?;
-        if self.next_discovery <= Instant::now() && self.discover(&selected.member).await.is_ok() {
-            selected = self.ask_members(after, is_preferred).await?;
+        let mut selected = self.ask_members(after, is_preferred).await;
+        // A lagging member has no position, but it knows the other members.
+        let asked = selected
+            .as_ref()
+            .map_or(&self.members[0], |found| &found.member)
+            .clone();
+        if self.next_discovery <= Instant::now() && self.discover(&asked).await.is_ok() {
+            selected = self.ask_members(after, is_preferred).await;
         }
+        let selected = selected.inspect_err(|_| self.skip_member())?;
         self.members
             .sort_by_key(|member| member.endpoint != selected.member.endpoint);
         Ok(selected)
