@@ -170,6 +170,11 @@ impl AutoMembership {
                 "the leader {leader} has another --initial-cluster or --cluster-token. Next: use the same \
                  values on all members"
             ))
+        } else if request.has_data && request.cluster_id == 0 {
+            Err(format!(
+                "IDENTITY of this node is corrupt, and its data may not belong to cluster {cluster_id:016x}. \
+                 Next: start all members; if this error remains, move its data directory away"
+            ))
         } else if ![0, cluster_id].contains(&request.cluster_id) {
             Err(format!(
                 "the data of this node belongs to cluster {:016x}, not to {cluster_id:016x}. Next: delete \

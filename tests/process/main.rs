@@ -64,6 +64,7 @@ mod integrity {
     pub(crate) mod older_copy;
     mod recover;
     mod repair;
+    mod repair_space;
     pub(crate) mod replicas;
 }
 

@@ -82,7 +82,7 @@ pub async fn establish(
         _ => &[],
     };
     let formation = Formation::new(dialer, config, initial, node);
-    let request = JoinRequest {
+    let mut request = JoinRequest {
         cluster_id: removed.map_or(0, |removed| removed.cluster_id),
         has_data: removed.is_some(),
         config_hash: configured_hash(config).unwrap_or(0),
@@ -96,6 +96,9 @@ pub async fn establish(
     let joined = loop {
         let mut peers = configured_peers(config);
         let is_complete = scalable_peers(config, size).await.map(|more| peers.extend(more));
+        if request.has_data && request.cluster_id == 0 {
+            request.cluster_id = recorded_cluster(dialer, data, &peers).await.unwrap_or(0);
+        }
         let formed = match &formation {
             Some(formation) => Some(formation.attempt(&peers).await),
             None => None,
@@ -155,6 +158,22 @@ pub async fn establish(
         identity,
         others: joined.other_peer_addrs,
     })
+}
+
+/// Returns the cluster of a directory whose IDENTITY is corrupt: that of a peer whose incarnation it has
+/// recorded. An incarnation never changes its cluster.
+async fn recorded_cluster(dialer: &Dialer, data: &DataDir, peers: &[Peer]) -> Option<u64> {
+    let records = data.peers().ok()?;
+    let requests = peers
+        .iter()
+        .map(|peer| identify(dialer, &peer.addr, Default::default()));
+    let mut others = join_all(requests)
+        .await
+        .into_iter()
+        .flatten()
+        .map(|other| other.response);
+    let recorded = others.find(|other| records.known(other.node_id) == Some(other.incarnation))?;
+    Some(recorded.cluster_id)
 }
 
 /// Returns the other members that scaling adds at the current size. If all initial members have lost their

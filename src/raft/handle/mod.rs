@@ -418,6 +418,7 @@ impl RaftHandle {
                 .purge_log(index)
                 .await
                 .map_err(|e| unknown(&e))?;
+            self.purge_limit.record_request(goal);
             let purged = timeout(PURGE_RETRY_INTERVAL, durable.wait_for(|at| *at >= Some(goal))).await;
             match purged {
                 Ok(purged) => break *purged.map_err(|e| unknown(&e))?,

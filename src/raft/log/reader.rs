@@ -23,9 +23,9 @@ use nezha_store::{Store, StoreError};
 
 /// Maximum number of entries that apply reads at once.
 const APPLY_ENTRIES: u64 = 512;
-/// Maximum time that replication waits for the repair of a corrupt entry. Then Raft stops: the leader does
-/// not purge entries that it streams to a member, so only a restart lets the repair continue.
-const REPAIR_WAIT: Duration = Duration::from_secs(30);
+/// Maximum time that replication waits at a corrupt entry that is not applied. A repair cannot purge it, and
+/// no other member may have it. Raft then stops, so that the others elect a leader.
+const APPLY_WAIT: Duration = Duration::from_secs(30);
 /// Delay between two reads of a corrupt entry.
 const CORRUPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -38,7 +38,7 @@ pub struct LogReader {
     corruption: FirstCorruption,
     executor: Executor,
     catch_up_limiter: CatchUpLimiter,
-    /// Since when all reads for replication have found corruption.
+    /// Since when all reads of unapplied entries for replication have found corruption.
     corrupt_since: Option<Instant>,
 }
 
@@ -253,13 +253,20 @@ impl RaftLogReader<TypeConfig> for LogReader {
             self.catch_up_limiter.consume(bytes);
             read
         };
+        // A repair purges applied entries, however long it takes.
+        if entries.is_ok()
+            || self
+                .corruption
+                .store
+                .as_ref()
+                .is_some_and(|store| start <= store.applied_index())
+        {
+            self.corrupt_since = None;
+        }
         match entries {
-            Ok(entries) => {
-                self.corrupt_since = None;
-                entries.into_iter().map(entry_from_vlog).collect()
-            }
+            Ok(entries) => entries.into_iter().map(entry_from_vlog).collect(),
             // Each new leader reads old entries. Without them, openraft sends an empty request and retries.
-            Err(error) if self.corrupt_since.get_or_insert_with(Instant::now).elapsed() < REPAIR_WAIT => {
+            Err(error) if self.corrupt_since.get_or_insert_with(Instant::now).elapsed() < APPLY_WAIT => {
                 self.corruption.mark(error)?;
                 tokio::time::sleep(CORRUPT_RETRY_DELAY).await;
                 Ok(Vec::new())

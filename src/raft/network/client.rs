@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::{FutureExt, Stream, StreamExt, stream};
@@ -273,6 +273,17 @@ impl PeerClient {
         }
         let inflights = Arc::new(Inflights::new(WINDOW_BYTES));
         let (purge_limit, contact) = (self.network.purge_limit.clone(), self.network.contact.clone());
+        // The log reader returns no entries at a corrupt one, and its repair purges it. openraft postpones
+        // this purge until the stream fails, and then sends a snapshot.
+        let blocks_purge = Arc::new(AtomicBool::new(false));
+        let (blocks, purges) = (blocks_purge.clone(), purge_limit.clone());
+        let input = input.inspect(move |request| {
+            let sent = request.prev_log_id.map_or(0, |id| id.index);
+            blocks.store(
+                request.entries.is_empty() && purges.is_requested_after(sent),
+                Ordering::Relaxed,
+            );
+        });
         let outbound = stream::unfold((input, inflights.clone()), move |(mut input, inflights)| {
             let (purge_limit, contact) = (purge_limit.clone(), contact.clone());
             async move {
@@ -325,7 +336,12 @@ impl PeerClient {
                 Err(status) => Some((Err(this.to_rpc_error(status)), None)),
             }
         });
-        Ok(Box::pin(responses))
+        Ok(Box::pin(responses.map(move |response| {
+            if blocks_purge.load(Ordering::Relaxed) {
+                return Err(this.network_error(invalid_data("the next log entry is being purged")));
+            }
+            response
+        })))
     }
 
     async fn open_append_stream(

@@ -71,8 +71,8 @@ impl GcWorker {
     /// Returns whether the segment is obsolete now.
     async fn repair_segment(self: &Arc<Self>, id: SegmentId) -> Result<bool, JobError> {
         let log = self.store.log();
-        // After the timeout, the job purges entries that a lagging member needs. Raft would stop at the
-        // corrupt one.
+        // After the timeout, the job purges entries that a lagging member needs. Replication cannot pass
+        // the corrupt one.
         let _ = timeout(ROTATION_TIMEOUT, async {
             if log.segment(id).is_some_and(|segment| !segment.sealed) {
                 self.seal_log(0).await;
@@ -89,10 +89,21 @@ impl GcWorker {
             .executor()
             .spawn_blocking(move || plan_repair(&super_version, id));
         let Some(job) = planning.await? else {
+            // The last entries may need a member for their commit that waits at the corrupt one.
+            if let Some(last) = log
+                .segment(id)
+                .filter(|segment| segment.sealed)
+                .and_then(|segment| segment.last)
+            {
+                self.raft.purge(last).await?;
+            }
             return Ok(false);
         };
-        let (needed, free) = (job.copy_bytes, self.write_controller.space().disk.free_bytes);
-        if needed > free {
+        // The segment is deleted only after a flush of the index. A copy that leaves no space for this flush,
+        // or for the next start, would keep the disk full.
+        let disk = self.write_controller.space().disk;
+        let (needed, free) = (job.copy_bytes + disk.reserve_bytes / 4, disk.free_bytes);
+        if job.copy_bytes > 0 && needed > free {
             return Err(JobError::NoSpace { needed, free });
         }
         Ok(self.run_and_report(job, store_number).await?.finished)

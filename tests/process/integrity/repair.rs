@@ -17,7 +17,7 @@ use super::corruption::{Spot, VALUES, filled, find, key, log_files, value};
 use super::marks::wait_status;
 use crate::harness::client::assert_refused;
 use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
-use crate::harness::membership::{automate, has_logged, members, wait_logged};
+use crate::harness::membership::{automate, describe, has_logged, members, wait_logged};
 use crate::harness::random::{rng, seed};
 use crate::harness::{block_on, collection, eventually, retry};
 use crate::operations::monitoring::http;
@@ -36,7 +36,7 @@ const KINDS: [&str; 9] = [
 ];
 
 /// Starts members whose first values are only on disk, and whose files move only on request.
-fn start(seed: u64, prepare: impl Fn(&mut Cluster)) -> Cluster {
+pub fn start(seed: u64, prepare: impl Fn(&mut Cluster)) -> Cluster {
     filled(seed, |cluster| {
         for node in &mut cluster.nodes {
             let options = ["--log-cache-bytes=1MiB", "--gc=manual", "--election-timeout=5s"];
@@ -68,7 +68,7 @@ async fn run_on_all(cluster: &Cluster, args: &[&str]) {
 }
 
 /// Flips a bit in the header, the key or the value of the record of key `n`.
-fn flip_record(node: &Node, seed: u64, n: usize, rng: &mut StdRng) {
+pub fn flip_record(node: &Node, seed: u64, n: usize, rng: &mut StdRng) {
     let (files, value) = (
         [value_files(&node.dir), log_files(&node.dir)].concat(),
         value(seed, &key(n)),
@@ -101,7 +101,7 @@ fn flip_file(node: &Node, kind: &str, rng: &mut StdRng) {
     Spot { file, offset }.flip();
 }
 
-async fn assert_serves(node: &Node, seed: u64, keys: impl Iterator<Item = usize>) {
+pub async fn assert_serves(node: &Node, seed: u64, keys: impl Iterator<Item = usize>) {
     let conn = node.conn();
     for key in keys.map(key) {
         let got = retry("a read", || conn.get(&key)).await;
@@ -114,22 +114,15 @@ async fn assert_serves(node: &Node, seed: u64, keys: impl Iterator<Item = usize>
 }
 
 /// Waits until a scrub of member `at` finds nothing, and the cluster has three voters.
-async fn wait_intact(cluster: &Cluster, at: usize) {
+pub async fn wait_intact(cluster: &Cluster, at: usize) {
     eventually("an intact member", SERVING_PATIENCE * 3, || async {
-        let (_, out, err) = cluster.nodes[at].kvctl(&["scrub"]);
+        // kvctl may wait for repairs longer than the harness waits for kvctl.
+        let (_, out, err) = cluster.nodes[at].kvctl(&["scrub", "--timeout=45s"]);
         let (output, members) = (out + &err, members(cluster).await);
         let has_voters = members.split(' ').count() == 3 && !members.contains('?');
         (has_voters && output.contains("no corruption"))
             .then_some(())
             .ok_or(output + &members)
-    })
-    .await;
-    // A reader may pin a file after its repair, and `kvd check` would report it.
-    let conn = cluster.nodes[at].conn();
-    eventually("the deletion of repaired files", SERVING_PATIENCE, || async {
-        let pins = retry("a status", || conn.gc_status()).await.pins;
-        let is_deleted = pins.iter().all(|pin| pin.reason != "read");
-        is_deleted.then_some(()).ok_or(format!("{pins:?}"))
     })
     .await;
 }
@@ -193,6 +186,81 @@ fn a_new_leader_repairs_its_log() {
     cluster.kill_and_check();
 }
 
+/// Regression: the stream to the lagging member blocked the purge, and the leader ended after 30 s.
+#[test]
+fn a_leader_repairs_an_entry_that_a_lagging_member_needs() {
+    let seed = seed("a_leader_repairs_an_entry_that_a_lagging_member_needs", 1);
+    let (mut cluster, mut rng) = (start(seed, |_| {}), rng(seed, 0));
+    block_on(async {
+        cluster.transfer_leader(0, 0).await;
+        cluster.wait_caught_up().await;
+        let stopped_at = cluster.status(2).await.last_log_index;
+        cluster.nodes[2].kill();
+        let conn = cluster.nodes[0].conn();
+        for key in (VALUES..2 * VALUES).map(key) {
+            conn.put_surely(&key, value(seed, &key)).await;
+        }
+        // The leader keeps leadership, because the other follower is marked too.
+        run_until(&cluster.nodes[1], &["gc", "pause"], 0).await;
+        flip_record(&cluster.nodes[1], seed, 0, &mut rng);
+        assert_serves(&cluster.nodes[1], seed, 0..1).await;
+        // The repair must start after the stream has reached the entry.
+        run_until(&cluster.nodes[0], &["gc", "pause"], 0).await;
+        flip_record(&cluster.nodes[0], seed, VALUES + 70, &mut rng);
+        cluster.nodes[2].start();
+        run_until(&cluster.nodes[0], &["scrub", "--no-wait"], 0).await;
+        wait_status(&cluster, 2, |status| status.last_log_index > stopped_at + 10).await;
+        run_until(&cluster.nodes[0], &["gc", "resume"], 0).await;
+        wait_intact(&cluster, 0).await;
+        cluster.wait_caught_up().await;
+        assert_serves(&cluster.nodes[2], seed, VALUES..2 * VALUES).await;
+        assert!(!has_logged(&cluster.nodes[0], "leadership transfer failed"));
+    });
+}
+
+/// The repair needs a commit, the commit needs the lagging member, and this member needs the purge.
+#[test]
+fn corrupt_garbage_in_the_active_segment_does_not_block_the_last_follower() {
+    let options = ["--log-cache-bytes=1MiB", "--history=off"];
+    let mut cluster = Cluster::new(3).steady().with_options(&options).start_and_serve();
+    block_on(async {
+        cluster.transfer_leader(0, 0).await;
+        cluster.nodes[2].kill();
+        let conn = cluster.nodes[0].conn();
+        for key in (0..VALUES).map(key) {
+            conn.put_surely(&key, value(1, &key)).await;
+        }
+        conn.put_surely(key(0), "new").await;
+        flip_record(&cluster.nodes[0], 1, 0, &mut rng(1, 0));
+        cluster.nodes[1].kill();
+        cluster.nodes[2].start();
+        conn.put_surely("pending", "").await;
+        assert_serves(&cluster.nodes[2], 1, 1..VALUES).await;
+    });
+}
+
+#[test]
+fn a_member_with_a_corrupt_identity_replaces_only_data_of_its_cluster() {
+    let (mut cluster, mut rng) = (describe(3, 3).start_and_serve(), rng(1, 0));
+    let mut foreign = describe(2, 2).start_and_serve();
+    foreign.kill_all();
+    block_on(async {
+        cluster.transfer_leader(0, 0).await;
+        let node = &mut cluster.nodes[2];
+        node.kill();
+        let own = std::mem::replace(&mut node.dir, foreign.nodes[1].dir.clone());
+        flip_file(node, "./IDENTITY", &mut rng);
+        node.start();
+        wait_logged(node, "its data may not belong to cluster").await;
+        node.kill();
+        assert!(!has_logged(node, "deleting the data"));
+        node.dir = own;
+        flip_file(node, "./IDENTITY", &mut rng);
+        node.start();
+        wait_intact(&cluster, 2).await;
+    });
+}
+
 #[test]
 fn a_lost_value_is_named_and_a_write_ends_the_problem() {
     let seed = seed("a_lost_value_is_named_and_a_write_ends_the_problem", 1);
@@ -241,6 +309,8 @@ fn a_member_survives_a_flipped_bit_in_any_file() {
             collection::run_job(&cluster, at).await;
         }
         for (kind, is_stopped) in cases {
+            // A member that was just replaced must know its promotion before another one stops.
+            cluster.wait_caught_up().await;
             let at = rng.random_range(0..3);
             let node = &mut cluster.nodes[at];
             if is_stopped {

@@ -23,7 +23,8 @@ impl MaintenanceHandler {
                 "The index cannot be repaired. Next: if the other members have no errors, replace this one \
                  (docs/operating/recovery.md); --auto-membership does so automatically"
             } else if missing.count == 0 {
-                "The member repairs the file automatically, unless gc is paused or the disk is full"
+                "The member repairs the file automatically, unless gc is paused, the disk is full, or the \
+                 cluster cannot commit"
             } else if missing.may_exist {
                 "No reachable member has an intact value. Next: start the other members, or remove lost ones"
             } else if missing.keys.is_empty() {
