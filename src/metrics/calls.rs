@@ -54,6 +54,16 @@ impl Method {
     }
 }
 
+/// Returns the number of successful calls of the method with this path.
+pub fn successes(path: &str) -> u64 {
+    METHODS.get(path).map_or(0, |method| method.ok.get())
+}
+
+/// Returns the durations of the calls of the method with this path.
+pub fn durations(path: &str) -> Option<Histogram> {
+    METHODS.get(path).map(|method| method.seconds.clone())
+}
+
 /// A call in progress. If it is dropped before [`CallMetrics::finish`], the client has cancelled it.
 pub struct CallMetrics {
     /// `None` for an unknown method, and after the end of the call.

@@ -24,7 +24,7 @@ macro_rules! metric {
 }
 
 /// Upper bounds from 0.1 ms to 13 s.
-fn seconds() -> Vec<f64> {
+pub fn seconds() -> Vec<f64> {
     exponential_buckets(1e-4, 2.0, 18).expect("the bounds are valid")
 }
 
@@ -35,6 +35,13 @@ metric! {
         "Duration of writing and syncing one group of log entries.",
         seconds()
     ))
+}
+metric! {
+    /// Bytes of keys and values in the entries that this member has appended.
+    PUT_BYTES: IntCounter = register_int_counter!(
+        "nezha_put_bytes_total",
+        "Bytes of keys and values that this member has appended to its log."
+    )
 }
 metric! {
     /// Duration of applying a batch of entries to the index.

@@ -1,8 +1,8 @@
 //! The servers of the client port and of the peer port. A call passes these folders:
 //!
 //! 1. `port` accepts the connection, speaks TLS and HTTP, and routes each call to its handler.
-//! 2. `http` serves what is not gRPC: metrics, probes, and the JSON gateway, which converts its calls to
-//!    gRPC.
+//! 2. `http` serves what is not gRPC: metrics, probes, the status page, and the JSON gateway, which
+//!    converts its calls to gRPC.
 //! 3. `gate` admits the call, and decides which member runs it.
 //! 4. `memory` counts the memory that each connection holds, and shares it fairly.
 //! 5. `api` has the handlers.
@@ -15,6 +15,7 @@ mod port;
 
 pub use api::Services;
 pub use gate::methods::{Ports, ROWS};
+pub use http::ui::StatusPage;
 pub use memory::Accountant;
 pub use memory::SCAN_THREADS_MAX;
 pub use port::connection::PortService;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use nezha_vlog::{Log, Seq, SyncCallback};
+use nezha_vlog::{Log, Payload, Seq, SyncCallback};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use tokio::sync::{oneshot, watch};
@@ -15,6 +15,7 @@ use tokio::sync::{oneshot, watch};
 use super::catch_up_limiter::CatchUpLimiter;
 use super::reader::{FirstCorruption, LogReader};
 use super::writer::to_io;
+use crate::metrics::PUT_BYTES;
 use crate::raft::log::write_stages::WriteStages;
 use crate::raft::types::codec::{entry_to_vlog, log_id_from_vlog, log_id_to_vlog, vote_to_vlog};
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
@@ -127,6 +128,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().map(entry_to_vlog).collect::<Vec<_>>();
+        let put_bytes = entries.iter().map(|entry| match &entry.payload {
+            Payload::Command(command) => command.key_value_bytes(),
+            _ => 0,
+        });
+        PUT_BYTES.inc_by(put_bytes.sum());
         let (stages, queued) = (self.stages.clone(), Instant::now());
         let last_index = entries.last().map_or(0, |entry| entry.log_id.index);
         let done: SyncCallback = Box::new(move |result| {

@@ -28,7 +28,8 @@ pub struct ClusterHandler {
     auto_membership: Arc<AutoMembership>,
 }
 
-fn to_proto(member: &MemberInfo, leader: Option<NodeId>) -> Member {
+/// Converts a member to its message in the API.
+pub fn to_proto(member: &MemberInfo, leader: Option<NodeId>) -> Member {
     Member {
         id: member.id,
         name: member.node.name.clone(),

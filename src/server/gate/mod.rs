@@ -3,6 +3,7 @@
 //!
 //! Calls have five entrances, and all pass the gate: gRPC calls, the JSON gateway, the operations of a
 //! pipeline, the messages of watch and keep-alive streams, and the calls that locks and health checks make.
+//! The status page passes it as the calls whose data it shows.
 
 pub mod auth;
 pub mod call_context;

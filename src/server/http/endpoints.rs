@@ -22,6 +22,7 @@ use crate::server::memory::response_body::OpenCall;
 const STARTING: &str = "opening files and discovering the other members";
 
 const INDEX: &str = "\
+/ui               status page; only on the client port
 /metrics          metrics for Prometheus
 /livez            whether the process runs
 /readyz?verbose   whether this member can serve requests
@@ -117,7 +118,7 @@ async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -
             let body = format!(r#"{{"etcdserver":"{version}","etcdcluster":"3.5.0"}}"#);
             typed(StatusCode::OK, "application/json", body)
         }
-        "/metrics" => text(
+        "/metrics" | "/ui" | "/ui/" if member.is_none() => text(
             StatusCode::SERVICE_UNAVAILABLE,
             "this member is still starting\n".to_owned(),
         ),
@@ -174,11 +175,11 @@ fn status(is_ok: bool) -> StatusCode {
     }
 }
 
-fn text(status: StatusCode, body: String) -> Response<Body> {
+pub(super) fn text(status: StatusCode, body: String) -> Response<Body> {
     typed(status, "text/plain; charset=utf-8", body)
 }
 
-fn typed(status: StatusCode, content_type: &'static str, body: String) -> Response<Body> {
+pub(super) fn typed(status: StatusCode, content_type: &'static str, body: String) -> Response<Body> {
     let mut response = Response::new(Body::new(Full::from(body)));
     *response.status_mut() = status;
     let content_type = header::HeaderValue::from_static(content_type);

@@ -1,4 +1,5 @@
-//! Serves the requests that are not gRPC: metrics, probes, and the JSON gateway of the etcd API.
+//! Serves the requests that are not gRPC: metrics, probes, the status page, and the JSON gateway.
 
 pub mod endpoints;
 pub mod gateway;
+pub mod ui;

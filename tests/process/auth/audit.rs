@@ -21,7 +21,7 @@ fn audit_file(node: &Node) -> PathBuf {
     node.log.with_extension("audit")
 }
 
-fn audited(mut cluster: Cluster) -> Cluster {
+pub(super) fn audited(mut cluster: Cluster) -> Cluster {
     for node in &mut cluster.nodes {
         let option = format!("--audit-log={}", audit_file(node).display());
         node.extra.push(option);
@@ -30,7 +30,7 @@ fn audited(mut cluster: Cluster) -> Cluster {
 }
 
 /// Returns the lines that have all `fields`.
-fn lines_with(node: &Node, fields: &Value) -> Vec<Value> {
+pub(super) fn lines_with(node: &Node, fields: &Value) -> Vec<Value> {
     let text = fs::read_to_string(audit_file(node)).unwrap();
     let lines = text
         .lines()

@@ -9,6 +9,7 @@ pub(crate) mod random_requests;
 pub(crate) mod replicated_users;
 pub(crate) mod session;
 mod shared_threads;
+mod status_page;
 pub(crate) mod streams;
 
 use serde_json::json;

@@ -194,16 +194,18 @@ impl Session {
     }
 
     /// Sends an HTTP request, and returns the body of the response.
-    pub async fn http(&self, mut request: http::request::Builder, body: Body) -> Body {
+    pub async fn http(&self, request: http::request::Builder, body: Body) -> Body {
+        self.send(request, body).await.into_body()
+    }
+
+    /// Sends an HTTP request.
+    pub async fn send(&self, mut request: http::request::Builder, body: Body) -> http::Response<Body> {
         for (name, value) in &self.headers {
             request = request.header(*name, value);
         }
         let mut channel = self.channel.clone();
         poll_fn(|context| channel.poll_ready(context)).await.unwrap();
-        bounded(channel.call(request.body(body).unwrap()))
-            .await
-            .unwrap()
-            .into_body()
+        bounded(channel.call(request.body(body).unwrap())).await.unwrap()
     }
 
     /// Makes one call, and returns its first response.

@@ -124,6 +124,11 @@ impl Command {
         size as u64
     }
 
+    /// Returns the length of the keys and values in the records of a sealed command.
+    pub fn key_value_bytes(&self) -> u64 {
+        split(self.as_bytes()).1.len() as u64 - u64::from(self.record_count()) * crate::record_len(0, 0)
+    }
+
     /// Returns the bytes of a sealed command.
     pub fn as_bytes(&self) -> &Bytes {
         match self {

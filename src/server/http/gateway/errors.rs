@@ -67,7 +67,7 @@ pub(super) fn response(status: StatusCode, content_type: &'static str, body: Bod
 }
 
 /// Returns the HTTP status that belongs to a gRPC code in etcd's gateway.
-pub(super) fn http_status(code: Code) -> StatusCode {
+pub fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
         Code::Cancelled => StatusCode::REQUEST_TIMEOUT,

@@ -26,8 +26,8 @@ use tonic::codegen::{BoxFuture, Service};
 use crate::server::gate::methods::{Row, Size};
 use crate::server::memory::response_body::OpenCall;
 
-pub use errors::error_response;
-use errors::{http_status, json_response, response, stream_error_body};
+pub use errors::{error_response, http_status};
+use errors::{json_response, response, stream_error_body};
 
 /// Prefixes of the paths. `/v3beta/` and `/v3alpha/` are for older clients.
 const PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];

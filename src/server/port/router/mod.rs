@@ -26,6 +26,7 @@ use crate::server::gate::call_context::{ENCODING, Origin, admission_deadline, is
 use crate::server::gate::read_point::LEADER_WAIT;
 use crate::server::http::endpoints::HttpEndpoints;
 use crate::server::http::gateway::{self, Gateway};
+use crate::server::http::ui::StatusPage;
 use crate::server::memory::Purpose;
 use crate::server::memory::response_body::{CALL_BYTES, OpenCall};
 use grpc_call::{GrpcCall, ResponseFuture};
@@ -55,6 +56,7 @@ pub struct Router {
 struct OpenServices {
     services: Arc<Services>,
     handlers: HashMap<&'static str, Arc<Handler>>,
+    page: Option<Arc<StatusPage>>,
     since: Instant,
 }
 
@@ -78,12 +80,13 @@ impl Router {
         errors::not_ready(&self.name, "opening its files and discovering the other members")
     }
 
-    /// Serves `services` from now on. Later calls change nothing.
-    pub fn open(&self, services: &Arc<Services>) {
+    /// Serves `services` and `page` from now on. Later calls change nothing.
+    pub fn open(&self, services: &Arc<Services>, page: Option<Arc<StatusPage>>) {
         self.http.open(services.maintenance.clone());
         let _ = self.open.set(OpenServices {
             services: services.clone(),
             handlers: handlers(services),
+            page,
             since: Instant::now(),
         });
     }
@@ -172,6 +175,11 @@ impl Router {
             authorizer.identify_connection(call.account(), request.headers());
         }
         if !is_grpc(&request) {
+            if request.uri().path().starts_with("/ui")
+                && let Some(page) = self.open.get().and_then(|open| open.page.clone())
+            {
+                return Box::pin(async { Ok(page.respond(request).await) });
+            }
             let is_gateway = request.uri().path().starts_with("/v3");
             return match self.open.get() {
                 Some(_) if is_gateway => Gateway::new(self.clone()).call(request),

@@ -1,0 +1,220 @@
+//! Samples the metrics of this member, also while no page is open, and draws the last five minutes.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use maud::{Markup, html};
+use parking_lot::Mutex;
+use prometheus::Histogram;
+use prometheus::core::Metric;
+
+use super::widgets::{duration, number};
+use crate::metrics::{LOG_SYNC_SECONDS, calls, seconds};
+use crate::server::gate::methods::{DELETE, DELETE_RANGE, ETCD_PUT, GET, PUT, RANGE, Row, SCAN, TXN};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+const WINDOW: Duration = Duration::from_secs(300);
+/// A member that has just started shows a shorter window, but at least this one.
+const WINDOW_MIN: Duration = Duration::from_secs(30);
+
+/// Title, names of the two lines, and the format of the values.
+type Chart = (&'static str, [&'static str; 2], fn(f64) -> String);
+const CHARTS: [Chart; 3] = [
+    ("Successful operations per second", ["writes", "reads"], |rate| {
+        number(rate.ceil() as u64)
+    }),
+    ("Latency, 99th percentile", ["writes", "reads"], latency),
+    (
+        "Write and fsync of the log",
+        ["99th percentile", "median"],
+        latency,
+    ),
+];
+
+/// The time, and a value for each line of each chart. An interval without events has no latency.
+type Sample = (Instant, [[Option<f64>; 2]; 3]);
+
+/// The samples within [`WINDOW`], oldest first.
+#[derive(Default)]
+pub(super) struct Charts(Mutex<VecDeque<Sample>>);
+
+impl Charts {
+    pub fn start() -> Arc<Self> {
+        let this = Arc::<Self>::default();
+        tokio::spawn(this.clone().sample());
+        this
+    }
+
+    async fn sample(self: Arc<Self>) {
+        let durations = |rows: &[&Row]| {
+            let paths = rows.iter().flat_map(|row| row.paths);
+            Vec::from_iter(paths.filter_map(|path| calls::durations(path)))
+        };
+        let write_rows = [&PUT.row, &DELETE.row, &ETCD_PUT.row, &DELETE_RANGE.row, &TXN.row];
+        let successes = || {
+            [&write_rows[..], &[&GET.row, &RANGE.row, &SCAN.row]].map(|rows| {
+                let paths = rows.iter().flat_map(|row| row.paths);
+                paths.map(|path| calls::successes(path)).sum::<u64>() as f64
+            })
+        };
+        let mut sources = [
+            durations(&write_rows),
+            // The duration of a scan depends on its client.
+            durations(&[&GET.row, &RANGE.row]),
+            vec![LOG_SYNC_SECONDS.clone()],
+        ]
+        .map(|histograms| (Counts::of(&histograms), histograms));
+        loop {
+            let (started, before) = (Instant::now(), successes());
+            tokio::time::sleep(INTERVAL).await;
+            let [writes, reads, syncs] = sources
+                .each_mut()
+                .map(|(counts, histograms)| counts.advance(histograms));
+            let values = [
+                [0, 1].map(|line| Some((successes()[line] - before[line]) / started.elapsed().as_secs_f64())),
+                [&writes, &reads].map(|calls| calls.quantile(0.99)),
+                [0.99, 0.5].map(|share| syncs.quantile(share)),
+            ];
+            let mut samples = self.0.lock();
+            samples.retain(|(at, _)| at.elapsed() <= WINDOW);
+            samples.push_back((Instant::now(), values));
+        }
+    }
+
+    pub fn render(&self) -> Markup {
+        let samples = self.0.lock();
+        html! { div.columns { @for chart in 0..CHARTS.len() { (draw(&samples, chart)) } } }
+    }
+}
+
+/// The cumulative counts of histograms with the bounds [`seconds`], followed by their total.
+struct Counts(Vec<u64>);
+
+impl Counts {
+    fn of(histograms: &[Histogram]) -> Self {
+        let mut sums = vec![0; seconds().len() + 1];
+        for metric in histograms.iter().map(Metric::metric) {
+            let histogram = metric.get_histogram();
+            let buckets = histogram
+                .get_bucket()
+                .iter()
+                .map(|bucket| bucket.cumulative_count());
+            for (sum, count) in sums.iter_mut().zip(buckets.chain([histogram.get_sample_count()])) {
+                *sum += count;
+            }
+        }
+        Self(sums)
+    }
+
+    /// Reads the histograms again, and returns their increase.
+    fn advance(&mut self, histograms: &[Histogram]) -> Self {
+        let old = std::mem::replace(self, Self::of(histograms));
+        let pairs = self.0.iter().zip(old.0);
+        Self(pairs.map(|(new, old)| new.saturating_sub(old)).collect())
+    }
+
+    fn total(&self) -> f64 {
+        self.0.last().map_or(0.0, |total| *total as f64)
+    }
+
+    /// Interpolates within the bucket, and returns at most the highest bound, as Prometheus does.
+    fn quantile(&self, share: f64) -> Option<f64> {
+        let rank = Some(self.total() * share).filter(|rank| *rank > 0.0)?;
+        let (mut lower, mut below) = (0.0, 0.0);
+        for (upper, count) in seconds()
+            .into_iter()
+            .zip(self.0.iter().map(|count| *count as f64))
+        {
+            if count >= rank {
+                return Some(lower + (upper - lower) * (rank - below) / (count - below));
+            }
+            (lower, below) = (upper, count);
+        }
+        Some(lower)
+    }
+}
+
+fn latency(seconds: f64) -> String {
+    match seconds * 1000.0 {
+        1000.0.. => format!("{} s", (seconds * 10.0).round() / 10.0),
+        millis @ 10.0.. => format!("{millis:.0} ms"),
+        millis => format!("{} ms", (millis * 100.0).round() / 100.0),
+    }
+}
+
+fn draw(samples: &VecDeque<Sample>, chart: usize) -> Markup {
+    let (title, names, format) = CHARTS[chart];
+    let values = samples.iter().flat_map(|sample| sample.1[chart]).flatten();
+    // The top of the axis is an even multiple of a power of ten, so that its half is also a round number.
+    let peak = values.fold(if chart == 0 { 9.0 } else { 0.0009 }, f64::max);
+    let step = 2.0 * 10_f64.powf(peak.log10().floor());
+    let top = (peak / step).ceil() * step;
+    let end = samples.back().map_or_else(Instant::now, |sample| sample.0);
+    let window = samples
+        .front()
+        .map_or(WINDOW_MIN, |sample| WINDOW_MIN.max(end - sample.0));
+    let path = |line: usize| {
+        let (mut path, mut command) = (String::new(), 'M');
+        for (at, values) in samples {
+            if let Some(value) = values[chart][line] {
+                let (x, y) = (1.0 - (end - *at).div_duration_f64(window), 1.0 - value / top);
+                // `h0` draws a dot if the sample has no neighbour.
+                path += &format!("{command}{:.0} {:.0}h0", x * 900.0, y * 300.0);
+            }
+            command = values[chart][line].map_or('M', |_| 'L');
+        }
+        path
+    };
+    html! {
+        figure {
+            figcaption { (title) }
+            p.legend {
+                @for (line, name) in names.iter().enumerate() {
+                    @let value = samples.back().and_then(|sample| sample.1[chart][line]);
+                    span class={ "line" (line) } { b { (value.map_or("no".into(), format)) } " " (name) }
+                }
+            }
+            div.axis { span { (format(top)) } span { (format(top / 2.0)) } span { "0" } }
+            svg viewBox="0 0 900 300" preserveAspectRatio="none" role="img" aria-label=(title) {
+                path.grid d="M0 0H900M0 150H900M0 300H900" {}
+                @for line in 0..2 { path class={ "line" (line) } d=(path(line)) {} }
+            }
+            p.ends { span { (duration((window + INTERVAL).as_millis() as u64)) " ago" } span { "now" } }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_has_only_the_events_of_its_interval() {
+        let new = |()| Histogram::with_opts(prometheus::histogram_opts!("name", "help", seconds())).unwrap();
+        let histograms = [(); 2].map(new);
+        histograms[0].observe(5.0);
+        let mut counts = Counts::of(&histograms);
+        assert_eq!(counts.advance(&histograms).quantile(0.5), None);
+        (0..3).for_each(|_| histograms[0].observe(0.001));
+        histograms[1].observe(100.0);
+        let sample = counts.advance(&histograms);
+        assert_eq!(sample.total(), 4.0);
+        assert_eq!(
+            [0.5, 0.99].map(|share| latency(sample.quantile(share).unwrap())),
+            ["1.33 ms", "13.1 s"]
+        );
+    }
+
+    #[test]
+    fn a_line_has_a_gap_where_no_call_has_ended() {
+        let start = Instant::now();
+        let samples = [(0, Some(30.0)), (10, None), (20, Some(0.0)), (30, Some(20.0))];
+        let samples = samples.map(|(at, value)| (start + Duration::from_secs(at), [[value, None]; 3]));
+        let chart = draw(&samples.into(), 1).into_string();
+        assert!(
+            chart.contains("M0 75h0M600 300h0L900 150h0") && chart.contains("40 s"),
+            "{chart}"
+        );
+    }
+}

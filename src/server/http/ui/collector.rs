@@ -1,0 +1,165 @@
+//! Collects the state of the cluster while a page is open, once for all viewers.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use futures::future::join_all;
+use maud::Markup;
+use nezha_api::client::Dialer;
+use nezha_api::status::{ClockOffset, EndpointStatus, Report};
+use nezha_api::v1::{ClientsRequest, ClientsResponse, GcStatusRequest, StatusRequest, StatusResponse};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+use super::charts::Charts;
+use super::widgets::note;
+use super::{levels, sections};
+use crate::membership::member_client;
+use crate::raft::MemberInfo;
+use crate::server::api::{Services, cluster};
+use crate::server::gate::call_context::CallContext;
+
+/// Timeout for one member. Its check of reads and writes may take two seconds.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause between two rounds.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Number of rounds that follow a request, so that the next refresh does not wait.
+const ROUNDS: usize = 4;
+/// A request waits for the next round if the last one is older. Above the timeout plus the pause, so that a
+/// member that hangs delays only the first request.
+const AGE_MAX: Duration = Duration::from_secs(5);
+
+/// The result of one round.
+pub(super) struct Sections {
+    collected: Instant,
+    pub time: String,
+    pub headline: &'static str,
+    pub verdict: Markup,
+    pub members: Markup,
+    pub charts: Markup,
+    pub gc: Markup,
+    pub clients: Markup,
+    pub backups: Markup,
+}
+
+pub(super) struct Collector {
+    services: Arc<Services>,
+    dialer: Dialer,
+    charts: Arc<Charts>,
+    requested: Notify,
+    newest: watch::Sender<Option<Arc<Sections>>>,
+}
+
+impl Collector {
+    pub fn start(services: Arc<Services>, dialer: Dialer) -> Arc<Self> {
+        let (requested, newest) = Default::default();
+        let this = Arc::new(Self {
+            services,
+            dialer,
+            charts: Charts::start(),
+            requested,
+            newest,
+        });
+        tokio::spawn(this.clone().run());
+        this
+    }
+
+    /// Waits for sections that are at most [`AGE_MAX`] old.
+    pub async fn sections(&self) -> Arc<Sections> {
+        self.requested.notify_one();
+        let mut newest = self.newest.subscribe();
+        loop {
+            let sections = newest.borrow_and_update().clone();
+            if let Some(sections) = sections.filter(|sections| sections.collected.elapsed() < AGE_MAX) {
+                return sections;
+            }
+            let _ = newest.changed().await;
+        }
+    }
+
+    async fn run(self: Arc<Self>) {
+        let mut clients = None;
+        loop {
+            let idle = Instant::now();
+            self.requested.notified().await;
+            clients.take_if(|_| idle.elapsed() > AGE_MAX);
+            for _ in 0..ROUNDS {
+                let sections = self.collect(&mut clients).await;
+                self.newest.send_replace(Some(Arc::new(sections)));
+                sleep(PAUSE).await;
+            }
+        }
+    }
+
+    /// `clients` keeps the counters of the clients from one round to the next.
+    async fn collect(&self, clients: &mut Option<ClientsResponse>) -> Sections {
+        let Services {
+            node, maintenance, ..
+        } = &*self.services;
+        let (members, call) = (node.raft.metrics().members, CallContext::internal(MEMBER_TIMEOUT));
+        let (statuses, gc, new_clients) = tokio::join!(
+            join_all(members.iter().map(|member| self.endpoint_status(member))),
+            timeout(
+                MEMBER_TIMEOUT,
+                maintenance.gc_status(GcStatusRequest {}, call.clone())
+            ),
+            maintenance.clients(ClientsRequest {}, call),
+        );
+        let members = Vec::from_iter(members.iter().map(|member| cluster::to_proto(member, None)));
+        let report = Report::new(&members, statuses);
+        let old_clients = std::mem::replace(clients, new_clients.ok().map(|reply| reply.0));
+        let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+        let (headline, verdict) = sections::verdict(&report);
+        Sections {
+            collected: Instant::now(),
+            time: time.replace('T', " ").replace('Z', " UTC"),
+            headline,
+            verdict,
+            members: sections::members(&report),
+            charts: self.charts.render(),
+            gc: match gc {
+                Ok(Ok(gc)) => levels::render(&gc.0),
+                Ok(Err(status)) => note(status.message()),
+                Err(_) => note("Reading the state of gc timed out. Check the disk of this member."),
+            },
+            clients: match (&old_clients, &*clients) {
+                (Some(old), Some(new)) => sections::clients(old, new),
+                _ => note("Measuring…"),
+            },
+            backups: sections::backups(&report, &node.store),
+        }
+    }
+
+    async fn endpoint_status(&self, member: &MemberInfo) -> EndpointStatus {
+        let sent = SystemTime::now();
+        let result = timeout(MEMBER_TIMEOUT, self.status(member)).await;
+        let result = result.unwrap_or_else(|_| Err(format!("no response within {MEMBER_TIMEOUT:?}")));
+        let result = result.map(|mut status| {
+            // All users see the verdict, and only root may see these keys.
+            for file in &mut status.corrupt_files {
+                if !std::mem::take(&mut file.missing_keys).is_empty() {
+                    file.advice += ". `kvctl status` as root lists the keys";
+                }
+            }
+            let clock = ClockOffset::new(sent, status.clock_ms, SystemTime::now());
+            (status.header.take().unwrap_or_default(), status, clock)
+        });
+        let endpoint = member.node.client_addr.clone();
+        EndpointStatus { endpoint, result }
+    }
+
+    async fn status(&self, member: &MemberInfo) -> Result<StatusResponse, String> {
+        let Services {
+            node, maintenance, ..
+        } = &*self.services;
+        let request = StatusRequest { check_service: true };
+        let response = if member.id == node.node_id {
+            let call = CallContext::internal(MEMBER_TIMEOUT);
+            maintenance.status(request, call).await.map(|reply| reply.0)
+        } else {
+            let mut client = member_client::connect(&self.dialer, &node.raft, member).await?;
+            client.status(request).await.map(tonic::Response::into_inner)
+        };
+        response.map_err(|status| status.message().to_owned())
+    }
+}

@@ -1,0 +1,168 @@
+//! Renders the verdict, the members, the clients, and the last backup and scrub.
+
+use std::cmp::Reverse;
+
+use maud::{Markup, html};
+use nezha_api::status::{MemberReport, Problem, ProblemKind, Report, client_rates};
+use nezha_api::v1::{ClientsResponse, ScrubStatus};
+use nezha_store::Store;
+
+use super::widgets::{bar, duration, fact, note, number, prose, size};
+
+const PROBLEMS_MAX: usize = 12;
+const CLIENTS_MAX: usize = 5;
+/// A call counts like this many bytes in the order of the clients.
+const CALL_BYTES: u64 = 4 << 10;
+/// Ages at which a backup is marked, in milliseconds: those of the alerts in `deploy/monitoring/rules.yml`.
+const CONTINUOUS_LATE_AGES: std::ops::Range<u64> = 300_000..86_400_000;
+const BACKUP_AGE_MAX: u64 = 25 * 3_600_000;
+
+/// Returns the headline, and the section that starts with it.
+pub(super) fn verdict(report: &Report) -> (&'static str, Markup) {
+    let reachable = report.members.iter().filter(|member| member.reachable).count();
+    let rejects_writes = |problem: &Problem| problem.kind == ProblemKind::WritesRejected;
+    let (class, headline) = match (report.healthy, report.available) {
+        _ if report.members.is_empty() => ("unknown", "Joining"),
+        (true, _) if report.problems.is_empty() => ("good", "Healthy"),
+        (true, _) => ("good", "Healthy, with warnings"),
+        (false, true) => ("warning", "Unhealthy"),
+        _ if report.problems.iter().any(rejects_writes) => ("bad", "Rejecting writes"),
+        // The others may have a majority.
+        (false, false) if reachable == 1 && report.members.len() > 1 => {
+            ("bad", "Not available at this member")
+        }
+        (false, false) => ("bad", "Not available"),
+    };
+    let section = html! {
+        section id="verdict" class=(class) {
+            h1 aria-live="polite" { (headline) }
+            @if report.members.is_empty() {
+                p { "This member has no list of members yet. Open the page of another member." }
+            } @else {
+                p { (prose(&report.summary)) }
+                ul {
+                    @for problem in report.problems.iter().take(PROBLEMS_MAX) {
+                        li {
+                            b { (problem.member.as_deref().unwrap_or("Cluster")) }
+                            @if problem.member.is_some() { p { (prose(&problem.text)) } }
+                            @if !problem.advice.is_empty() {
+                                p { b { "Next step: " } (prose(problem.advice)) }
+                            }
+                        }
+                    }
+                }
+            }
+            @if report.problems.len() > PROBLEMS_MAX { (note("`kvctl status` lists further problems.")) }
+        }
+    };
+    (headline, section)
+}
+
+pub(super) fn members(report: &Report) -> Markup {
+    html! { div.columns { @for each in &report.members { (member(each, report)) } } }
+}
+
+fn member(member: &MemberReport, report: &Report) -> Markup {
+    let status = &member.status;
+    let has_problem = |problem: &&Problem| problem.member.as_ref() == Some(&member.name);
+    let (class, state) = match report.problems.iter().find(has_problem) {
+        _ if !member.reachable => ("bad", "no response"),
+        Some(_) => ("warning", "has problems"),
+        None => ("good", "responds"),
+    };
+    let (used, free) = (status.disk_bytes, status.disk_free_bytes);
+    html! {
+        article.member.(class) {
+            h3 title=(state) { (member.name) " " span.role.(member.role) { (member.role) } }
+            p.note {
+                a href={ "//" (member.endpoint) "/ui" } { (member.endpoint) }
+                @if member.reachable { " · version " (status.version) }
+            }
+            @if let Some(lag) = member.lag {
+                dl {
+                    (fact("Lag in entries", number(lag)))
+                    (fact("Keys", number(status.keys)))
+                    (fact("Uptime", duration(status.uptime_ms)))
+                }
+                (bar(&[("live", used)], used.saturating_add(free)))
+                p.ends { span { b { (size(used)) } " on disk" } span { b { (size(free)) } " free" } }
+            } @else {
+                p.absent { "No response" }
+            }
+        }
+    }
+}
+
+/// Lists the connections with the most calls and bytes between two responses.
+pub(super) fn clients(before: &ClientsResponse, after: &ClientsResponse) -> Markup {
+    let mut clients = client_rates(before, after);
+    // The counters of a forwarded connection exist only while one of its calls runs.
+    clients.retain(|client| client.forwarded_by == 0);
+    clients
+        .sort_by_key(|client| Reverse(client.calls * CALL_BYTES + client.sent_bytes + client.received_bytes));
+    html! {
+        table {
+            tr { @for title in ["Client", "Calls/s", "In/s", "Out/s", "Watches"] { th { (title) } } }
+            @for client in clients.iter().take(CLIENTS_MAX) {
+                tr {
+                    td { b { bdi { (format!("{:.64}", client.name)) } } " " (client.address) }
+                    td { (number(client.calls)) }
+                    td { (size(client.received_bytes)) }
+                    td { (size(client.sent_bytes)) }
+                    td { (number(client.watches)) }
+                }
+            }
+        }
+        p.note {
+            "Connections: " (number(clients.len() as u64)) " · memory: " (size(after.memory_bytes))
+            " of " (size(after.memory_bytes_max)) " · all members: " code { "kvctl clients" }
+        }
+    }
+}
+
+pub(super) fn backups(report: &Report, store: &Store) -> Markup {
+    let (backups, now_ms) = (store.backups(), store.executor().clock_ms());
+    let newest_ms = backups.continuous_ms.max(backups.single_ms);
+    let age = now_ms.saturating_sub(newest_ms);
+    let (class, detail) = if CONTINUOUS_LATE_AGES.contains(&now_ms.saturating_sub(backups.continuous_ms)) {
+        ("warning", "the continuous backup lags: check `kvctl backup run`")
+    } else if age > BACKUP_AGE_MAX {
+        ("warning", "start one with `kvctl backup run`")
+    } else if newest_ms == backups.continuous_ms {
+        ("good", "continuous")
+    } else {
+        ("good", "single")
+    };
+    let time = if newest_ms == 0 {
+        "none".into()
+    } else {
+        duration(age) + " ago"
+    };
+    html! {
+        dl {
+            div class=(class) { dt { "Last backup" } dd { (time) ", " (prose(detail)) } }
+            @for member in &report.members {
+                @let (class, text) = scrub(member.status.scrub.as_ref(), member.status.clock_ms);
+                div class=(class) { dt { "Scrub of " (member.name) } dd { (prose(&text)) } }
+            }
+        }
+    }
+}
+
+/// Returns the CSS class and the description of the last scrub.
+fn scrub(scrub: Option<&ScrubStatus>, now_ms: u64) -> (&'static str, String) {
+    let Some(scrub) = scrub else {
+        return ("unknown", "unknown".into());
+    };
+    let age = duration(now_ms.saturating_sub(scrub.last_finished_ms));
+    match scrub.last_corrupt_files {
+        _ if scrub.running => (
+            "unknown",
+            format!("running, {} verified", size(scrub.verified_bytes)),
+        ),
+        _ if !scrub.error.is_empty() => ("warning", format!("failed: {}", scrub.error)),
+        _ if scrub.last_finished_ms == 0 => ("unknown", "none yet, `kvctl scrub` starts one".into()),
+        0 => ("good", format!("{age} ago, no corruption")),
+        files => ("warning", format!("{age} ago, corrupt files found: {files}")),
+    }
+}

@@ -1,0 +1,173 @@
+//! Identifies the viewer of the page. Each section needs the permission of the gRPC call with the same data.
+//!
+//! The requests of one connection are treated like a stream: the first one logs in and passes the gate, and
+//! the next ones only repeat the checks. An open page would otherwise fill the audit log, and each refresh
+//! would wait for a leader.
+
+use std::num::NonZero;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use lru::LruCache;
+use nezha_api::errors::{ApiError, Reason};
+use nezha_api::etcd::AuthenticateRequest;
+use nezha_api::v1::{ClientsRequest, GcStatusRequest, ListChildrenRequest, StatusRequest};
+use nezha_store::system::auth::Caller;
+use nezha_store::txn::AuthError;
+use parking_lot::Mutex;
+use tonic::Status;
+
+use crate::server::api::Services;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::methods::{AUTHENTICATE, CLIENTS, GC_STATUS, LIST_CHILDREN, Method, STATUS};
+use crate::server::gate::refusal::auth_status;
+
+/// Time after which a connection passes the gate again.
+const SESSION_LIFETIME: Duration = Duration::from_secs(300);
+const SESSIONS_MAX: NonZero<usize> = NonZero::new(4096).expect("it is above zero");
+
+/// A caller that may see the status, and its further sections.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Viewer {
+    pub caller: Caller,
+    pub sees_gc: bool,
+    pub sees_clients: bool,
+    pub sees_prefix: bool,
+}
+
+pub(super) struct Viewers {
+    services: Arc<Services>,
+    /// By the digest of connection, credentials and prefix.
+    sessions: Mutex<LruCache<Vec<u8>, (Viewer, Instant)>>,
+}
+
+fn children_of(prefix: &str) -> ListChildrenRequest {
+    ListChildrenRequest {
+        prefix: prefix.to_owned().into(),
+        ..ListChildrenRequest::default()
+    }
+}
+
+/// Parses the header of HTTP Basic authentication.
+fn basic_login(header: &str) -> Option<AuthenticateRequest> {
+    let decoded = BASE64_STANDARD.decode(header.strip_prefix("Basic ")?).ok()?;
+    let (name, password) = str::from_utf8(&decoded).ok()?.split_once(':')?;
+    Some(AuthenticateRequest {
+        name: name.into(),
+        password: password.into(),
+    })
+}
+
+impl Viewers {
+    pub fn new(services: Arc<Services>) -> Self {
+        let sessions = Mutex::new(LruCache::new(SESSIONS_MAX));
+        Self { services, sessions }
+    }
+
+    /// Returns the viewer of a page with `prefix`. Errors: those of a login, and of the gate for `Status`.
+    pub async fn admit(&self, mut call: CallContext, prefix: &str) -> Result<Viewer, Status> {
+        let key = format!("{:?}", (call.account.id, call.token(), prefix));
+        let key = digest(&SHA256, key.as_bytes()).as_ref().to_vec();
+        let known = self.sessions.lock().get(&key).copied();
+        if let Some((viewer, since)) = known
+            // A token may have expired.
+            && call.token().is_none_or(|header| basic_login(header).is_some())
+            && since.elapsed() < SESSION_LIFETIME
+            && self.permissions(viewer.caller, prefix).ok() == Some(viewer)
+        {
+            return Ok(viewer);
+        }
+        self.log_in(&mut call).await?;
+        let gate = &self.services.gate;
+        gate.admit(&STATUS, &StatusRequest::default(), &mut call).await?;
+        // The audit log must not record refusals of sections that the viewer has not asked for.
+        let allowed = self.permissions(call.caller, prefix)?;
+        let wants_prefix = allowed.sees_prefix || !prefix.is_empty();
+        let (sees_gc, sees_clients, sees_prefix) = tokio::join!(
+            async { allowed.sees_gc && self.passes(&GC_STATUS, GcStatusRequest {}, &call).await },
+            async { allowed.sees_clients && self.passes(&CLIENTS, ClientsRequest {}, &call).await },
+            async { wants_prefix && self.passes(&LIST_CHILDREN, children_of(prefix), &call).await },
+        );
+        let viewer = Viewer {
+            sees_gc,
+            sees_clients,
+            sees_prefix,
+            ..allowed
+        };
+        self.sessions.lock().put(key, (viewer, Instant::now()));
+        Ok(viewer)
+    }
+
+    /// Returns `viewer` without the permissions that it has lost. Errors: INVALID_TOKEN.
+    pub fn recheck(&self, mut viewer: Viewer, prefix: &str) -> Result<Viewer, Status> {
+        let now = self.permissions(viewer.caller, prefix)?;
+        viewer.sees_gc &= now.sees_gc;
+        viewer.sees_clients &= now.sees_clients;
+        viewer.sees_prefix &= now.sees_prefix;
+        Ok(viewer)
+    }
+
+    /// Returns the name of the user, if the viewer has one.
+    pub fn name(&self, viewer: Viewer) -> Option<String> {
+        self.services
+            .node
+            .store
+            .auth()
+            .state()
+            .name(viewer.caller)
+            .cloned()
+    }
+
+    /// Replaces the name and the password in `call` by a token.
+    async fn log_in(&self, call: &mut CallContext) -> Result<(), Status> {
+        let Some(login) = call.token().and_then(basic_login) else {
+            return Ok(());
+        };
+        call.token = None;
+        let Services { gate, auth, .. } = &*self.services;
+        let handler = |login, call| auth.authenticate(login, call);
+        match gate.serve(&AUTHENTICATE, login, call.clone(), handler).await {
+            Ok(response) => call.token = response.0.token.parse().ok(),
+            Err(status) => match ApiError::from_status(&status).reason {
+                // A browser continues to send the password after authentication was disabled.
+                Some(Reason::AuthDisabled) => {}
+                Some(Reason::Overloaded) => return Err(status),
+                // Without a leader, a wrong password has another error. The browser must still ask again.
+                _ => return Err(auth_status(AuthError::LoginFailed)),
+            },
+        }
+        Ok(())
+    }
+
+    async fn passes<Q: std::fmt::Debug>(&self, method: &Method<Q>, request: Q, call: &CallContext) -> bool {
+        let admitted = self
+            .services
+            .gate
+            .admit(method, &request, &mut call.clone())
+            .await;
+        admitted.is_ok_and(|mut authorization| authorization.finish(Ok(())).is_ok())
+    }
+
+    /// Returns the permissions of `caller` in the current state of this member. Errors: INVALID_TOKEN.
+    fn permissions(&self, caller: Caller, prefix: &str) -> Result<Viewer, Status> {
+        let has = |needs: Vec<_>| {
+            self.services
+                .node
+                .store
+                .auth()
+                .check(caller, &needs, None)
+                .is_ok()
+        };
+        if !has((STATUS.needs)(&StatusRequest::default())) {
+            return Err(auth_status(AuthError::InvalidToken));
+        }
+        Ok(Viewer {
+            caller,
+            sees_gc: has((GC_STATUS.needs)(&GcStatusRequest {})),
+            sees_clients: has((CLIENTS.needs)(&ClientsRequest {})),
+            sees_prefix: has((LIST_CHILDREN.needs)(&children_of(prefix))),
+        })
+    }
+}
