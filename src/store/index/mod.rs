@@ -399,6 +399,15 @@ pub trait IndexView: Send + Sync {
         visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
     ) -> Result<(), IndexError>;
 
+    /// Like [`scan`](Self::scan), but evicts nothing from the cache. For the pages of a long walk.
+    fn scan_uncached(
+        &self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        self.scan(range, visit)
+    }
+
     /// Returns the value of a row of the system table.
     fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError>;
 

@@ -27,7 +27,7 @@ pub fn list_children(
     let (mut page, mut cost, mut bytes) = (ListChildrenResponse::default(), 0, 0);
     loop {
         let (mut steps, mut seek_past) = (0, None);
-        view.scan(&range, &mut |key, entry| {
+        view.scan_uncached(&range, &mut |key, entry| {
             let position = key[depth..].iter().position(|byte| byte == delimiter);
             let child_len = position.map_or(key.len(), |position| depth + position + 1);
             let is_new = page

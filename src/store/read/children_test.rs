@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 use nezha_api::client::prefix_range;
@@ -14,7 +14,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::children::list_children;
-use crate::index::{Index, IndexEntry, MapIndex, RocksIndex, RocksOptions, ValueLocation, WriteSet};
+use crate::index::{
+    Index, IndexEntry, MapIndex, RocksIndex, RocksOptions, ScanRange, ValueLocation, WriteSet,
+};
 use crate::tests::seeds::{PrintSeedOnPanic, seeds};
 use crate::txn::key_range;
 
@@ -142,4 +144,23 @@ fn a_list_skips_subtrees_and_pages_are_limited() {
         1000 / 4,
         "limit of memory"
     );
+}
+
+#[test]
+fn a_list_does_not_fill_the_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
+    let keys = (0..3000).map(|number| (format!("{number:x<200}").into(), 1));
+    fill(&index, &keys.collect());
+    index.flush().unwrap();
+    let before = index.cache_stats().used_bytes;
+    let growth = || index.cache_stats().used_bytes.saturating_sub(before);
+    pages(&index, b"", b"", true);
+    let by_list = growth();
+    index
+        .view()
+        .unwrap()
+        .scan(&ScanRange::all(), &mut |_, _| ControlFlow::Continue(()))
+        .unwrap();
+    assert!(10 * by_list < growth(), "{by_list} of {}", growth());
 }

@@ -3,6 +3,8 @@
 //! The open index has its manifest and many blocks in memory, and would not notice their corruption before
 //! its next start. A second, read-only instance without a cache therefore reads the files.
 
+use std::time::Duration;
+
 use rocksdb::statistics::Ticker;
 use rocksdb::{DB, ReadOptions};
 
@@ -11,23 +13,13 @@ use super::{RocksIndex, RocksOptions, read_state};
 use crate::index::{Index, IndexError};
 
 const READAHEAD_BYTES: usize = 512 << 10;
+/// Delay before the second read after EIO, which a network disk also returns during a failover.
+const EIO_RETRY_DELAY: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
 impl RocksIndex {
     /// Memory: the index and filter blocks of all files, about 2 bytes for each key.
     pub(super) fn verify_files(&self, on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
-        self.read_files(on_read).map_err(|error| match error {
-            // A bad sector. RocksDB returns EIO only as text, which differs between glibc and musl.
-            IndexError::Engine { dir, detail, .. }
-                if detail.contains("Input/output error") || detail.contains("I/O error") =>
-            {
-                IndexError::Corruption {
-                    file: dir,
-                    offset: 0,
-                    reason: detail,
-                }
-            }
-            other => other,
-        })
+        retry_after_eio(|| self.read_files(on_read))
     }
 
     fn read_files(&self, on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
@@ -79,5 +71,38 @@ impl RocksIndex {
             offset: 0,
             reason: reason.to_owned(),
         })
+    }
+}
+
+/// Repeats `read` once after EIO. A second EIO indicates a bad sector, and is returned as corruption.
+fn retry_after_eio(mut read: impl FnMut() -> Result<(), IndexError>) -> Result<(), IndexError> {
+    // RocksDB returns EIO only as text, which differs between glibc and musl.
+    let is_eio = |detail: &str| detail.contains("Input/output error") || detail.contains("I/O error");
+    match read() {
+        Err(IndexError::Engine { detail, .. }) if is_eio(&detail) => std::thread::sleep(EIO_RETRY_DELAY),
+        other => return other,
+    }
+    read().map_err(|error| match error {
+        IndexError::Engine { dir, detail, .. } if is_eio(&detail) => IndexError::Corruption {
+            file: dir,
+            offset: 0,
+            reason: detail,
+        },
+        other => other,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_single_eio_is_no_corruption() {
+        let mut failure = Some(IndexError::Engine {
+            op: "verify",
+            dir: "index".into(),
+            detail: "Input/output error".into(),
+        });
+        retry_after_eio(|| failure.take().map_or(Ok(()), Err)).unwrap();
     }
 }

@@ -26,28 +26,19 @@ pub(super) struct RocksView<'a> {
     pub(super) state: AppliedState,
 }
 
-impl IndexView for RocksView<'_> {
-    fn state(&self) -> &AppliedState {
-        &self.state
-    }
-
-    fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
-        let found = self
-            .snapshot
-            .get_pinned(format::user_key(key))
-            .map_err(|e| engine_error("get", self.dir, &e))?;
-        found.map(|bytes| decode_entry(self.dir, &bytes)).transpose()
-    }
-
-    fn scan(
+impl RocksView<'_> {
+    fn scan_keys(
         &self,
         range: &ScanRange,
+        fill_cache: bool,
         visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
     ) -> Result<(), IndexError> {
         if range.is_empty() {
             return Ok(());
         }
-        let mut rows = self.snapshot.raw_iterator_opt(scan_options(range));
+        let mut options = scan_options(range);
+        options.fill_cache(fill_cache);
+        let mut rows = self.snapshot.raw_iterator_opt(options);
         if range.reverse {
             rows.seek_to_last();
         } else {
@@ -80,6 +71,36 @@ impl IndexView for RocksView<'_> {
             }
         }
         rows.status().map_err(|e| engine_error("scan", self.dir, &e))
+    }
+}
+
+impl IndexView for RocksView<'_> {
+    fn state(&self) -> &AppliedState {
+        &self.state
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
+        let found = self
+            .snapshot
+            .get_pinned(format::user_key(key))
+            .map_err(|e| engine_error("get", self.dir, &e))?;
+        found.map(|bytes| decode_entry(self.dir, &bytes)).transpose()
+    }
+
+    fn scan(
+        &self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        self.scan_keys(range, true, visit)
+    }
+
+    fn scan_uncached(
+        &self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        self.scan_keys(range, false, visit)
     }
 
     fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
