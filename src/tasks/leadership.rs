@@ -109,11 +109,6 @@ impl Leadership {
         voters.sort_by_key(|member| std::cmp::Reverse(member.matched));
         for voter in voters {
             let name = &voter.node.name;
-            // The voter may wait at a corrupt entry. A transfer to it would fail, and stop all writes.
-            let caught_up = self.wait_matched(voter, metrics.last_log_index);
-            if why == TransferReason::Corruption && timeout(REQUEST_TIMEOUT, caught_up).await.is_err() {
-                continue;
-            }
             match timeout(REQUEST_TIMEOUT, self.can_lead(voter)).await {
                 Ok(Ok(true)) => {}
                 Ok(Ok(false)) => continue,
@@ -125,6 +120,10 @@ impl Leadership {
                     tracing::debug!(name, "requesting the state of a member timed out");
                     continue;
                 }
+            }
+            if let Err(reason) = self.node.raft.choose_successor(&metrics, Some(voter.id)).await {
+                tracing::debug!(reason, "member cannot take over leadership");
+                continue;
             }
             match self.node.raft.transfer_leader(Some(voter.id)).await {
                 Ok(_) => {
@@ -141,14 +140,6 @@ impl Leadership {
         }
         // A full disk or a corrupt file is better than wrong keys.
         why == TransferReason::Minority && self.node.raft.transfer_leader(None).await.is_ok()
-    }
-
-    /// Waits until `voter` has the log up to `index`.
-    async fn wait_matched(&self, voter: &MemberInfo, index: u64) {
-        let has_matched = |member: &MemberInfo| member.id == voter.id && member.matched >= Some(index);
-        while !self.node.raft.metrics().members.iter().any(has_matched) {
-            sleep(INTERVAL).await;
-        }
     }
 
     /// Returns whether `member` accepts writes and has no corrupt files. A transfer also refuses a member in

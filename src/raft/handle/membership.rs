@@ -17,6 +17,8 @@ use crate::raft::types::{MemberAddrs, NodeId};
 
 /// Time for a running change to append its second log entry.
 const JOINT_CONFIG_GRACE: Duration = Duration::from_secs(1);
+/// Time for the successor of a leader with corrupt files to receive the whole log.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl RaftHandle {
     /// Adds a learner, which starts to catch up immediately.
@@ -119,6 +121,11 @@ impl RaftHandle {
             } else if state.is_corrupt && !self.store.is_minority() {
                 corrupt = corrupt.or(Some(voter.id));
                 "has corrupt files; choose another member"
+            } else if self
+                .may_wait_at_corruption(voter.id, metrics.last_log_index)
+                .await
+            {
+                "lags, and the leader has corrupt files; wait for the repair, or choose another member"
             } else {
                 return Ok(voter.id);
             };
@@ -136,6 +143,19 @@ impl RaftHandle {
             Some(id) => format!("member {id} is not a voter; promote it first"),
             None => "the cluster has no other voter".to_owned(),
         })
+    }
+
+    /// Returns whether this leader has corrupt files, and member `id` does not reach `index` in time.
+    /// A transfer to a member that needs a corrupt entry would fail, and stop all writes.
+    async fn may_wait_at_corruption(&self, id: NodeId, index: u64) -> bool {
+        let has_matched = |member: &MemberInfo| member.id == id && member.matched >= Some(index);
+        let caught_up = async {
+            while !self.metrics().members.iter().any(has_matched) {
+                tokio::time::sleep(CATCH_UP_TIMEOUT / 20).await;
+            }
+        };
+        let is_corrupt = !self.store.marks().corrupt_files().is_empty();
+        is_corrupt && tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await.is_err()
     }
 
     /// Returns whether a committed change has removed member `id`.

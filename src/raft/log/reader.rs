@@ -25,7 +25,7 @@ use nezha_store::{Store, StoreError};
 const APPLY_ENTRIES: u64 = 512;
 /// Maximum time that replication waits at a corrupt entry that is not applied. A repair cannot purge it, and
 /// no other member may have it. Raft then stops, so that the others elect a leader.
-const APPLY_WAIT: Duration = Duration::from_secs(30);
+const UNAPPLIED_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between two reads of a corrupt entry.
 const CORRUPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -266,7 +266,9 @@ impl RaftLogReader<TypeConfig> for LogReader {
         match entries {
             Ok(entries) => entries.into_iter().map(entry_from_vlog).collect(),
             // Each new leader reads old entries. Without them, openraft sends an empty request and retries.
-            Err(error) if self.corrupt_since.get_or_insert_with(Instant::now).elapsed() < APPLY_WAIT => {
+            Err(error)
+                if self.corrupt_since.get_or_insert_with(Instant::now).elapsed() < UNAPPLIED_TIMEOUT =>
+            {
                 self.corruption.mark(error)?;
                 tokio::time::sleep(CORRUPT_RETRY_DELAY).await;
                 Ok(Vec::new())

@@ -210,6 +210,12 @@ fn a_leader_repairs_an_entry_that_a_lagging_member_needs() {
         cluster.nodes[2].start();
         run_until(&cluster.nodes[0], &["scrub", "--no-wait"], 0).await;
         wait_status(&cluster, 2, |status| status.last_log_index > stopped_at + 10).await;
+        wait_status(&cluster, 0, |status| !status.corrupt_files.is_empty()).await;
+        eventually("a refused transfer", SERVING_PATIENCE, || async {
+            let (_, _, error) = cluster.nodes[0].kvctl(&["leader", "transfer", "n3"]);
+            error.contains("n3 lags").then_some(()).ok_or(error)
+        })
+        .await;
         run_until(&cluster.nodes[0], &["gc", "resume"], 0).await;
         wait_intact(&cluster, 0).await;
         cluster.wait_caught_up().await;
