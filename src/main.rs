@@ -212,7 +212,7 @@ fn recover(offline: &Offline, keeps_revision: bool) -> i32 {
          {last_index}.\nIts revision is {revision}.\n\
          Start it with the same options as before. Members of the old cluster {old_cluster_id} cannot join: \
          give each an\n\
-         empty data directory and a new name, and add it with `kvctl member add`. With --auto-membership,\n\
+         empty data directory, and add it with `kvctl member add`. With --auto-membership,\n\
          the empty data directory is enough."
     );
     0

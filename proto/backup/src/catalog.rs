@@ -166,10 +166,7 @@ impl Catalog {
     /// A restore to the end must not silently return an older state than the newest one.
     fn bad_file_after(&self, end: &LogPosition) -> Option<BackupError> {
         let bad = self.bad_files.iter().find(|bad| bad.may_follow(end))?;
-        Some(bad.error(&format!(
-            ". It may be the newest backup. Next: replace or remove it, or add --restore-revision {}",
-            end.revision
-        )))
+        Some(bad.error(". It may be the newest backup. Next: replace it, or move it out of the target"))
     }
 
     /// Returns all files, by chain.

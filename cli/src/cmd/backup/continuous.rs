@@ -39,6 +39,8 @@ const SNAPSHOT_RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
 const LOG_WAIT: Duration = Duration::from_secs(20);
 /// A hash reads the whole index of a member. The pause after it is this many times as long.
 const HASH_PAUSE_FACTOR: u32 = 100;
+/// Longest pause after a failed hash, which may only have waited for a member that hangs.
+const HASH_RETRY_DELAY_MAX: Duration = Duration::from_hours(1);
 
 /// Arguments of `kvctl backup run`.
 #[derive(Debug, Args)]
@@ -315,15 +317,17 @@ impl Chain<'_> {
             // The loop of the log reports an unreachable cluster.
             if let Ok(from) = source.select(None, |member| !member.is_leader).await {
                 let started = Instant::now();
-                match from.member.hash(self.end.get().cluster_id).await {
+                let result = from.member.hash(self.end.get().cluster_id).await;
+                pause = pause.max(started.elapsed() * HASH_PAUSE_FACTOR);
+                match result {
                     Ok(hash) => *self.last_hash.borrow_mut() = Some(hash),
                     Err(error) => {
                         source.skip_member();
+                        pause = pause.min(HASH_RETRY_DELAY_MAX);
                         let error = CliError::from(error).cause();
                         print_event(format!("hashing the state failed  error={error}"));
                     }
                 }
-                pause = pause.max(started.elapsed() * HASH_PAUSE_FACTOR);
             }
             sleep(pause).await;
         }
