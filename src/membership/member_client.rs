@@ -2,28 +2,48 @@
 
 use nezha_api::client::Dialer;
 use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
-use tonic::Request;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
 
 use crate::raft::{MemberInfo, RaftHandle};
+
+/// A connection to one member.
+pub type MemberClient = MaintenanceServiceClient<InterceptedService<Channel, Signer>>;
+
+/// Adds the identities of this node and of the recipient to each request.
+pub struct Signer {
+    raft: RaftHandle,
+    recipient: u64,
+}
+
+impl Interceptor for Signer {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        self.raft.identity().sign(request.metadata_mut(), self.recipient);
+        Ok(request)
+    }
+}
 
 /// Connects to `member`. Another node at its address rejects the calls. Errors: why the connection failed.
 pub async fn connect(
     dialer: &Dialer,
     raft: &RaftHandle,
     member: &MemberInfo,
-) -> Result<MaintenanceServiceClient<InterceptedService<Channel, impl Interceptor + use<>>>, String> {
+) -> Result<MemberClient, String> {
     let endpoint = Endpoint::from_shared(format!("http://{}", member.node.peer_addr));
     let connecting = dialer.connect(endpoint.map_err(|error| error.to_string())?);
-    let channel = connecting
-        .await
-        .map_err(|_| format!("no connection to {}", member.node.peer_addr))?;
-    let (raft, id) = (raft.clone(), member.id);
-    let sign = move |mut request: Request<()>| {
-        raft.identity().sign(request.metadata_mut(), id);
-        Ok(request)
-    };
-    Ok(MaintenanceServiceClient::with_interceptor(channel, sign))
+    let channel = connecting.await.map_err(|error| {
+        let error = anyhow::Error::new(error);
+        format!(
+            "no connection to {}: {}",
+            member.node.peer_addr,
+            error.root_cause()
+        )
+    })?;
+    let (raft, recipient) = (raft.clone(), member.id);
+    Ok(MaintenanceServiceClient::with_interceptor(
+        channel,
+        Signer { raft, recipient },
+    ))
 }

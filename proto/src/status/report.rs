@@ -168,7 +168,10 @@ impl Report {
         }
         let voters = members.iter().filter(|member| member.voter).count();
         let up = select(|member| member.reachable && member.voter == Some(true)).count();
-        let reachable = format!("{up} of {voters} voters are reachable");
+        let reachable = match voters {
+            0 => "the list of members is unavailable".into(),
+            _ => format!("{up} of {voters} voters are reachable"),
+        };
         let lacks_majority = voters > 0 && up * 2 <= voters;
         // A successful check proves that a majority has a leader, even if the caller cannot reach them. The
         // member that has made it also returns the errors of this leader.
@@ -197,7 +200,7 @@ impl Report {
         } else if let Some(names) = names(|member| !member.errors.is_empty()) {
             unhealthy(format!("see the errors of {names}"))
         } else if members.is_empty() {
-            let text = format!("The leader is {leader}; the list of members is unavailable.");
+            let text = format!("The leader is {leader}; {reachable}.");
             (Some(NoMemberList), text)
         } else {
             let text = format!("The cluster is healthy: {reachable}, leader {leader}.");

@@ -105,7 +105,14 @@ fn a_login_works_without_a_majority_and_refreshes_add_no_audit_lines() {
             wait_page(
                 &root,
                 "/ui",
-                &["Not available", "the unreachable voters", GC, CLIENTS, "a/own"],
+                &[
+                    "Not available",
+                    "the unreachable voters",
+                    "this member may lag",
+                    GC,
+                    CLIENTS,
+                    "a/own",
+                ],
                 &[],
             )
             .await;

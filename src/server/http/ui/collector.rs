@@ -1,5 +1,6 @@
 //! Collects the state of the cluster while a page is open, once for all viewers.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -8,13 +9,14 @@ use maud::Markup;
 use nezha_api::client::Dialer;
 use nezha_api::status::{ClockOffset, EndpointStatus, Report};
 use nezha_api::v1::{ClientsRequest, ClientsResponse, GcStatusRequest, StatusRequest, StatusResponse};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use super::charts::Charts;
 use super::widgets::note;
 use super::{levels, sections};
-use crate::membership::member_client;
+use crate::membership::member_client::{self, MemberClient};
 use crate::raft::MemberInfo;
 use crate::server::api::{Services, cluster};
 use crate::server::gate::call_context::CallContext;
@@ -45,6 +47,8 @@ pub(super) struct Sections {
 pub(super) struct Collector {
     services: Arc<Services>,
     dialer: Dialer,
+    /// By node id. A handshake in each round would delay the other members, so that this one seemed to lag.
+    connections: Mutex<HashMap<u64, MemberClient>>,
     charts: Arc<Charts>,
     requested: Notify,
     newest: watch::Sender<Option<Arc<Sections>>>,
@@ -52,10 +56,11 @@ pub(super) struct Collector {
 
 impl Collector {
     pub fn start(services: Arc<Services>, dialer: Dialer) -> Arc<Self> {
-        let (requested, newest) = Default::default();
+        let (connections, requested, newest) = Default::default();
         let this = Arc::new(Self {
             services,
             dialer,
+            connections,
             charts: Charts::start(),
             requested,
             newest,
@@ -80,9 +85,11 @@ impl Collector {
     async fn run(self: Arc<Self>) {
         let mut clients = None;
         loop {
-            let idle = Instant::now();
-            self.requested.notified().await;
-            clients.take_if(|_| idle.elapsed() > AGE_MAX);
+            if timeout(AGE_MAX, self.requested.notified()).await.is_err() {
+                clients = None;
+                self.connections.lock().clear();
+                self.requested.notified().await;
+            }
             for _ in 0..ROUNDS {
                 let sections = self.collect(&mut clients).await;
                 self.newest.send_replace(Some(Arc::new(sections)));
@@ -126,7 +133,7 @@ impl Collector {
                 (Some(old), Some(new)) => sections::clients(old, new),
                 _ => note("Measuring…"),
             },
-            backups: sections::backups(&report, &node.store),
+            backups: sections::backups(&report, node.node_id, &node.store),
         }
     }
 
@@ -157,8 +164,17 @@ impl Collector {
             let call = CallContext::internal(MEMBER_TIMEOUT);
             maintenance.status(request, call).await.map(|reply| reply.0)
         } else {
-            let mut client = member_client::connect(&self.dialer, &node.raft, member).await?;
-            client.status(request).await.map(tonic::Response::into_inner)
+            let connection = self.connections.lock().remove(&member.id);
+            let mut client = match connection {
+                Some(client) => client,
+                None => member_client::connect(&self.dialer, &node.raft, member).await?,
+            };
+            let response = client.status(request).await;
+            // After a failure, the member may have another address.
+            if response.is_ok() {
+                self.connections.lock().insert(member.id, client);
+            }
+            response.map(tonic::Response::into_inner)
         };
         response.map_err(|status| status.message().to_owned())
     }

@@ -120,11 +120,16 @@ pub(super) fn clients(before: &ClientsResponse, after: &ClientsResponse) -> Mark
     }
 }
 
-pub(super) fn backups(report: &Report, store: &Store) -> Markup {
+pub(super) fn backups(report: &Report, node_id: u64, store: &Store) -> Markup {
     let (backups, now_ms) = (store.backups(), store.executor().clock_ms());
     let newest_ms = backups.continuous_ms.max(backups.single_ms);
     let age = now_ms.saturating_sub(newest_ms);
-    let (class, detail) = if CONTINUOUS_LATE_AGES.contains(&now_ms.saturating_sub(backups.continuous_ms)) {
+    let is_current = |member: &MemberReport| {
+        member.id == node_id && member.reachable && member.status.read_error.is_empty()
+    };
+    let (class, detail) = if !report.members.iter().any(is_current) {
+        ("unknown", "but this member may lag: run `kvctl backup list`")
+    } else if CONTINUOUS_LATE_AGES.contains(&now_ms.saturating_sub(backups.continuous_ms)) {
         ("warning", "the continuous backup lags: check `kvctl backup run`")
     } else if age > BACKUP_AGE_MAX {
         ("warning", "start one with `kvctl backup run`")
