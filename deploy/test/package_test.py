@@ -119,6 +119,8 @@ def single_member_with_etcd():
 
 
 def three_members():
+    # The commands do not repeat their writes, so an overloaded machine must not cause an election.
+    everywhere("echo KVD_ELECTION_TIMEOUT=3s >>/etc/nezha/kvd.env")
     for block in (CERTIFICATES, CONFIGURE, USERS):
         follow(block)
     # A renewal keeps the CA, and the members can still read their files.

@@ -25,6 +25,12 @@ HOSTILE = "<img src=x onerror=alert(1)>&#"
 DESKTOP, PHONE = 1280, 360
 
 
+class Steady(clusters.Nezha):
+    """A cluster that keeps its leader on an overloaded machine, because the test does not repeat its writes."""
+
+    options = ("--election-timeout=4s",)
+
+
 def put(cluster, key, value=VALUE):
     fields = {"key": key, "value": value}
     cluster.request(0, "/v3/kv/put", {name: base64.b64encode(text.encode()).decode() for name, text in fields.items()})
@@ -124,7 +130,7 @@ def main():
     with (
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory,
         contextlib.closing(Chromium(directory)) as browser,
-        clusters.Nezha(programs / "kvd", f"{directory}/cluster") as cluster,
+        Steady(programs / "kvd", f"{directory}/cluster") as cluster,
     ):
         page = Page(browser, screenshots)
         check_contents(cluster, page)

@@ -27,6 +27,12 @@ TIMEOUT = 180
 wait_for = clusters.wait_for
 
 
+class Steady(Nezha):
+    """A cluster that keeps its leader on an overloaded machine, because the test does not repeat its writes."""
+
+    options = (*Nezha.options, "--election-timeout=3s")
+
+
 def encode(text):
     return base64.b64encode(text.encode()).decode()
 
@@ -192,7 +198,7 @@ def main():
     options = parser.parse_args()
     untested = {file.stem for file in SOURCES.glob("*.rs")} - {test.__name__ for test in TESTS["rust"]}
     assert not untested, f"examples without a test: {untested}"
-    with start((Nezha, options.kvd, 3)) as [cluster]:
+    with start((Steady, options.kvd, 3)) as [cluster]:
         for test in TESTS[options.language]:
             # `cargo test` builds the examples.
             with Fixture(cluster, ROOT / "target/debug/examples") as fixture:
