@@ -35,7 +35,10 @@ pub(super) fn set_status(text: &str) {
 
 /// Completes the start of a new member, whose next steps need the other members.
 pub(super) fn report_waiting() {
-    notify(&[Ready, Status("waiting for the other members")]);
+    notify(&[
+        Ready,
+        Status("no data yet: waiting for the other members or the restore"),
+    ]);
 }
 
 /// Reports a requested stop. Not for failures: systemd would kill a process that executes its program again.

@@ -156,7 +156,7 @@ fn status_without_a_reachable_endpoint() {
     assert_eq!(status.code, Some(3), "{status:?}");
     assert_eq!(
         status.words()[0],
-        "The cluster is unreachable: no response from any endpoint."
+        "The state of the cluster is unknown: no endpoint has returned its status."
     );
     assert!(
         status.words()[2].starts_with(&format!("? {closed} unreachable ?")),

@@ -7,7 +7,7 @@ use serde::Serialize;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ProblemKind {
-    /// No endpoint has responded.
+    /// No endpoint has returned its status.
     NoResponse,
     /// The endpoints belong to different clusters.
     MixedClusters,
@@ -44,15 +44,18 @@ pub enum ProblemKind {
 impl ProblemKind {
     fn advice(self) -> &'static str {
         match self {
-            Self::NoResponse => "Check that kvd runs, and check `--endpoints` and the certificates.",
+            Self::NoResponse => {
+                "If the members are starting, read their logs. Otherwise check that kvd runs, and check \
+                 `--endpoints` and the certificates."
+            }
             Self::MixedClusters => "List only the members of one cluster in `--endpoints`.",
             Self::NoMajority => {
                 "Start or reconnect the unreachable voters. If they are running, ask them for the status: \
                  they may form a majority. If their disks are lost, follow docs/operating/recovery.md."
             }
             Self::NoLeader => {
-                "Wait a few seconds for the election. If no leader appears, check the connections between \
-                 the peer ports, and read the logs of the members."
+                "Wait until a majority has caught up and confirmed a leader. If this does not happen, \
+                 check the connections between the peer ports, and read the logs of the members."
             }
             Self::WritesRejected => {
                 "Remove the cause that the message names. `kvctl gc status` shows what uses the disks."

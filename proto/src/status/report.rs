@@ -159,7 +159,7 @@ impl Report {
             (!names.is_empty()).then(|| names.join(", "))
         };
         if self.cluster_id.is_none() {
-            let text = "The cluster is unreachable: no response from any endpoint.";
+            let text = "The state of the cluster is unknown: no endpoint has returned its status.";
             return (Some(NoResponse), text.into());
         }
         if is_mixed {

@@ -161,7 +161,11 @@ pub(super) async fn find_member(
         }
         if logged.elapsed() > WAIT_LOG_INTERVAL {
             logged = Instant::now();
-            tracing::warn!(problem, "waiting for the member list of the cluster");
+            tracing::warn!(
+                problem,
+                "waiting for the member list of the cluster: this node has no data. If all members have \
+                 lost their data, restore a backup (--restore-from)"
+            );
         }
         sleep(RETRY_DELAY * 3).await;
     }

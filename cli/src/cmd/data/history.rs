@@ -90,7 +90,7 @@ pub async fn run(context: &Context, args: HistoryArgs) -> Result<(), CliError> {
         (_, Some(_)) => {}
         (_, None) => {
             return Err(CliError::ConditionNotMet(format!(
-                "key not found: the history starts at revision {oldest}"
+                "key not found: the history starts at revision {oldest}; for a prefix, use `kvctl diff`"
             )));
         }
     }

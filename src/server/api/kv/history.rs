@@ -160,8 +160,8 @@ fn version_message(version: &KeyVersion) -> v1::KeyVersion {
 fn time_too_early(start_ms: Option<u64>) -> Status {
     let text = match start_ms.map(Duration::from_millis) {
         Some(start) => format!(
-            "time too early: the history starts at {}; to keep more, see --auto-compaction-retention and \
-             --history-bytes-max of kvd",
+            "time too early: the history starts at {}; use a later time. To keep more, see \
+             --auto-compaction-retention and --history-bytes-max of kvd",
             humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + start)
         ),
         None => "the history is off; see --history of kvd".to_owned(),

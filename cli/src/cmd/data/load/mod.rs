@@ -31,10 +31,11 @@ const EXAMPLES: &str = r#"Examples:
   kvctl scan user/ -w jsonl > users.jsonl && kvctl load users.jsonl
   echo '{"key":"greeting","value":"hello"}' | kvctl load -
 
-Each line has key and value, and may have key_encoding, value_encoding and lease. Other fields are ignored.
-Overwrites existing keys; the last row of a key wins. Skips rows whose lease does not exist in this cluster.
-The load is not atomic. It repeats writes whose outcome is unknown, so a stalled member may apply a row again
-later. After an error or Ctrl-C, it prints how many rows are written, and the line from which to continue.
+Each line has key and value, and may have key_encoding, value_encoding and lease. Other fields are
+ignored. Overwrites existing keys; the last row of a key wins. Skips rows whose lease does not
+exist in this cluster. The load is not atomic. It repeats writes whose outcome is unknown, so a
+stalled member may apply a row again later. After an error or Ctrl-C, it prints how many rows are
+written, and the line from which to continue.
 JSON keys: written, bytes, skipped."#;
 
 /// A batch is repeated this often after an unknown outcome, each time after this pause.
