@@ -1,0 +1,3 @@
+//! Reads and writes the snapshot files of etcd.
+
+#![forbid(unsafe_code)]
