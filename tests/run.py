@@ -30,6 +30,8 @@ FAILURE_LINES = 20
 PROGRAMS = ROOT / "target/release"
 # The fault harness, the simulation, and a kvd with planted bugs.
 TOOLS = ROOT / "target/debug"
+# Draws the long tests that a run without --all includes.
+SEED = int(os.environ.get("NEZHA_SEED", random.getrandbits(32)))
 # These variables of the user's shell, and those that make passes on, could lead a test to the user's own
 # cluster or data.
 USER_SETTINGS = re.compile(r"(KVD|KVCTL|ETCD|ETCDCTL|PATRONI|COMPOSE|AWS)_.*|NEZHA_BACKUP.*|VOLUMES|KUBECONFIG|MAKEFLAGS")
@@ -86,6 +88,11 @@ class Section:
         if code != 0:
             raise Failed(f"exit code {code} of {' '.join(words)}")
 
+    def log_omitted(self, tests):
+        with open(self.log, "a") as log:
+            for test in sorted(tests):
+                print(f"NEZHA_SEED={SEED} omits {test}; `make test-all` runs it", file=log)
+
     def compile(self, *words, **more):
         self.run(*words, spent="compiling", **more)
 
@@ -129,14 +136,11 @@ LONG_TESTS = [
 
 def not_drawn(section, names):
     """Returns the long tests that this run omits, and writes them and the seed to the section's log."""
-    seed = int(os.environ.get("NEZHA_SEED", random.getrandbits(32)))
-    rng, omitted = random.Random(seed), []
+    rng, omitted = random.Random(SEED), []
     for pattern in [] if "NEZHA_TEST_ALL" in os.environ else LONG_TESTS:
         group = [name for name in names if re.match(pattern, name)]
         omitted += rng.sample(group, len(group))[1:]
-    if omitted:
-        with open(section.log, "a") as log:
-            print(f"NEZHA_SEED={seed} omits these tests; `make test-all` runs them:", *sorted(omitted), sep="\n  ", file=log)
+    section.log_omitted(omitted)
     return omitted
 
 
@@ -299,8 +303,27 @@ def etcd(section, options):
     script("etcdctl_watches.py", [machine.ETCD])
     script("gateway_client.py", [machine.ETCD3GW])
     script("go_client.py", [machine.ETCD, machine.GO])
-    script("kvctl_import.py", [machine.ETCD])
     script("suites.py", [machine.ETCD, machine.GO, machine.ISOLATION], *(["--all"] if options.all else []))
+
+
+# The tests of replacing etcd: command, requirements, and the approximate seconds without --all.
+MIGRATION_TESTS = [
+    ("tests/etcd/operations/kvctl_import.py", [machine.ETCD], 15),
+]
+# Without --all, the seed draws tests that take at most this many seconds in total.
+MIGRATION_SECONDS = 60
+
+
+def migration(section, options):
+    left = MIGRATION_SECONDS
+    for command, needs, seconds in random.Random(SEED).sample(MIGRATION_TESTS, len(MIGRATION_TESTS)):
+        if not section.can_run(command, *needs):
+            continue
+        if options.all or seconds <= left:
+            left -= seconds
+            section.run("env", f"NEZHA_SEED={SEED}", "python3", "-B", *command.split())
+        else:
+            section.log_omitted([command])
 
 
 def client(section, options):
@@ -352,6 +375,7 @@ LANES = [
     ],
     [
         Section("etcd", "the etcd API, compared with a real etcd", etcd, after=BUILDS[:1]),
+        Section("migration", "moves from etcd and back; the tools of etcd's operators", migration, after=BUILDS[:1]),
         Section("monitoring", "each alert rule fires; metrics and dashboard", monitoring, MONITORING, after=BUILDS),
         Section("client", "the examples of the clients; `cargo package` of the Rust client", client, after=BUILDS),
         Section("browser", "the status page in Chromium while members fail", browser, [machine.CHROMIUM], after=BUILDS[:1]),

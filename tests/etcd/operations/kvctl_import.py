@@ -8,11 +8,14 @@ the test delays the connection to the source at a known point.
 import argparse
 import contextlib
 import json
+import pathlib
 import socket
 import subprocess
 import sys
 import threading
 import time
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
 
 from servers import ROOT, TIMEOUT, Etcd, Nezha, find_etcd, start
 
