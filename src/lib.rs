@@ -34,7 +34,7 @@ pub use config::{Config, Options};
 pub use logging::flush_and_exit;
 pub use membership::kubernetes::{SecretsOptions, fill_secrets};
 pub use node::exit;
-pub use node::{NodeParts, run_process};
+pub use node::{NodeParts, run_as_etcd, run_process};
 
 /// Parts of the node for `benches/baselines`, `jepsen/sim` and the tests. This interface is not stable.
 pub mod internals {

@@ -149,6 +149,10 @@ fn main() {
     nezha_manual::write_if_requested(Cli::command);
     // All new files are private to the user, also those of RocksDB, which has no option for this.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    if program.ends_with("etcd") {
+        nezha::flush_and_exit(nezha::run_as_etcd(VERSION, parts));
+    }
     let cli = Cli::parse();
     let code = match cli.command {
         None => nezha::run_process("kvd", cli.serve, parts),

@@ -2,6 +2,9 @@
 
 use super::error::ConfigError;
 
+/// Precedes the path of a Unix socket in a listen address.
+pub const UNIX_PREFIX: &str = "unix:";
+
 /// One member in `--initial-cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InitialMember {
@@ -13,13 +16,41 @@ pub struct InitialMember {
     pub client_addr: Option<String>,
 }
 
-/// One URL of `--listen-metrics-urls`.
+/// One address of a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MetricsUrl {
-    /// `host:port`.
+pub struct PortAddr {
+    /// The option with this address, for messages.
+    pub option: &'static str,
+    /// `host:port`, or `unix:path`.
     pub addr: String,
-    /// With the certificate of the client port; clients need none.
-    pub tls: bool,
+    /// Which connections use the certificate of the port.
+    pub tls: TlsMode,
+}
+
+/// Which connections to an address use TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TlsMode {
+    /// None.
+    Off,
+    /// Those that start with a handshake.
+    Optional,
+    /// All.
+    Required,
+}
+
+impl PortAddr {
+    /// Whether the address accepts TLS.
+    pub fn uses_tls(&self) -> bool {
+        self.tls != TlsMode::Off
+    }
+
+    pub(super) fn is_unix(&self) -> bool {
+        self.addr.starts_with(UNIX_PREFIX)
+    }
+
+    pub(super) fn invalid(&self, reason: &str) -> ConfigError {
+        ConfigError::invalid(self.option, &self.addr, reason)
+    }
 }
 
 /// Splits a list at its commas, and skips empty items.
@@ -33,6 +64,13 @@ pub(super) fn parse_name(name: &str) -> Result<String, String> {
 
 pub(super) fn parse_listen_addr(addr: &str) -> Result<String, String> {
     addr_problem(addr, true).map_or_else(|| Ok(addr.to_owned()), Err)
+}
+
+pub(super) fn parse_listen_addr_or_socket(addr: &str) -> Result<String, String> {
+    match addr.strip_prefix(UNIX_PREFIX) {
+        Some("") | None => parse_listen_addr(addr),
+        Some(_) => Ok(addr.to_owned()),
+    }
 }
 
 /// Parses `--initial-cluster`, which must contain `name`.
@@ -84,22 +122,34 @@ pub(super) fn parse_initial_cluster(
     Ok(members)
 }
 
-pub(super) fn parse_metrics_urls(urls: &str, has_tls: bool) -> Result<Vec<MetricsUrl>, ConfigError> {
-    let parse = |url: &str| {
-        let (scheme, addr) = url.split_once("://").unwrap_or(("", url));
-        let addr = addr.trim_end_matches('/').to_owned();
-        let problem = match scheme {
-            "https" if !has_tls => Some("https:// needs --cert-file".to_owned()),
-            "http" | "https" => addr_problem(&addr, true),
-            _ => Some("expected http://HOST:PORT or https://HOST:PORT".to_owned()),
-        };
-        let tls = scheme == "https";
-        match problem {
-            None => Ok(MetricsUrl { addr, tls }),
-            Some(reason) => Err(ConfigError::invalid("listen-metrics-urls", url, reason)),
-        }
+/// Parses a URL of `option`.
+pub(super) fn parse_url(option: &'static str, url: &str) -> Result<PortAddr, ConfigError> {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let addr = match scheme {
+        "http" | "https" => parse_listen_addr(rest.trim_end_matches('/')),
+        "unix" | "unixs" if !rest.is_empty() => Ok(format!("{UNIX_PREFIX}{rest}")),
+        _ => Err("expected http://HOST:PORT or https://HOST:PORT".to_owned()),
     };
-    items(urls).map(parse).collect()
+    let addr = addr.map_err(|reason| ConfigError::invalid(option, url, reason))?;
+    let tls = match scheme {
+        "https" | "unixs" => TlsMode::Required,
+        _ => TlsMode::Off,
+    };
+    Ok(PortAddr { option, addr, tls })
+}
+
+/// Parses the URLs of `option`. TLS is optional at an address that occurs with both schemes.
+pub(super) fn parse_urls(option: &'static str, list: &str) -> Result<Vec<PortAddr>, ConfigError> {
+    let mut urls: Vec<PortAddr> = Vec::new();
+    for item in items(list) {
+        let url = parse_url(option, item)?;
+        match urls.iter_mut().find(|other| other.addr == url.addr) {
+            Some(other) if other.tls != url.tls => other.tls = TlsMode::Optional,
+            Some(_) => {}
+            None => urls.push(url),
+        }
+    }
+    Ok(urls)
 }
 
 pub(super) fn parse_join(list: &str) -> Result<Vec<String>, ConfigError> {

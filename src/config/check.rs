@@ -4,7 +4,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::MIB;
-use super::addresses::{addr_problem, parse_initial_cluster, parse_join, parse_metrics_urls};
+use super::addresses::{
+    PortAddr, TlsMode, addr_problem, items, parse_initial_cluster, parse_join, parse_urls,
+};
 use super::error::ConfigError;
 use super::membership::{Bootstrap, InitialClusterState, SizeSource, split_ordinal};
 use super::memory::memory_bytes;
@@ -38,6 +40,12 @@ impl Config {
             let addrs = self.join.as_deref().map(parse_join).transpose()?;
             return Ok(addrs.map_or(Bootstrap::None, Bootstrap::Join));
         };
+        // For another unstarted member, etcdctl prints an empty name, and kubeadm its id.
+        let is_unstarted = |item: &str| {
+            self.initial_cluster_state == InitialClusterState::Existing
+                && item.trim_start_matches(char::is_numeric).starts_with('=')
+        };
+        let list = &Vec::from_iter(items(list).filter(|item| !is_unstarted(item))).join(",");
         if self.auto_membership {
             // Nodes that are not in the list join the cluster through the listed members.
             return parse_initial_cluster(list, None).map(Bootstrap::InitialCluster);
@@ -104,7 +112,28 @@ impl Config {
         )?;
         check_advertised("advertise-peer", &mut self.advertise_peer, &self.listen_peer)?;
         let urls = self.listen_metrics_urls.as_deref().unwrap_or_default();
-        self.listen_metrics = parse_metrics_urls(urls, self.client_tls != PortTls::Disabled)?;
+        self.listen_metrics = parse_urls("listen-metrics-urls", urls)?;
+        self.advertises_tls = self.client_tls != PortTls::Disabled;
+        if let Some(url) = self.listen_metrics.iter().find(|url| url.uses_tls())
+            && self.client_tls == PortTls::Disabled
+        {
+            return Err(url.invalid("https:// needs --cert-file"));
+        }
+        let port_addr = |option, addr: &str, tls: &PortTls| PortAddr {
+            option,
+            addr: addr.to_owned(),
+            tls: match tls {
+                PortTls::Disabled => TlsMode::Off,
+                _ if self.allow_plaintext => TlsMode::Optional,
+                _ => TlsMode::Required,
+            },
+        };
+        self.peer_addrs = vec![port_addr("listen-peer", &self.listen_peer, &self.peer_tls)];
+        self.client_addrs = vec![port_addr("listen-client", &self.listen_client, &self.client_tls)];
+        if let Some(addr) = &self.listen_etcd {
+            self.client_addrs
+                .push(port_addr("listen-etcd", addr, &self.client_tls));
+        }
         Ok(())
     }
 

@@ -7,6 +7,8 @@ mod addresses;
 mod auth;
 mod check;
 mod error;
+mod etcd;
+mod etcd_settings;
 mod history;
 mod membership;
 mod memory;
@@ -18,8 +20,9 @@ mod tls;
 #[cfg(test)]
 mod config_test;
 
-pub use addresses::{InitialMember, addr_problem, name_problem};
+pub use addresses::{InitialMember, PortAddr, TlsMode, UNIX_PREFIX, addr_problem, name_problem};
 pub use auth::AuthOptions;
+pub use etcd::EtcdCommand;
 pub use history::{HISTORY_BYTES_MIN, HistoryConfig, HistoryMode, Retention};
 pub use membership::{Bootstrap, InitialClusterState, SizeSource, split_ordinal};
 pub use options::{Config, GcMode, LogFormat, parse_bytes};

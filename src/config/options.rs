@@ -7,8 +7,9 @@ use std::time::Duration;
 use clap::{ArgAction, Args, ValueEnum};
 use humantime::parse_duration;
 
-use super::addresses::{MetricsUrl, parse_listen_addr, parse_name};
+use super::addresses::{PortAddr, parse_listen_addr, parse_listen_addr_or_socket, parse_name};
 use super::auth::AuthOptions;
+use super::etcd_settings::EtcdSettings;
 use super::history::{HistoryConfig, HistoryOptions};
 use super::membership::{Bootstrap, InitialClusterState, SizeSource, parse_cluster_state, parse_size_source};
 use super::restore::RestoreOptions;
@@ -17,8 +18,8 @@ use super::{MIB, VALUE_BYTES_CEILING};
 
 /// Default log level. openraft logs a warning at each attempt to reach an unreachable member; `raft` limits
 /// the rate of its own warning.
-const LOG_LEVEL: &str = "info,openraft=warn,openraft::replication=error,openraft::core::heartbeat=error,\
-                         openraft::engine::handler::replication_handler=error";
+pub(super) const LOG_LEVEL: &str = "info,openraft=warn,openraft::replication=error,\
+    openraft::core::heartbeat=error,openraft::engine::handler::replication_handler=error";
 
 // If a default depends on other options, the field is 0 or empty until `check.rs` has computed it. That file
 // also computes the fields that are no options. The doc comments of all other fields are the help texts.
@@ -33,14 +34,20 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Address to listen on for clients; for a host name, all its addresses
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7379", value_parser = parse_listen_addr)]
-    pub listen_client: String,
-    /// Additional address for clients of etcd [default without a value: 127.0.0.1:2379]
-    #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_addr)]
+    pub(super) listen_client: String,
+    /// Additional address for clients of etcd, or unix:PATH [default without a value: 127.0.0.1:2379]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_addr_or_socket)]
     #[arg(num_args = 0..=1, default_missing_value = "127.0.0.1:2379")]
-    pub listen_etcd: Option<String>,
+    pub(super) listen_etcd: Option<String>,
     /// Address to listen on for other members; for a host name, all its addresses
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7380", value_parser = parse_listen_addr)]
-    pub listen_peer: String,
+    pub(super) listen_peer: String,
+    /// All addresses of the client port.
+    #[arg(skip)]
+    pub client_addrs: Vec<PortAddr>,
+    /// All addresses of the peer port.
+    #[arg(skip)]
+    pub peer_addrs: Vec<PortAddr>,
     /// Allow a --listen-peer beyond loopback without --peer-trusted-ca-file. Any machine that reaches the
     /// port can then read and destroy all data
     #[arg(long, value_name = "BOOL", default_value = "false")]
@@ -57,10 +64,13 @@ pub struct Config {
     pub(super) listen_metrics_urls: Option<String>,
     /// The items of `--listen-metrics-urls`.
     #[arg(skip)]
-    pub listen_metrics: Vec<MetricsUrl>,
+    pub listen_metrics: Vec<PortAddr>,
     /// Address to advertise to clients [default: --listen-client]
     #[arg(long, value_name = "HOST:PORT", default_value = "", hide_default_value = true)]
     pub advertise_client: String,
+    /// Whether clients use TLS at the advertised address.
+    #[arg(skip)]
+    pub advertises_tls: bool,
     /// Address to advertise to other members [default: --listen-peer]
     #[arg(long, value_name = "HOST:PORT", default_value = "", hide_default_value = true)]
     pub advertise_peer: String,
@@ -239,6 +249,9 @@ pub struct Config {
     /// TLS of the peer port and of the connections to other members.
     #[arg(skip)]
     pub peer_tls: PortTls,
+    /// Further settings under the name `etcd`.
+    #[arg(skip)]
+    pub etcd: EtcdSettings,
 }
 
 /// Format of log lines.

@@ -16,6 +16,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
 
 use crate::config::{Config, LogFormat};
+pub use repeats::UNLIMITED;
 use repeats::{Repeats, WINDOW};
 
 /// Capacity of the queue in lines; a line has some hundred bytes.

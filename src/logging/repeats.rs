@@ -11,6 +11,8 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Filter};
 
+/// Name of events that are never suppressed.
+pub const UNLIMITED: &str = "unlimited";
 /// Length of a window; the counts are logged at its end.
 pub(super) const WINDOW: Duration = Duration::from_secs(60);
 /// Events of one call site that are written in a window. After a window that exceeded this limit, only one
@@ -82,7 +84,7 @@ impl<S: Subscriber> Filter<S> for Repeats {
     }
 
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
-        self.admit(event)
+        event.metadata().name() == UNLIMITED || self.admit(event)
     }
 }
 

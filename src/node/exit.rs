@@ -56,7 +56,7 @@ pub enum NodeError {
     #[error("creating the cluster failed: {0}")]
     Form(#[from] AdminError),
     /// Listening on a port failed.
-    #[error("cannot listen on {addr} ({option}): {source}. Next: {next}")]
+    #[error("cannot listen on {addr} (--{option}): {source}. Next: {next}")]
     Port {
         /// The address.
         addr: String,
@@ -74,6 +74,13 @@ pub enum NodeError {
          --insecure in a trusted network"
     )]
     InsecurePeerPort(std::net::SocketAddr),
+    /// The data directory has files of etcd.
+    #[error(
+        "{0} has the data of etcd, which Nezha cannot use in place; nothing was changed. Next: stop all \
+         members, rename their directories, start them empty, and run `kvctl import --file FILE` with a \
+         snapshot of etcd, or with member/snap/db of its last leader; see docs/migration.md"
+    )]
+    EtcdData(String),
     /// A certificate file is missing or invalid.
     #[error(transparent)]
     Tls(#[from] nezha_transport::TlsError),
@@ -152,11 +159,12 @@ impl NodeError {
             Self::Bootstrap(
                 BootstrapError::NoCluster { .. }
                 | BootstrapError::AddressMismatch { .. }
+                | BootstrapError::NameInUse(_)
                 | BootstrapError::RoleMismatch { .. },
             ) => USAGE,
             Self::InsecurePeerPort(_) | Self::Tls(_) | Self::Kubernetes(_) => USAGE,
             Self::Restore(error) => restore_exit(error),
-            Self::Bootstrap(_) | Self::RemovedCorrupt(_) => WRONG_DIRECTORY,
+            Self::Bootstrap(_) | Self::RemovedCorrupt(_) | Self::EtcdData(_) => WRONG_DIRECTORY,
             Self::Store(error) if error.is_no_space() => NO_SPACE,
             // An I/O error does not mean that the data is corrupt.
             Self::Store(

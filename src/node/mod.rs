@@ -14,18 +14,20 @@ pub(crate) mod signals;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::FutureExt;
 use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::client::Dialer;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::config::{Config, PortTls};
+use crate::config::Config;
 use crate::logging::{self, audit::AuditLog};
 use crate::membership::bootstrap;
 use crate::membership::bootstrap::BootstrapError;
 use crate::membership::bootstrap::announce::Announcer;
 use crate::membership::bootstrap::{NewNode, auto_join};
 use crate::membership::cluster_size::ClusterSize;
+use crate::metrics::{PEER_RECEIVED_BYTES, PEER_SENT_BYTES};
 use crate::node_state::NodeState;
 use crate::platform::Platform;
 use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
@@ -40,7 +42,7 @@ use nezha_store::Store;
 use nezha_store::data_dir::{DataDir, Identity};
 use nezha_store::index::{INDEX_CORRUPTION, NO_SPACE_LEFT};
 pub use parts::NodeParts;
-pub use serve::run_process;
+pub use serve::{run_as_etcd, run_process};
 
 use exit::NodeError;
 use opening::{OpenedDir, gc_settings, open_data_dir, open_store, raft_settings, restore_backup};
@@ -138,8 +140,7 @@ pub struct Node {
     tasks: Tasks,
     raft_ended: JoinHandle<String>,
     announcer: JoinHandle<BootstrapError>,
-    /// Ports of `--listen-client` and `--listen-etcd`.
-    clients: Vec<Port>,
+    clients: Port,
     members: Port,
     /// Ports of `--listen-metrics-urls`.
     _metrics: Vec<Port>,
@@ -152,30 +153,35 @@ impl Node {
     /// Starts a node: data directory, ports, identity, store, Raft, services, in this order.
     ///
     /// Errors: see [`NodeError`].
-    pub async fn start(config: Config, parts: NodeParts) -> Result<Self, NodeError> {
+    pub async fn start(mut config: Config, parts: NodeParts) -> Result<Self, NodeError> {
         let Platform {
             executor,
             transport: mut net,
         } = parts.platform.clone();
+        config.etcd.ciphers.install();
         let client_tls = tls::acceptor(&config.client_tls, &config.advertise_client)?;
         let peer_tls = tls::acceptor(&config.peer_tls, &config.advertise_peer)?;
-        let dialer = tls::peer_dialer(&config.peer_tls, peer_tls.clone())?.unwrap_or(net.dialer);
-        net.dialer = dialer.with_ping_interval(PEER_PING_INTERVAL);
+        let dialer = tls::peer_dialer(&config, peer_tls.clone())?.unwrap_or(net.dialer);
+        net.dialer = dialer.with_ping_interval(PEER_PING_INTERVAL).with_observers(
+            |bytes| PEER_RECEIVED_BYTES.inc_by(bytes),
+            |bytes| PEER_SENT_BYTES.inc_by(bytes),
+        );
         if config.allow_plaintext {
             tracing::warn!("TLS is optional; remove --allow-plaintext when all members and clients use TLS");
             net.dialer = net.dialer.with_plaintext_fallback();
         }
         tls::warn_if_clients_are_members(&config.client_tls, &config.peer_tls);
         // Refuses before the data directory is created. The check of the bound addresses follows.
-        if let Ok(addrs) = tokio::net::lookup_host(config.listen_peer.clone()).await {
-            check_peer_port(&config, addrs)?;
+        for at in &config.peer_addrs {
+            let addrs = tokio::net::lookup_host(at.addr.clone()).await;
+            check_peer_port(&config, addrs.into_iter().flatten())?;
         }
         let OpenedDir {
             data,
             identity: found,
             removed,
             disk_reserve_bytes,
-        } = open_data_dir(&config, &parts, &net.dialer).await?;
+        } = open_data_dir(&mut config, &parts, &net.dialer).await?;
         let audit_log = config.auth.audit_log.as_ref().map(|file| {
             AuditLog::start(file).map_err(|source| NodeError::System {
                 what: format!("opening {} failed (--audit-log)", file.display()),
@@ -184,10 +190,11 @@ impl Node {
         });
         let audit_log = audit_log.transpose()?;
         let size = ClusterSize::new(&config)?.map(Arc::new);
-        let client_listener =
-            listen(&net, &config.listen_client, "--listen-client", &config.client_tls).await?;
-        let peer_listener = listen(&net, &config.listen_peer, "--listen-peer", &config.peer_tls).await?;
-        check_peer_port(&config, peer_listener.local_addrs())?;
+        let client_listeners = listen(&net, &config.client_addrs, &config.client_tls).await?;
+        let peer_listeners = listen(&net, &config.peer_addrs, &config.peer_tls).await?;
+        for (listener, _) in &peer_listeners {
+            check_peer_port(&config, listener.local_addrs())?;
+        }
         let incarnation = found
             .as_ref()
             .map_or_else(|| rand::random_range(1..=u64::MAX), |found| found.incarnation);
@@ -211,34 +218,27 @@ impl Node {
         );
         let certificates = Certificates::new(client_tls.clone(), peer_tls.clone());
         let open_files = server::raise_open_files_limit();
-        let (client_limits, peer_limits) = server::port_limits(open_files, config.client_memory_bytes);
+        let (mut client_limits, peer_limits) = server::port_limits(open_files, config.client_memory_bytes);
+        if let Some(streams) = config.etcd.streams_max {
+            client_limits.streams_max = streams.min(client_limits.streams_max);
+        }
         let new_accountant = |budget| Accountant::new(&config.name, budget, config.admission_timeout);
         let accountant = new_accountant(config.client_memory_bytes);
         let client_server = PortServer {
             limits: client_limits,
             tls: client_tls,
-            allows_plaintext: config.allow_plaintext,
+            ignores_certificate_names: config.etcd.ignores_certificate_names,
             accountant: accountant.clone(),
             service: client_router,
         };
-        let mut clients = Vec::new();
-        if let Some(addr) = &config.listen_etcd {
-            let listener = listen(&net, addr, "--listen-etcd", &config.client_tls).await?;
-            clients.push(open_port(listener, client_server.clone()));
-        }
-        clients.push(open_port(client_listener, client_server));
+        let clients = open_port(client_listeners, client_server);
         let mut metrics = Vec::new();
         for url in &config.listen_metrics {
-            // Monitoring has no client certificate.
-            let tls = if url.tls {
-                tls::without_client_auth(&config.client_tls)
-            } else {
-                PortTls::Disabled
-            };
-            let listener = listen(&net, &url.addr, "--listen-metrics-urls", &tls).await?;
+            let tls = tls::of_metrics(&config);
+            let listener = listen(&net, std::slice::from_ref(url), &tls).await?;
             let server = PortServer {
                 limits: server::METRICS_PORT,
-                allows_plaintext: false,
+                ignores_certificate_names: false,
                 tls: tls::acceptor(&tls, &config.advertise_client)?,
                 accountant: new_accountant(OTHER_PORT_BYTES),
                 service: router.http(),
@@ -249,15 +249,15 @@ impl Node {
         let peer_server = PortServer {
             limits: peer_limits,
             tls: peer_tls,
-            allows_plaintext: config.allow_plaintext,
+            ignores_certificate_names: false,
             accountant: new_accountant(OTHER_PORT_BYTES),
             service: AddresseeCheck::new(peer_router, &config.name, addressee.clone()),
         };
-        let members = open_port(peer_listener, peer_server);
+        let members = open_port(peer_listeners, peer_server);
         tracing::info!(
             name = config.name,
-            clients = config.listen_client,
-            members = config.listen_peer,
+            clients = ports::list(&config.client_addrs),
+            members = ports::list(&config.peer_addrs),
             data = %config.data_dir.display(),
             version = parts.version,
             "listening"
@@ -271,12 +271,14 @@ impl Node {
                 let node = NewNode {
                     incarnation,
                     caller: peer_port.caller(),
+                    etcd_caller: peer_port.etcd_caller(),
                 };
-                let new = if config.auto_membership {
-                    auto_join::establish(dialer, &config, size.as_deref(), &data, removed, &node).await?
+                let establish = if config.auto_membership {
+                    auto_join::establish(dialer, &config, size.as_deref(), &data, removed, &node).boxed()
                 } else {
-                    bootstrap::establish(dialer, &config, &data, &node).await?
+                    bootstrap::establish(dialer, &config, &data, &node).boxed()
                 };
+                let new = node.unless_etcd_calls(&config, establish).await?;
                 restore_backup(&config, &parts, dialer, &data, &new.identity).await?;
                 (new.identity, Some(new.others))
             }
@@ -452,9 +454,7 @@ impl Node {
         if state.store.log().is_poisoned() {
             return Err(self.fatal("the log failed while the node stopped".to_owned()));
         }
-        for port in self.clients {
-            port.close().await;
-        }
+        self.clients.close().await;
         self.members.close().await;
         if let Some(audit_log) = &self.services.gate.authorizer.audit_log {
             audit_log.flush().await;

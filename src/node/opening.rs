@@ -12,7 +12,7 @@ use nezha_vlog::fs::{DiskSpace, Fs};
 
 use super::replacement::replaced_identity;
 use super::{NodeParts, systemd};
-use crate::config::{Config, GcMode, MIB};
+use crate::config::{Bootstrap, Config, GcMode, MIB};
 use crate::membership::bootstrap;
 use crate::membership::bootstrap::{BootstrapError, auto_join};
 use crate::membership::restore::restore;
@@ -20,7 +20,7 @@ use crate::node::exit::NodeError;
 use crate::raft::{OfflineStore, RaftSettings};
 use crate::tasks::gc;
 use nezha_store::Executor;
-use nezha_store::data_dir::{DataDir, Identity};
+use nezha_store::data_dir::{DataDir, DataDirError, Identity, has_etcd_data};
 use nezha_store::{Store, StoreOptions};
 
 /// Free disk space that a node needs to start with a new data directory.
@@ -55,13 +55,17 @@ pub(super) struct OpenedDir {
 /// whether the cluster has removed this member.
 ///
 /// Errors: `NoSpace` if the disk is full, unless the member was removed; the directory is locked, or belongs
-/// to another node or cluster.
+/// to another node or cluster, or to etcd.
 pub(super) async fn open_data_dir(
-    config: &Config,
+    config: &mut Config,
     parts: &NodeParts,
     dialer: &Dialer,
 ) -> Result<OpenedDir, NodeError> {
     let (dir, fs) = (config.data_dir.clone(), parts.fs.clone());
+    // Next to these files, an empty store would look as if all keys were lost.
+    if has_etcd_data(fs.as_ref(), &dir) {
+        return Err(NodeError::EtcdData(dir.display().to_string()));
+    }
     let mut space = disk_space(&dir, fs.as_ref())?;
     let exists = fs.exists(&dir).unwrap_or(false);
     // A removed member needs no free space, because it deletes its data when it joins again.
@@ -78,6 +82,9 @@ pub(super) async fn open_data_dir(
     let executor = &parts.platform.executor;
     let data = run_blocking(executor, "opening the data directory", move || open(fs, &dir)).await?;
     let data = Arc::new(data.map_err(BootstrapError::from)?);
+    if config.etcd.is_enabled {
+        data.exclude_etcd().map_err(BootstrapError::from)?;
+    }
     if restores {
         data.discard_unfinished_restore().map_err(BootstrapError::from)?;
         space = disk_space(data.path(), data.fs().as_ref())?;
@@ -85,7 +92,15 @@ pub(super) async fn open_data_dir(
             tracing::warn!("ignoring --restore-from: the data directory is not empty");
         }
     }
-    let found = bootstrap::existing_identity(config, &data);
+    let mut found = bootstrap::existing_identity(config, &data);
+    // etcd reads these flags only at its first start, so tools rewrite them later.
+    if config.etcd.is_enabled
+        && let Err(BootstrapError::DataDir(DataDirError::OtherCluster { .. })) = found
+    {
+        tracing::warn!("ignoring the changed initial cluster: this member stays in the cluster of its data");
+        config.bootstrap = Bootstrap::None;
+        found = bootstrap::existing_identity(config, &data);
+    }
     let (identity, removed) = match (replaced_identity(&found), found) {
         (Some(corrupt), _) if checks_removal => (None, Some(corrupt)),
         (_, Ok(Some(old))) if checks_removal && auto_join::was_removed(dialer, config, &old).await => {

@@ -8,12 +8,14 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::exit::NodeError;
-use crate::config::{Config, PortTls};
+use crate::config::{Config, PortAddr, PortTls, TlsMode};
 use crate::platform::{Listener, Transport};
 use crate::server::{PortServer, PortService};
 
 /// Maximum time for connections to close when the node stops.
 const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+type Listeners = Vec<(Listener, TlsMode)>;
 
 /// The server of a port.
 pub struct Port {
@@ -30,13 +32,18 @@ impl Port {
     }
 }
 
-/// Binds `addr` of `option`, and warns if other machines can reach it without authentication.
-pub async fn listen(
-    net: &Transport,
-    addr: &str,
-    option: &'static str,
-    tls: &PortTls,
-) -> Result<Listener, NodeError> {
+/// Binds the addresses of a port.
+pub async fn listen(net: &Transport, addrs: &[PortAddr], tls: &PortTls) -> Result<Listeners, NodeError> {
+    let mut listeners = Vec::new();
+    for at in addrs {
+        listeners.push((bind(net, at, tls).await?, at.tls));
+    }
+    Ok(listeners)
+}
+
+/// Binds an address, and warns if other machines can reach it without authentication.
+async fn bind(net: &Transport, at: &PortAddr, tls: &PortTls) -> Result<Listener, NodeError> {
+    let (addr, option) = (&at.addr, at.option);
     let refused = |source: io::Error| {
         let next = match source.kind() {
             io::ErrorKind::AddrInUse => "stop the process that uses the port, or choose another port",
@@ -50,15 +57,15 @@ pub async fn listen(
         }
     };
     let listener = net.bind(addr).await.map_err(refused)?;
-    let risk = match tls {
-        PortTls::Disabled => "without encryption and authentication",
-        _ if tls.authenticates() => return Ok(listener),
-        PortTls::SelfSigned | PortTls::Files(_) => "without authentication",
+    let risk = match at.tls {
+        TlsMode::Off | TlsMode::Optional => "without encryption and authentication",
+        TlsMode::Required if tls.authenticates() => return Ok(listener),
+        TlsMode::Required => "without authentication",
     };
     for bound in listener.local_addrs().into_iter().filter(is_exposed) {
         tracing::warn!(
             %bound,
-            "{option}: port is reachable from other machines, {risk}; use it only in a trusted network"
+            "--{option}: port is reachable from other machines, {risk}; use it only in a trusted network"
         );
     }
     Ok(listener)
@@ -80,9 +87,14 @@ pub fn check_peer_port(
     }
 }
 
+/// Lists `addrs` for the log.
+pub fn list(addrs: &[PortAddr]) -> String {
+    Vec::from_iter(addrs.iter().map(|at| at.addr.as_str())).join(",")
+}
+
 /// Runs `server` in the background until the port is closed.
-pub fn open_port<S: PortService>(listener: Listener, server: PortServer<S>) -> Port {
+pub fn open_port<S: PortService>(listeners: Listeners, server: PortServer<S>) -> Port {
     let (stop, stopped) = watch::channel(false);
-    let serving = tokio::spawn(server.serve(listener, stopped));
+    let serving = tokio::spawn(server.serve(listeners, stopped));
     Port { serving, stop }
 }

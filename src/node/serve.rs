@@ -1,25 +1,50 @@
 //! Runs a node as a process: options, logging, panics, exit code.
 
+use std::fmt::Display;
+
 use super::{exit, replacement, signals, systemd};
-use crate::config::{Config, LogFormat, Options};
+use crate::config::{Config, EtcdCommand, LogFormat, Options};
 use crate::logging;
 use crate::node::{self, NodeParts};
+use crate::server::ETCD_VERSION;
 
 /// Runs a node with the configuration from `options`, environment and file. Returns the exit code, with which
 /// the caller must end the process immediately.
 ///
 /// `program` is the name in messages. `parts` is called after logging has started.
 pub fn run_process(program: &str, options: Options, parts: impl FnOnce(&Config) -> NodeParts) -> i32 {
-    let config = match options.resolve(|name| std::env::var_os(name)) {
-        Ok(config) => config,
-        Err(error) => {
-            nezha_api::errln!("{program}: {error}");
-            return exit::USAGE;
-        }
+    match options.resolve(|name| std::env::var_os(name)) {
+        Ok(config) => run_configured(program, config, parts),
+        Err(error) => refuse(program, error),
+    }
+}
+
+/// Like [`run_process`], but reads the arguments and variables of this process as those of etcd. `version` is
+/// that of Nezha.
+pub fn run_as_etcd(version: &str, parts: impl FnOnce(&Config) -> NodeParts) -> i32 {
+    let args = Vec::from_iter(std::env::args_os().skip(1));
+    let text = match EtcdCommand::parse(&args, &std::env::vars_os().collect()) {
+        Ok(EtcdCommand::Serve(config)) => return run_configured("etcd", *config, parts),
+        Ok(EtcdCommand::Help(text)) => text,
+        // Installers parse the first line.
+        Ok(EtcdCommand::Version) => format!("etcd Version: {ETCD_VERSION}\nNezha Version: {version}"),
+        Err(error) => return refuse("etcd", error),
     };
+    nezha_api::outln!("{text}");
+    0
+}
+
+fn refuse(program: &str, error: impl Display) -> i32 {
+    nezha_api::errln!("{program}: {error}");
+    exit::USAGE
+}
+
+fn run_configured(program: &str, config: Config, parts: impl FnOnce(&Config) -> NodeParts) -> i32 {
     if let Err(error) = logging::start(&config) {
-        nezha_api::errln!("{program}: --log-level {}: {error}", config.log_level);
-        return exit::USAGE;
+        return refuse(program, format!("--log-level {}: {error}", config.log_level));
+    }
+    for (setting, reason) in &config.etcd.ignored {
+        tracing::warn!(name: logging::UNLIMITED, { setting, reason }, "ignoring a setting of etcd");
     }
     end_on_panic();
     signals::die_with_parent();

@@ -5,7 +5,7 @@ use nezha_transport::{
     AcceptorOptions, AllowedNames, ConnectorOptions, TlsAcceptor, TlsConnector, TlsError, self_signed,
 };
 
-use crate::config::PortTls;
+use crate::config::{Config, PortTls};
 
 /// Returns the acceptor of a port with the address `advertised`; `None` without TLS.
 pub fn acceptor(tls: &PortTls, advertised: &str) -> Result<Option<TlsAcceptor>, TlsError> {
@@ -21,8 +21,9 @@ pub fn acceptor(tls: &PortTls, advertised: &str) -> Result<Option<TlsAcceptor>, 
 }
 
 /// Returns the dialer for the peer ports of other members; `None` without TLS.
-pub fn peer_dialer(tls: &PortTls, peer_port: Option<TlsAcceptor>) -> Result<Option<Dialer>, TlsError> {
-    let options = match tls {
+pub fn peer_dialer(config: &Config, peer_port: Option<TlsAcceptor>) -> Result<Option<Dialer>, TlsError> {
+    let client_cert = config.etcd.peer_client_cert.clone();
+    let options = match &config.peer_tls {
         PortTls::Disabled => return Ok(None),
         PortTls::SelfSigned => ConnectorOptions {
             insecure_skip_verify: true,
@@ -30,7 +31,7 @@ pub fn peer_dialer(tls: &PortTls, peer_port: Option<TlsAcceptor>) -> Result<Opti
         },
         PortTls::Files(options) => ConnectorOptions {
             trusted_ca_file: options.trusted_ca_file.clone(),
-            client_cert: Some((options.cert_file.clone(), options.key_file.clone())),
+            client_cert: client_cert.or(Some((options.cert_file.clone(), options.key_file.clone()))),
             crl_file: options.crl_file.clone(),
             allowed_names: options.allowed_names.clone(),
             insecure_skip_verify: false,
@@ -40,10 +41,11 @@ pub fn peer_dialer(tls: &PortTls, peer_port: Option<TlsAcceptor>) -> Result<Opti
     Ok(peer_port.map(|port| Dialer::tls(connector.watched_by(port))))
 }
 
-/// Returns the same certificate without a check of client certificates.
-pub fn without_client_auth(tls: &PortTls) -> PortTls {
-    match tls {
-        PortTls::Files(options) => PortTls::Files(AcceptorOptions {
+/// Returns TLS of the metrics ports: the certificate of the client port. Under the name `kvd`, monitoring
+/// needs no client certificate.
+pub fn of_metrics(config: &Config) -> PortTls {
+    match &config.client_tls {
+        PortTls::Files(options) if !config.etcd.is_enabled => PortTls::Files(AcceptorOptions {
             trusted_ca_file: None,
             crl_file: None,
             allowed_names: AllowedNames::default(),

@@ -14,6 +14,7 @@ mod memory;
 mod port;
 
 pub use api::Services;
+pub use api::etcd::VERSION as ETCD_VERSION;
 pub use gate::methods::{Ports, ROWS};
 pub use http::ui::StatusPage;
 pub use memory::Accountant;

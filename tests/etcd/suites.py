@@ -4,6 +4,15 @@
 The lists in suites/ name the tests that pass. The run fails if a listed test fails, and also if an unlisted test passes: then add
 it to its list. Without --all, only a random part of the listed end-to-end tests runs. Needs root, because the tests use fixed
 ports, and so each needs its own network namespace.
+
+These tests fail, and are not listed:
+  MaxStreams_ReachLimit       expect that watches of other clients block the JSON gateway; Nezha limits each connection
+  Alarm                       expects NOSPACE at --quota-backend-bytes; in Nezha, the disk is the limit
+  Metrics, CipherSuitesValid  expect the metrics and the version of etcd 3.4.23
+  MissiongLeaderKey           expect the order of JSON fields of etcd 3.4
+  GetFormat                   expects etcd's ids of the cluster and the member
+  Migrate                     needs the v2 API
+  test_cluster                needs a second server on the host node4
 """
 
 import argparse
@@ -86,13 +95,11 @@ def run(*words, **options):
 
 
 @contextlib.contextmanager
-def directory_of_programs(kvd):
+def directory_of_programs():
     """Creates a temporary directory with the programs that the end-to-end tests start: etcd, which is Nezha, and etcdctl."""
     with tempfile.TemporaryDirectory(dir=servers.MEMORY) as directory:
         os.symlink(servers.find_etcd().with_name("etcdctl"), f"{directory}/etcdctl")
-        etcd = pathlib.Path(directory, "etcd")
-        etcd.write_text(f'#!/bin/sh\nexec {sys.executable} -B {HERE}/suites/kvd_with_etcd_flags.py {kvd} "$@"\n')
-        etcd.chmod(0o755)
+        os.symlink(HERE / "suites/etcd", f"{directory}/etcd")
         yield directory
 
 
@@ -147,7 +154,8 @@ def main():
     else:
         names = expected["etcd-e2e"] = random.Random(options.seed).sample(expected["etcd-e2e"], DRAWN)
         print(f"{DRAWN} end-to-end tests, --seed {options.seed}", flush=True)
-    with directory_of_programs(options.kvd.resolve()) as programs:
+    os.environ["KVD"] = str(options.kvd.resolve())
+    with directory_of_programs() as programs:
         with concurrent.futures.ThreadPoolExecutor(WORKERS, initializer=isolate) as workers:
             client = workers.submit(run_client, options.kvd, client_tests, skipped)
             e2e = workers.map(lambda name: run_e2e(e2e_tests, programs, name), names)

@@ -8,6 +8,7 @@
 mod acceptor;
 mod allowed_names;
 mod authority;
+mod cipher_suites;
 mod cluster;
 mod connector;
 mod diagnosis;
@@ -25,13 +26,11 @@ mod handshake_test;
 pub use acceptor::{AcceptorOptions, CertificateWatch, REJECTION_GRACE, TlsAcceptor};
 pub use allowed_names::{AllowedNames, client_name};
 pub use authority::{Authority, IssuedCertificate, is_host, self_signed};
+pub use cipher_suites::CipherPolicy;
 pub use cluster::{ADMIN_NAME, ClusterCertificates, MEMBER_NAME, member_options};
 pub use connector::{ConnectorOptions, TlsConnector};
 pub use error::TlsError;
 pub use http2_stream::Http2Stream;
 pub use progress::{Interceptor, PONG_TIMEOUT, PROGRESS_TIMEOUT, ProgressTimeout, set_socket_options};
 
-/// Returns rustls's crypto provider.
-fn provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
-    std::sync::Arc::new(rustls::crypto::aws_lc_rs::default_provider())
-}
+use cipher_suites::provider;

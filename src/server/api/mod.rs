@@ -121,8 +121,7 @@ impl Services {
             gate.clone(),
             accountant.clone(),
         );
-        let [client_tls, peer_tls] =
-            [&config.client_tls, &config.peer_tls].map(|tls| *tls != PortTls::Disabled);
+        let (client_tls, peer_tls) = (config.advertises_tls, config.peer_tls != PortTls::Disabled);
         Self {
             node: node.clone(),
             watches: Arc::new(WatchHandler::new(
@@ -136,7 +135,7 @@ impl Services {
             backups: BackupHandler::new(kv.clone(), tasks.gc.write_controller().clone()),
             new_waiters: Default::default(),
             cluster: ClusterHandler::new(node.clone(), tasks, raft.clone()),
-            etcd_cluster: EtcdCluster::new(node.clone(), client_tls, peer_tls, raft.clone()),
+            etcd_cluster: EtcdCluster::new(node.clone(), tasks, client_tls, peer_tls, raft.clone()),
             etcd_maintenance: EtcdMaintenance::new(
                 kv.clone(),
                 maintenance.clone(),

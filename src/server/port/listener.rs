@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::{StreamExt, stream};
 use nezha_transport::{REJECTION_GRACE, TlsAcceptor, client_name};
 use prometheus::IntGauge;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -15,8 +16,9 @@ use tokio::time::{sleep, timeout};
 
 use super::connection::{CLOSE_WAIT, PortService, ServedConnection};
 use super::connection_limit::{Activity, Connections};
-use super::limits::{CLIENT_PORT, PortLimits};
+use super::limits::PortLimits;
 use super::{http2, socket};
+use crate::config::TlsMode;
 use crate::metrics::{CONNECTIONS, TLS_HANDSHAKE_FAILURES};
 use crate::platform::{Io, Listener};
 use crate::server::memory::{Accountant, CONNECTION_BYTES, Purpose};
@@ -37,8 +39,8 @@ pub struct PortServer<S> {
     pub limits: PortLimits,
     /// `None`: without TLS.
     pub tls: Option<TlsAcceptor>,
-    /// Whether a port with TLS also serves connections without it.
-    pub allows_plaintext: bool,
+    /// Whether the name in a client certificate identifies no user.
+    pub ignores_certificate_names: bool,
     /// Counts the memory of its connections.
     pub accountant: Arc<Accountant>,
     /// Serves its requests.
@@ -46,22 +48,30 @@ pub struct PortServer<S> {
 }
 
 impl<S: PortService> PortServer<S> {
-    /// Serves the connections of `listener` until `stop` is true. Then rejects new connections, and returns
+    /// Serves the connections of `listeners` until `stop` is true. Then rejects new connections, and returns
     /// when all calls have completed. An error of a connection closes only this connection.
-    pub async fn serve(self, mut listener: Listener, stop: watch::Receiver<bool>) {
+    pub async fn serve(self, listeners: Vec<(Listener, TlsMode)>, stop: watch::Receiver<bool>) {
+        let mut incoming = stream::SelectAll::new();
+        for (listener, mode) in listeners {
+            let next =
+                move |mut listener| async move { Some(((accept(&mut listener).await, mode), listener)) };
+            incoming.push(stream::unfold(listener, next).boxed());
+        }
         let (mut connections, mut stopped) = (Connections::new(self.limits.connections_max), stop.clone());
         loop {
-            let (stream, from) = tokio::select! {
+            let ((stream, from), mode) = tokio::select! {
                 biased;
                 // An error means that the sender was dropped: stop as well.
                 _ = stopped.wait_for(|stop| *stop) => break,
-                accepted = accept(&mut listener) => accepted,
+                Some(accepted) = incoming.next() => accepted,
             };
             let activity = Arc::<Activity>::default();
-            let serving = self.clone().run(stream, from, activity.clone(), stop.clone());
+            let serving = self
+                .clone()
+                .run(stream, from, mode, activity.clone(), stop.clone());
             connections.add(from, activity, serving).await;
         }
-        drop(listener);
+        drop(incoming);
         connections.closed().await;
     }
 
@@ -69,6 +79,7 @@ impl<S: PortService> PortServer<S> {
         self,
         stream: Box<dyn Io>,
         from: SocketAddr,
+        mode: TlsMode,
         activity: Arc<Activity>,
         mut stop: watch::Receiver<bool>,
     ) {
@@ -77,14 +88,9 @@ impl<S: PortService> PortServer<S> {
         let mut certificate_watch = JoinSet::new();
         let opening = async {
             let (stream, name) = self
-                .handshake(stream, from, &mut stop, &mut certificate_watch)
+                .handshake(stream, from, mode, &mut stop, &mut certificate_watch)
                 .await?;
-            Some((
-                socket::open(stream, self.limits.port == CLIENT_PORT.port)
-                    .await
-                    .ok()?,
-                name,
-            ))
+            Some((socket::open(stream, self.limits.port).await.ok()?, name))
         };
         let Ok(Some(((mut socket, state), name))) = timeout(PREFACE_WAIT, opening).await else {
             return tracing::debug!(%from, "closed a connection without a request");
@@ -130,13 +136,15 @@ impl<S: PortService> PortServer<S> {
         &self,
         mut stream: Box<dyn Io>,
         from: SocketAddr,
+        mode: TlsMode,
         stop: &mut watch::Receiver<bool>,
         tasks: &mut JoinSet<()>,
     ) -> Option<(Box<dyn Io>, String)> {
-        let Some(tls) = &self.tls else {
+        if mode == TlsMode::Off {
             return Some((stream, String::new()));
-        };
-        if self.allows_plaintext {
+        }
+        let tls = self.tls.as_ref()?;
+        if mode == TlsMode::Optional {
             let mut peeked = BufReader::with_capacity(1, stream);
             if peeked.fill_buf().await.ok()? != [TLS_FIRST_BYTE] {
                 return Some((Box::new(peeked), String::new()));
@@ -152,8 +160,8 @@ impl<S: PortService> PortServer<S> {
                     let port_stop = std::mem::replace(stop, connection_stop.subscribe());
                     tasks.spawn(stop_connection(rejected, port_stop, connection_stop));
                 }
-                let name = client_name(&stream).unwrap_or_default();
-                return Some((Box::new(stream), name));
+                let name = client_name(&stream).filter(|_| !self.ignores_certificate_names);
+                return Some((Box::new(stream), name.unwrap_or_default()));
             }
             // Checks whether the port is open disconnect without sending data.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}

@@ -5,6 +5,7 @@
 //!            LOCK       held (flock) by the running process
 //!            PEERS      incarnations and starts of the other members (see peers)
 //!            CURRENT    names the live store (see stores)
+//!            member     prevents a start of etcd (see etcd)
 //!            log/  store-<n>/
 //! ```
 
@@ -13,6 +14,7 @@ mod checksummed_file;
 mod data_dir_test;
 pub(crate) mod disk_budget;
 mod error;
+mod etcd;
 mod identity;
 mod lock;
 mod marks_file;
@@ -29,6 +31,7 @@ use nezha_vlog::fs::{Fs, OsFs, create_dir_durable};
 use parking_lot::Mutex;
 
 pub use error::{DataDirError, REPLACE_NODE, io_error};
+pub use etcd::has_etcd_data;
 pub use identity::Identity;
 use identity::IdentityFile;
 use lock::{LOCK, lock};

@@ -27,7 +27,7 @@ use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, h
 
 use super::endpoints::{text, typed};
 use super::gateway::http_status;
-use crate::config::{Config, PortTls};
+use crate::config::{Config, TlsMode};
 use crate::server::api::Services;
 use crate::server::gate::call_context::{Arrival, CallContext, Origin};
 use crate::server::memory::Purpose;
@@ -71,7 +71,7 @@ impl StatusPage {
         Arc::new(Self {
             name: config.name.clone(),
             advertised: config.advertise_client.clone(),
-            accepts_any_host: config.client_tls != PortTls::Disabled && !config.allow_plaintext,
+            accepts_any_host: config.client_addrs.iter().all(|at| at.tls == TlsMode::Required),
             viewers: Viewers::new(services.clone()),
             collector: Collector::start(services.clone(), dialer),
             prefixes: Prefixes::new(services.kv.clone()),

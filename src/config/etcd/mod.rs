@@ -1,0 +1,144 @@
+//! The configuration of kvd under the name `etcd`. `table.rs` has the meaning of each flag.
+
+mod flags;
+mod table;
+mod urls;
+
+#[cfg(test)]
+mod etcd_test;
+
+use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
+
+use nezha_transport::CipherPolicy;
+
+use super::addresses::items;
+use super::error::ConfigError;
+use super::etcd_settings::EtcdSettings;
+use super::options::Config;
+use super::sources::Options;
+use flags::{Environment, Flags};
+use table::Rule;
+
+/// The meaning of a command line of etcd.
+#[derive(Debug)]
+pub enum EtcdCommand {
+    /// Print this text.
+    Help(String),
+    /// Print the version.
+    Version,
+    /// Run a node.
+    Serve(Box<Config>),
+}
+
+impl EtcdCommand {
+    /// Reads the arguments after the name of the program, the variables, and the file that they name.
+    pub fn parse(args: &[OsString], env: &Environment) -> Result<Self, ConfigError> {
+        let flags = Flags::from_args(args)?;
+        Ok(if flags.is_on("help") || flags.is_on("h") {
+            Self::Help(table::help())
+        } else if flags.is_on("version") {
+            Self::Version
+        } else {
+            Self::Serve(Box::new(translate(flags.merge(env)?, env)?))
+        })
+    }
+}
+
+fn translate(mut flags: Flags, env: &Environment) -> Result<Config, ConfigError> {
+    let data_dir = format!("{}.etcd", flags.get("name").unwrap_or_default());
+    let mut options = Options::from([("data-dir", data_dir)]);
+    let (client_addrs, advertises_tls) = urls::clients(&mut flags, &mut options)?;
+    let peer_addrs = urls::peers(&mut flags, &mut options)?;
+    // Only the URLs decide on TLS.
+    options.set("allow-plaintext", "false");
+    ignore_unused_values(&mut flags);
+    for flag in table::all() {
+        let Some(value) = flags.get(flag.name) else {
+            continue;
+        };
+        match flag.rule {
+            Rule::Same => options.set(flag.name, value),
+            Rule::Converted(option, convert) => {
+                options.set(option, convert(value).ok_or_else(|| invalid(flag.name, value))?);
+            }
+            Rule::Custom => {}
+            Rule::Ignored(reason) => flags.ignore(flag.name, reason),
+            Rule::Refused(is_harmless, _) if is_harmless(value) => {
+                flags.ignore(flag.name, "Nezha needs no flag for this")
+            }
+            Rule::Refused(_, reason) => {
+                return Err(ConfigError::invalid(
+                    flag.name,
+                    value,
+                    format!("refused: {reason}"),
+                ));
+            }
+        }
+    }
+    let etcd = EtcdSettings {
+        is_enabled: true,
+        ciphers: cipher_policy(&flags)?,
+        peer_client_cert: peer_client_cert(&flags)?,
+        streams_max: streams_max(&flags)?,
+        ignores_certificate_names: !flags.is_on("client-cert-auth"),
+        ignored: flags.ignored,
+    };
+    let mut config = options.resolve(|name| env.get(OsStr::new(name)).cloned())?;
+    config.client_addrs = urls::dual_stack(client_addrs);
+    config.peer_addrs = urls::dual_stack(peer_addrs);
+    config.listen_metrics = urls::dual_stack(config.listen_metrics);
+    config.advertises_tls = advertises_tls;
+    config.etcd = etcd;
+    Ok(config)
+}
+
+/// Records the values of supported flags that have no effect.
+fn ignore_unused_values(flags: &mut Flags) {
+    let retention = "auto-compaction-retention";
+    let is_time = |text: &str| text.ends_with(['s', 'm', 'h']);
+    // etcd keeps one revision for each nanosecond, so it never compacts.
+    if flags.get("auto-compaction-mode") == Some("revision") && flags.get(retention).is_some_and(is_time) {
+        flags.ignore(retention, "the mode revision needs a number");
+    }
+    if flags.get("auth-token").is_some_and(|text| text.contains("-key=")) {
+        let reason = "the cluster signs tokens with its own key";
+        flags.ignored.push(("keys of --auth-token".to_owned(), reason));
+    }
+}
+
+fn peer_client_cert(flags: &Flags) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
+    let (cert, key) = ("peer-client-cert-file", "peer-client-key-file");
+    match (flags.get(cert), flags.get(key)) {
+        (Some(file), None) => Err(ConfigError::invalid(cert, file, format!("needs --{key}"))),
+        (None, Some(file)) => Err(ConfigError::invalid(key, file, format!("needs --{cert}"))),
+        (cert, key) => Ok(cert.map(PathBuf::from).zip(key.map(PathBuf::from))),
+    }
+}
+
+fn invalid(flag: &'static str, value: &str) -> ConfigError {
+    ConfigError::invalid(flag, value, "invalid value; see the documentation of etcd")
+}
+
+fn streams_max(flags: &Flags) -> Result<Option<u32>, ConfigError> {
+    let flag = "max-concurrent-streams";
+    let text = flags.get(flag).unwrap_or("0");
+    let streams = text.parse().map_err(|_| invalid(flag, text))?;
+    Ok((streams > 0).then_some(streams))
+}
+
+fn cipher_policy(flags: &Flags) -> Result<CipherPolicy, ConfigError> {
+    let is_tls13 = |flag, default| match flags.get(flag).unwrap_or(default) {
+        "TLS1.2" => Ok(false),
+        "TLS1.3" => Ok(true),
+        other => Err(ConfigError::invalid(flag, other, "must be TLS1.2 or TLS1.3")),
+    };
+    let tls12_suites = match flags.get("cipher-suites") {
+        _ if is_tls13("tls-min-version", "TLS1.2")? => Some(Vec::new()),
+        list => list.map(|list| items(list).map(str::to_owned).collect()),
+    };
+    Ok(CipherPolicy {
+        tls12_suites,
+        forbids_tls13: !is_tls13("tls-max-version", "TLS1.3")?,
+    })
+}
