@@ -12,7 +12,6 @@ These tests fail, and are not listed:
   MissiongLeaderKey           expect the order of JSON fields of etcd 3.4
   GetFormat                   expects etcd's ids of the cluster and the member
   Migrate                     needs the v2 API
-  test_cluster                needs a second server on the host node4
 """
 
 import argparse
