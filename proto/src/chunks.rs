@@ -74,6 +74,17 @@ impl ChunkEncoder {
         chunks
     }
 
+    /// Like [`Self::finish_message`], but the gRPC message has all this in its only field, with this number.
+    pub fn finish_nested_message(self, number: u32, message: &impl Message) -> Vec<Bytes> {
+        let (mut head, mut chunks) = (Vec::new(), self.finish());
+        let len = message.encoded_len() + chunks.iter().map(Bytes::len).sum::<usize>();
+        start_message(field_len(len), &mut head);
+        start_field(number, len, &mut head);
+        message.encode_raw(&mut head);
+        chunks.insert(0, head.into());
+        chunks
+    }
+
     /// Appends the bytes of `start` and `message`, which have `len` bytes together.
     fn append(&mut self, message: impl EncodeChunks, len: usize, start: impl FnOnce(&mut Vec<u8>)) {
         if len <= self.copied_bytes_max {

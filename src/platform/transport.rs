@@ -1,15 +1,23 @@
 use std::collections::HashSet;
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::FileTypeExt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
 use nezha_api::client::Dialer;
 use nezha_transport::set_socket_options;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, lookup_host};
+use tokio::net::{TcpListener, UnixListener, UnixStream, lookup_host};
+
+use crate::config::UNIX_PREFIX;
+
+/// Numbers the clients of Unix sockets, which have no address. Limits and logs treat them as ports of the
+/// host 0.0.0.0.
+static UNIX_CLIENTS: AtomicU16 = AtomicU16::new(1);
 
 /// Ports of a simulated network.
 pub trait SimulatedNetwork: Send + Sync {
@@ -46,16 +54,30 @@ impl Transport {
         Transport { dialer, ports }
     }
 
-    /// Listens on `addr` (`host:port`). If the host has several addresses, listens on each one that this
-    /// machine has.
+    /// Listens on `addr` (`host:port` or `unix:path`). If the host has several addresses, listens on each one
+    /// that this machine has.
     ///
     /// Errors: from the operating system.
     pub async fn bind(&self, addr: &str) -> io::Result<Listener> {
         Ok(match &self.ports {
-            None => Listener::Tcp(bind_all(addr).await?),
+            None => match addr.strip_prefix(UNIX_PREFIX) {
+                Some(path) => Listener::Unix(bind_unix(path).await?),
+                None => Listener::Tcp(bind_all(addr).await?),
+            },
             Some(ports) => Listener::Simulated(ports.bind(addr.to_owned()).await?),
         })
     }
+}
+
+/// Replaces the socket of a process that has ended, but neither a socket in use nor another file.
+async fn bind_unix(path: &str) -> io::Result<UnixListener> {
+    if std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket())
+        && let Err(error) = UnixStream::connect(path).await
+        && error.kind() == io::ErrorKind::ConnectionRefused
+    {
+        std::fs::remove_file(path)?;
+    }
+    UnixListener::bind(path)
 }
 
 async fn bind_all(addr: &str) -> io::Result<Vec<TcpListener>> {
@@ -89,16 +111,18 @@ async fn bind_all(addr: &str) -> io::Result<Vec<TcpListener>> {
 pub enum Listener {
     /// TCP, with a socket for each address.
     Tcp(Vec<TcpListener>),
+    /// A Unix socket.
+    Unix(UnixListener),
     /// A simulated network.
     Simulated(Box<dyn Accept>),
 }
 
 impl Listener {
-    /// Returns the local addresses; none in a simulation.
+    /// Returns the local addresses of TCP.
     pub fn local_addrs(&self) -> Vec<SocketAddr> {
         match self {
             Listener::Tcp(listeners) => listeners.iter().filter_map(|one| one.local_addr().ok()).collect(),
-            Listener::Simulated(_) => Vec::new(),
+            Listener::Unix(_) | Listener::Simulated(_) => Vec::new(),
         }
     }
 
@@ -113,6 +137,11 @@ impl Listener {
                 let (stream, from) = accepted.await?;
                 set_socket_options(&stream)?;
                 Ok((Box::new(stream), from))
+            }
+            Listener::Unix(listener) => {
+                let (stream, _) = listener.accept().await?;
+                let number = UNIX_CLIENTS.fetch_add(1, Ordering::Relaxed);
+                Ok((Box::new(stream), (Ipv4Addr::UNSPECIFIED, number).into()))
             }
             Listener::Simulated(listener) => poll_fn(|cx| listener.poll_accept(cx)).await,
         }

@@ -74,6 +74,14 @@ DIFFERENCES = [
         positive,
     ),
     Difference(
+        "`downgradeInfo` in Status",
+        "not in version 3.5",
+        "present and empty",
+        "Later versions of etcd have this field.",
+        r"\.downgradeInfo",
+        lambda _, nezha: nezha == {},
+    ),
+    Difference(
         "`hash`",
         "hash of its bbolt file",
         "hash of keys, values and history",

@@ -27,6 +27,7 @@ mod api {
     mod pipeline;
     pub(crate) mod reads;
     mod scans;
+    mod unix_sockets;
     mod watch_clients;
     pub(crate) mod watches;
 }
@@ -37,6 +38,7 @@ mod backup;
 
 /// Gc, limits on disk space, and full disks.
 mod disk_space {
+    mod defrag;
     mod gc;
     mod gc_raft;
     mod history_space;
@@ -76,6 +78,7 @@ mod limits {
     mod large_ranges;
     mod large_values;
     mod range_memory;
+    mod range_streams;
     mod slow_clients;
     mod slow_network;
 }
@@ -98,6 +101,7 @@ mod operations {
     mod certs;
     mod cli;
     mod clients;
+    mod etcd_mixin;
     mod local;
     pub(crate) mod monitoring;
     mod permissions;

@@ -63,6 +63,7 @@ pub static REQUESTS: &[Request] = &[
     write("/etcdserverpb.KV/Put", "value", r#"{"key":"<neighbour/key>","value":"<200000>","prev_kv":true}"#),
     read("/etcdserverpb.KV/Range", "value", r#"{"key":"<large/0>"}"#),
     read("/etcdserverpb.KV/Range", "range", r#"{"key":"<large/>","range_end":"<large0>"}"#),
+    read("/etcdserverpb.KV/RangeStream", "range", r#"{"key":"<large/>","range_end":"<large0>"}"#),
     write("/etcdserverpb.KV/DeleteRange", "", r#"{"key":"<neighbour/absent>"}"#),
     read("/etcdserverpb.KV/Txn", "range",
         r#"{"success":[{"request_range":{"key":"<large/>","range_end":"<large0>"}}]}"#),
@@ -74,7 +75,7 @@ pub static REQUESTS: &[Request] = &[
         r#"{"create_request":{"key":"<a>","range_end":"<z>","start_revision":1,"prev_kv":true}}"#),
 
     write("/etcdserverpb.KV/Compact", "", r#"{"revision":1000000000000}"#),
-    write("/nezha.v1.HistoryService/BumpRevision", "", r#"{"revision":1}"#),
+    write("/nezha.v1.ImportService/Import", "", r#"{"id":1,"step":"IMPORT_STEP_COPY"}"#),
     read("/nezha.v1.HistoryService/Versions", "", r#"{"key":"<large/0>"}"#),
     read("/nezha.v1.HistoryService/RevisionAt", "", r#"{"time_ms":4000000000000}"#),
 
@@ -103,6 +104,10 @@ pub static REQUESTS: &[Request] = &[
     read("/nezha.v1.ClusterService/MemberRemove", "", r#"{"name":"absent"}"#),
     read("/nezha.v1.ClusterService/LeaderTransfer", "", r#"{"name":"absent"}"#),
     read("/nezha.peer.v1.JoinService/Join", "", UNDECODABLE),
+    read("/etcdserverpb.Cluster/MemberAdd", "", EMPTY),
+    read("/etcdserverpb.Cluster/MemberRemove", "", EMPTY),
+    read("/etcdserverpb.Cluster/MemberUpdate", "", EMPTY),
+    read("/etcdserverpb.Cluster/MemberPromote", "", EMPTY),
     read("/etcdserverpb.Cluster/MemberList", "", r#"{"linearizable":true}"#),
 
     read("/nezha.v1.MaintenanceService/Status", "", EMPTY),
@@ -127,6 +132,7 @@ pub static REQUESTS: &[Request] = &[
     read("/etcdserverpb.Maintenance/Defragment", "", EMPTY),
     read("/etcdserverpb.Maintenance/Hash", "", EMPTY),
     read("/etcdserverpb.Maintenance/HashKV", "", EMPTY),
+    read("/etcdserverpb.Maintenance/Snapshot", "", EMPTY),
     read("/etcdserverpb.Maintenance/MoveLeader", "", r#"{"targetID":404}"#),
 
     read("/etcdserverpb.Auth/Authenticate", "", r#"{"name":"absent","password":"a password"}"#),

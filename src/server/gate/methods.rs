@@ -15,6 +15,9 @@ use Size::{Pipeline, Small, SmallStream, Txn, Value, WatchStream};
 /// sender.
 pub const RAFT_SERVICE: &str = "/nezha.peer.v1.PeerService/";
 
+/// Prefix of the calls of the etcd API that list and change members.
+pub const ETCD_CLUSTER_SERVICE: &str = "/etcdserverpb.Cluster/";
+
 /// Expands to its first argument.
 macro_rules! first {
     ($first:expr $(, $default:expr)?) => {
@@ -67,6 +70,9 @@ methods! {
         |_| LeaderWrite, shared if |put| !put.prev_kv;
     RANGE(etcd::RangeRequest): ["/etcdserverpb.KV/Range", "/nezha.v1.TxnService/Range"] json ["kv/range"],
         Client, Small, |range| vec![Need::read(&range.key, &range.range_end)], |_| Local;
+    // As in etcd, the JSON gateway does not have it.
+    RANGE_STREAM(etcd::RangeRequest): ["/etcdserverpb.KV/RangeStream"],
+        Client, Small, |range| vec![Need::read(&range.key, &range.range_end)], |_| Local;
     DELETE_RANGE(etcd::DeleteRangeRequest):
         ["/etcdserverpb.KV/DeleteRange", "/nezha.v1.TxnService/DeleteRange"] json ["kv/deleterange"],
         Both, Small, Need::delete, |_| LeaderWrite, shared if |delete| !delete.prev_kv;
@@ -77,8 +83,6 @@ methods! {
 
     COMPACT(etcd::CompactionRequest):
         ["/etcdserverpb.KV/Compact", "/nezha.v1.HistoryService/Compact"] json ["kv/compaction"],
-        Both, Small, root, |_| LeaderWrite;
-    BUMP_REVISION(v1::BumpRevisionRequest): ["/nezha.v1.HistoryService/BumpRevision"],
         Both, Small, root, |_| LeaderWrite;
     VERSIONS(v1::VersionsRequest): ["/nezha.v1.HistoryService/Versions"],
         Client, Small, |versions| read_key(&versions.key), |_| Local;
@@ -94,6 +98,8 @@ methods! {
         Client, Small, root, |_| Local;
     RECORD_BACKUP(v1::RecordBackupRequest): ["/nezha.v1.BackupService/RecordBackup"],
         Both, Small, root, |_| LeaderWrite;
+    IMPORT(v1::ImportRequest): ["/nezha.v1.ImportService/Import"],
+        Both, Txn, root, |_| LeaderWrite;
 
     LEASE_GRANT(etcd::LeaseGrantRequest):
         ["/etcdserverpb.Lease/LeaseGrant", "/nezha.v1.LeaseService/Grant"] json ["lease/grant"],
@@ -154,6 +160,18 @@ methods! {
     ETCD_MEMBER_LIST(etcd::MemberListRequest):
         ["/etcdserverpb.Cluster/MemberList"] json ["cluster/member/list"],
         Both, Small, any_user, |list| if list.linearizable { LeaderRead } else { Local };
+    ETCD_MEMBER_ADD(etcd::MemberAddRequest):
+        ["/etcdserverpb.Cluster/MemberAdd"] json ["cluster/member/add"],
+        Both, Small, root, |_| LeaderWrite;
+    ETCD_MEMBER_REMOVE(etcd::MemberRemoveRequest):
+        ["/etcdserverpb.Cluster/MemberRemove"] json ["cluster/member/remove"],
+        Both, Small, root, |_| LeaderWrite;
+    ETCD_MEMBER_UPDATE(etcd::MemberUpdateRequest):
+        ["/etcdserverpb.Cluster/MemberUpdate"] json ["cluster/member/update"],
+        Both, Small, root, |_| LeaderWrite;
+    ETCD_MEMBER_PROMOTE(etcd::MemberPromoteRequest):
+        ["/etcdserverpb.Cluster/MemberPromote"] json ["cluster/member/promote"],
+        Both, Small, root, |_| LeaderWrite;
 
     // Members request STATUS, GC_STATUS, HASH and SCRUB from each other.
     STATUS(v1::StatusRequest): ["/nezha.v1.MaintenanceService/Status"],
@@ -189,6 +207,8 @@ methods! {
     ETCD_HASH(etcd::HashRequest): ["/etcdserverpb.Maintenance/Hash"] json ["maintenance/hash"],
         Client, Small, root, |_| Local;
     HASH_KV(etcd::HashKvRequest): ["/etcdserverpb.Maintenance/HashKV"] json ["maintenance/hashkv"],
+        Client, Small, root, |_| Local;
+    SNAPSHOT(etcd::SnapshotRequest): ["/etcdserverpb.Maintenance/Snapshot"] json ["maintenance/snapshot"],
         Client, Small, root, |_| Local;
     MOVE_LEADER(etcd::MoveLeaderRequest):
         ["/etcdserverpb.Maintenance/MoveLeader"] json ["maintenance/transfer-leadership"],

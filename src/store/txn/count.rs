@@ -52,7 +52,7 @@ pub(super) fn page_keys(request: &RangeRequest) -> Option<u64> {
 
 impl CountCache {
     /// Returns the number of keys in the range of `request` at `revision`, which is not compacted. Blocking.
-    pub(super) fn count(
+    pub fn count(
         &self,
         request: &RangeRequest,
         revision: u64,

@@ -31,12 +31,17 @@ async fn call<A: Message + Default + 'static>(
 
 /// Whether each member serves an empty request itself.
 fn is_local(path: &str) -> bool {
-    let services = ["Maintenance", "PipelineService", "etcdserverpb.Cluster"];
+    let services = [
+        "Maintenance",
+        "PipelineService",
+        "etcdserverpb.Cluster/MemberList",
+    ];
     let reads = [
         "/Get",
         "/Scan",
         "/ListChildren",
         "/Range",
+        "/RangeStream",
         "/Txn",
         "/Versions",
         "/RevisionAt",

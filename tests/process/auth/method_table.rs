@@ -39,12 +39,16 @@ const NOT_LEADER: &str = r#"{"leader":{"key":"<a/absent>","rev":1}}"#;
 #[rustfmt::skip]
 const REJECTED: &[Case] = &[
     ("KV/Compact", ROOT, r#"{"revision":1000000000}"#),
-    ("HistoryService/BumpRevision", ROOT, r#"{"revision":1}"#),
+    ("ImportService/Import", ROOT, r#"{"id":1,"step":"IMPORT_STEP_COPY"}"#),
     ("Election/Proclaim", READ_WRITE, NOT_LEADER),
     ("ClusterService/MemberAdd", ROOT, ABSENT),
     ("ClusterService/MemberPromote", ROOT, ABSENT),
     ("ClusterService/MemberUpdate", ROOT, ABSENT),
     ("ClusterService/MemberRemove", ROOT, ABSENT),
+    ("Cluster/MemberAdd", ROOT, "{}"),
+    ("Cluster/MemberRemove", ROOT, "{}"),
+    ("Cluster/MemberUpdate", ROOT, "{}"),
+    ("Cluster/MemberPromote", ROOT, "{}"),
     ("ClusterService/LeaderTransfer", ROOT, ABSENT),
     ("Maintenance/MoveLeader", ROOT, r#"{"targetID":404}"#),
     ("MaintenanceService/Purge", ROOT, r#"{"log_index":1}"#),
@@ -68,6 +72,7 @@ const VALID: &[Case] = &[
     ("KV/Put", WRITE, KEY),
     ("KV/Put", READ_WRITE, r#"{"key":"<a/key>","prev_kv":true}"#),
     ("KV/Range", READ, KEY),
+    ("KV/RangeStream", READ, r#"{"key":"<a/>","range_end":"<a0>"}"#),
     ("KV/DeleteRange", WRITE, KEY),
     ("KV/Txn", READ, r#"{"compare":[{"key":"<a/key>","version":1}]}"#),
     ("KV/Txn", WRITE, r#"{"success":[{"request_put":{"key":"<a/key>"}}]}"#),
@@ -107,6 +112,7 @@ const VALID: &[Case] = &[
     ("Maintenance/Defragment", ROOT, "{}"),
     ("Maintenance/Hash", ROOT, "{}"),
     ("Maintenance/HashKV", ROOT, "{}"),
+    ("Maintenance/Snapshot", ROOT, "{}"),
     ("BackupService/GetPosition", USERS, "{}"),
     ("BackupService/RecordBackup", ROOT, "{}"),
 

@@ -115,6 +115,8 @@ fn mistake_13_other_streams_end_with_their_permission() {
             .start("KvService/Scan", json!({"prefix": "<a/large/>"}))
             .await
             .unwrap();
+        let large = json!({"key": "<a/large/>", "range_end": "<a/large0>"});
+        let mut range = slow.start("KV/RangeStream", large).await.unwrap();
         root.grant_lease(1).await;
         alice.grant_lease(2).await;
         root.ok("Lock/Lock", json!({"name": "<a/lock>", "lease": 1}))
@@ -141,6 +143,11 @@ fn mistake_13_other_streams_end_with_their_permission() {
         while let Ok(chunk) = scan.receive().await {
             assert!(chunk["done"].is_null(), "the scan has returned all rows");
         }
+        let mut message = range.receive().await;
+        while message.is_ok() {
+            message = range.receive().await;
+        }
+        assert_eq!(verdict(&message), DENIED);
     });
 }
 

@@ -33,19 +33,19 @@ use crate::harness::membership::wait_logged;
 use crate::harness::random::value_of;
 use crate::integrity::corruption::{find, log_files};
 
-fn client(conn: &Conn) -> KvClient<Channel> {
+pub fn client(conn: &Conn) -> KvClient<Channel> {
     KvClient::new(conn.channel()).max_decoding_message_size(usize::MAX)
 }
 
-fn key(number: usize) -> Bytes {
+pub fn key(number: usize) -> Bytes {
     format!("k{number:05}").into()
 }
 
-fn value(number: usize, len: usize) -> Bytes {
+pub fn value(number: usize, len: usize) -> Bytes {
     value_of(1, &key(number), len).into()
 }
 
-fn all_keys() -> RangeRequest {
+pub fn all_keys() -> RangeRequest {
     RangeRequest {
         key: "k".into(),
         range_end: "l".into(),
@@ -62,7 +62,7 @@ pub fn txn_of(operations: impl IntoIterator<Item = Operation>) -> TxnRequest {
 }
 
 /// Writes `keys` keys. `len` returns the length of the value for each number.
-async fn fill(conn: &Conn, keys: usize, len: impl Fn(usize) -> usize) {
+pub async fn fill(conn: &Conn, keys: usize, len: impl Fn(usize) -> usize) {
     for first in (0..keys).step_by(100) {
         let puts = (first..keys.min(first + 100)).map(|number| {
             Operation::RequestPut(PutRequest {

@@ -1,9 +1,13 @@
 //! Errors with the codes and texts of etcd, which its clients compare.
 
+use http_body::Frame;
+use http_body_util::BodyExt;
 use nezha_api::errors::{ApiError, Reason};
 use tonic::body::Body;
 use tonic::codegen::http::Response;
 use tonic::{Code, Status};
+
+use crate::server::memory::response_writer::trailers;
 
 /// Converts the error in the response to a gRPC call.
 pub fn convert_error(response: Response<Body>) -> Response<Body> {
@@ -11,6 +15,15 @@ pub fn convert_error(response: Response<Body>) -> Response<Body> {
         Some(status) if status.code() != Code::Ok => convert(status).into_http(),
         _ => response,
     }
+}
+
+/// Converts the error at the end of a streamed response.
+pub fn convert_trailers(body: Body) -> Body {
+    Body::new(body.map_frame(|frame: Frame<_>| {
+        let status = frame.trailers_ref().and_then(Status::from_header_map);
+        let converted = status.and_then(|status| trailers(&convert(status)).ok());
+        converted.unwrap_or(frame)
+    }))
 }
 
 /// Converts an error of the common core. Other errors remain as they are.
@@ -30,6 +43,10 @@ pub fn convert(status: Status) -> Status {
         | Reason::InvalidAuthState => (status.code(), auth_text),
         Reason::NotLeader | Reason::NoLeader => (Code::Unavailable, "no leader"),
         Reason::OutcomeUnknown | Reason::TimedOut => (Code::Unavailable, "request timed out"),
+        Reason::ScanExpired => (
+            Code::Unavailable,
+            "range stream not received within its deadline or --scan-lifetime; retry, or use `limit`",
+        ),
         Reason::Stopping => (Code::Unavailable, "server stopped"),
         Reason::Overloaded => (Code::ResourceExhausted, "too many requests"),
         Reason::WriteStalled | Reason::NoSpace => (Code::ResourceExhausted, "mvcc: database space exceeded"),

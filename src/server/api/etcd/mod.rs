@@ -1,4 +1,4 @@
-//! The parts of the etcd v3 API that differ from `nezha.v1`: error texts, member list and maintenance calls.
+//! The parts of the etcd v3 API that differ from `nezha.v1`: error texts, members and maintenance calls.
 //!
 //! Keys and leases have the same messages in both APIs, so `server/api/txn/` and `server/api/lease.rs` serve
 //! both.
@@ -8,7 +8,7 @@ pub mod errors;
 mod maintenance;
 
 pub use cluster::EtcdCluster;
-pub use errors::{convert, convert_error};
+pub use errors::{convert, convert_error, convert_trailers};
 pub use maintenance::EtcdMaintenance;
 
 /// Version of etcd that Nezha reports. Clients decide by it which calls they make: from 3.5.13 on, the

@@ -3,7 +3,9 @@
 
 mod children;
 mod history;
+mod import;
 mod index_lookups;
+mod range_stream;
 mod read;
 mod scan;
 pub mod validate;
@@ -137,9 +139,12 @@ impl KvHandler {
         call.deadline.min(Instant::now() + self.limits.admission_timeout)
     }
 
-    /// Returns why a put would fail now: a write stall or an alarm. A lack of space comes first, because
-    /// health checks report corruption separately.
+    /// Returns why a put would fail now: an import, a write stall or an alarm. A lack of space precedes
+    /// corruption, because health checks report corruption separately.
     pub fn write_error(&self) -> Option<Status> {
+        if let Err(status) = self.node.check_not_importing() {
+            return Some(status);
+        }
         if let Some(cause) = self.write_controller.write_stall_cause() {
             return Some(self.no_space(cause));
         }

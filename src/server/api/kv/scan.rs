@@ -1,4 +1,5 @@
-//! Scans. Each has a blocking thread that reads one SuperVersion, with flow control by the client.
+//! Scans, also for etcd's `RangeStream`. Each has a blocking thread that reads one SuperVersion, with flow
+//! control by the client.
 //!
 //! A [`ValueReader`] reads values ahead, but none beyond the limits of the request. Scans of keys read no
 //! values.
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use nezha_api::errors;
+use nezha_api::etcd::RangeRequest;
 use nezha_api::v1::{ResponseHeader, Row, ScanRequest, ScanResponse};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -21,6 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::range_stream::RangeStream;
 use super::read::metadata;
 use super::{KvHandler, validate};
 use crate::server::gate::call_context::CallContext;
@@ -30,8 +33,8 @@ use crate::server::memory::response_writer::grpc_body;
 use crate::server::memory::{Account, Permit, Purpose};
 use nezha_api::chunks::{COPIED_BYTES_MAX, ChunkEncoder};
 use nezha_store::history::HistoryReader;
-use nezha_store::index::{IndexEntry, IndexError, ScanRange};
-use nezha_store::txn::check_revision;
+use nezha_store::index::{IndexEntry, IndexError, IndexView, ScanRange};
+use nezha_store::txn::{CountCache, RangeError, check_revision, key_range};
 use nezha_store::{StoreError, SuperVersion, ValueReader};
 
 planted!(mod "../../../../jepsen/planted/scan.rs");
@@ -78,6 +81,41 @@ impl KvHandler {
         self.node.read_point(is_stale, &call).await?;
         self.node.check_applied(request.revision)?;
         let slot = call.account.acquire_thread(call.deadline).await?;
+        Ok(self.spawn_scan(range, &request, None, slot, call))
+    }
+
+    /// Starts a scan with the messages of etcd's `RangeStream`, in key order and without filters. The caller
+    /// has waited for the read point, and converts the status at the end of the body.
+    pub async fn range_stream(
+        self: &Arc<Self>,
+        request: RangeRequest,
+        counts: Arc<CountCache>,
+        call: CallContext,
+    ) -> Result<Body, Status> {
+        let range = key_range(&request.key, &request.range_end);
+        let options = ScanRequest {
+            revision: request.revision.cast_unsigned(),
+            limit_rows: request.limit.max(0).cast_unsigned(),
+            keys_only: request.keys_only,
+            ..ScanRequest::default()
+        };
+        self.node.check_applied(options.revision)?;
+        // Kubernetes starts hundreds of calls at once, and its client does not repeat them after OVERLOADED.
+        let (bytes, until) = (call.account.thread_bytes(), Some(call.deadline));
+        let slot = call.account.acquire_until(Purpose::Keys, bytes, until).await?;
+        let range_stream = Some(RangeStream::new(request, counts));
+        Ok(self.spawn_scan(range, &options, range_stream, slot, call))
+    }
+
+    /// Reads `range` with the options of `request`, on the thread that `slot` has reserved.
+    fn spawn_scan(
+        self: &Arc<Self>,
+        range: ScanRange,
+        request: &ScanRequest,
+        range_stream: Option<RangeStream>,
+        slot: Permit,
+        call: CallContext,
+    ) -> Body {
         let expiry = Instant::now() + self.limits.scan_lifetime;
         let deadline = if call.deadline_stated {
             expiry.min(call.deadline)
@@ -90,6 +128,7 @@ impl KvHandler {
         let scan = RunningScan {
             kv: self.clone(),
             account: call.account,
+            range_stream,
             reader: (!request.keys_only).then(|| ValueReader::new(super_version.clone())),
             queue,
             deadline,
@@ -109,7 +148,7 @@ impl KvHandler {
             drop((super_version, slot));
             let _ = ended.send(status);
         });
-        Ok(response_body(chunks, end))
+        response_body(chunks, end)
     }
 }
 
@@ -134,6 +173,8 @@ fn response_body(chunks: mpsc::Receiver<Vec<Part>>, end: oneshot::Receiver<Statu
 struct RunningScan {
     kv: Arc<KvHandler>,
     account: Account,
+    /// `None` for a scan of `nezha.v1`.
+    range_stream: Option<RangeStream>,
     /// Reads the values; `None` for a scan of keys.
     reader: Option<ValueReader>,
     queue: mpsc::Sender<Vec<Part>>,
@@ -198,9 +239,37 @@ impl RunningScan {
                     } else {
                         ControlFlow::Continue(())
                     }
-                })
+                })?;
+            let more = matches!(stop, Some(Stop::More));
+            if let Err(why) = self.summarize(view, revision, more, &is_canceled) {
+                stop = Some(why);
+            }
+            Ok(())
         });
         (visited.flatten(), stop)
+    }
+
+    /// Prepares the last message of a `RangeStream`, from the view that the scan has read at `revision`.
+    fn summarize(
+        &mut self,
+        view: &dyn IndexView,
+        revision: u64,
+        more: bool,
+        is_canceled: &dyn Fn() -> bool,
+    ) -> Result<(), Stop> {
+        let Some(stream) = &mut self.range_stream else {
+            return Ok(());
+        };
+        // Unlike in `nezha.v1`, a read of the past also reports the current revision.
+        stream.set_header(self.kv.node.etcd_header(view.state().revision));
+        if !more {
+            return Ok(());
+        }
+        let counted = stream.count_all(view, revision, is_canceled);
+        counted.map_err(|error| match error {
+            RangeError::Store(error) if !is_canceled() => self.failed(&error),
+            _ => self.expired(),
+        })
     }
 
     fn visit(&mut self, key: Bytes, entry: IndexEntry) -> Result<(), Stop> {
@@ -256,8 +325,12 @@ impl RunningScan {
         if value.len() > COPIED_BYTES_MAX {
             self.shared_bytes = READ_BYTES_MAX;
         }
-        let metadata = Some(metadata(entry));
-        self.rows.field(ROWS_FIELD, Row { key, value, metadata });
+        if let Some(stream) = &mut self.range_stream {
+            stream.add(&mut self.rows, entry.key_value(key, value));
+        } else {
+            let metadata = Some(metadata(entry));
+            self.rows.field(ROWS_FIELD, Row { key, value, metadata });
+        }
         Ok(())
     }
 
@@ -296,15 +369,18 @@ impl RunningScan {
 
     /// Sends the current chunk. Waits for the client until the scan expires.
     fn send(&mut self, done: bool, more: bool) -> Result<(), Stop> {
-        let message = ScanResponse {
-            header: Some(self.header.clone()),
-            rows: Vec::new(),
-            done,
-            more,
-            resume_key: self.last_key.clone(),
+        let rows = std::mem::replace(&mut self.rows, row_encoder());
+        let parts = match &self.range_stream {
+            Some(stream) => stream.message(rows, done),
+            None => rows.finish_message(&ScanResponse {
+                header: Some(self.header.clone()),
+                rows: Vec::new(),
+                done,
+                more,
+                resume_key: self.last_key.clone(),
+            }),
         };
         let shared_bytes = std::mem::take(&mut self.shared_bytes);
-        let parts = std::mem::replace(&mut self.rows, row_encoder()).finish_message(&message);
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let permit = self.account.charge(Purpose::Response, bytes + shared_bytes);
         let chunk = Vec::from_iter(parts.into_iter().map(move |bytes| Part {

@@ -4,9 +4,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
-use nezha_api::etcd::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use nezha_api::etcd::{RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse};
 use nezha_store::SuperVersion;
 use nezha_store::txn::{self, CommandResult, CountCache, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal};
 use tonic::Status;
@@ -15,8 +16,9 @@ use tonic::body::Body;
 use super::response::ResponseSize;
 use super::streamed::{ResponseType, reject_first_retry};
 use super::{ATTEMPTS_MAX, Failure, TxnHandler, unconditional_txn, validate};
+use crate::server::api::etcd;
 use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Account, Admitted, Permit, Purpose, UNCOUNTED_BYTES_MAX};
+use crate::server::memory::{Account, Admitted, Permit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 
 /// First reservation for the keys of a read, in bytes. It grows while they are read.
 const FIRST_BYTES: u64 = 16 << 10;
@@ -84,15 +86,60 @@ impl TxnHandler {
                 self.stream(result, keys, ResponseType::Range, hash, call).await?,
             ));
         }
-        let Admitted(mut txn, permit) = self.txn_response(result, Some(keys), &call).await?;
+        self.range_response(result, keys, &call)
+            .await
+            .map(TxnReply::Whole)
+    }
+
+    /// Serves etcd's `RangeStream`: the response of [`Self::range`] in several messages, of any total size.
+    pub async fn range_stream(
+        self: &Arc<Self>,
+        mut request: RangeRequest,
+        call: CallContext,
+    ) -> Result<TxnReply<RangeStreamResponse>, Status> {
+        validate::range(&request)?;
+        let (order, is_by_key) = (request.sort_order(), request.sort_target() == SortTarget::Key);
+        if order == SortOrder::Descend || order == SortOrder::Ascend && !is_by_key {
+            return Err(Status::unimplemented(
+                "RangeStream does not support custom sort orders",
+            ));
+        }
+        if txn::has_filters(&request) {
+            return Err(Status::unimplemented(
+                "RangeStream does not support revision filters",
+            ));
+        }
+        self.node.read_point(request.serializable, &call).await?;
+        request.revision = request.revision.max(0);
+        if is_by_key && !request.count_only && !request.range_end.is_empty() {
+            let body = self.kv.range_stream(request, self.counts.clone(), call).await?;
+            return Ok(TxnReply::Streamed(etcd::convert_trailers(body)));
+        }
+        // A count and a single key need only one message. etcd accepts a `sort_target` without an order, but
+        // sorts only within each message. With one message, the whole result is sorted.
+        let txn = unconditional_txn([TxnOperation::RequestRange(request)]);
+        let (result, keys) = self.read_keys(txn, &call).await?;
+        let Admitted(range, permit) = self.range_response(result, keys, &call).await?;
+        let range_response = Some(range);
+        Ok(TxnReply::Whole(Admitted(
+            RangeStreamResponse { range_response },
+            permit,
+        )))
+    }
+
+    /// Creates the response to the only range of `result`, in memory. `keys` counts its keys.
+    async fn range_response(
+        self: &Arc<Self>,
+        result: CommandResult,
+        keys: Permit,
+        call: &CallContext,
+    ) -> Reply<RangeResponse> {
+        let Admitted(mut txn, permit) = self.txn_response(result, Some(keys), call).await?;
         let Some(OperationResponse::ResponseRange(only)) = txn.responses.remove(0).response else {
             unreachable!("a response has the type of its operation")
         };
         let header = txn.header;
-        Ok(TxnReply::Whole(Admitted(
-            RangeResponse { header, ..only },
-            permit,
-        )))
+        Ok(Admitted(RangeResponse { header, ..only }, permit))
     }
 
     /// Runs a transaction that only reads. Streams a large response.

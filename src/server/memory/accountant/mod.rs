@@ -307,8 +307,12 @@ impl Account {
         if self.id.is_member() {
             return Ok(self.charge(Purpose::Keys, 0));
         }
-        let bytes = THREAD_BYTES.max(self.accountant().budget / SCAN_THREADS_MAX as u64 * 2);
-        self.acquire(Purpose::Keys, bytes, until).await
+        self.acquire(Purpose::Keys, self.thread_bytes(), until).await
+    }
+
+    /// Returns the reservation for such a thread, in bytes.
+    pub fn thread_bytes(&self) -> u64 {
+        THREAD_BYTES.max(self.accountant().budget / SCAN_THREADS_MAX as u64 * 2)
     }
 
     async fn wait(&self, purpose: Purpose, bytes: u64, until: Option<Instant>) -> Result<Permit, Status> {

@@ -6,7 +6,10 @@ use std::sync::Arc;
 
 use futures::{StreamExt, TryFutureExt, stream};
 use http_body_util::{BodyExt, StreamBody};
-use nezha_api::etcd::{AlarmRequest, AlarmResponse, TxnRequest, TxnResponse};
+use nezha_api::etcd::{
+    AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, TxnRequest, TxnResponse,
+};
+use nezha_api::v1::{ImportRequest, ImportResponse};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
@@ -20,10 +23,10 @@ use crate::server::api::health::HealthHandler;
 use crate::server::api::keep_alive;
 use crate::server::api::lock::LockCall;
 use crate::server::api::pipeline;
-use crate::server::api::txn::{TxnReply, admit_lists};
+use crate::server::api::txn::{TxnReply, admit_list_bytes, admit_lists};
 use crate::server::gate::Gate;
 use crate::server::gate::auth::Authorization;
-use crate::server::gate::call_context::CallContext;
+use crate::server::gate::call_context::{CallContext, Origin};
 use crate::server::gate::methods::{self, Access, Method, Row};
 use crate::server::memory::Reply;
 use crate::server::memory::admission::{BodyKind, MessageLimit};
@@ -61,8 +64,6 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         LIST_CHILDREN => kv.list_children,
         ETCD_PUT => txn.put,
         DELETE_RANGE => txn.delete_range,
-        COMPACT => kv.compact,
-        BUMP_REVISION => kv.bump_revision,
         VERSIONS => kv.versions,
         REVISION_AT => kv.revision_at,
         GET_POSITION => backups.get_position,
@@ -83,6 +84,10 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         LEADER_TRANSFER => cluster.leader_transfer,
         JOIN => cluster.join,
         ETCD_MEMBER_LIST => etcd_cluster.member_list,
+        ETCD_MEMBER_ADD => etcd_cluster.member_add,
+        ETCD_MEMBER_REMOVE => etcd_cluster.member_remove,
+        ETCD_MEMBER_UPDATE => etcd_cluster.member_update,
+        ETCD_MEMBER_PROMOTE => etcd_cluster.member_promote,
         AUTHENTICATE => auth.authenticate,
         AUTH_STATUS => auth.status,
         AUTH_ENABLE => auth.enable,
@@ -139,8 +144,20 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
             )
         })
     });
+    all.add(&methods::RANGE_STREAM, |services, call| {
+        call.unary(|request, call| async move {
+            let handler = |request, call| services.txn.range_stream(request, call);
+            read(&services.gate, &methods::RANGE_STREAM, request, call, handler).await
+        })
+    });
+    all.add(&methods::IMPORT, |services, call| {
+        call.unary(|request, call| import(services, request, call))
+    });
     all.add(&methods::TXN, |services, call| {
         call.unary(|request, call| txn(services, request, call))
+    });
+    all.add(&methods::COMPACT, |services, call| {
+        call.unary(|request, call| compact(services, request, call))
     });
     all.add(&methods::ALARM, |services, call| {
         call.unary(|request, call| alarm(services, request, call))
@@ -150,6 +167,13 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         call.unary(|request, call| async move {
             let handler = |request, call| services.kv.scan(request, call).map_ok(TxnReply::<()>::Streamed);
             read(&services.gate, &methods::SCAN, request, call, handler).await
+        })
+    });
+    all.add(&methods::SNAPSHOT, |services, call| {
+        call.unary(|request, call| async move {
+            let backups = &services.backups;
+            let handler = |_, call| backups.etcd_snapshot(call).map_ok(TxnReply::<()>::Streamed);
+            read(&services.gate, &methods::SNAPSHOT, request, call, handler).await
         })
     });
     all.add(&methods::KEEP_ALIVE_STREAM, |services, call| {
@@ -294,6 +318,30 @@ async fn alarm(services: Arc<Services>, request: AlarmRequest, call: CallContext
     Ok(reply)
 }
 
+/// The leader compacts. As in etcd, `physical` waits only for the member that the client has called.
+async fn compact(
+    services: Arc<Services>,
+    request: CompactionRequest,
+    call: CallContext,
+) -> Reply<CompactionResponse> {
+    let handler = |request, call| services.kv.compact(request, call);
+    let reply = services
+        .gate
+        .serve(&methods::COMPACT, request, call.clone(), handler)
+        .await?;
+    if request.physical && call.origin == Origin::Client {
+        // Without details, which would state that the call has changed nothing.
+        let failed =
+            |status: Status| Status::new(status.code(), format!("compacted, but {}", status.message()));
+        services
+            .maintenance
+            .reclaim(request.revision.max(0).cast_unsigned(), &call)
+            .await
+            .map_err(failed)?;
+    }
+    Ok(reply)
+}
+
 /// The leader runs a transaction that writes. This member runs the others, and may stream their responses.
 async fn txn(
     services: Arc<Services>,
@@ -309,6 +357,25 @@ async fn txn(
     let handler = |request, call| txn.txn(request, call);
     let reply = gate.serve(&methods::TXN, request, call, handler).await;
     reply.map(TxnReply::Whole)
+}
+
+/// Counts the decoded lists of a step of an import, and runs it on the leader.
+async fn import(services: Arc<Services>, request: ImportRequest, call: CallContext) -> Reply<ImportResponse> {
+    let users = request
+        .users
+        .iter()
+        .map(|user| size_of_val(user) + size_of_val(&*user.roles));
+    let roles = request
+        .roles
+        .iter()
+        .map(|role| size_of_val(role) + size_of_val(&*role.permissions));
+    let others = [size_of_val(&*request.keys), size_of_val(&*request.leases)];
+    let _lists = admit_list_bytes(users.chain(roles).chain(others).sum(), &call)?;
+    let handler = |request, call| services.kv.import(request, services.leases.leases_max(), call);
+    services
+        .gate
+        .serve(&methods::IMPORT, request, call, handler)
+        .await
 }
 
 /// Returns the services that all gRPC servers have: `grpc.health.v1` and `grpc.reflection`.
