@@ -1,4 +1,4 @@
-# An image that contains only kvd, kvctl, their shared libraries and CA certificates: no shell, no packages, no root user.
+# An image that contains only kvd, kvctl, their shared libraries and CA certificates: no shell and no packages.
 #
 #   docker build -f deploy/Dockerfile -t nezha .      compiles in the Rust image
 #   deploy/image.sh                                   does the same; if no registry is reachable, it copies binaries that were
@@ -15,9 +15,8 @@ COPY . .
 ARG VERSION=
 RUN NEZHA_VERSION="$VERSION" deploy/root.sh /root-of-image /volume-of-image
 
-FROM scratch
+FROM scratch AS programs
 COPY --from=build /root-of-image /
-COPY --from=build --chown=65532:65532 /volume-of-image /
 
 ARG VERSION=
 ARG REVISION=
@@ -28,9 +27,18 @@ LABEL org.opencontainers.image.title="Nezha" \
       org.opencontainers.image.version="$VERSION" \
       org.opencontainers.image.revision="$REVISION" \
       org.opencontainers.image.created="$CREATED"
+ENV PATH=/usr/local/bin
 
+# With `--target etcd`: replaces the image of etcd. Like that image, it runs as root: kubeadm's static pod
+# names no user, and only root can read its keys and its data directory.
+FROM programs AS etcd
+EXPOSE 2379 2380
+CMD ["etcd"]
+
+FROM programs AS kvd
+COPY --from=build --chown=65532:65532 /volume-of-image /
 USER 65532:65532
-ENV PATH=/usr/local/bin KVD_DATA_DIR=/data KVD_LISTEN_CLIENT=0.0.0.0:7379
+ENV KVD_DATA_DIR=/data KVD_LISTEN_CLIENT=0.0.0.0:7379
 VOLUME /data
 EXPOSE 7379 7380
 # On SIGTERM, kvd rejects new requests, completes those in flight, and transfers leadership.

@@ -1,5 +1,6 @@
 #!/bin/bash
-# Builds the image. Usage: image.sh [TAG]. Default: nezha:dev.
+# Builds the image TAG, and TAG-etcd, which replaces the image of etcd. Usage: image.sh [TAG]. Default:
+# nezha:dev.
 #
 # BASE       Base image of the build stage. A Rust image compiles kvd and kvctl. `debian` copies binaries that
 #            were built on this machine into an image of the same Debian release. Default: the one in
@@ -46,9 +47,13 @@ fi
 revision=$(git describe --always --abbrev=40 --exclude '*' --dirty 2>/dev/null || echo unknown)
 # The time of the commit, so that the same sources give the same image.
 created=$(git show --no-patch --format=%cI 2>/dev/null || echo unknown)
-docker build --file deploy/Dockerfile --tag "$tag" \
-    --build-arg "BASE=$base" --build-arg "VERSION=$version" \
-    --build-arg "REVISION=$revision" --build-arg "CREATED=$created" .
+build() { # stage, tag
+    docker build --file deploy/Dockerfile --target "$1" --tag "$2" \
+        --build-arg "BASE=$base" --build-arg "VERSION=$version" \
+        --build-arg "REVISION=$revision" --build-arg "CREATED=$created" .
+}
+build kvd "$tag"
+build etcd "$tag-etcd"
 # Deletes unnamed images that builds leave behind. Keeps recent images of copied binaries, because the next
 # build reuses them.
 for label in nezha.stage=build org.opencontainers.image.title=Nezha; do

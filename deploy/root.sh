@@ -39,6 +39,8 @@ fi
 for library in $(awk '$2 == "=>" { print $3 } $1 ~ /^\// && NF == 2 { print $1 }' <<<"$loaded" | sort -u); do
     install -D -m 0755 "$(readlink -f "$library")" "$root/$library"
 done
+# Under this name, kvd takes the flags of etcd.
+ln -s kvd "$root/usr/local/bin/etcd"
 for package in libc6 libstdc++6; do install -D -m 0644 -t "$docs/$package" "/usr/share/doc/$package/copyright"; done
 cp -r /usr/share/common-licenses "$root/usr/share/"
 # Backups and restores verify the certificate of an S3 server.
@@ -48,5 +50,7 @@ echo "hosts: files dns" >"$root/etc/nsswitch.conf"
 # Lets tools show the name of the user.
 echo "nezha:x:65532:65532:Nezha:/data:/nologin" >"$root/etc/passwd"
 echo "nezha:x:65532:" >"$root/etc/group"
+# For the temporary file of `kvctl import`.
+install -d -m 1777 "$root/tmp"
 install -d -m 0700 "$volume/data"
 find "$root" -type f -exec ls -l {} +

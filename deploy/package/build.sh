@@ -73,7 +73,7 @@ build_debian_package() (
 
 build_image() {
     BASE=debian BINARIES=$root/usr/bin deploy/image.sh "$tag"
-    docker save "$tag" | gzip >"$output/nezha-$version-image-$architecture.tar.gz"
+    docker save "$tag" "$tag-etcd" | gzip >"$output/nezha-$version-image-$architecture.tar.gz"
 }
 
 rm -f "$output"/{nezha_*.deb,nezha-*.tar.gz,SHA256SUMS}

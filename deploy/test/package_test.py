@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
 """Tests the files that deploy/package/build.sh has written into a folder, on three fresh Debian machines with systemd.
 
-The test runs all commands of docs/operating/production.md. A comment in the first line of each block names its machines.
+The test runs all commands of docs/operating/production.md and upgrades.md. A comment in the first line of each block
+names its machines.
+Then Debian's unit of etcd runs kvd, as docs/operating/install.md describes.
 
 Usage: package_test.py FOLDER
 """
@@ -21,8 +23,18 @@ NAME = "nezha-package"
 HOSTS = ["n1", "n2", "n3"]
 # Time limit of each command and of each wait, in seconds.
 TIMEOUT = 300
-PAGE = [body for _, body, _ in blocks((ROOT / "docs/operating/production.md").read_text())]
+PAGE = [body for name in ("production", "upgrades") for _, body, _ in blocks((ROOT / f"docs/operating/{name}.md").read_text())]
 INSTALL, CERTIFICATES, CONFIGURE, USERS, BACKUP, RESTORE, RESTART = PAGE
+REPLACE_ETCD, RESTORE_ETCD = (body for _, body, _ in blocks((ROOT / "docs/operating/install.md").read_text()))
+ETCD_DEFAULTS = """
+ETCD_LISTEN_PEER_URLS="http://0.0.0.0:2380"
+ETCD_LISTEN_CLIENT_URLS="http://0.0.0.0:2379,unix:///var/lib/etcd/socket"
+ETCD_INITIAL_ADVERTISE_PEER_URLS="http://$HOSTNAME:2380"
+ETCD_ADVERTISE_CLIENT_URLS="http://$HOSTNAME:2379"
+ETCD_INITIAL_CLUSTER="n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380"
+ETCD_INITIAL_CLUSTER_STATE="new"
+ETCD_INITIAL_CLUSTER_TOKEN="package-test"
+"""
 WIPE = "systemctl stop nezha nezha-backup; find /var/lib/nezha -mindepth 1 -delete"
 
 
@@ -74,7 +86,9 @@ def check_files(folder, package, work):
         expect(f"{file.name}: OK", checked)
     run("dpkg-deb", "--raw-extract", package, work / "package")
     run("tar", "--extract", "--strip-components=1", "--file", archive, cwd=work)
-    container = docker("create", docker("load", "--quiet", "--input", image).split()[-1])
+    tag, etcd_tag = sorted(line.split()[-1] for line in docker("load", "--quiet", "--input", image).splitlines())
+    expect("etcd Version", docker("run", "--rm", etcd_tag, "etcd", "--version"))
+    container = docker("create", tag)
     try:
         docker("cp", f"{container}:/usr", work / "image")
     finally:
@@ -176,18 +190,53 @@ def removal():
     expect_data()
 
 
+def etcdctl(host, words):
+    """Repeats a command until it succeeds, and returns its output."""
+    return until(f"etcdctl {words} on {host}", TIMEOUT, lambda: shell(host, f"etcdctl {words} 2>&1"))
+
+
+def unit_of_etcd():
+    install = "apt-get install -y --no-download --reinstall etcd-server etcd-client"
+    in_parallel(f"systemctl stop nezha; {install}; systemctl start etcd; systemctl stop etcd; {REPLACE_ETCD}")
+    expect("failed", shell("n3", "systemctl start etcd || echo failed"))
+    until("kvd refuses the data of etcd", TIMEOUT, lambda: "migration.md" in shell("n3", "journalctl --unit=etcd"))
+    everywhere("mv /var/lib/etcd/default /var/lib/etcd/old")
+    # Debian's file of defaults has only comments, and starts one member.
+    shell("n3", "systemctl start etcd")
+    etcdctl("n3", "put store single")
+    shell("n3", "systemctl stop etcd; rm -r /var/lib/etcd/default")
+
+    in_parallel(f"cat >>/etc/default/etcd <<END{ETCD_DEFAULTS}END\nsystemctl start etcd")
+    etcdctl("n1", "put store nezha")
+    shell("n1", f"{install}; systemctl restart etcd")
+    shell("n2", "systemctl kill --signal=KILL etcd")
+    wait_for("n2", "NRestarts", "1", "etcd")
+    expect("try-restart etcd", shell("n3", "dpkg --install next.deb"))
+    for host in HOSTS:
+        # etcd reports no status to systemd.
+        wait_for(host, "StatusText", "serving", "etcd")
+        expect("nezha", etcdctl(host, "--endpoints=unix:///var/lib/etcd/socket get store"))
+        expect(f"{host}:2379 is healthy", etcdctl("n1", "endpoint health --cluster"))
+
+    expect("is a link to kvd", shell("n3", "! dpkg --remove nezha 2>&1"))
+    shell("n3", f"systemctl stop etcd; {RESTORE_ETCD}")
+    shell("n3", "echo ETCD_DATA_DIR=/var/lib/etcd/old >/etc/default/etcd; systemctl start etcd")
+    expect("store\netcd", etcdctl("n3", "get store"))
+
+
 def main(folder):
     [package] = folder.glob("*.deb")
     try:
         with tempfile.TemporaryDirectory() as work:
             run(MACHINES, "up", NAME, package, check_files(folder, package, pathlib.Path(work)), timeout=4 * TIMEOUT)
-        for step in (installation, single_member_with_etcd, three_members, backup_and_restore, upgrade, failures, removal):
+        steps = [installation, single_member_with_etcd, three_members, backup_and_restore, upgrade, failures, removal]
+        for step in (*steps, unit_of_etcd):
             began = time.monotonic()
             step()
             print(f"{step.__name__}: passed in {time.monotonic() - began:.0f} s", flush=True)
     except Exception:
         for host in HOSTS:
-            print(docker("exec", f"{NAME}-{host}", "journalctl", "--unit=nezha*", "--lines=30", check=False), flush=True)
+            print(docker("exec", f"{NAME}-{host}", "journalctl", "-unezha*", "-uetcd", "--lines=30", check=False), flush=True)
         raise
     finally:
         run(MACHINES, "down", NAME)

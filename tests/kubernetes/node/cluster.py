@@ -16,6 +16,7 @@ NODE = "node"
 ADDRESS, POD_NETWORK, BRIDGE = "10.85.0.1", "10.85.0.0/24", "cni0"
 DOMAIN = "cluster.local"
 STORAGE_CLASS = "standard"
+STATIC_PODS = pathlib.Path("/etc/kubernetes/manifests")
 
 CONTAINERD_CONFIG = """version = 2
 root = "{directory}/containerd"
@@ -46,6 +47,7 @@ KUBELET_CONFIG = {
     "kind": "KubeletConfiguration",
     "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
     "cgroupDriver": "cgroupfs",
+    "staticPodPath": str(STATIC_PODS),
     "failSwapOn": False,
     "clusterDNS": [ADDRESS],
     "clusterDomain": DOMAIN,
@@ -134,6 +136,7 @@ class RealCluster(Cluster):
         shutil.rmtree(archive.parent)
 
     def start_nodes(self):
+        STATIC_PODS.mkdir(parents=True, exist_ok=True)
         config = self.write("kubelet.json", json.dumps(KUBELET_CONFIG | {"cgroupRoot": f"/{os.environ[CGROUP_VARIABLE]}"}))
         identity = {"kubeconfig": self.kubeconfig, "hostname_override": NODE}
         self.spawn("kubelet", "kubelet", identity | {"config": config, "node_ip": ADDRESS})

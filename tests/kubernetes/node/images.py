@@ -3,6 +3,8 @@
 import hashlib
 import io
 import json
+import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -13,14 +15,17 @@ from client import ROOT, expect
 # The images of Nezha have the same programs and different digests. An upgrade changes from the first to the
 # second.
 IMAGE, NEXT_IMAGE = "nezha:dev", "nezha:next"
+# Replaces the image of etcd.
+ETCD_IMAGE = "nezha:dev-etcd"
 # The process of this image holds the namespaces of a pod.
 SANDBOX_IMAGE = "pause:dev"
 
 
-def dockerfile_config():
-    """Returns the user, the environment, the stop signal and the entrypoint of the last stage of deploy/Dockerfile."""
-    stage = (ROOT / "deploy/Dockerfile").read_text().replace("\\\n", " ").rpartition("\nFROM ")[2]
-    config = {"Env": []}
+def dockerfile_config(target):
+    """Returns the user, the environment, the stop signal and the entrypoint of a stage of deploy/Dockerfile."""
+    text = (ROOT / "deploy/Dockerfile").read_text().replace("\\\n", " ")
+    base, stage = re.search(rf"(?ms)^FROM (\S+) AS {target}$(.*?)(?=^FROM |\Z)", text).groups()
+    config = {"Env": []} if base == "scratch" else dockerfile_config(base)
     for line in stage.splitlines():
         instruction, _, argument = line.partition(" ")
         match instruction:
@@ -38,7 +43,7 @@ def dockerfile_config():
 def pack(*entries):
     """Returns a layer with files or directories, each given as a path and its name in the layer."""
     content = io.BytesIO()
-    with tarfile.open(fileobj=content, mode="w", dereference=True) as layer:
+    with tarfile.open(fileobj=content, mode="w") as layer:
         for path, name in entries:
             layer.add(path, name)
     return content.getvalue()
@@ -74,8 +79,8 @@ def build(binaries, directory):
     result = subprocess.run([ROOT / "deploy/root.sh", root, volume, binaries], capture_output=True, text=True, umask=0o022)
     expect(result.returncode == 0, f"deploy/root.sh failed: {result.stderr.strip()}")
     layer = pack((root, "."))
-    nezha = dockerfile_config(), [layer]
+    nezha, etcd = ((dockerfile_config(target), [layer]) for target in ("kvd", "etcd"))
     # sleep needs the C library of the first layer.
-    sandbox = {"Entrypoint": ["/sleep", "infinity"]}, [layer, pack((shutil.which("sleep"), "sleep"))]
-    write_archive(archive, {IMAGE: nezha, NEXT_IMAGE: nezha, SANDBOX_IMAGE: sandbox})
+    sandbox = {"Entrypoint": ["/sleep", "infinity"]}, [layer, pack((os.path.realpath(shutil.which("sleep")), "sleep"))]
+    write_archive(archive, {IMAGE: nezha, NEXT_IMAGE: nezha, ETCD_IMAGE: etcd, SANDBOX_IMAGE: sandbox})
     return archive

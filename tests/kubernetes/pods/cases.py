@@ -12,6 +12,7 @@ from node import s3
 from node.cluster import NODE
 from node.images import NEXT_IMAGE
 from pods.installation import NAMESPACE, is_ready, restarts_of
+from pods.kubeadm import check_static_pod
 
 CASES = {}
 # Seconds for which a case checks that the members do not change. This covers several retries of a pod that
@@ -273,3 +274,9 @@ def both_directions(nezha, random):
             action(nezha, kill_outer_leader)
         store.restart(*store.killed)
         store.wait_ready()
+
+
+@case
+def kubeadm(nezha, _):
+    """kubeadm's static pod of etcd, with only its image replaced, serves an API server and survives SIGKILL."""
+    check_static_pod(nezha.cluster)
