@@ -10,14 +10,13 @@ responses are linearizable. See --help, and `make test ONLY=containers`.
 import argparse
 import contextlib
 import json
-import pathlib
 import random
 import shutil
 import sys
 import time
 
 import hardening
-from engine import ROOT, Attendant, Cluster, Disks, Failed, docker, inspect, out, require, run, until
+from engine import ROOT, Attendant, Cluster, Disks, Failed, docker, inspect, require, run, until
 
 PROJECT, SUBNET = "nezha-test", "10.239.80.0/24"
 DISK_MIB = 1024

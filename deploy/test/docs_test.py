@@ -38,7 +38,12 @@ GROUPS = {
     "pods": ["docs/operating/kubernetes.md"],
 }
 # The second page continues the first one, in the same shell.
-CONTINUED = {"docs/operating/kubernetes.md": "docs/operating/kubernetes-recovery.md"}
+CONTINUED = {
+    "docs/operating/kubernetes.md": "docs/operating/kubernetes-recovery.md",
+    "docs/using/control-plane.md": "docs/migration.md#kubernetes",
+}
+# tests/etcd/operations/round_trip.py runs these sections, together with clients.
+ROUND_TRIP = [f"docs/migration.md#{name}" for name in ("try-it-on-one-machine", "from-etcd-to-nezha", "back-to-etcd", "patroni")]
 # These parts run with their own network. The values are the commands that isolate the shell.
 # docs/using/control-plane.md has this command in its text.
 ISOLATED = {
@@ -132,28 +137,40 @@ class Background:
             self.process.wait(60)
 
 
-def text_of(part):
-    """Returns the text of a file or section, with the settings of this test. Fails if GROUPS omits commands of the file."""
-    file = part.partition("#")[0]
-    text = (ROOT / file).read_text()
-    if file in CONTINUED:
-        text += (ROOT / CONTINUED[file]).read_text()
-    if part not in ISOLATED:
-        for default, own in REPLACEMENTS.items():
-            text = text.replace(default, own)
-    if part == file:
-        return text
-    introduction, *rest = re.split(r"(?m)^## (.*)\n", text)
+def sections_of(file):
+    """Returns the text of each section by FILE#ANCHOR, and that of the introduction by FILE."""
+    introduction, *rest = re.split(r"(?m)^## (.*)\n", (ROOT / file).read_text())
     sections = {f"{file}#{title.lower().replace(' ', '-')}": body for title, body in zip(rest[::2], rest[1::2])}
-    for name, body in {file: introduction, **sections}.items():
-        require(not blocks(body) or any(name in parts for parts in GROUPS.values()), f"no group runs the commands of {name}")
+    return {file: introduction, **sections}
+
+
+def original_text(part):
+    """Returns the text of a file or section. Fails if no test runs the commands of another section of the file."""
+    file = part.partition("#")[0]
+    if part == file:
+        return (ROOT / file).read_text()
+    sections, tested = sections_of(file), [*GROUPS.values(), CONTINUED.values(), ROUND_TRIP]
+    for name, body in sections.items():
+        require(not blocks(body) or any(name in parts for parts in tested), f"no group runs the commands of {name}")
     return sections[part]
 
 
-def run_file(file, text):
+def text_of(part):
+    """Returns the text of a file or section and of its continuation, with the settings of this test."""
+    text = original_text(part)
+    if part in CONTINUED:
+        text += original_text(CONTINUED[part])
+    if part not in ISOLATED:
+        for default, own in REPLACEMENTS.items():
+            text = text.replace(default, own)
+    return text
+
+
+def run_blocks(file, steps, isolation):
+    """Runs blocks in one shell, and prints the downtimes that they measure. `isolation` is None or as in ISOLATED."""
     commands, background = 0, None
     shell = subprocess.Popen(
-        [*ISOLATED.get(file, []), *BASH],
+        [*(isolation or []), *BASH],
         cwd=ROOT,
         env=ENV,
         stdin=subprocess.PIPE,
@@ -165,10 +182,10 @@ def run_file(file, text):
     )
     watchdog = threading.Timer(PATIENCE, os.killpg, [shell.pid, signal.SIGKILL])
     watchdog.start()
-    preamble = PREAMBLE + (ISOLATED_PREAMBLE if file in ISOLATED else "")
+    preamble = PREAMBLE + ("" if isolation is None else ISOLATED_PREAMBLE)
     shell.stdin.write(preamble)
     try:
-        for number, (kind, body, expected) in enumerate(blocks(text)):
+        for number, (kind, body, expected) in enumerate(steps):
             if kind == "sh background":
                 background = Background(body)
                 continue
@@ -189,6 +206,8 @@ def run_file(file, text):
             else:
                 raise Failed(f"{file}: exit code {shell.wait()} of\n{body}{output}")
             expect(output, expected, f"{file}: {body}")
+            for line in re.findall(r"(?m)^downtime .*", output):
+                print(line, flush=True)
             commands += len([line for line in body.splitlines() if line.strip()])
     finally:
         watchdog.cancel()
@@ -218,7 +237,7 @@ def main():
         if file == "docs/operating/failures.md":
             run("make", "up", cwd=ROOT, env=ENV, timeout=300)
         try:
-            commands = run_file(file, text_of(file))
+            commands = run_blocks(file, blocks(text_of(file)), ISOLATED.get(file))
             require(commands > 5, f"{file}: found only {commands} lines of commands")
             print(f"{file}: ran {commands} lines of commands in {time.monotonic() - began:.0f} s", flush=True)
         except Failed as error:
