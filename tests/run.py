@@ -128,6 +128,7 @@ class Section:
 
 # The long process tests of backups and repairs. Without --all, the seed draws one test of each pattern.
 LONG_TESTS = [
+    r"disk_space::defrag::(?!a_physical)",
     r"backup::crash_steps::",
     r"backup::(stalled::|s3::|continuous::(the_chain|only_files|a_purged)|restore::(three_members|the_option))",
     r"integrity::repair::(a_member_|a_lost_value|a_leader|a_new_leader|corrupt_garbage)",
@@ -308,18 +309,31 @@ def etcd(section, options):
 
 # The tests of replacing etcd: command, requirements, and the approximate seconds without --all.
 MIGRATION_TESTS = [
-    ("tests/etcd/operations/kvctl_import.py", [machine.ETCD], 15),
+    ("tests/etcd/operations/conversions.py", [machine.ETCD, machine.ETCDCTL], 15),
+    ("tests/etcd/operations/snapshot.py", [machine.ETCD], 15),
+    ("tests/etcd/operations/flags.py", [machine.ETCD], 15),
+    ("tests/etcd/operations/members.py comparison", [machine.ETCD], 25),
+    ("tests/etcd/operations/members.py habit_replace habit_kubeadm", [machine.ETCD, machine.ETCDCTL], 25),
+    ("tests/etcd/operations/members.py update unstarted", [machine.ETCD], 25),
+    ("tests/etcd/operations/members.py promotion auto_membership", [machine.ETCD], 25),
+    ("tests/etcd/operations/members.py mixed", [machine.ETCD], 25),
+    ("tests/etcd/operations/members.py mixed_tls", [machine.ETCD], 25),
+    ("tests/etcd/operations/round_trip.py clients", [machine.ETCD, machine.GO, machine.ISOLATION], 50),
+    ("tests/etcd/operations/round_trip.py patroni", [machine.ETCD, *PATRONI], 80),
+    ("tests/etcd/operations/kvctl_import.py changes files users", [machine.ETCD], 15),
+    ("tests/etcd/operations/kvctl_import.py faults", [machine.ETCD], 30),
 ]
-# Without --all, the seed draws tests that take at most this many seconds in total.
-MIGRATION_SECONDS = 60
+# Without --all, the seed draws one test, and further ones while all take at most this many seconds.
+MIGRATION_SECONDS = 50
 
 
 def migration(section, options):
+    section.run("python3", "-B", "tests/releases/check.py")
     left = MIGRATION_SECONDS
     for command, needs, seconds in random.Random(SEED).sample(MIGRATION_TESTS, len(MIGRATION_TESTS)):
         if not section.can_run(command, *needs):
             continue
-        if options.all or seconds <= left:
+        if options.all or left == MIGRATION_SECONDS or seconds <= left:
             left -= seconds
             section.run("env", f"NEZHA_SEED={SEED}", "python3", "-B", *command.split())
         else:
@@ -375,7 +389,7 @@ LANES = [
     ],
     [
         Section("etcd", "the etcd API, compared with a real etcd", etcd, after=BUILDS[:1]),
-        Section("migration", "moves from etcd and back; the tools of etcd's operators", migration, after=BUILDS[:1]),
+        Section("migration", "data of all releases; moves from etcd and back; etcd's tools", migration, after=BUILDS[:1]),
         Section("monitoring", "each alert rule fires; metrics and dashboard", monitoring, MONITORING, after=BUILDS),
         Section("client", "the examples of the clients; `cargo package` of the Rust client", client, after=BUILDS),
         Section("browser", "the status page in Chromium while members fail", browser, [machine.CHROMIUM], after=BUILDS[:1]),
