@@ -324,7 +324,7 @@ MIGRATION_TESTS = [
     ("tests/etcd/operations/kvctl_import.py faults", [machine.ETCD], 30),
 ]
 # Without --all, the seed draws one test, and further ones while all take at most this many seconds.
-MIGRATION_SECONDS = 50
+MIGRATION_SECONDS = 45
 
 
 def migration(section, options):

@@ -1,14 +1,18 @@
-//! Adds, promotes and removes members on the leader, for `kvctl member` and for `--auto-membership`.
+//! Adds, updates, promotes and removes members on the leader, for both APIs and for `--auto-membership`.
 
 use std::sync::Arc;
 
-use nezha_api::errors;
+use nezha_api::errors::{self, Reason};
+use nezha_api::peer::Promotion;
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::config::{addr_problem, name_problem};
 use crate::node_state::NodeState;
-use crate::raft::{AdminError, MemberAddrs, MemberInfo, RaftHandle};
+use crate::raft::{AdminError, MemberAddrs, MemberInfo, NodeId, RaftHandle};
+
+/// Maximum number of unstarted members. All members try to connect to each of them.
+const UNSTARTED_MAX: usize = 8;
 
 /// Checks that name and addresses are valid and not used by another member.
 pub fn check_node<'m>(
@@ -35,24 +39,36 @@ pub fn check_node<'m>(
     }
     for member in others {
         let MemberAddrs {
-            name,
-            peer_addr,
-            client_addr,
-            ..
+            name, client_addr, ..
         } = &member.node;
         let clash = [
             ("name", name, &new.name),
-            ("peer address", peer_addr, &new.peer_addr),
             ("client address", client_addr, &new.client_addr),
         ];
         if let Some((what, taken, _)) = clash.into_iter().find(|(_, taken, wanted)| taken == wanted) {
-            return Err(errors::member_exists(
-                taken,
-                &format!("it is the {what} of member {} ({name})", member.id),
-            ));
+            return Err(used_by(member, what, taken));
+        }
+        check_peer_addr([member], &new.peer_addr)?;
+    }
+    Ok(())
+}
+
+/// Checks that no other member has the peer address `addr`, or will move to it.
+pub fn check_peer_addr<'m>(
+    others: impl IntoIterator<Item = &'m MemberInfo>,
+    addr: &str,
+) -> Result<(), Status> {
+    for member in others {
+        if member.node.peer_addr == addr || member.node.planned_peer_addr.as_deref() == Some(addr) {
+            return Err(used_by(member, "peer address", addr));
         }
     }
     Ok(())
+}
+
+fn used_by(member: &MemberInfo, what: &str, value: &str) -> Status {
+    let description = format!("it is the {what} of member {} ({})", member.id, member.node.name);
+    errors::member_exists(value, &description)
 }
 
 /// Changes the members. Each method waits at most until its deadline, and returns errors for clients.
@@ -121,15 +137,48 @@ impl MemberChanges {
 
     /// Adds a learner with a new id.
     pub async fn add(&self, node: MemberAddrs, deadline: Instant) -> Result<MemberInfo, Status> {
+        self.add_with(deadline, |members, _| check_node(members, &node).map(|()| node))
+            .await
+    }
+
+    /// Adds a learner with a new id, which reports its name and its client address when it starts.
+    pub async fn add_unstarted(
+        &self,
+        peer_addr: String,
+        promotion: Promotion,
+        deadline: Instant,
+    ) -> Result<MemberInfo, Status> {
+        let new_node = |members: &[MemberInfo], id: NodeId| {
+            check_peer_addr(members, &peer_addr)?;
+            if members.iter().filter(|member| member.is_unstarted()).count() >= UNSTARTED_MAX {
+                let text = format!("{UNSTARTED_MAX} members have not started; start or remove one of them");
+                return Err(errors::refused(Reason::LimitExceeded, &text));
+            }
+            Ok(MemberAddrs {
+                name: id.to_string(),
+                peer_addr,
+                promotion,
+                ..MemberAddrs::default()
+            })
+        };
+        self.add_with(deadline, new_node).await
+    }
+
+    /// Adds the learner that `new_node` returns for the current members and the new id.
+    async fn add_with(
+        &self,
+        deadline: Instant,
+        new_node: impl FnOnce(&[MemberInfo], NodeId) -> Result<MemberAddrs, Status>,
+    ) -> Result<MemberInfo, Status> {
         let Ok(_adding) = tokio::time::timeout_at(deadline, self.adding.lock()).await else {
             return Err(errors::timed_out(&self.node.name, "another member to be added"));
         };
         // The id must be above all ids that were ever used. After the read barrier, this node has applied all
         // of them.
         let members = self.agreed_members(deadline).await?;
-        check_node(&members, &node)?;
         let highest = members.iter().map(|m| m.id).max().unwrap_or(0);
         let id = self.node.store.index().state().max_node_id.max(highest) + 1;
+        let node = new_node(&members, id)?;
         let added = node.clone();
         self.change(deadline, &node.name, move |raft| async move {
             raft.add_learner(id, added).await
@@ -142,6 +191,22 @@ impl MemberChanges {
             voter: false,
             matched: None,
         })
+    }
+
+    /// Records the addresses in `member`, which is a changed copy of `old`.
+    pub async fn update(
+        &self,
+        old: MemberInfo,
+        member: &MemberInfo,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let (id, node) = (member.id, member.node.clone());
+        self.change(deadline, &member.node.name, move |raft| async move {
+            raft.update_member(&old, node).await
+        })
+        .await?;
+        tracing::info!(id, member = %member.node, planned = member.node.planned_peer_addr, "member updated");
+        Ok(())
     }
 
     /// Promotes a learner to a voter.
@@ -169,7 +234,7 @@ impl MemberChanges {
 
 #[cfg(test)]
 pub mod tests {
-    use nezha_api::errors::{ApiError, Reason};
+    use nezha_api::errors::ApiError;
 
     use super::*;
 
@@ -178,7 +243,7 @@ pub mod tests {
             name: format!("n{id}"),
             peer_addr: format!("h{id}:7380"),
             client_addr: format!("h{id}:7379"),
-            read_replica: false,
+            ..MemberAddrs::default()
         };
         MemberInfo {
             id,
@@ -199,7 +264,7 @@ pub mod tests {
             name: name.into(),
             peer_addr: peer.into(),
             client_addr: client.into(),
-            read_replica: false,
+            ..MemberAddrs::default()
         };
         assert!(check_node(&members, &new("n4", "h4:7380", "h4:7379")).is_ok());
         for clash in [

@@ -413,7 +413,7 @@ mod tests {
             name: "n1".into(),
             peer_addr: "h1:7380".into(),
             client_addr: "h1:7379".into(),
-            read_replica: false,
+            ..MemberAddrs::default()
         };
         assert_eq!(other_leader(1, Some((1, node.clone()))), None);
         assert_eq!(other_leader(2, Some((1, node))).unwrap().endpoint, "h1:7379");

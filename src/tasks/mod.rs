@@ -90,9 +90,7 @@ impl Tasks {
         spawn(upgrade::run(raft.clone(), node.node_id, store.clone()));
         spawn(become_ready(node.clone(), config.initial_cluster_state.clone()));
         spawn(Leadership::new(node.clone(), writes.clone(), dialer.clone()).run());
-        if config.auto_membership {
-            spawn(self.auto_membership.clone().run());
-        }
+        spawn(self.auto_membership.clone().run());
         // A simulation has its own comparison of the replicas. The pauses of a scrub depend on real time.
         if !store.executor().is_simulated() {
             spawn(ReplicaCheck::new(node.clone(), own_hash, dialer).run());

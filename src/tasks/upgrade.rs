@@ -27,7 +27,10 @@ pub async fn run(raft: RaftHandle, node_id: NodeId, store: Arc<Store>) {
             continue;
         }
         // Earlier responses do not count: a member may have been downgraded since.
-        let others = metrics.members.iter().filter(|member| member.id != node_id);
+        let others = metrics
+            .members
+            .iter()
+            .filter(|m| m.id != node_id && !m.is_unstarted());
         let levels = join_all(others.clone().map(|member| raft.feature_level_of(member))).await;
         let level = levels.iter().copied().fold(feature_level::supported(), u32::min);
         if level <= current() {

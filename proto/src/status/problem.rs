@@ -15,6 +15,8 @@ pub enum ProblemKind {
     NoMajority,
     /// A majority has responded, but no confirmed leader.
     NoLeader,
+    /// An import is unfinished.
+    Importing,
     /// The leader rejects writes.
     WritesRejected,
     /// A log entry waits too long for its commit.
@@ -25,6 +27,8 @@ pub enum ProblemKind {
     NoMemberList,
     /// A member has not responded.
     Unreachable,
+    /// A member was added through the etcd API, and has not joined yet.
+    Unstarted,
     /// A member cannot reach another one.
     PeerUnreachable,
     /// A member has a corrupt file.
@@ -57,6 +61,10 @@ impl ProblemKind {
                 "Wait until a majority has caught up and confirmed a leader. If this does not happen, \
                  check the connections between the peer ports, and read the logs of the members."
             }
+            Self::Importing => {
+                "Wait until `kvctl import` has finished. If it has failed, run it again, or discard its data \
+                 with `kvctl import --abort`."
+            }
             Self::WritesRejected => {
                 "Remove the cause that the message names. `kvctl gc status` shows what uses the disks."
             }
@@ -72,6 +80,10 @@ impl ProblemKind {
             Self::Unreachable => {
                 "Start the member if it has stopped; otherwise check its address, certificates and log. If \
                  its disk is lost, replace it (docs/operating/recovery.md)."
+            }
+            Self::Unstarted => {
+                "Start the member with the variables that `etcdctl member add` has printed, or run \
+                 `kvctl member remove ID`. If the member runs, read its log."
             }
             Self::PeerUnreachable => {
                 "Check the network, the peer addresses and the peer certificates of both members."

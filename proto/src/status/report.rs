@@ -42,7 +42,7 @@ pub struct MemberReport {
     pub endpoint: String,
     /// Whether it has responded.
     pub reachable: bool,
-    /// Its role in Raft, `read-replica` or `unreachable`.
+    /// Its role in Raft, `read-replica`, `unstarted` or `unreachable`.
     pub role: &'static str,
     /// `None` if it is not in the list of members.
     pub voter: Option<bool>,
@@ -57,6 +57,13 @@ pub struct MemberReport {
     /// Its response, with an additional warning if its clock differs. Empty if it is unreachable.
     pub status: StatusResponse,
     clock: Option<ClockOffset>,
+}
+
+impl Member {
+    /// Whether the member was added through the etcd API, and has not joined yet. It has no client address.
+    pub fn is_unstarted(&self) -> bool {
+        !self.voter && self.client_endpoint.is_empty()
+    }
 }
 
 impl Report {
@@ -79,7 +86,12 @@ impl Report {
             }
         }
         for member in members {
-            if !reports.iter().any(|report| report.id == member.id) {
+            if reports.iter().any(|report| report.id == member.id) {
+                continue;
+            }
+            if member.is_unstarted() {
+                reports.push(MemberReport::unstarted(member));
+            } else {
                 let endpoint = member.client_endpoint.clone();
                 let result = Err("another member has the same client address".into());
                 let status = EndpointStatus { endpoint, result };
@@ -178,7 +190,7 @@ impl Report {
         let mut serving = select(|member| member.reachable && member.status.read_error.is_empty());
         let serving = serving
             .next()
-            .filter(|_| names(|member| !member.reachable).is_some());
+            .filter(|_| names(|member| !member.reachable && !member.has(Unstarted)).is_some());
         let Some(leader) = self.leader().or(serving) else {
             let kind = if lacks_majority { NoMajority } else { NoLeader };
             return unavailable(kind, &format!("no leader; {reachable}"));
@@ -188,6 +200,8 @@ impl Report {
             unavailable(NoMajority, &format!("only {reachable}"))
         } else if !status.read_error.is_empty() {
             unavailable(NoLeader, &status.read_error)
+        } else if status.importing {
+            unavailable(Importing, "an import is unfinished")
         } else if !status.write_error.is_empty() {
             only_reads(WritesRejected, format!("rejects writes: {}", status.write_error))
         } else if let Some(entry) = self.slow_commit() {
@@ -195,8 +209,10 @@ impl Report {
         } else if let Some(member) = select(|member| !member.status.read_error.is_empty()).next() {
             let (name, error) = (&member.name, &member.status.read_error);
             unhealthy(format!("reads through {name} fail: {error}"))
-        } else if let Some(names) = names(|member| !member.reachable) {
+        } else if let Some(names) = names(|member| !member.reachable && !member.has(Unstarted)) {
             unhealthy(format!("no response from {names}"))
+        } else if let Some(ids) = names(|member| member.has(Unstarted)) {
+            unhealthy(format!("waiting for the first start of member {ids}"))
         } else if let Some(names) = names(|member| !member.errors.is_empty()) {
             unhealthy(format!("see the errors of {names}"))
         } else if members.is_empty() {
@@ -293,6 +309,19 @@ impl MemberReport {
             errors,
             status,
             clock: Some(clock),
+            ..MemberReport::default()
+        }
+    }
+
+    fn unstarted(member: &Member) -> Self {
+        let addr = &member.peer_endpoint;
+        let text = format!("was added with the peer address {addr}, and has not joined; it does not vote");
+        MemberReport {
+            id: member.id,
+            name: member.name.clone(),
+            role: "unstarted",
+            voter: Some(false),
+            errors: vec![(ProblemKind::Unstarted, text)],
             ..MemberReport::default()
         }
     }

@@ -4,7 +4,7 @@
 //! another one has recorded a later start than its own data directory: the directory is then an older copy.
 //! [`nezha_store::data_dir::Peers`] describes the numbers, and why a crash at any point is harmless.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,6 +55,7 @@ impl Announcer {
             peer_addr: config.advertise_peer.clone(),
             client_addr: config.advertise_client.clone(),
             read_replica: config.read_replica,
+            ..MemberAddrs::default()
         };
         Self {
             dialer,
@@ -127,7 +128,19 @@ impl Announcer {
                 );
                 self.me.read_replica = own.node.read_replica;
             }
-            is_recorded |= own.is_some_and(|own| own.node == self.me);
+            if let Some(planned) = own.and_then(|own| own.node.planned_peer_addr.as_ref())
+                && !is_recorded
+                && *planned != self.me.peer_addr
+            {
+                tracing::warn!(
+                    planned,
+                    advertised = self.me.peer_addr,
+                    "peer address differs from `etcdctl member update`; correct the advertised address"
+                );
+            }
+            is_recorded |= own.is_some_and(|own| {
+                own.node.peer_addr == self.me.peer_addr && own.node.client_addr == self.me.client_addr
+            });
             if own.is_some() && !is_recorded {
                 self.identity
                     .set_advertised_addrs(me, &self.me.peer_addr, &self.me.client_addr);
@@ -141,14 +154,17 @@ impl Announcer {
                     || tick.is_multiple_of(CHECK_ALL_TICKS)
             };
             let members = metrics.members.iter().filter(|member| member.id != me);
-            let mut addrs: BTreeSet<String> = members
-                .filter(|member| is_due(member.id))
+            let due = members.filter(|member| is_due(member.id));
+            let mut addrs: BTreeSet<String> = due
+                .clone()
                 .map(|member| {
                     self.identity
                         .addr_of(member.id)
                         .unwrap_or(member.node.peer_addr.clone())
                 })
                 .collect();
+            // Members that have moved at the same time find each other only at these addresses.
+            addrs.extend(due.filter_map(|member| member.node.planned_peer_addr.clone()));
             if metrics.members.is_empty() {
                 addrs.extend(others.iter().cloned());
             }
@@ -300,18 +316,20 @@ impl Announcer {
     }
 
     /// Connects to members at the addresses that they have announced. The leader also records these addresses
-    /// in the membership.
+    /// in the membership, and the name of a member after its first start.
     async fn record_addrs(&self, raft: &RaftHandle, metrics: &RaftStatus) {
-        let known: BTreeMap<NodeId, &MemberAddrs> = metrics.members.iter().map(|m| (m.id, &m.node)).collect();
         for (id, peer_addr, client_addr) in self.identity.advertised_addrs() {
-            let Some(node) = known.get(&id) else { continue };
+            let Some(member) = metrics.members.iter().find(|member| member.id == id) else {
+                continue;
+            };
+            let mut node = member.node.clone();
             if (&node.peer_addr, &node.client_addr) == (&peer_addr, &client_addr) {
                 self.identity.remove_advertised_addrs(id);
                 continue;
             }
             let is_moved = node.peer_addr != peer_addr && id != self.identity.node_id;
             // A wrong address would disconnect the member.
-            if is_moved && !self.responds_at(&peer_addr, id).await {
+            if is_moved && self.name_at(&peer_addr, id).await.is_none() {
                 tracing::warn!(
                     member = id,
                     peer_addr,
@@ -327,13 +345,26 @@ impl Announcer {
             if metrics.role != ServerState::Leader {
                 continue;
             }
-            let node = MemberAddrs {
-                name: node.name.clone(),
-                peer_addr,
-                client_addr,
-                read_replica: node.read_replica,
-            };
-            match timeout(UPDATE_TIMEOUT, raft.update_member(id, node.clone())).await {
+            if member.is_unstarted() {
+                // The member repeats its addresses until they are recorded.
+                self.identity.remove_advertised_addrs(id);
+                let Some(name) = self.name_at(&peer_addr, id).await else {
+                    continue;
+                };
+                // Not `metrics`, which lacks the names that this loop has recorded.
+                if raft.metrics().members.iter().any(|other| other.node.name == name) {
+                    tracing::warn!(
+                        id,
+                        name,
+                        "new member has the name of another one; remove one of them"
+                    );
+                    continue;
+                }
+                node.name = name;
+            }
+            node.move_to(peer_addr);
+            node.client_addr = client_addr;
+            match timeout(UPDATE_TIMEOUT, raft.update_member(member, node.clone())).await {
                 Ok(Ok(())) => {
                     self.identity.remove_advertised_addrs(id);
                     tracing::info!(id, member = %node, "updated the addresses of a member");
@@ -346,10 +377,10 @@ impl Announcer {
         }
     }
 
-    async fn responds_at(&self, peer_addr: &str, id: NodeId) -> bool {
+    /// Returns the name of member `id`, if it responds at `peer_addr`.
+    async fn name_at(&self, peer_addr: &str, id: NodeId) -> Option<String> {
         let found = identify(&self.dialer, peer_addr, IdentifyRequest::default()).await;
-        found.is_ok_and(|found| {
-            (found.response.cluster_id, found.response.node_id) == (self.identity.cluster_id, id)
-        })
+        let found = found.ok()?.response;
+        ((found.cluster_id, found.node_id) == (self.identity.cluster_id, id)).then_some(found.name)
     }
 }

@@ -1,7 +1,7 @@
 //! `--auto-membership` on a node that is not a member: it creates the cluster with the others, or asks the
 //! leader for a new id.
 //!
-//! The leader decides whether the node may join: see `tasks/auto_membership.rs`.
+//! The leader decides whether the node may join: see `tasks/auto_membership/mod.rs`.
 
 use std::time::Duration;
 

@@ -136,7 +136,13 @@ pub(super) async fn find_member(
         for endpoint in endpoints {
             match list_members(dialer, endpoint).await {
                 Ok((cluster_id, members)) => {
-                    if let Some(me) = members.iter().find(|member| member.name == config.name) {
+                    let named = members.iter().find(|member| member.name == config.name);
+                    let mut unstarted = members.iter().filter(|member| member.is_unstarted());
+                    let added = unstarted.find(|member| member.peer_endpoint == config.advertise_peer);
+                    if named.is_some() && added.is_some() {
+                        return Err(BootstrapError::NameInUse(config.name.clone()));
+                    }
+                    if let Some(me) = named.or(added) {
                         return Ok((cluster_id, me.clone(), members));
                     }
                     // A majority has confirmed this list, so that a retry would not help.
@@ -144,7 +150,7 @@ pub(super) async fn find_member(
                         name: config.name.clone(),
                         known: members
                             .iter()
-                            .map(|m| m.name.as_str())
+                            .map(|m| format!("{} ({})", m.name, m.peer_endpoint))
                             .collect::<Vec<_>>()
                             .join(", "),
                         peer: config.advertise_peer.clone(),
@@ -164,7 +170,7 @@ pub(super) async fn find_member(
             tracing::warn!(
                 problem,
                 "waiting for the member list of the cluster: this node has no data. If all members have \
-                 lost their data, restore a backup (--restore-from)"
+                 lost their data, restore a backup (--restore-from). If they run etcd, see docs/migration.md"
             );
         }
         sleep(RETRY_DELAY * 3).await;

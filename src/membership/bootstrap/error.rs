@@ -96,6 +96,16 @@ pub enum BootstrapError {
         /// Further options of `kvctl member add`, each after a space.
         options: &'static str,
     },
+    /// This node was added by its peer address, and another member has its name.
+    #[error("another member has the name {0}. Next: remove that member, or use another --name")]
+    NameInUse(String),
+    /// A member of etcd, with these peer URLs, has called this node as a member of its cluster.
+    #[error(
+        "the etcd at {0} has this node as a member, but kvd and etcd cannot form one cluster. Next: run etcd \
+         here, or remove this member from etcd. To move the data, start a separate cluster and run `kvctl \
+         import`: see docs/migration.md"
+    )]
+    EtcdCluster(String),
     /// This node was added with another address.
     #[error(
         "{name} was added with {what} {added}, but is configured with {stated}. Next: start it with \

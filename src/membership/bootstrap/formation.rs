@@ -14,7 +14,7 @@ use nezha_api::peer::{IdentifyRequest, IdentifyResponse};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::discovery::{Peer, identify};
+use super::discovery::{Peer, WAIT_LOG_INTERVAL, configured_peers, identify};
 use super::{BootstrapError, announce};
 use crate::config::{Config, InitialClusterState, InitialMember};
 use crate::membership::kubernetes;
@@ -49,6 +49,34 @@ pub struct NewNode {
     pub incarnation: u64,
     /// Peer address of a member with data that has called this node as a member of its cluster.
     pub caller: watch::Receiver<Option<String>>,
+    /// Peer URLs of a member of etcd that has called this node. etcd retries ten times a second.
+    pub etcd_caller: watch::Receiver<Option<String>>,
+}
+
+impl NewNode {
+    /// Runs `establish`, which creates the identity, and cancels it if a member of etcd calls this node.
+    pub async fn unless_etcd_calls<T>(
+        &self,
+        config: &Config,
+        establish: impl Future<Output = Result<T, BootstrapError>>,
+    ) -> Result<T, BootstrapError> {
+        let mut caller = self.etcd_caller.clone();
+        let urls = tokio::select! {
+            biased;
+            Some(urls) = async { caller.wait_for(Option::is_some).await.ok()?.clone() } => urls,
+            established = establish => return established,
+        };
+        let error = BootstrapError::EtcdCluster(urls);
+        // The only initial member needs no other one to create a cluster. After an exit, its supervisor would
+        // restart it until one process misses the call.
+        if configured_peers(config).is_empty() {
+            loop {
+                tracing::error!(%error, "not creating a cluster until kvd is restarted");
+                sleep(WAIT_LOG_INTERVAL).await;
+            }
+        }
+        Err(error)
+    }
 }
 
 /// Why a node cannot become an initial member now.

@@ -157,9 +157,9 @@ fn stated_others(config: &Config, members: &[InitialMember]) -> Vec<String> {
 }
 
 /// Returns whether `member` counts for [`responses_needed`] and [`records_needed`] of the new member `me`.
-/// Read replicas do not count, so that they cannot block a join while they are down.
+/// Read replicas and unstarted members do not count, so that they cannot block a join while they are down.
 fn is_join_peer(me: &Member, member: &Member) -> bool {
-    member.id != me.id && !member.read_replica
+    member.id != me.id && !member.read_replica && !member.is_unstarted()
 }
 
 fn join_peer_addrs(me: &Member, members: Vec<Member>) -> Vec<String> {
@@ -227,7 +227,7 @@ async fn join(
             &config.advertise_client,
         ),
     ] {
-        if added != stated {
+        if added != stated && !me.is_unstarted() {
             return Err(BootstrapError::AddressMismatch {
                 name: config.name.clone(),
                 what,
@@ -305,7 +305,7 @@ pub async fn initial_members(
             name: member.name.clone(),
             peer_addr: member.peer_addr.clone(),
             client_addr: member.client_addr.clone().unwrap_or(learned),
-            read_replica: false,
+            ..MemberAddrs::default()
         }
     };
     Ok(Some((1..).zip(members.iter().map(node)).collect()))

@@ -11,20 +11,24 @@ use crate::raft::types::errors::AdminError;
 
 /// Maximum lag of a learner that is promoted, in log entries.
 const PROMOTE_LAG_MAX: u64 = 1000;
-
-impl RaftStatus {
-    /// Returns whether the leader has reached `member`, and it lags by at most 1,000 entries. A voter that
-    /// does not respond would weaken the quorum.
-    pub fn has_caught_up(&self, member: &MemberInfo) -> bool {
-        let is_close =
-            |matched| matched > 0 && self.last_log_index.saturating_sub(matched) <= PROMOTE_LAG_MAX;
-        member.matched.is_some_and(is_close)
-    }
-}
+/// The same limit in bytes of committed log. Writes may have to wait until the new voter has received them.
+const PROMOTE_LAG_BYTES_MAX: u64 = 64 << 20;
 
 impl RaftHandle {
-    /// Makes a learner a voter. Errors: `Refused` with the lag if the learner was never reached or lags by
-    /// more than 1,000 entries; `Refused` for a read replica.
+    /// Returns whether the leader has reached `member`, and it lags by at most 1,000 entries and 64 MiB.
+    /// A voter that does not respond would weaken the quorum.
+    pub fn has_caught_up(&self, metrics: &RaftStatus, member: &MemberInfo) -> bool {
+        let log = self.store.log();
+        let is_close = |matched| {
+            matched > 0
+                && metrics.last_log_index.saturating_sub(matched) <= PROMOTE_LAG_MAX
+                && log.bytes_since(matched) <= log.bytes_since(metrics.committed) + PROMOTE_LAG_BYTES_MAX
+        };
+        !member.is_unstarted() && member.matched.is_some_and(is_close)
+    }
+
+    /// Makes a learner a voter. Errors: `Refused` with the lag if the learner has not caught up;
+    /// `Refused` for a read replica.
     pub async fn promote(&self, id: NodeId) -> Result<(), AdminError> {
         let metrics = self.complete_change().await?;
         // For a member that is already a voter, this only waits until the change is committed.
@@ -38,7 +42,7 @@ impl RaftHandle {
             return Err(AdminError::Refused { reason, lag: None });
         }
         if let Some(matched) = learner
-            .filter(|m| !metrics.has_caught_up(m))
+            .filter(|m| !self.has_caught_up(&metrics, m))
             .and_then(|m| m.matched)
         {
             let lag = metrics.last_log_index.saturating_sub(matched);

@@ -67,12 +67,13 @@ impl RaftHandle {
         }
     }
 
-    /// Changes the addresses of a member.
-    pub async fn update_member(&self, id: NodeId, node: MemberAddrs) -> Result<(), AdminError> {
+    /// Changes the addresses of a member, unless it has changed since the caller has read `old`.
+    pub async fn update_member(&self, old: &MemberInfo, node: MemberAddrs) -> Result<(), AdminError> {
+        let id = old.id;
         let metrics = self.complete_change().await?;
         // openraft would add a missing member.
-        if !metrics.members.iter().any(|member| member.id == id) {
-            let reason = format!("member {id} was removed");
+        if !metrics.members.iter().any(|m| m.id == id && m.node == old.node) {
+            let reason = format!("member {id} was changed or removed during the request; try again");
             return Err(AdminError::Refused { reason, lag: None });
         }
         self.check_majority(&metrics, &[], &[]).await?;

@@ -351,7 +351,7 @@ impl RaftHandle {
         };
         let is_leader = metrics.role == ServerState::Leader;
         let by_members = if is_leader {
-            let others = metrics.members.iter().filter(|member| member.id != me);
+            let others = metrics.members.iter().filter(|m| m.id != me && !m.is_unstarted());
             let purged = self.store.log().purged().map_or(0, |at| at.index);
             // A new leader has no progress of some members yet. They have all entries up to the limit of the
             // last leader.

@@ -27,6 +27,14 @@ pub struct MemberInfo {
     pub matched: Option<u64>,
 }
 
+impl MemberInfo {
+    /// Whether the member was added by its peer address only, and has not reported its name and its client
+    /// address yet.
+    pub fn is_unstarted(&self) -> bool {
+        !self.voter && self.node.client_addr.is_empty()
+    }
+}
+
 /// State of Raft on this member.
 #[derive(Debug, Clone)]
 pub struct RaftStatus {
@@ -148,7 +156,7 @@ impl RaftHandle {
             }
         };
         let mut members = self.metrics().members;
-        members.retain(|member| !member.node.read_replica);
+        members.retain(|member| !member.node.read_replica && !member.is_unstarted());
         futures::future::join_all(members.into_iter().map(disk)).await
     }
 

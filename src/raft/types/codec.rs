@@ -119,6 +119,8 @@ pub(crate) fn encode_membership(membership: &Membership) -> Bytes {
                 peer_addr: node.peer_addr.clone(),
                 client_addr: node.client_addr.clone(),
                 read_replica: node.read_replica,
+                promotion: node.promotion.into(),
+                planned_peer_addr: node.planned_peer_addr.clone().unwrap_or_default(),
             })
             .collect(),
     };
@@ -140,10 +142,12 @@ pub(crate) fn decode_membership(bytes: &Bytes) -> io::Result<Membership> {
             (
                 n.id,
                 MemberAddrs {
+                    promotion: n.promotion(),
                     name: n.name,
                     peer_addr: n.peer_addr,
                     client_addr: n.client_addr,
                     read_replica: n.read_replica,
+                    planned_peer_addr: Some(n.planned_peer_addr).filter(|addr| !addr.is_empty()),
                 },
             )
         })

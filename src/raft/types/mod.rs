@@ -6,6 +6,7 @@ pub mod responder;
 
 use std::fmt;
 
+use nezha_api::peer::Promotion;
 use nezha_vlog::Command;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::impls::{BoxedErrorSource, InlineBatch, TokioRuntime};
@@ -21,7 +22,7 @@ pub type NodeId = u64;
 /// Name, addresses and role of a member, as in the membership.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MemberAddrs {
-    /// Name; unique within the cluster.
+    /// Name; unique within the cluster. An unstarted member has its id here, which is not a valid name.
     pub name: String,
     /// Address for the other members, `host:port`.
     pub peer_addr: String,
@@ -29,6 +30,20 @@ pub struct MemberAddrs {
     pub client_addr: String,
     /// Whether the member is a read replica: a learner that is never promoted.
     pub read_replica: bool,
+    /// When the leader promotes the member, as long as it is a learner.
+    pub promotion: Promotion,
+    /// Address from etcd's `MemberUpdate` to which the member has not moved yet. Raft uses `peer_addr` until
+    /// then, so that a wrong address cannot cost the majority.
+    pub planned_peer_addr: Option<String>,
+}
+
+impl MemberAddrs {
+    /// Sets the peer address. A new address ends a planned move.
+    pub fn move_to(&mut self, peer_addr: String) {
+        if self.peer_addr != peer_addr {
+            (self.peer_addr, self.planned_peer_addr) = (peer_addr, None);
+        }
+    }
 }
 
 impl fmt::Display for MemberAddrs {

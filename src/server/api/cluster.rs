@@ -58,7 +58,7 @@ fn find<'m>(members: &'m [MemberInfo], id: u64, name: &str) -> Result<&'m Member
 }
 
 /// Checks that at least one voter remains.
-fn check_remove(members: &[MemberInfo], member: &MemberInfo) -> Result<(), Status> {
+pub(super) fn check_remove(members: &[MemberInfo], member: &MemberInfo) -> Result<(), Status> {
     let others = members.iter().filter(|m| m.voter && m.id != member.id).count();
     if member.voter && others == 0 {
         let text = "it is the only voter; promote another member first";
@@ -110,6 +110,7 @@ impl ClusterHandler {
             peer_addr: request.peer_endpoint,
             client_addr: request.client_endpoint,
             read_replica: request.read_replica,
+            ..MemberAddrs::default()
         };
         self.auto_membership.check_read_replica_name(&node)?;
         let added = self.changes.add(node, call.deadline).await?;
@@ -148,18 +149,20 @@ impl ClusterHandler {
     ) -> Reply<MemberUpdateResponse> {
         let members = self.changes.agreed_members(call.deadline).await?;
         let mut member = find(&members, request.id, &request.name)?.clone();
-        let id = member.id;
+        let (id, old) = (member.id, member.clone());
         let is_moved = !request.peer_endpoint.is_empty();
-        for (addr, wanted) in [
-            (&mut member.node.peer_addr, request.peer_endpoint),
-            (&mut member.node.client_addr, request.client_endpoint),
-        ] {
-            if !wanted.is_empty() {
-                *addr = wanted;
-            }
+        if member.is_unstarted() {
+            let reason = "it has not started; use `etcdctl member update`, or remove it";
+            return Err(errors::invalid_state(&member.node.name, reason, None));
+        }
+        if is_moved {
+            member.node.move_to(request.peer_endpoint);
+        }
+        if !request.client_endpoint.is_empty() {
+            member.node.client_addr = request.client_endpoint;
         }
         check_node(members.iter().filter(|other| other.id != id), &member.node)?;
-        let node = member.node.clone();
+        let node = &member.node;
         // A wrong address would disconnect the member, and possibly lose the majority.
         if is_moved && !self.raft.is_reachable_at(id, &node.peer_addr).await {
             let reason = format!(
@@ -168,12 +171,7 @@ impl ClusterHandler {
             );
             return Err(errors::invalid_state(&node.name, &reason, None));
         }
-        self.changes
-            .change(call.deadline, &member.node.name, move |raft| async move {
-                raft.update_member(id, node).await
-            })
-            .await?;
-        tracing::info!(id, member = %member.node, "member updated");
+        self.changes.update(old, &member, call.deadline).await?;
         Ok(Admitted::from(MemberUpdateResponse {
             header: self.header(),
             member: Some(to_proto(&member, Some(self.node.node_id))),

@@ -18,7 +18,8 @@ use tower::util::MapResponse;
 
 use super::call_context::{CUT_OFF, CallContext, LEADER_REVISION, Origin, REQUEST_BYTES};
 use super::leader_connection::{LARGE_MESSAGE_BYTES, LeaderConnection};
-use super::methods::{Access, Method};
+use super::methods::{Access, ETCD_CLUSTER_SERVICE, Method};
+use super::read_point::LEADER_WAIT;
 use super::write_stream;
 use crate::node_state::NodeState;
 use crate::server::memory::admission::{
@@ -118,6 +119,12 @@ impl Forwarder {
             let mut header = Vec::new();
             prost::encoding::message::encode(1, &self.node.etcd_header(0), &mut header);
             response.merge(&header[..]).expect("each response has a header");
+        }
+        if access == Access::LeaderWrite && attempt.path.starts_with(ETCD_CLUSTER_SERVICE) {
+            // etcdctl 3.4 prints the variables of a new member from the local list of this member. The wait
+            // fails if the change has removed this member or the leader.
+            let wait = LEADER_WAIT.min(call.deadline.duration_since(Instant::now()) / 2);
+            let _ = tokio::time::timeout(wait, Box::pin(self.node.raft.read_barrier())).await;
         }
         Ok(Admitted(response, slot.take()))
     }

@@ -42,6 +42,8 @@ struct OwnIdentity {
     contents: DirContents,
     /// See [`PeerPort::caller`].
     caller: watch::Sender<Option<String>>,
+    /// See [`PeerPort::etcd_caller`].
+    etcd_caller: watch::Sender<Option<String>>,
 }
 
 /// Contents of the data directory when the node starts.
@@ -73,6 +75,7 @@ impl PeerPort {
             incarnation,
             contents,
             caller: watch::Sender::default(),
+            etcd_caller: watch::Sender::default(),
         };
         Self {
             own: Arc::new(own),
@@ -84,6 +87,30 @@ impl PeerPort {
     /// cluster.
     pub fn caller(&self) -> watch::Receiver<Option<String>> {
         self.own.caller.subscribe()
+    }
+
+    /// Returns the peer URLs of the last member of etcd that has called this node as a member of its cluster.
+    pub fn etcd_caller(&self) -> watch::Receiver<Option<String>> {
+        self.own.etcd_caller.subscribe()
+    }
+
+    /// Returns the refusal of `request` if it belongs to the peer protocol of etcd.
+    pub fn refuse_etcd(&self, request: &http::Request<Body>) -> Option<http::Response<Body>> {
+        const TEXT: &str = "kvd and etcd cannot form one cluster; to move the data, see docs/migration.md";
+        let urls = request.headers().get("x-peerurls");
+        let urls = urls.map(|urls| format!("{:.300}", urls.to_str().unwrap_or_default()));
+        // An etcd that joins a cluster first requests the members, and does not identify itself.
+        if urls.is_none() && request.uri().path() != "/members" {
+            return None;
+        }
+        tracing::warn!(peer = urls, "refused a call of etcd: {TEXT}");
+        if urls.is_some() && request.uri().path().starts_with("/raft") {
+            self.own.etcd_caller.send_replace(urls);
+        }
+        let mut response = http::Response::new(Body::new(TEXT.to_owned()));
+        // After the status 403 or 410, etcd would conclude that it was removed, and stop.
+        *response.status_mut() = http::StatusCode::NOT_IMPLEMENTED;
+        Some(response)
     }
 
     /// Returns the response of a node without an identity.

@@ -40,6 +40,15 @@ fn the_next_leader_completes_it_with_auto_membership() {
     });
 }
 
+#[test]
+fn the_next_leader_completes_it_without_auto_membership() {
+    let mut cluster = Cluster::serving_steadily(3);
+    block_on(async {
+        interrupt_removal(&mut cluster).await;
+        wait_members(&cluster, "n1=1 n2=2").await;
+    });
+}
+
 /// Regression: openraft kept the removed voter as a learner.
 #[test]
 fn the_next_change_completes_it() {

@@ -61,11 +61,12 @@ pub async fn run(context: &Context, _: ClientsArgs) -> Result<(), CliError> {
             .iter()
             .map(|endpoint| client.member_list_from(endpoint)),
     );
-    let (_, members) = lists
+    let (_, mut members) = lists
         .await
         .into_iter()
         .reduce(Result::or)
         .expect("there is an endpoint")?;
+    members.retain(|member| !member.is_unstarted());
     let measured = join_all(
         members
             .iter()

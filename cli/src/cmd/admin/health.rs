@@ -79,7 +79,8 @@ pub async fn run(context: &Context, args: HealthArgs) -> Result<(), CliError> {
 
 async fn members(context: &Context) -> Result<Vec<String>, CliError> {
     let (_, members) = context.client.member_list().await?;
-    Ok(members.into_iter().map(|member| member.client_endpoint).collect())
+    let started = members.into_iter().filter(|member| !member.is_unstarted());
+    Ok(started.map(|member| member.client_endpoint).collect())
 }
 
 async fn check(context: &Context, endpoint: String, service: bool) -> Result<EndpointHealth, CliError> {

@@ -40,8 +40,8 @@ Examples:
   kvctl member list
   kvctl member list -w jsonl
 
-JSON keys of a member: id, name, role (leader, voter, learner, read-replica), peer_endpoint,
-client_endpoint, matched_index.";
+JSON keys of a member: id, name, role (leader, voter, learner, read-replica, unstarted),
+peer_endpoint, client_endpoint, matched_index.";
 
 const ADD_EXAMPLES: &str = "\
 Examples:
@@ -187,7 +187,7 @@ async fn add(context: &Context, args: AddArgs) -> Result<(), CliError> {
     let (_, others) = context.client.member_list().await?;
     let others: Vec<&str> = others
         .iter()
-        .filter(|other| !other.read_replica)
+        .filter(|other| !other.read_replica && !other.is_unstarted())
         .map(|other| other.peer_endpoint.as_str())
         .collect();
     let member = context
@@ -329,6 +329,7 @@ fn role(member: &Member) -> &'static str {
         (true, _) => "leader",
         (false, true) => "voter",
         (false, false) if member.read_replica => "read-replica",
+        (false, false) if member.is_unstarted() => "unstarted",
         (false, false) => "learner",
     }
 }

@@ -99,7 +99,7 @@ async fn fetch(client: &Client, endpoints: &[String]) -> (Vec<Member>, Vec<Fetch
     };
     let others: Vec<String> = members
         .iter()
-        .filter(|member| !is_known(member))
+        .filter(|member| !is_known(member) && !member.is_unstarted())
         .map(|member| member.client_endpoint.clone())
         .collect();
     statuses.extend(fetch_statuses(client, &others).await);

@@ -2,27 +2,46 @@
 
 use std::sync::Arc;
 
-use nezha_api::etcd::{Member, MemberListRequest, MemberListResponse};
+use nezha_api::errors::{self, ApiError, Reason};
+use nezha_api::etcd::{
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
+    MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest,
+    MemberUpdateResponse,
+};
+use nezha_api::peer::Promotion;
+use tonic::Status;
 
+use crate::config::addr_problem;
+use crate::membership::changes::{MemberChanges, check_peer_addr};
 use crate::node_state::NodeState;
-use crate::raft::RaftHandle;
+use crate::raft::{MemberInfo, NodeId, RaftHandle};
+use crate::server::api::cluster::check_remove;
 use crate::server::gate::call_context::CallContext;
 use crate::server::memory::{Admitted, Reply};
+use crate::tasks::Tasks;
 
 /// Implements `Cluster`.
 pub struct EtcdCluster {
     raft: RaftHandle,
     node: Arc<NodeState>,
+    changes: Arc<MemberChanges>,
     client_scheme: &'static str,
     peer_scheme: &'static str,
 }
 
 impl EtcdCluster {
     /// Serves the members that `node` knows. The ports of all members use TLS as the ports of this one do.
-    pub fn new(node: Arc<NodeState>, client_tls: bool, peer_tls: bool, raft: RaftHandle) -> Self {
+    pub fn new(
+        node: Arc<NodeState>,
+        tasks: &Tasks,
+        client_tls: bool,
+        peer_tls: bool,
+        raft: RaftHandle,
+    ) -> Self {
         let scheme = |tls| if tls { "https" } else { "http" };
         Self {
             node,
+            changes: tasks.member_changes.clone(),
             client_scheme: scheme(client_tls),
             peer_scheme: scheme(peer_tls),
             raft,
@@ -39,16 +58,161 @@ impl EtcdCluster {
             self.node.confirm_leader(call.deadline).await?;
         }
         let members = self.raft.metrics().members;
-        let members = members.into_iter().map(|member| Member {
-            id: member.id,
-            name: member.node.name,
-            peer_ur_ls: vec![format!("{}://{}", self.peer_scheme, member.node.peer_addr)],
-            client_ur_ls: vec![format!("{}://{}", self.client_scheme, member.node.client_addr)],
-            is_learner: !member.voter,
-        });
         Ok(Admitted::from(MemberListResponse {
             header: Some(self.node.etcd_header(0)),
-            members: members.collect(),
+            members: members.iter().map(|member| self.to_proto(member)).collect(),
         }))
     }
+
+    /// Adds a learner of Raft. The leader promotes it when it has caught up, unless a learner is requested.
+    pub async fn member_add(&self, request: MemberAddRequest, call: CallContext) -> Reply<MemberAddResponse> {
+        let addr = peer_addr(&request.peer_ur_ls)?;
+        let promotion = if request.is_learner {
+            Promotion::OnRequest
+        } else {
+            Promotion::Automatic
+        };
+        let added = self.changes.add_unstarted(addr, promotion, call.deadline).await;
+        let added = added.map_err(convert_refusal)?;
+        Ok(Admitted::from(MemberAddResponse {
+            header: Some(self.node.etcd_header(0)),
+            member: Some(self.to_proto(&added)),
+            members: self.members_after(added.id, Some(added)),
+        }))
+    }
+
+    /// Removes a member.
+    pub async fn member_remove(
+        &self,
+        request: MemberRemoveRequest,
+        call: CallContext,
+    ) -> Reply<MemberRemoveResponse> {
+        let (member, others) = self.find(request.id, &call).await?;
+        if check_remove(&others, &member).is_err() {
+            let text = "re-configuration failed due to not enough started members";
+            return Err(refused(Reason::InvalidState, text));
+        }
+        let removed = self.changes.remove(&member, call.deadline).await;
+        removed.map_err(convert_refusal)?;
+        Ok(Admitted::from(MemberRemoveResponse {
+            header: Some(self.node.etcd_header(0)),
+            members: self.members_after(member.id, None),
+        }))
+    }
+
+    /// Changes the peer address of a member. Operators of etcd make this call before they move the member.
+    pub async fn member_update(
+        &self,
+        request: MemberUpdateRequest,
+        call: CallContext,
+    ) -> Reply<MemberUpdateResponse> {
+        let addr = peer_addr(&request.peer_ur_ls)?;
+        let (mut member, others) = self.find(request.id, &call).await?;
+        let old = member.clone();
+        check_peer_addr(&others, &addr).map_err(convert_refusal)?;
+        if member.is_unstarted() {
+            member.node.move_to(addr);
+        } else {
+            member.node.planned_peer_addr = Some(addr).filter(|addr| *addr != member.node.peer_addr);
+        }
+        let updated = self.changes.update(old, &member, call.deadline).await;
+        updated.map_err(convert_refusal)?;
+        Ok(Admitted::from(MemberUpdateResponse {
+            header: Some(self.node.etcd_header(0)),
+            members: self.members_after(member.id, Some(member)),
+        }))
+    }
+
+    /// Promotes a learner to a voter.
+    pub async fn member_promote(
+        &self,
+        request: MemberPromoteRequest,
+        call: CallContext,
+    ) -> Reply<MemberPromoteResponse> {
+        let (mut member, _) = self.find(request.id, &call).await?;
+        if !is_learner(&member) || member.node.read_replica {
+            return Err(refused(Reason::InvalidState, "can only promote a learner member"));
+        }
+        let promoted = self.changes.promote(&member, call.deadline).await;
+        promoted.map_err(convert_refusal)?;
+        member.voter = true;
+        Ok(Admitted::from(MemberPromoteResponse {
+            header: Some(self.node.etcd_header(0)),
+            members: self.members_after(member.id, Some(member)),
+        }))
+    }
+
+    /// Returns the member `id`, and all others.
+    async fn find(&self, id: NodeId, call: &CallContext) -> Result<(MemberInfo, Vec<MemberInfo>), Status> {
+        let mut members = self.changes.agreed_members(call.deadline).await?;
+        let position = members.iter().position(|member| member.id == id);
+        let position = position.ok_or_else(|| refused(Reason::MemberNotFound, "member not found"))?;
+        Ok((members.remove(position), members))
+    }
+
+    /// Returns the members after a change of member `id`. The metrics of Raft may not have the change yet.
+    fn members_after(&self, id: NodeId, changed: Option<MemberInfo>) -> Vec<Member> {
+        let mut members = self.raft.metrics().members;
+        members.retain(|member| member.id != id);
+        members.extend(changed);
+        members.sort_by_key(|member| member.id);
+        members.iter().map(|member| self.to_proto(member)).collect()
+    }
+
+    fn to_proto(&self, member: &MemberInfo) -> Member {
+        let node = &member.node;
+        let peer_addr = node.planned_peer_addr.as_ref().unwrap_or(&node.peer_addr);
+        let mut message = Member {
+            id: member.id,
+            peer_ur_ls: vec![format!("{}://{peer_addr}", self.peer_scheme)],
+            is_learner: is_learner(member),
+            ..Member::default()
+        };
+        if !member.is_unstarted() {
+            message.name.clone_from(&node.name);
+            message.client_ur_ls = vec![format!("{}://{}", self.client_scheme, node.client_addr)];
+        }
+        message
+    }
+}
+
+/// Returns the requested role of an unstarted member, as etcd does, and the role in Raft of all others.
+fn is_learner(member: &MemberInfo) -> bool {
+    if member.is_unstarted() {
+        member.node.promotion != Promotion::Automatic
+    } else {
+        !member.voter
+    }
+}
+
+/// Returns the address in the first URL, because a member has one peer address.
+fn peer_addr(urls: &[String]) -> Result<String, Status> {
+    match urls.first().and_then(|url| url.trim().split_once("://")) {
+        Some(("http" | "https", addr)) if addr_problem(addr, false).is_none() => Ok(addr.to_owned()),
+        _ => Err(refused(Reason::InvalidRequest, "given member URLs are invalid")),
+    }
+}
+
+/// Returns an error with a text of etcd. A follower passes on only errors that have a reason.
+fn refused(reason: Reason, text: &str) -> Status {
+    errors::refused(reason, &format!("etcdserver: {text}"))
+}
+
+/// Converts the refusal of a change to that of etcd, and logs the details, which etcd's texts lack.
+fn convert_refusal(status: Status) -> Status {
+    use Reason::{InvalidState, LimitExceeded, MemberExists, NotReady};
+    let error = ApiError::from_status(&status);
+    let (reason, text) = match error.reason {
+        Some(MemberExists) => (InvalidState, "Peer URLs already exists"),
+        Some(LimitExceeded) => (InvalidState, "too many learner members in cluster"),
+        Some(InvalidState) if error.lag.is_some() => (
+            InvalidState,
+            "can only promote a learner member which is in sync with leader",
+        ),
+        // The gate repeats the call for a moment after this reason, so that concurrent changes succeed.
+        Some(InvalidState) => (NotReady, "unhealthy cluster"),
+        _ => return status,
+    };
+    tracing::warn!(reason = error.message, "membership change refused");
+    refused(reason, text)
 }

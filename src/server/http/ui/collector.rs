@@ -104,8 +104,9 @@ impl Collector {
             node, maintenance, ..
         } = &*self.services;
         let (members, call) = (node.raft.metrics().members, CallContext::internal(MEMBER_TIMEOUT));
+        let started = members.iter().filter(|member| !member.is_unstarted());
         let (statuses, gc, new_clients) = tokio::join!(
-            join_all(members.iter().map(|member| self.endpoint_status(member))),
+            join_all(started.map(|member| self.endpoint_status(member))),
             timeout(
                 MEMBER_TIMEOUT,
                 maintenance.gc_status(GcStatusRequest {}, call.clone())

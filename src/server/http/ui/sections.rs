@@ -64,8 +64,10 @@ pub(super) fn members(report: &Report) -> Markup {
 
 fn member(member: &MemberReport, report: &Report) -> Markup {
     let status = &member.status;
+    let is_unstarted = member.has(ProblemKind::Unstarted);
     let has_problem = |problem: &&Problem| problem.member.as_ref() == Some(&member.name);
     let (class, state) = match report.problems.iter().find(has_problem) {
+        _ if is_unstarted => ("warning", "not started"),
         _ if !member.reachable => ("bad", "no response"),
         Some(_) => ("warning", "has problems"),
         None => ("good", "responds"),
@@ -75,7 +77,7 @@ fn member(member: &MemberReport, report: &Report) -> Markup {
         article.member.(class) {
             h3 title=(state) { (member.name) " " span.role.(member.role) { (member.role) } }
             p.note {
-                a href={ "//" (member.endpoint) "/ui" } { (member.endpoint) }
+                @if !is_unstarted { a href={ "//" (member.endpoint) "/ui" } { (member.endpoint) } }
                 @if member.reachable { " · version " (status.version) }
             }
             @if let Some(lag) = member.lag {
@@ -86,6 +88,8 @@ fn member(member: &MemberReport, report: &Report) -> Markup {
                 }
                 (bar(&[("live", used)], used.saturating_add(free)))
                 p.ends { span { b { (size(used)) } " on disk" } span { b { (size(free)) } " free" } }
+            } @else if is_unstarted {
+                p.absent { "Not started" }
             } @else {
                 p.absent { "No response" }
             }

@@ -140,6 +140,9 @@ impl Service<Request<Body>> for PeerRouter {
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
         let path = request.uri().path();
         if !is_grpc(&request) {
+            if let Some(refusal) = self.port.refuse_etcd(&request) {
+                return Box::pin(async { Ok(refusal) });
+            }
             return reject(Status::unimplemented("this port serves only other members"));
         }
         if let Some(activity) = request.extensions().get::<Arc<Activity>>()

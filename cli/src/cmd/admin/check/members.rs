@@ -4,8 +4,8 @@ use futures::future::join_all;
 use nezha_api::client::{Client, ClientError};
 use nezha_api::v1::{Member, ResponseHeader};
 
-/// Returns all members, from the list of the endpoint that has applied most. Endpoints that responded keep
-/// their address; the others have the one in the list.
+/// Returns the started members, from the list of the endpoint that has applied most. Endpoints that responded
+/// keep their address; the others have the one in the list.
 pub async fn members(client: &Client, endpoints: &[String]) -> Result<Vec<Member>, ClientError> {
     let responses = join_all(endpoints.iter().map(|endpoint| client.member_list_from(endpoint))).await;
     let mut lists = Vec::new();
@@ -31,5 +31,6 @@ pub async fn members(client: &Client, endpoints: &[String]) -> Result<Vec<Member
             ..member.clone()
         }
     };
-    Ok(members.iter().map(replica).collect())
+    let started = members.iter().filter(|member| !member.is_unstarted());
+    Ok(started.map(replica).collect())
 }

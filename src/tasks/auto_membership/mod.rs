@@ -7,6 +7,11 @@
 //! removed, and then joins again: see `node/replacement.rs`.
 //!
 //! A read replica is never promoted and never surplus, and no change waits for it.
+//!
+//! Without the option, the leader only completes interrupted changes, and promotes the learners that were
+//! added as voters through the etcd API.
+
+mod checks;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -15,8 +20,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use nezha_api::client::Dialer;
 use nezha_api::errors;
-use nezha_api::peer::{IdentifyRequest, JoinRequest, JoinResponse};
+use nezha_api::peer::{IdentifyRequest, JoinRequest, JoinResponse, Promotion};
 use nezha_api::v1::{StatusRequest, StatusResponse};
+use nezha_store::data_dir::Identity;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
@@ -29,8 +35,9 @@ use crate::membership::cluster_size::ClusterSize;
 use crate::membership::member_client;
 use crate::node_state::NodeState;
 use crate::raft::{MemberAddrs, MemberInfo, RaftHandle, ServerState};
+use checks::{check_address, check_majority, check_no_learner, check_role, is_or_becomes_voter};
 
-planted!(mod "../../jepsen/planted/membership.rs");
+planted!(mod "../../../jepsen/planted/membership.rs");
 
 /// Interval at which the leader looks for learners to promote and for surplus members.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -78,17 +85,25 @@ impl AutoMembership {
     }
 
     /// Adds a node without data as a learner with a new id. First removes the member with the same name, if
-    /// there is one.
+    /// there is one. A node that was added by its peer address keeps that id.
     ///
     /// Errors: INVALID_STATE with the reason if the node must wait.
     pub async fn join(&self, request: JoinRequest, deadline: Instant) -> Result<JoinResponse, Status> {
-        let node = MemberAddrs {
+        let mut node = MemberAddrs {
             name: request.name.clone(),
             peer_addr: request.peer_addr.clone(),
             client_addr: request.client_addr.clone(),
             read_replica: request.read_replica,
+            ..MemberAddrs::default()
         };
-        let refused = |reason: String| errors::invalid_state(&node.name, &reason, None);
+        let refused = |reason: String| errors::invalid_state(&request.name, &reason, None);
+        let is_caller =
+            |member: &MemberInfo| member.is_unstarted() && member.node.peer_addr == node.peer_addr;
+        // etcdctl prints another --initial-cluster for a member that it has added.
+        let was_added = self.node.raft.metrics().members.iter().any(is_caller);
+        if !was_added {
+            self.check_options(&request).map_err(refused)?;
+        }
         self.check_cluster(&request).map_err(refused)?;
         // The node would delete its old data, which may be the correct copy.
         if let Some(difference) = self.node.store.marks().difference() {
@@ -100,10 +115,19 @@ impl AutoMembership {
         }
         let _changing = self.lock(deadline).await?;
         let members = self.changes.agreed_members(deadline).await?;
+        if was_added {
+            let added = members.iter().find(|member| is_caller(member));
+            let added = added.ok_or_else(|| refused("the membership has changed".to_owned()))?;
+            let others = members.iter().filter(|member| member.id != added.id);
+            check_node(others.clone(), &node)?;
+            check_role(added, &node).map_err(refused)?;
+            self.check_no_identity(&request).await.map_err(refused)?;
+            return Ok(self.join_response(added, &Vec::from_iter(others.filter(|m| is_or_becomes_voter(m)))));
+        }
         let (lost, others): (Vec<_>, Vec<_>) = members.iter().partition(|m| m.node.name == node.name);
         check_node(others.iter().copied(), &node)?;
         self.check_read_replica_name(&node)?;
-        let others: Vec<&MemberInfo> = others.into_iter().filter(|m| !m.node.read_replica).collect();
+        let others: Vec<&MemberInfo> = others.into_iter().filter(|m| is_or_becomes_voter(m)).collect();
         // After `kvd recover`, the leader must first record its own addresses.
         if others.iter().any(|other| other.node.peer_addr.is_empty()) {
             return Err(errors::not_ready(&self.node.name, "recording its addresses"));
@@ -130,13 +154,20 @@ impl AutoMembership {
                 "replacing a member that lost its data"
             );
             self.changes.remove(lost, deadline).await?;
+            if !lost.voter {
+                node.promotion = lost.node.promotion;
+            }
         }
         let added = self.changes.add(node, deadline).await?;
-        Ok(JoinResponse {
+        Ok(self.join_response(&added, &others))
+    }
+
+    fn join_response(&self, added: &MemberInfo, others: &[&MemberInfo]) -> JoinResponse {
+        JoinResponse {
             cluster_id: self.node.local_header().cluster_id,
             node_id: added.id,
             other_peer_addrs: others.iter().map(|other| other.node.peer_addr.clone()).collect(),
-        })
+        }
     }
 
     /// Checks that a new read replica does not take a name that scaling needs for a voter.
@@ -157,10 +188,11 @@ impl AutoMembership {
         locked.map_err(|_| errors::timed_out(&self.node.name, "another membership change"))
     }
 
-    fn check_cluster(&self, request: &JoinRequest) -> Result<(), String> {
+    fn check_options(&self, request: &JoinRequest) -> Result<(), String> {
         let leader = &self.node.name;
-        let cluster_id = self.node.local_header().cluster_id;
-        let has_same_config = |ours| [0, ours].contains(&request.config_hash);
+        // This member has another list than the first members if etcdctl has added it.
+        let first = Identity::config_hash_of(self.node.local_header().cluster_id);
+        let has_same_config = |ours| [0, ours, first].contains(&request.config_hash);
         if !self.is_enabled {
             Err(format!(
                 "the leader {leader} runs without --auto-membership. Next: set it on all members"
@@ -170,7 +202,14 @@ impl AutoMembership {
                 "the leader {leader} has another --initial-cluster or --cluster-token. Next: use the same \
                  values on all members"
             ))
-        } else if request.has_data && request.cluster_id == 0 {
+        } else {
+            Ok(())
+        }
+    }
+
+    fn check_cluster(&self, request: &JoinRequest) -> Result<(), String> {
+        let cluster_id = self.node.local_header().cluster_id;
+        if request.has_data && request.cluster_id == 0 {
             Err(format!(
                 "IDENTITY of this node is corrupt, and its data may not belong to cluster {cluster_id:016x}. \
                  Next: start all members; if this error remains, move its data directory away"
@@ -311,6 +350,9 @@ impl AutoMembership {
 
     /// Removes a member with a corrupt index, under the same conditions as one that lost its data.
     async fn remove_corrupt(&self) -> Result<(), Status> {
+        if !self.is_enabled {
+            return Ok(());
+        }
         let Some(id) = self.node.raft.member_with_corrupt_index().await else {
             return Ok(());
         };
@@ -323,7 +365,7 @@ impl AutoMembership {
         let name = &corrupt.node.name;
         if corrupt.voter {
             let refused = |reason: String| errors::invalid_state(name, &reason, None);
-            let others = Vec::from_iter(members.iter().filter(|m| m.id != id && !m.node.read_replica));
+            let others = Vec::from_iter(members.iter().filter(|m| m.id != id && is_or_becomes_voter(m)));
             check_no_learner(&others).map_err(refused)?;
             self.scrubs.check(corrupt, &others).await.map_err(refused)?;
             self.check_other_voters(corrupt, &others).await.map_err(refused)?;
@@ -338,17 +380,18 @@ impl AutoMembership {
         let _changing = self.lock(deadline).await?;
         let raft = &self.node.raft;
         let metrics = raft.metrics();
+        let is_automatic = |member: &MemberInfo| match member.node.promotion {
+            Promotion::Unspecified => self.is_enabled && !member.node.read_replica,
+            Promotion::Automatic => true,
+            Promotion::OnRequest => false,
+        };
         if metrics.is_joint {
             let complete = |raft: RaftHandle| async move { raft.complete_change().await.map(drop) };
             return self.changes.change(deadline, "cluster", complete).await;
         }
         // Promotions come first: the size may be unknown, and a removal may need the new voter.
-        for learner in metrics
-            .members
-            .iter()
-            .filter(|m| !m.voter && !m.node.read_replica)
-        {
-            if metrics.has_caught_up(learner)
+        for learner in metrics.members.iter().filter(|m| !m.voter && is_automatic(m)) {
+            if raft.has_caught_up(&metrics, learner)
                 && self
                     .status(learner)
                     .await
@@ -421,66 +464,4 @@ impl AutoMembership {
 
 fn is_unmarked(status: &StatusResponse) -> bool {
     status.corrupt_files.is_empty() && status.inconsistency.is_empty()
-}
-
-/// Checks that no other member is being added or replaced.
-fn check_no_learner(others: &[&MemberInfo]) -> Result<(), String> {
-    match others.iter().find(|other| !other.voter) {
-        Some(learner) => Err(format!(
-            "members join one at a time, and {0} is still a learner. Next: wait; if {0} is lost, run `kvctl \
-             member remove {0}`",
-            learner.node.name
-        )),
-        None => Ok(()),
-    }
-}
-
-/// Checks that `node` has the address of `lost`. A member at another address may only be restarting.
-fn check_address(lost: &MemberInfo, node: &MemberAddrs) -> Result<(), String> {
-    let MemberAddrs { name, peer_addr, .. } = &lost.node;
-    if *peer_addr == node.peer_addr {
-        return Ok(());
-    }
-    Err(format!(
-        "a member with this name has the peer address {peer_addr}. Next: if it is lost, run `kvctl member \
-         remove {name}`"
-    ))
-}
-
-/// Checks that `node` has the role of `lost`, so that a wrong option does not change the number of voters.
-fn check_role(lost: &MemberInfo, node: &MemberAddrs) -> Result<(), String> {
-    if lost.node.read_replica == node.read_replica {
-        return Ok(());
-    }
-    let added = if lost.node.read_replica { "with" } else { "without" };
-    Err(format!(
-        "a member with this name was added {added} --read-replica. Next: start this node {added} this \
-         option; to change the role, run `kvctl member remove {}`",
-        node.name
-    ))
-}
-
-/// Checks that the other voters are a majority of all voters, including the lost one.
-fn check_majority(others: &[&MemberInfo]) -> Result<(), String> {
-    let remaining = others.iter().filter(|other| other.voter).count();
-    let all = remaining + 1;
-    if remaining * 2 > all {
-        return Ok(());
-    }
-    Err(format!(
-        "the other voters are not a majority: {remaining} of {all}. Next: see docs/operating/recovery.md"
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::membership::changes::tests::member;
-
-    #[test]
-    fn the_other_voters_must_be_a_majority_of_the_old_voters() {
-        let (voter, other, learner) = (member(1, true), member(2, true), member(3, false));
-        assert!(check_majority(&[&voter, &other]).is_ok());
-        assert!(check_majority(&[&voter, &learner]).is_err());
-    }
 }
