@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "nezha/v1/backup.proto",
         "nezha/v1/kv.proto",
         "nezha/v1/history.proto",
+        "nezha/v1/import.proto",
         "nezha/v1/watch.proto",
         "nezha/v1/pipeline.proto",
         "nezha/v1/cluster.proto",
@@ -42,7 +43,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".etcdserverpb.AuthUserAddRequest",
             ".etcdserverpb.AuthUserChangePasswordRequest",
             ".nezha.log.v1.Secret",
+            ".nezha.v1.ImportRequest",
+            ".nezha.v1.ImportUser",
         ])
+        .boxed(".nezha.log.v1.Request.request.import")
         .server_mod_attribute(".", "#[doc(hidden)]")
         .include_file("api.rs")
         .bytes(".")

@@ -166,7 +166,7 @@ pub enum Command {
     /// Write, list and verify backups
     #[command(subcommand, after_help = cmd::backup::EXAMPLES)]
     Backup(cmd::backup::BackupCommand),
-    /// Copy all keys and their leases from etcd into an empty cluster
+    /// Copy the keys, leases and users of etcd into an empty cluster
     Import(data::import::ImportArgs),
     /// Compare keys, and run one of two lists of requests atomically
     Txn(data::txn::TxnArgs),

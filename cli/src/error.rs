@@ -40,7 +40,7 @@ pub enum Exit {
     Inconclusive = 10,
     /// The lock was lost while its command ran.
     LockLost = 11,
-    /// The source was changed or compacted during an import.
+    /// The source was changed during an import.
     SourceChanged = 12,
     /// The target does not have exactly the imported keys, or a revert has a conflict.
     TargetChanged = 13,

@@ -92,7 +92,11 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
     if !matches!(cli.command, Command::Lock(_))
         && let Ok(interrupt) = signal(SignalKind::interrupt())
     {
-        let progress = matches!(cli.command, Command::Revert(_) | Command::Load(_)).then(|| progress.clone());
+        let progress = matches!(
+            cli.command,
+            Command::Revert(_) | Command::Load(_) | Command::Import(_)
+        )
+        .then(|| progress.clone());
         tokio::spawn(exit_when_interrupted(interrupt, progress, writes));
     }
     // The timeout limits only the start of these commands.

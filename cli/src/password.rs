@@ -36,15 +36,31 @@ impl LoginArgs {
                 None => Ok(None),
             };
         };
-        let sources = "--password-file or KVCTL_PASSWORD";
-        check_name(name, sources)?;
-        let text = match (&self.password_file, std::env::var(PASSWORD_VARIABLE)) {
-            (Some(file), _) => read_file(file)?,
-            (None, Ok(text)) => text,
-            (None, Err(_)) => prompt(format!("Password of {name}: "), sources)?,
-        };
-        Ok(Some(Credentials::new(name, first_line(&text)?)))
+        read_credentials(
+            name,
+            self.password_file.as_deref(),
+            "--password-file",
+            PASSWORD_VARIABLE,
+        )
+        .map(Some)
     }
+}
+
+/// Reads the password of a user from the `file` of `option`, from `variable`, or from a prompt.
+pub fn read_credentials(
+    name: &str,
+    file: Option<&Path>,
+    option: &str,
+    variable: &str,
+) -> Result<Credentials, CliError> {
+    let sources = &format!("{option} or {variable}");
+    check_name(name, sources)?;
+    let text = match (file, std::env::var(variable)) {
+        (Some(file), _) => read_file(file)?,
+        (None, Ok(text)) => text,
+        (None, Err(_)) => prompt(format!("Password of {name}: "), sources)?,
+    };
+    Ok(Credentials::new(name, first_line(&text)?))
 }
 
 /// Reads the new password of a user from `file`, a prompt or stdin.

@@ -12,10 +12,11 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 use crate::etcd::TxnRequest;
+use crate::v1::ImportRequest;
 use crate::{SUBMESSAGES_MAX, errors};
 
 // Numbers of the fields that lead to lists: `success` and `failure` of a transaction, and `request_txn` of
-// their operations.
+// their operations. The users and roles of an import have the numbers of `success` and `failure`.
 const OF_TXN: &[u32] = &[2, 3];
 const OF_OPERATION: &[u32] = &[4];
 
@@ -66,8 +67,8 @@ impl<T: Message> Encoder for SizedEncoder<T> {
     }
 }
 
-/// Decoder of [`SizedCodec`]. Refuses a transaction with more than [`SUBMESSAGES_MAX`] submessages. Other
-/// requests of clients have no lists, or a low limit on their size.
+/// Decoder of [`SizedCodec`]. Refuses a transaction or an import with more than [`SUBMESSAGES_MAX`]
+/// submessages. Other requests of clients have no lists, or a low limit on their size.
 pub struct LimitedDecoder<U>(ProstDecoder<U>);
 
 impl<U: Message + Default + 'static> Decoder for LimitedDecoder<U> {
@@ -75,7 +76,8 @@ impl<U: Message + Default + 'static> Decoder for LimitedDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        if buffer.remaining() > SUBMESSAGES_MAX && TypeId::of::<U>() == TypeId::of::<TxnRequest>() {
+        let with_lists = [TypeId::of::<TxnRequest>(), TypeId::of::<ImportRequest>()];
+        if buffer.remaining() > SUBMESSAGES_MAX && with_lists.contains(&TypeId::of::<U>()) {
             // The buffer of tonic is contiguous.
             let count = count_txn_submessages(buffer.chunk());
             check_submessages(

@@ -26,6 +26,8 @@ pub mod client;
 #[doc(hidden)]
 pub mod codec;
 pub mod errors;
+#[doc(hidden)]
+pub mod import;
 mod print_macros;
 mod redacted;
 #[doc(hidden)]

@@ -6,6 +6,7 @@ use crate::etcd::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest, AuthenticateResponse,
 };
 use crate::log::Secret;
+use crate::v1::{ImportRequest, ImportUser};
 
 macro_rules! debug_only {
     ($message:ident: $($field:ident),*) => {
@@ -24,3 +25,13 @@ debug_only!(AuthenticateResponse: header);
 debug_only!(AuthUserAddRequest: name, options);
 debug_only!(AuthUserChangePasswordRequest: name);
 debug_only!(Secret:);
+debug_only!(ImportRequest: id, step, revision, key_count, lease_count, enable_auth);
+debug_only!(ImportUser: name, roles);
+
+impl Secret {
+    /// Returns a new key for signing tokens.
+    pub fn random() -> Self {
+        let bytes = rand::random::<[u8; 32]>().to_vec().into();
+        Self { bytes }
+    }
+}

@@ -9,6 +9,7 @@
 //! ```
 
 use std::borrow::Cow;
+use std::mem::take;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
@@ -16,7 +17,8 @@ use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use nezha_api::etcd::{self, DeleteRangeRequest, RangeRequest};
 use nezha_api::log::operation::Operation;
 use nezha_api::log::request::Request;
-use nezha_api::log::{self, Header, Put, Txn};
+use nezha_api::log::{self, Header, Import, Put, Secret, Txn};
+use nezha_api::v1::ImportRequest;
 use nezha_vlog::{Command, RecordRef};
 use prost::Message;
 
@@ -78,6 +80,18 @@ pub fn put(caller: Caller, key: Bytes, value: Bytes, lease: i64, precondition: O
 /// Returns the command for a delete of one key. `precondition`: as in [`put`].
 pub fn delete(caller: Caller, key: &Bytes, precondition: Option<u64>) -> Command {
     txn(caller, single_key_txn(key, delete_key(key), precondition), &[])
+}
+
+/// Returns the command for a step of an import. Its keys and values become value records.
+pub fn import(caller: Caller, mut request: ImportRequest, token_key: Option<Secret>) -> Command {
+    let pairs = request.keys.iter_mut();
+    let values = Vec::from_iter(pairs.map(|pair| (take(&mut pair.key), take(&mut pair.value))));
+    let request = Some(request);
+    encode(
+        caller,
+        Request::Import(Box::new(Import { request, token_key })),
+        &values,
+    )
 }
 
 /// Result of a command from [`put`] or [`delete`].

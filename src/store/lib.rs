@@ -40,7 +40,7 @@ use tokio::sync::Notify;
 use crate::data_dir::{DataDir, io_error};
 use crate::index::{Engine, Index, IndexEntry};
 use crate::system::auth::{Auth, AuthState};
-use crate::system::{Alarms, Backups};
+use crate::system::{Alarms, Backups, ImportState};
 
 #[cfg(any(test, debug_assertions))]
 pub use apply::apply_entries;
@@ -114,6 +114,7 @@ pub struct Store {
     /// Copy of the alarms of the live index, so that async workers can check them for each write.
     alarms: ArcSwap<Alarms>,
     backups: ArcSwap<Backups>,
+    import_state: ArcSwap<ImportState>,
     auth: Auth,
     remote_records: RemoteRecords,
     /// Notified by [`Store::set_difference`].
@@ -187,6 +188,7 @@ impl Store {
             next_value_segment: AtomicU64::new(first_free_value_segment(&super_version)),
             alarms: ArcSwap::from_pointee(Alarms::read(super_version.index())?),
             backups: ArcSwap::from_pointee(Backups::read(super_version.index())?),
+            import_state: ArcSwap::from_pointee(ImportState::read(super_version.index())?),
             super_version: ArcSwap::from_pointee(super_version),
             remote_records,
             difference_changed: Notify::new(),
@@ -349,6 +351,7 @@ impl Store {
         let super_version = staged.super_version();
         let alarms = Alarms::read(super_version.index())?;
         let backups = Backups::read(super_version.index())?;
+        let import_state = Arc::new(ImportState::read(super_version.index())?);
         let auth = AuthState::read(super_version.index())?;
         let purged = self.log.purged();
         assert!(
@@ -366,7 +369,12 @@ impl Store {
         self.alarms.store(Arc::new(alarms));
         self.backups.store(Arc::new(backups));
         self.auth.replace(auth);
+        // Clients must not read a partial import, neither in the new store nor in the old one.
+        if import_state.is_unfinished() {
+            self.import_state.store(import_state.clone());
+        }
         let old = self.super_version.swap(super_version);
+        self.import_state.store(import_state);
         self.obsolete_files().push(old, Vec::new());
         self.apply_barrier.release(applied.index);
         Ok(())

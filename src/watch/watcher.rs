@@ -104,6 +104,11 @@ impl Watcher {
         let is_compacted = state.history.is_on() && watch.start_revision < state.compacted();
         if !is_compacted {
             watch.start_revision = watch.start_revision.max(FIRST_EVENT_REVISION);
+            // The last revision of an import has no events either. The locks of etcd's clients watch from the
+            // current revision, and would otherwise fail.
+            if watch.start_revision == self.hub.store.import_state().finish_revision {
+                watch.start_revision += 1;
+            }
         }
         planted!("watch-misses-start" => watch.start_revision = watch.start_revision.max(state.revision + 1));
         let next = watch.start_revision;

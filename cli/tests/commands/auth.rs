@@ -84,6 +84,10 @@ fn commands_run_as_the_user() {
             .contains("user name is empty")
     );
     run_as(&source, "root", "auth disable").is(0, "authentication is off\n");
+    // An import does not merge users.
+    for line in ["user delete root", "user delete alice", "role delete app"] {
+        assert_eq!(run_as(&source, "", line).code, Some(0), "{line}");
+    }
     for (user, line, code) in [
         ("root", import.as_str(), 0),
         ("root", "check replicas", 0),

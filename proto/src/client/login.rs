@@ -13,6 +13,7 @@ use super::member_channel::MemberChannel;
 use super::rpc;
 use crate::errors::{ApiError, Reason};
 use crate::etcd::AuthenticateRequest;
+use crate::etcd::auth_client::AuthClient;
 
 /// The token while authentication is off. The server rejects it when authentication is enabled. Without any
 /// token, the calls would then run as the user of the client certificate.
@@ -104,13 +105,20 @@ impl Login {
     }
 
     async fn request_token(&self) -> Result<HeaderValue, Status> {
-        // An older server has no authentication.
-        let is_off = |status: &Status| {
-            status.code() == Code::Unimplemented
-                || ApiError::from_status(status).reason == Some(Reason::AuthDisabled)
+        // The first code is that of a server without authentication, the second that of AUTH_DISABLED.
+        let is_off =
+            |status: &Status| matches!(status.code(), Code::Unimplemented | Code::FailedPrecondition);
+        let (channel, request) = (&self.channel, &self.credentials.0);
+        let result = match rpc::auth(channel.clone()).authenticate(request.clone()).await {
+            // The source of an import has only the etcd API.
+            Err(status) if status.code() == Code::Unimplemented => {
+                AuthClient::new(channel.clone())
+                    .authenticate(request.clone())
+                    .await
+            }
+            result => result,
         };
-        let mut service = rpc::auth(self.channel.clone());
-        let token = match service.authenticate(self.credentials.0.clone()).await {
+        let token = match result {
             Ok(response) => response.into_inner().token,
             Err(status) if is_off(&status) => PLACEHOLDER_TOKEN.to_owned(),
             Err(status) => return Err(status),

@@ -122,6 +122,7 @@ mod tests {
     fn every_error() -> Vec<(Status, Reason)> {
         let refusals = [
             Reason::CorruptCluster,
+            Reason::Importing,
             Reason::KeyNotFound,
             Reason::LeaseNotFound,
             Reason::LeaseExists,

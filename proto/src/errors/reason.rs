@@ -5,8 +5,7 @@ use tonic::Code;
 /// Defines [`Reason`] and [`TABLE`], in the same order.
 macro_rules! reasons {
     ($($(#[$doc:meta])* $reason:ident: $name:literal, $code:ident, $is_transient:literal;)*) => {
-        /// Reason of an error: `google.rpc.ErrorInfo.reason`. Stable after the first release: names are
-        /// added, never changed.
+        /// Reason of an error: `google.rpc.ErrorInfo.reason`. Names are added, never changed.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[non_exhaustive]
         pub enum Reason {
@@ -62,6 +61,8 @@ reasons! {
     NoSpace: "NO_SPACE", ResourceExhausted, false;
     /// The alarm CORRUPT is active: all writes are rejected. Nothing was changed.
     CorruptCluster: "CORRUPT_CLUSTER", DataLoss, false;
+    /// An import is unfinished: reads and writes are rejected. Nothing was changed.
+    Importing: "IMPORTING", Unavailable, false;
     /// The scan has exceeded its maximum lifetime.
     ScanExpired: "SCAN_EXPIRED", Aborted, false;
     /// A put shall keep the value or the lease of a key that does not exist.

@@ -10,7 +10,7 @@ use nezha_api::log::{AuthChange, Secret};
 use nezha_store::data_dir::{DataDir, io_error};
 use nezha_store::index::{RocksEngine, RocksOptions};
 use nezha_store::{ApplyContext, SnapshotImport, Store, StoreError, StoreOptions, command};
-use nezha_vlog::{Entry, LogId, Payload, Seq, Vote, Writer};
+use nezha_vlog::{Command, Entry, LogId, Payload, Seq, Vote, Writer};
 
 use crate::raft::types::codec::{encode_membership, max_node_id};
 use crate::raft::types::{MemberAddrs, Membership, NodeId};
@@ -35,6 +35,16 @@ fn raised_revision(revision: u64, clock_ms: u64) -> u64 {
     } else {
         revision + REVISION_BUMP
     }
+}
+
+/// Whether `entry` begins an import, and so may add more than one revision.
+fn bumps_revision(entry: &Entry) -> bool {
+    let Payload::Command(Command::WithoutValues { request, .. }) = &entry.payload else {
+        return false;
+    };
+    !request.is_empty()
+        && matches!(command::decode_request(request, entry.log_id.index),
+            Ok((_, Request::Import(import))) if import.request.iter().any(|step| step.revision > 0))
 }
 
 /// A store whose log this thread writes. Blocking: every method.
@@ -104,7 +114,10 @@ impl OfflineStore {
             let count = APPLY_ENTRIES_MAX.min(revision_max - state.revision);
             let next = applied.map_or(0, |applied| applied + 1);
             let read = log.entries_without_values(next..next + count, self.store.options().inline_value_max);
-            let entries = read.map_err(|error| self.log_error(error))?;
+            let mut entries = read.map_err(|error| self.log_error(error))?;
+            if let Some(position) = entries.iter().position(bumps_revision) {
+                entries.truncate(position + 1);
+            }
             if entries.is_empty() {
                 return Ok(());
             }
@@ -126,8 +139,7 @@ impl OfflineStore {
         self.replay(Vec::new(), u64::MAX)?;
         let mut requests = Vec::new();
         if self.store.auth().is_enabled() {
-            let bytes = rand::random::<[u8; 32]>().to_vec().into();
-            let change = Some(Change::ReplaceTokenKey(Secret { bytes }));
+            let change = Some(Change::ReplaceTokenKey(Secret::random()));
             requests.push(Request::Auth(AuthChange { change }));
         }
         if !keeps_revision && !planted!("restore-keeps-revision") {

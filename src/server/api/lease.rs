@@ -97,10 +97,15 @@ impl LeaseHandler {
         }
     }
 
+    /// Returns the maximum number of leases.
+    pub fn leases_max(&self) -> u64 {
+        self.quota.leases_max
+    }
+
     /// Waits until this leader has loaded all leases.
     async fn wait_loaded(&self, call: &CallContext) -> Result<(), Status> {
         match timeout_at(call.deadline, self.lessor.wait_loaded()).await {
-            Ok(true) => Ok(()),
+            Ok(true) => self.node.check_not_importing(),
             _ => Err(self.node.not_leader()),
         }
     }
@@ -261,6 +266,7 @@ impl LeaseHandler {
             return Err(errors::invalid_request("ids", &text));
         }
         let node = &self.node;
+        node.check_not_importing()?;
         // Before the renewal: if a lease ends later, its deletes have a higher revision.
         let header = Some(node.local_etcd_header());
         let is_allowed = self.may_renew(request.ids.clone(), &call).await?;
@@ -274,6 +280,8 @@ impl LeaseHandler {
             &node.as_leader(call.deadline, self.lessor.renew(&ids)).await?,
             TTL_DENIED,
         );
+        // A new leader may have applied the start of an import only now.
+        node.check_not_importing()?;
         Ok(RenewResponse { header, ttls }.into())
     }
 

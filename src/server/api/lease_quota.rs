@@ -54,7 +54,7 @@ fn references(counter: &Arc<()>) -> u64 {
 
 /// Counts the leases that this leader has granted to each connection and each host.
 pub struct LeaseQuota {
-    leases_max: u64,
+    pub leases_max: u64,
     /// Counters of references, by address with and without the port. Each lease, and each grant in flight,
     /// holds one.
     counters: Mutex<BTreeMap<String, Arc<()>>>,

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use nezha_api::errors;
+use nezha_store::txn::Refusal;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::call_context::CallContext;
+use super::refusal::refusal_status;
 use crate::node_state::NodeState;
 use crate::raft::ReadError;
 
@@ -18,11 +20,26 @@ pub const LEADER_WAIT: Duration = Duration::from_millis(1500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl NodeState {
+    /// Like [`NodeState::wait_readable`], for a read of keys. Errors: also IMPORTING.
+    pub async fn read_point(&self, is_stale: bool, call: &CallContext) -> Result<u64, Status> {
+        let revision = self.wait_readable(is_stale, call).await?;
+        self.check_not_importing().map(|()| revision)
+    }
+
+    /// Checks that no import is unfinished. A client would conclude that the keys and leases that are still
+    /// missing were deleted. Errors: IMPORTING.
+    pub fn check_not_importing(&self) -> Result<(), Status> {
+        if self.store.is_importing() {
+            return Err(refusal_status(Refusal::Importing));
+        }
+        Ok(())
+    }
+
     /// Waits until this member may serve a read. Returns a revision: the read sees all writes up to it. A
     /// linearizable read waits for a leader like a forwarded call.
     ///
     /// Errors: NOT_LEADER, NO_LEADER, TIMED_OUT, NOT_READY, STOPPING. Those of a follower name the leader.
-    pub async fn read_point(&self, is_stale: bool, call: &CallContext) -> Result<u64, Status> {
+    pub async fn wait_readable(&self, is_stale: bool, call: &CallContext) -> Result<u64, Status> {
         self.check_not_minority()?;
         if is_stale {
             self.check_local_read()?;

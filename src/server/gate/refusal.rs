@@ -54,10 +54,27 @@ pub fn refusal_status(refusal: Refusal) -> Status {
             let text = format!("this revision does not exist yet: the current one is {current}");
             return errors::refused(Reason::RevisionInFuture, &text);
         }
-        Refusal::RevisionTooHigh => (Reason::LimitExceeded, "revision too high: limit 2^52"),
         Refusal::NotEmpty => (
             Reason::InvalidState,
-            "cannot bump the revision: the store has keys; use a new cluster, or delete all keys",
+            "the target is not empty: it has keys or leases; import into a new cluster",
+        ),
+        Refusal::HasUsers => (
+            Reason::InvalidState,
+            "the source has users or roles, so the target may have only root, and may have authentication on \
+             only if the source has; delete the users and roles of one of them, or run `kvctl auth disable`",
+        ),
+        Refusal::Importing => (
+            Reason::Importing,
+            "an import is unfinished, so reads and writes are rejected; wait for `kvctl import`, or run it \
+             again if it has failed",
+        ),
+        Refusal::ImportReplaced => (
+            Reason::InvalidState,
+            "another import has replaced this one; run only one at a time",
+        ),
+        Refusal::ImportIncomplete => (
+            Reason::InvalidState,
+            "the number of keys or leases differs from that of the source",
         ),
         Refusal::Alarm(AlarmType::Corrupt) => (Reason::CorruptCluster, CORRUPT_ALARM),
         Refusal::Alarm(_) => (

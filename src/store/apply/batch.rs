@@ -15,6 +15,8 @@ use crate::system::SystemBatch;
 pub(super) struct Batch<'a> {
     pub(super) index: &'a dyn Index,
     pub(super) state: AppliedState,
+    /// Whether an import was unfinished before this batch.
+    pub(super) is_importing: bool,
     /// Revision of the current log entry, if it changes keys.
     pub(super) next_revision: u64,
     /// Changes of the current log entry; `None` if neither the history nor the caller needs them.
@@ -52,6 +54,7 @@ impl<'a> Batch<'a> {
         let state = index.state();
         let mut batch = Batch {
             index,
+            is_importing: false,
             next_revision: 0,
             changes: (lists_changes || state.history.is_on()).then(Vec::new),
             state,

@@ -36,20 +36,29 @@ impl Batch<'_> {
         put: Option<(&RecordRef, i64)>,
     ) -> Result<(), IndexError> {
         let (revision, log_index) = (self.next_revision, self.log_index());
+        self.set_entry(key, |before| {
+            put.map(|(record, lease)| IndexEntry {
+                create_revision: before.map_or(revision, |old| old.create_revision),
+                mod_revision: revision,
+                version: before.map_or(1, |old| old.version + 1),
+                lease,
+                log_index,
+                location: location_of(record),
+            })
+        })
+    }
+
+    /// Like [`Batch::change_key`], with the index entry that `replace` returns for the current one.
+    pub(super) fn set_entry(
+        &mut self,
+        key: &Bytes,
+        replace: impl FnOnce(Option<IndexEntryMeta>) -> Option<IndexEntry>,
+    ) -> Result<(), IndexError> {
+        let revision = self.next_revision;
         self.state.revision = revision;
         let slot = self.slot(key)?;
         let before = slot.meta;
-        let new = put.map(|(record, lease)| IndexEntry {
-            create_revision: before.map_or(revision, |old| old.create_revision),
-            mod_revision: revision,
-            version: before.map_or(1, |old| old.version + 1),
-            lease,
-            log_index,
-            location: match &record.inline {
-                Some(value) => ValueLocation::Inline(value.clone()),
-                None => ValueLocation::At(record.value_ref),
-            },
-        });
+        let new = replace(before);
         let after = new.as_ref().map(IndexEntry::meta);
         (slot.meta, slot.is_changed) = (after, true);
         let old = std::mem::replace(&mut slot.entry, new.clone());
@@ -68,6 +77,13 @@ impl Batch<'_> {
             lease::attach(&mut self.system, new_lease, key, true)?;
         }
         Ok(())
+    }
+}
+
+pub(super) fn location_of(record: &RecordRef) -> ValueLocation {
+    match &record.inline {
+        Some(value) => ValueLocation::Inline(value.clone()),
+        None => ValueLocation::At(record.value_ref),
     }
 }
 

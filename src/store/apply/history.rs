@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use nezha_api::log::SetHistoryLimit;
 
 use super::batch::Batch;
-use crate::history::{HistoryReader, PastChange};
+use crate::history::{HistoryReader, HistoryWriter, PastChange};
 use crate::index::{Bucket, HistoryWrites, IndexError};
 use crate::system::alarm;
 use crate::txn::{CommandError, Refusal, check_revision};
@@ -16,10 +16,8 @@ use crate::txn::{CommandError, Refusal, check_revision};
 /// Number of buckets in a history that has reached its limit.
 const BUCKETS: u64 = 10;
 /// Size of a revision, in bytes, above which a compaction at this revision frees the values that it has
-/// replaced.
+/// replaced. Also the size above which a partly compacted bucket is trimmed.
 const KEPT_BYTES_MAX: u64 = 1 << 20;
-/// Highest revision that a bump can request. JSON parsers use 64-bit floats, which are exact only up to 2^53.
-const BUMPED_REVISION_MAX: u64 = 1 << 52;
 
 impl Batch<'_> {
     /// Moves the changes of the current log entry to the history, or discards them if it is off.
@@ -106,7 +104,7 @@ impl Batch<'_> {
     }
 
     fn compact_to(&mut self, revision: u64) -> Result<(), IndexError> {
-        self.state.history.compacted = revision;
+        let previous = std::mem::replace(&mut self.state.history.compacted, revision);
         if revision == self.state.revision {
             self.split_last_bucket()?;
         }
@@ -119,20 +117,48 @@ impl Batch<'_> {
         {
             self.drop_oldest_bucket();
         }
+        let history = &mut self.state.history;
+        let is_worthwhile = |oldest: &Bucket| oldest.first <= revision && oldest.bytes > KEPT_BYTES_MAX;
+        if revision < self.state.revision
+            && history.trim_from == 0
+            && history.buckets.first().is_some_and(is_worthwhile)
+        {
+            history.trim_from = previous.max(1);
+        }
         Ok(())
     }
 
-    /// Like [`Batch::force_revision`], for a client. The store must have no keys.
-    pub(super) fn bump_revision(&mut self, revision: u64) -> Result<(), CommandError> {
-        alarm::check(&mut self.system, false)?;
-        if revision > BUMPED_REVISION_MAX {
-            return Err(Refusal::RevisionTooHigh.into());
-        }
-        if self.state.keys > 0 {
-            return Err(Refusal::NotEmpty.into());
-        }
-        self.force_revision(revision);
-        Ok(())
+    /// Drops the values of compacted revisions from the oldest bucket. Stops at the first key after
+    /// `changes_max` changes, because a whole bucket would delay other writes. Needs its own batch.
+    pub(super) fn trim_history(&mut self, changes_max: usize) -> Result<(), IndexError> {
+        let history = &mut self.state.history;
+        let (start, compacted) = (std::mem::take(&mut history.trim_from), history.compacted);
+        let key = std::mem::take(&mut history.trim_key);
+        let Some(bucket) = history.buckets.first_mut().filter(|_| start > 0) else {
+            return Ok(());
+        };
+        self.index.with_view(|view| {
+            let mut reader = HistoryReader::new(view);
+            // The compacted revision has its own steps: a watch may start with it, so a small one stays.
+            if start < compacted {
+                history.trim_from = compacted;
+            } else if key.is_empty() && !is_large(&reader, compacted)? {
+                return Ok(());
+            }
+            let mut changes: Vec<PastChange> = Vec::new();
+            for change in reader.changes_from(start..compacted.max(start + 1), &key) {
+                let change = change?;
+                let is_next_key = changes
+                    .last()
+                    .is_some_and(|last| last.sort_key() < change.sort_key());
+                if is_next_key && changes.len() >= changes_max {
+                    (history.trim_from, history.trim_key) = (change.revision, change.key.to_vec());
+                    break;
+                }
+                changes.push(change);
+            }
+            trim(&mut reader, &mut self.history, bucket, &changes, compacted)
+        })?
     }
 
     /// Raises the revision to at least `revision`, and drops the whole history, so that the revisions in the
@@ -156,29 +182,15 @@ impl Batch<'_> {
         self.index.with_view(|view| {
             let mut reader = HistoryReader::new(view);
             let changes: Vec<PastChange> = reader.changes(first..first + 1).collect::<Result<_, _>>()?;
-            let is_large = changes.iter().map(PastChange::bytes).sum::<u64>() > KEPT_BYTES_MAX;
-            let kept = |change: &PastChange| PastChange {
-                old: change
-                    .old
-                    .clone()
-                    .filter(|old| !is_large || old.mod_revision == first),
-                ..change.clone()
-            };
+            let is_large = is_large(&reader, first)?;
+            let kept = |change| trimmed(change, if is_large { first } else { 0 });
             let bytes = changes.iter().map(|change| kept(change).bytes()).sum();
             match buckets.last_mut() {
                 Some(last) if last.first < first => {
                     buckets.push(Bucket { first, bytes });
                     changes.iter().for_each(|change| writer.push(first, kept(change)));
                 }
-                Some(last) if is_large => {
-                    last.bytes = bytes;
-                    let mut rest = &changes[..];
-                    while let Some(next) = rest.first() {
-                        let block = reader.block(first, &next.key)?;
-                        writer.replace_block(first, block, block.iter().map(kept).collect());
-                        rest = &rest[block.len()..];
-                    }
-                }
+                Some(last) if is_large => trim(&mut reader, writer, last, &changes, first)?,
                 _ => {}
             }
             Ok(())
@@ -194,6 +206,7 @@ impl Batch<'_> {
     fn drop_oldest_bucket(&mut self) {
         let history = &mut self.state.history;
         self.dropped_buckets.push(history.buckets.remove(0).first);
+        (history.trim_from, history.trim_key) = (0, Vec::new());
         match history.buckets.first() {
             Some(next) => history.compacted = history.compacted.max(next.first),
             None => (history.compacted, history.start_ms) = (self.state.revision, history.time_ms),
@@ -225,4 +238,50 @@ impl Batch<'_> {
         }
         writes
     }
+}
+
+/// Whether the changes of `revision` exceed [`KEPT_BYTES_MAX`].
+fn is_large(reader: &HistoryReader<'_>, revision: u64) -> Result<bool, IndexError> {
+    let mut bytes = 0;
+    for change in reader.changes(revision..revision + 1) {
+        bytes += change?.bytes();
+        if bytes > KEPT_BYTES_MAX {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns `change` without its old value, if that was written before the revision `compacted`.
+fn trimmed(change: &PastChange, compacted: u64) -> PastChange {
+    let mut change = change.clone();
+    change.old.take_if(|old| old.mod_revision < compacted);
+    change
+}
+
+/// Replaces `changes`, which are consecutive in `bucket`, by their [`trimmed`] form.
+fn trim(
+    reader: &mut HistoryReader<'_>,
+    writer: &mut HistoryWriter,
+    bucket: &mut Bucket,
+    mut changes: &[PastChange],
+    compacted: u64,
+) -> Result<(), IndexError> {
+    while let (Some(next), Some(last)) = (changes.first(), changes.last()) {
+        let block = reader.block(next.revision, &next.key)?;
+        let mut kept = block.to_vec();
+        // The rest of the block must not change: each replica has its own block boundaries. (I11)
+        for change in &mut kept {
+            if (next.sort_key()..=last.sort_key()).contains(&change.sort_key()) {
+                let new = trimmed(change, compacted);
+                bucket.bytes -= change.bytes() - new.bytes();
+                *change = new;
+                changes = &changes[1..];
+            }
+        }
+        if kept != block {
+            writer.replace_block(bucket.first, block, kept);
+        }
+    }
+    Ok(())
 }

@@ -9,6 +9,7 @@ pub(crate) mod barrier;
 mod batch;
 mod change;
 mod history;
+mod import;
 mod relocate;
 mod txn;
 
@@ -17,14 +18,15 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use nezha_api::log::request::Request;
+use nezha_api::v1::ImportStep;
 use nezha_vlog::{Command, Entry, Payload, RecordRef};
 use parking_lot::MutexGuard;
 
 use super::command::DecodedCommand;
 use super::index::feature_level;
 use super::index::{Index, IndexError};
-use super::system::auth::{self, Auth};
-use super::system::{Alarms, Backups, alarm, backup, lease};
+use super::system::auth::{self, Auth, Caller};
+use super::system::{Alarms, Backups, ImportState, alarm, backup, lease};
 use super::txn::{CommandError, CommandResult, PinnedView, RangeRead, Refusal, TxnResult};
 use super::{Store, SuperVersion, command};
 
@@ -96,11 +98,16 @@ impl Store {
             results.extend(apply_batch(
                 super_version.index(),
                 &self.auth,
+                self.is_importing(),
                 &entries[..end],
                 requests,
                 context,
                 |result| pin_for_response(&super_version, result),
             )?);
+            if matches!(&requests[0], Some((_, request)) if matches!(**request, Request::Import(_))) {
+                self.import_state
+                    .store(Arc::new(ImportState::read(super_version.index())?));
+            }
             self.apply_barrier.release(self.applied_index());
         }
         if requests
@@ -158,9 +165,31 @@ fn needs_own_batch(request: Option<&Request>, responds: &dyn Fn() -> bool) -> bo
     match request {
         Some(Request::Txn(txn)) => txn::reads_committed_index(txn, responds),
         Some(Request::LeaseRevoke(_) | Request::SetHistoryLimit(_) | Request::ForceRevision(_)) => true,
-        Some(Request::Compact(_) | Request::BumpRevision(_) | Request::Auth(_)) => true,
+        Some(Request::TrimHistory(_)) => true,
+        Some(Request::Compact(_) | Request::Import(_) | Request::Auth(_)) => true,
         Some(Request::LeaseGrant(_) | Request::LeaseCheckpoint(_) | Request::Backup(_)) => false,
         Some(Request::Alarm(_) | Request::RaiseFeatureLevel(_) | Request::ClockMs(_)) | None => false,
+    }
+}
+
+/// Whether this request may change users or roles.
+fn changes_auth(request: &Request) -> bool {
+    match request {
+        Request::Import(import) => import
+            .request
+            .iter()
+            .any(|request| request.step() == ImportStep::Finish),
+        request => matches!(request, Request::Auth(_)),
+    }
+}
+
+/// Whether an unfinished import forbids this request.
+fn conflicts_with_import(caller: Caller, request: &Request) -> bool {
+    match request {
+        Request::Txn(_) | Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::Compact(_) => true,
+        // A restore must replace the key of tokens, even if the backup ends during an import.
+        Request::Auth(_) => caller != Caller::MEMBER,
+        _ => false,
     }
 }
 
@@ -180,7 +209,16 @@ pub fn apply_entries(
     };
     let auth = Auth::default();
     auth.replace(auth::AuthState::read(index)?);
-    apply_batch(index, &auth, &entries, &decode(&entries)?, &context, |_| Ok(()))
+    let is_importing = ImportState::read(index)?.is_unfinished();
+    apply_batch(
+        index,
+        &auth,
+        is_importing,
+        &entries,
+        &decode(&entries)?,
+        &context,
+        |_| Ok(()),
+    )
 }
 
 /// Applies entries, and commits them in one write together with the applied log id. Each entry sees the
@@ -189,6 +227,7 @@ pub fn apply_entries(
 fn apply_batch(
     index: &dyn Index,
     auth: &Auth,
+    is_importing: bool,
     entries: &[Entry],
     requests: &[Option<DecodedCommand>],
     context: &ApplyContext<'_>,
@@ -196,6 +235,7 @@ fn apply_batch(
 ) -> Result<Vec<ApplyResult>, IndexError> {
     let keys = entries.iter().flat_map(records).map(|record| &record.key);
     let mut batch = Batch::load(index, keys, context.on_changes.is_some())?;
+    batch.is_importing = is_importing;
     let mut change_lists = Vec::new();
     let mut results = Vec::with_capacity(entries.len());
     for (entry, request) in entries.iter().zip(requests) {
@@ -218,7 +258,7 @@ fn apply_batch(
     }
     results.iter_mut().flatten().try_for_each(pin)?;
     let writes = batch.into_write_set();
-    if matches!(&requests[0], Some((_, request)) if matches!(**request, Request::Auth(_))) {
+    if matches!(&requests[0], Some((_, request)) if changes_auth(request)) {
         auth.commit(index, writes)?;
     } else {
         index.commit(writes)?;
@@ -249,6 +289,9 @@ fn apply_entry(
         needs = auth::of_request(request, records(entry));
         auth.check(*caller, &needs, Some(&mut batch.system))?;
     }
+    if batch.is_importing && conflicts_with_import(*caller, request) {
+        return Err(Refusal::Importing.into());
+    }
     match &**request {
         Request::Txn(txn) => {
             let applier = TxnApplier {
@@ -273,8 +316,9 @@ fn apply_entry(
         Request::Alarm(alarm) => alarm::apply(&mut batch.system, alarm)?,
         Request::ClockMs(clock_ms) => batch.set_clock(*clock_ms),
         Request::SetHistoryLimit(limit) => batch.set_history_limit(limit)?,
+        Request::TrimHistory(changes) => batch.trim_history(*changes as usize)?,
         Request::Compact(revision) => batch.compact(*revision)?,
-        Request::BumpRevision(revision) => batch.bump_revision(*revision)?,
+        Request::Import(import) => batch.import(import, records(entry), auth)?,
         Request::ForceRevision(revision) => batch.force_revision(*revision),
         Request::Backup(progress) => backup::apply(&mut batch.system, progress)?,
         Request::RaiseFeatureLevel(raise) => {

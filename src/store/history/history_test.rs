@@ -4,6 +4,8 @@
 
 mod bump;
 mod counterexamples;
+mod import;
+mod trim;
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};

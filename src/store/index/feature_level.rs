@@ -51,8 +51,9 @@ pub fn needed_by(request: &Request) -> u32 {
         | Request::ClockMs(_)
         | Request::SetHistoryLimit(_)
         | Request::Compact(_)
-        | Request::BumpRevision(_)
+        | Request::Import(_)
         | Request::ForceRevision(_)
+        | Request::TrimHistory(_)
         | Request::Backup(_)
         | Request::RaiseFeatureLevel(_) => FIRST,
     }

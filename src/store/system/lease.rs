@@ -1,6 +1,8 @@
 //! Leases, and the keys that belong to them. `tasks/lease_expiry/` decides when they expire.
 #![allow(clippy::big_endian_bytes, reason = "rows are in the order of their ids")]
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use nezha_api::log::{LeaseCheckpoint, LeaseGrant, LeaseRevoke};
 
@@ -83,11 +85,33 @@ impl dyn IndexView + '_ {
         row::list(self, b"", |id, lease| Some((decode_id(id)?, lease)))
     }
 
+    /// Visits all leases in the order of their unsigned ids, until `visit` breaks.
+    pub fn scan_leases(
+        &self,
+        visit: &mut dyn FnMut(i64, Lease) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        row::scan(self, b"", |id, lease| Some(visit(decode_id(id)?, lease)))
+    }
+
     /// Returns the keys of a lease, in ascending order.
     pub fn lease_keys(&self, id: i64) -> Result<Vec<Bytes>, IndexError> {
         let key = |key: &[u8], _: LeaseKey| Some(Bytes::copy_from_slice(key));
         row::list(self, &id.to_be_bytes(), key)
     }
+}
+
+/// Returns the ids of up to `limit` leases, in the order of their rows, from the id `start` on. Blocking.
+pub(crate) fn ids(view: &dyn IndexView, start: i64, limit: usize) -> Result<Vec<i64>, IndexError> {
+    let (start, mut ids) = ([&[Lease::TABLE], &start.to_be_bytes()[..]].concat(), Vec::new());
+    view.scan_system(&start, &[Lease::TABLE + 1], &mut |key, _| {
+        ids.extend(decode_id(&key[1..]));
+        if ids.len() < limit {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    })?;
+    Ok(ids)
 }
 
 /// Whether the lease `id` exists, and its revocation would delete `key`. Blocking.

@@ -7,6 +7,7 @@
 pub(crate) mod alarm;
 pub mod auth;
 pub(crate) mod backup;
+mod import;
 pub(crate) mod lease;
 mod row;
 
@@ -14,6 +15,7 @@ use crate::index::IndexError;
 
 pub use alarm::Alarms;
 pub use backup::Backups;
+pub use import::ImportState;
 pub use lease::Lease;
 pub use row::{RowText, SystemBatch};
 
@@ -23,7 +25,7 @@ use row::{Row, invalid_row};
 type Describe = fn(&[u8], &[u8]) -> Option<RowText>;
 
 /// All tables, by id. The ids are part of the formats of index, snapshots and hashes.
-const TABLES: [(u8, Describe); 7] = [
+const TABLES: [(u8, Describe); 8] = [
     table::<Alarms>(),
     table::<Lease>(),
     table::<lease::LeaseKey>(),
@@ -31,6 +33,7 @@ const TABLES: [(u8, Describe); 7] = [
     table::<auth::User>(),
     table::<auth::Role>(),
     table::<Backups>(),
+    table::<ImportState>(),
 ];
 
 const fn table<R: Row>() -> (u8, Describe) {

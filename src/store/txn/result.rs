@@ -180,10 +180,16 @@ pub enum Refusal {
     Compacted(u64),
     /// The requested revision does not exist yet. Contains the current revision.
     FutureRevision(u64),
-    /// A bump requests a revision above the limit.
-    RevisionTooHigh,
-    /// A bump needs a store without keys.
+    /// An import needs a store without keys and leases.
     NotEmpty,
+    /// The users of an import conflict with those of the store.
+    HasUsers,
+    /// An import is unfinished.
+    Importing,
+    /// A step does not belong to the import that has begun last.
+    ImportReplaced,
+    /// The store has other numbers of keys or leases than the last step of the import states.
+    ImportIncomplete,
     /// An alarm forbids the change.
     Alarm(AlarmType),
     /// Too many alarms are active.

@@ -10,6 +10,7 @@
 //!   election timeout. So does a leader that regains its majority: no keep-alive was acknowledged without it.
 //! - After a pause of the process, every lease is extended by the pause: its keep-alives may still wait in
 //!   the sockets.
+//! - No lease expires during an import. At its end, the leader loads all leases as after an election.
 
 mod timers;
 
@@ -65,10 +66,17 @@ struct LessorState {
     term: Option<u64>,
     /// Whether `timers` has all leases.
     is_loaded: bool,
+    /// Revision at which the last import had finished when the leases were loaded.
+    import_revision: u64,
     timers: Timers,
 }
 
 impl LessorState {
+    /// Whether `timers` has all leases, including those of the import that has finished at this revision.
+    fn has_leases_of(&self, import_revision: u64) -> bool {
+        self.is_loaded && self.import_revision == import_revision
+    }
+
     /// Forgets the timers of earlier terms. Does nothing if this term has already started.
     fn start_term(&mut self, term: u64) {
         if self.term < Some(term) {
@@ -121,19 +129,30 @@ impl Lessor {
             if metrics.stopped.is_some() {
                 return;
             }
+            let import = self.store.import_state();
             if !metrics.is_leader() {
                 planted!("lease-local-clock" => self.measure_as_follower().await; continue);
-                self.state.lock().stop();
+                let mut state = self.state.lock();
+                state.stop();
+                state.import_revision = import.finish_revision;
                 continue;
             }
             let is_loaded = {
-                let state = self.state.lock();
+                let mut state = self.state.lock();
+                if std::mem::replace(&mut state.import_revision, import.finish_revision)
+                    != import.finish_revision
+                {
+                    state.stop();
+                }
                 state.is_loaded && state.term == Some(metrics.term)
             };
             if !is_loaded {
                 self.load(metrics.term).await;
                 last = Instant::now();
                 checkpointed = last;
+                continue;
+            }
+            if import.is_unfinished() {
                 continue;
             }
             if late > self.election_timeout {
@@ -283,7 +302,11 @@ impl Lessor {
         loop {
             // Registers before the check, so that no notification is lost.
             let changed = self.changed.notified();
-            if self.state.lock().is_loaded {
+            if self
+                .state
+                .lock()
+                .has_leases_of(self.store.import_state().finish_revision)
+            {
                 return true;
             }
             if !self.raft.metrics().is_leader() {

@@ -15,7 +15,7 @@ async fn a_bump_cancels_the_watches_that_do_not_start_after_it() {
             fixture.write([put("k", "1")]);
             fixture.write([delete_from("k")]);
         }
-        fixture.request(Request::BumpRevision(BUMPED));
+        fixture.request(Request::ForceRevision(BUMPED));
         let mut later = fixture.watch(starts.map(all_keys)).await;
         for client in [&mut open, &mut later] {
             client.catch_up(&fixture).await;

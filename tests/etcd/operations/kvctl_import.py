@@ -1,14 +1,17 @@
 #!/usr/bin/env python3
-"""Runs `kvctl import` from a real etcd to Nezha, and from there to a second Nezha.
+"""Runs `kvctl import` from a real etcd to Nezha.
 
-Keys, values and leases must arrive, and watches from revisions of the source must be canceled. To change a store during an import,
-the test delays the connection to the source at a known point.
+Keys, leases, locks and users must keep their meaning, and an unfinished copy must stay invisible. To act during an import, the test
+delays the first request that kvctl sends to the source after the copy.
 """
 
 import argparse
 import contextlib
 import json
+import os
 import pathlib
+import re
+import signal
 import socket
 import subprocess
 import sys
@@ -17,142 +20,319 @@ import time
 
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
 
-from servers import ROOT, TIMEOUT, Etcd, Nezha, find_etcd, start
+from servers import ROOT, TIMEOUT, Etcd, Nezha, clusters, find_etcd, start
 
 BUMP = 1_000_000_000
-# The relay pauses when the source sends this text.
-MARKER = "pause here"
-# More keys than the first page has.
-KEYS = 300
+# A value of the source has this text, so that the relay recognizes the snapshot.
+MARKER = "this is the snapshot"
+ALL = {"key": "\0", "range_end": "\0"}
+UNAVAILABLE = 14
+# Sizes and a frame type of HTTP/2.
+PREFACE_BYTES, FRAME_HEADER_BYTES, HEADERS = 24, 9, 1
 
 
 class SmallNezha(Nezha):
-    """Refuses the usual transactions of an import."""
-
-    options = ("--max-txn-ops=50", "--value-bytes-max=64KiB")
+    options = ("--value-bytes-max=64KiB",)
 
 
 def expect(found, expected):
     assert found == expected, f"expected {str(expected)[:1000]}, found {str(found)[:1000]}"
 
 
-def put(server, key, value="", lease=0):
-    expect(server.call("kv/put", {"key": key, "value": value, "lease": lease})["http_status"], 200)
+def ok(server, path, **body):
+    response = server.call(path, body)
+    assert response["http_status"] == 200, (path, response)
+    return response
 
 
-def delete(server, key, range_end=""):
-    server.call("kv/deleterange", {"key": key, "range_end": range_end})
+def rows(server):
+    return clusters.wait_for("a read", lambda: server.call("kv/range", ALL).get("kvs"))
 
 
-def rows(server, key="\0", range_end="\0"):
-    pairs = server.call("kv/range", {"key": key, "range_end": range_end}).get("kvs", [])
-    return [(pair["key"], pair.get("value"), pair.get("lease")) for pair in pairs]
+def fill(etcd, count, value):
+    ok(etcd, "kv/put", key="marker", value=MARKER * 2)
+    for first in range(0, count, 100):
+        ok(etcd, "kv/txn", success=[{"request_put": {"key": f"a/{n}", "value": f"{n}{value}"}} for n in range(first, first + 100)])
 
 
-def ttl(server, lease):
-    return int(server.call("lease/timetolive", {"ID": lease}).get("TTL", 0))
+def is_importing(server, path="kv/range", body=ALL | {"serializable": True}):
+    response = server.call(path, body)
+    error = response["error"] if isinstance(response.get("error"), dict) else response
+    return error.get("code", error.get("grpc_code")) == UNAVAILABLE and "an import is unfinished" in error["message"]
+
+
+def spawn(endpoints, *arguments, **variables):
+    command = [OPTIONS.kvctl, "--endpoints", ",".join(endpoints), "-w", "json", "--timeout=5m", *arguments]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    return subprocess.Popen(command, env=os.environ | variables, preexec_fn=clusters.die_with_parent, **pipes)
+
+
+def finish(process, code=0, text=""):
+    out, errors = process.communicate(timeout=3 * TIMEOUT)
+    assert process.returncode == code and text in out + errors, (process.args, process.returncode, out, errors)
+    return out
+
+
+def kvctl(target, *arguments, code=0, text="", **variables):
+    return finish(spawn(target.endpoints(), *arguments, **variables), code, text)
 
 
 @contextlib.contextmanager
-def relay(server, action):
-    """Yields an address that forwards one connection to `server`. Runs `action` before it forwards the first response with MARKER."""
+def paused_import(etcd, target, code=0, text="", during_copy=lambda: None):
+    """Runs an import, and pauses it between the copy and the check of the source."""
+    has_snapshot, is_paused, may_continue = (threading.Event() for _ in range(3))
 
-    def copy(sender, receiver, action):
-        with contextlib.suppress(OSError):
-            tail = b""
-            while data := sender.recv(1 << 16):
-                if action and MARKER.encode() in tail + data:
-                    action()
-                    action = None
-                tail = data[-len(MARKER) :]
-                receiver.sendall(data)
-            receiver.shutdown(socket.SHUT_WR)
+    def background(function, *arguments):
+        def run():
+            with contextlib.suppress(OSError):
+                function(*arguments)
 
-    def serve():
-        with listener.accept()[0] as client, socket.create_connection(("127.0.0.1", server.client_ports[0])) as upstream:
+        threading.Thread(target=run, daemon=True).start()
+
+    def responses(upstream, client):
+        tail = b""
+        while data := upstream.recv(1 << 16):
+            if MARKER.encode() in tail + data:
+                has_snapshot.set()
+            tail = data[-len(MARKER) :]
+            client.sendall(data)
+
+    def requests(client):
+        with client, client.makefile("rb") as reader, socket.create_connection(("127.0.0.1", etcd.client_ports[0])) as upstream:
             for each in (client, upstream):
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            threading.Thread(target=copy, args=(client, upstream, None), daemon=True).start()
-            copy(upstream, client, action)
+            background(responses, upstream, client)
+            upstream.sendall(reader.read(PREFACE_BYTES))
+            while header := reader.read(FRAME_HEADER_BYTES):
+                if header[3] == HEADERS and has_snapshot.is_set():
+                    is_paused.set()
+                    may_continue.wait()
+                upstream.sendall(header + reader.read(int.from_bytes(header[:3], "big")))
+
+    def accept():
+        while True:
+            background(requests, listener.accept()[0])
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=serve, daemon=True).start()
-        yield f"127.0.0.1:{listener.getsockname()[1]}"
+        background(accept)
+        process = spawn(target.endpoints(), "import", "--source", f"127.0.0.1:{listener.getsockname()[1]}")
+        during_copy()
+        while not is_paused.wait(0.1):
+            assert process.poll() is None, process.communicate()
+        yield process
+        may_continue.set()
+        finish(process, code, text)
 
 
-def check(kvctl, etcd, nezha, second):
-    def run(source, target, *arguments, code=0, error=""):
-        command = [kvctl, "--endpoints", target.endpoint(0), "import", "--source", source, "-w", "json", *arguments]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
-        assert done.returncode == code and error in done.stderr, done
-        return json.loads(done.stdout or "null")
+def changes():
+    """Changes of the source fail the import, and the last attempt has exactly the data of the source."""
+    with start((Etcd, find_etcd()), (Nezha, OPTIONS.kvd)) as (etcd, nezha):
+        fill(etcd, 300, "")
+        # The key of the owner of the lock is the older one, but sorts after that of the waiter.
+        owner, waiter, ending = 0x20, 0x10, 7
+        for lease in (owner, waiter, ending):
+            ok(etcd, "lease/grant", ID=lease, TTL=3600)
+        for key, lease in [("job/20", owner), ("job/10", waiter), ("a/1", owner), ("a/2", ending), ("b/\0\xff", 0)]:
+            ok(etcd, "kv/put", key=key, lease=lease)
 
-    def run_with(action, **expected):
-        """Imports again, and runs `action` after the first page was written."""
-        delete(nezha, "\0", "\0")
-        with relay(etcd, action) as address:
-            return run(address, nezha, **expected)
+        def compact():
+            for _ in range(2):
+                ok(etcd, "kv/put", key="a/3")
+            ok(etcd, "kv/compaction", revision="now")
 
-    # An empty source also raises the revision.
-    expect(run(etcd.endpoint(0), nezha)["revision"], 1 + BUMP)
+        for change, text in [
+            (lambda: ok(etcd, "kv/put", key="a/3"), "the key a/3 was written"),
+            (lambda: ok(etcd, "kv/deleterange", key="a/4"), "the key a/4 was deleted"),
+            (lambda: ok(etcd, "kv/deleterange", key="a/1"), "the key a/1 was deleted"),
+            (lambda: ok(etcd, "lease/grant", ID=9, TTL=3600), "9 was granted"),
+            (lambda: etcd.add_user("ann"), "users or roles differ"),
+            (compact, "has compacted"),
+        ]:
+            with paused_import(etcd, nezha, 12, text):
+                change()
+        for path, body in [
+            ("kv/range", ALL),
+            ("kv/txn", {"success": [{"request_range": ALL}]}),
+            ("kv/put", {"key": "k"}),
+            ("kv/deleterange", ALL),
+            ("lock/lock", {"name": "job", "lease": waiter}),
+            ("lease/grant", {"TTL": 60}),
+            ("lease/leases", {}),
+            *((f"lease/{call}", {"ID": 404}) for call in ("revoke", "keepalive", "timetolive")),
+            ("auth/role/add", {"name": "role"}),
+            ("maintenance/snapshot", {}),
+        ]:
+            assert is_importing(nezha, path, body), (path, nezha.call(path, body))
+        expect([nezha.call(path, None)["http_status"] for path in ("/livez", "/readyz", "/health")], [200, 200, 503])
+        kvctl(nezha, "status", code=6, text="kvctl import --abort")
 
-    for lease in (7, 8, 9):
-        etcd.call("lease/grant", {"ID": lease, "TTL": 600})
-    for first in range(0, KEYS, 100):
-        puts = [{"request_put": {"key": f"a/{n:03}", "value": str(n)}} for n in range(first, first + 100)]
-        etcd.call("kv/txn", {"success": puts})
-    for key, lease in [("a/000", 7), ("a/001", 8), ("a/290", 8), ("a/291", 9)]:
-        put(etcd, key, "leased", lease)
-    put(etcd, "a/200", MARKER)
-    put(etcd, "b/\0\xff", "x" * (1 << 20))
-    revision = etcd.known["now"]
+        with paused_import(etcd, nezha, 13, "another import has replaced"):
+            kvctl(nezha, "import", "--abort")
+        expect([ok(nezha, "kv/range", **ALL).get("kvs"), ok(nezha, "lease/leases").get("leases")], [None, None])
 
-    imported = run(f"http://{etcd.endpoint(0)}", nezha)
-    expect([imported[name] for name in ("keys", "leases", "expired_keys", "source_revision")], [KEYS + 1, 3, 0, revision])
-    expect(rows(nezha), rows(etcd))
-    assert 500 < ttl(nezha, 7) < 600 and imported["revision"] > revision + BUMP
-    nezha.open("watch", [{"create_request": {"key": "a/000", "start_revision": revision + 1}}])
-    expect([nezha.next("watch")["result"].get("compact_revision") for _ in range(2)], [None, str(revision + BUMP + 1)])
-    run(etcd.endpoint(0), nezha, code=4, error="the target is not empty")
+        with paused_import(etcd, nezha):
+            ok(etcd, "lease/revoke", ID=ending)
+        for lease in (owner, waiter, 9):
+            found = ok(nezha, "lease/timetolive", ID=lease)
+            assert found["grantedTTL"] == "3600" and int(found["TTL"]) > 3500, found
+        expect(ok(nezha, "lease/timetolive", ID=ending)["TTL"], "-1")
+        kvctl(nezha, "import", "--source", etcd.endpoint(0), code=4, text="the target is not empty")
+        kvctl(nezha, "import", "--abort", code=4, text="no unfinished import")
+        expect(rows(nezha), rows(etcd))
+        assert nezha.known["now"] > etcd.known["now"] + BUMP
+        nezha.open("watch", [{"create_request": {"key": "a/0", "start_revision": etcd.known["now"] + 1}}])
+        expect([nezha.next("watch")["result"].get("compact_revision") for _ in range(2)], [None, str(nezha.known["now"] + 1)])
 
-    run(nezha.endpoint(0), second, code=4, error="cannot write the key b/")
-    delete(second, "\0", "\0")
-    run(nezha.endpoint(0), second, "--prefix", "a/")
-    expect(rows(second), rows(etcd, "a/", "a0"))
-
-    def end_leases():
-        # For the import, a revoked lease is the same as an expired one.
-        nezha.call("lease/revoke", {"ID": 8})
-        etcd.call("lease/revoke", {"ID": 9})
-
-    expect(run_with(end_leases)["expired_keys"], 2)
-    expect(len(rows(nezha)), KEYS + 1 - 3)
-
-    def compact():
-        put(etcd, "a/002")
-        etcd.call("kv/compaction", {"revision": "now"})
-
-    # With these keys, a third page follows the pause.
-    etcd.call("kv/txn", {"success": [{"request_put": {"key": f"c/{n}"}} for n in range(100)]})
-    run_with(compact, code=12, error="has compacted the revision")
-    run_with(lambda: put(etcd, "a/002"), code=12, error="the key a/002 was written")
-    run_with(lambda: delete(etcd, "a/002"), code=12, error="keys without a lease")
-    run_with(lambda: delete(etcd, "a/000"), code=12, error="0 instead of 1 keys with the lease")
-    run_with(lambda: delete(nezha, "a/003"), code=13, error="the target was changed")
-    # Regression: the import missed a write to the target that preceded its own last write.
-    run_with(lambda: put(nezha, "a/003"), code=13, error="the key a/003 was written")
+        # The locks of etcd's clients watch from the current revision.
+        nezha.open("watch", [{"create_request": {"key": "job/20", "start_revision": "now", "filters": ["NOPUT"]}}])
+        assert nezha.next("watch")["result"]["created"]
+        # Regression: the import lost the order of create_revision, so that both clients got the lock.
+        nezha.open("lock/lock", [{"name": "job", "lease": waiter}])
+        ok(nezha, "lock/lock", name="job", lease=owner)
+        released = ok(nezha, "lease/revoke", ID=owner)["header"]["revision"]
+        expect(nezha.next("lock/lock")["header"]["revision"], released)
+        expect(nezha.next("watch")["result"]["events"][0]["type"], "DELETE")
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kvd", default=ROOT / "target/release/kvd", help="program of Nezha [default: %(default)s]")
-    parser.add_argument("--kvctl", default=ROOT / "target/release/kvctl", help="its client [default: %(default)s]")
-    options = parser.parse_args()
-    with start((Etcd, find_etcd()), (Nezha, options.kvd), (SmallNezha, options.kvd)) as servers:
-        began = time.monotonic()
-        check(options.kvctl, *servers)
-    print(f"kvctl import: passed in {time.monotonic() - began:.1f} s")
+def files():
+    """A refused file changes nothing. A backup can restore each revision after an import."""
+    with start((Etcd, find_etcd()), (SmallNezha, OPTIONS.kvd)) as (etcd, nezha):
+        file, backups = etcd.directory / "snapshot.db", etcd.directory / "backups"
+
+        def save():
+            command = [find_etcd().with_name("etcdctl"), "--endpoints", etcd.endpoint(0), "snapshot", "save", file]
+            subprocess.run(command, check=True, capture_output=True, timeout=TIMEOUT)
+            return file.read_bytes()
+
+        fill(etcd, 300, "x" * 500)
+        for key, value, text in [("large", "x" * 70_000, "key large: its value has 70000"), ("k" * 9000, "", "kk: it has 9000")]:
+            ok(etcd, "kv/put", key=key, value=value)
+            save()
+            kvctl(nezha, "import", "--file", file, code=4, text=text)
+            ok(etcd, "kv/deleterange", key=key)
+        whole = save()
+        for content, text in [(whole[:20_000], "page"), (whole.replace(b"xxx", b"xyx", 1), "SHA-256")]:
+            file.write_bytes(content)
+            kvctl(nezha, "import", "--file", file, code=8, text=text)
+        expect(ok(nezha, "kv/range", **ALL)["header"]["revision"], "1")
+
+        def back_up():
+            process, revision = spawn(nezha.endpoints(), "backup", "run", backups), nezha.known["now"]
+            listed = lambda: spawn(nezha.endpoints(), "backup", "list", backups).communicate()[0]
+            clusters.wait_for("the backup", lambda: re.search(rf'revision": ?{revision}\b', listed()))
+            process.terminate()
+            process.wait()
+
+        back_up()
+        expected = rows(etcd)
+        kvctl(nezha, "import", "--file", etcd.data_dir(0) / "member/snap/db", code=2, text="is in use")
+        etcd.signal(0, signal.SIGTERM)
+        imported = json.loads(kvctl(nezha, "import", "--file", etcd.data_dir(0) / "member/snap/db", text="no checksum"))
+        expect([imported["keys"], imported["source_revision"], rows(nezha)], [301, etcd.known["now"], expected])
+        ok(nezha, "kv/deleterange", **ALL)
+        back_up()
+
+        class Restored(Nezha):
+            options = (f"--restore-from={backups}", f"--restore-revision={imported['revision']}")
+
+        with start((Restored, OPTIONS.kvd)) as (restored,):
+            expect(rows(restored), expected)
+
+
+def users():
+    """The source needs TLS and a user. One target has no users, and one has its own root."""
+    with start((Etcd, find_etcd()), (Nezha, OPTIONS.kvd), (Nezha, OPTIONS.kvd)) as (etcd, nezha, secured):
+        fill(etcd, 100, "")
+        for server, user, password, prefix in [(etcd, "root", "old", None), (etcd, "ann", "her", "a/"), (secured, "root", "new", None)]:
+            server.add_user(user, password, prefix)
+        ok(secured, "auth/enable")
+        # Neither the users of an open source nor those of an open target may gain permissions.
+        kvctl(secured, "import", "--source", etcd.endpoint(0), "--user=root", code=4, text="only root", KVCTL_PASSWORD="new")
+        kvctl(nezha, "role", "add", "other")
+        kvctl(nezha, "import", "--source", etcd.endpoint(0), code=4, text="only root")
+        kvctl(nezha, "role", "delete", "other")
+        ok(etcd, "auth/enable")
+        etcd.signal(0, signal.SIGTERM)
+        ca, cert, key = clusters.SecureNezha.certificate(nezha, "members/all")
+        command = [part.replace("client-urls=http:", "client-urls=https:") for part in etcd.command(0)]
+        etcd.command = lambda _: [*command, f"--trusted-ca-file={ca}", f"--cert-file={cert}", f"--key-file={key}"]
+        etcd.execute(0)
+        source = ["import", "--source", f"https://{etcd.endpoint(0)}", "--source-cacert", ca, "--source-cert", cert, "--source-key", key]
+        kvctl(nezha, *source, code=14, text="--source-user")
+        for user, password, code in [("root", "wrong", 14), ("ann", "her", 14), ("root", "old", 0)]:
+            kvctl(nezha, *source, "--source-user", user, code=code, KVCTL_SOURCE_PASSWORD=password)
+        source = ["import", "--source", nezha.endpoint(0), "--source-user=root"]
+        kvctl(secured, *source, code=14, KVCTL_SOURCE_PASSWORD="old")
+        kvctl(secured, *source, "--user=root", KVCTL_SOURCE_PASSWORD="old", KVCTL_PASSWORD="new")
+        for target in (nezha, secured):
+            kvctl(target, "get", "a/1", code=14)
+            for user, password, key, code in [("ann", "her", "a/1", 0), ("ann", "her", "marker", 14), ("root", "old", "marker", 0)]:
+                kvctl(target, "get", key, "--user", user, code=code, KVCTL_PASSWORD=password)
+
+
+def faults():
+    """An import survives the loss of its leader, a Raft snapshot and a restart of all members. Leases expire only after it."""
+    with start((Etcd, find_etcd()), (Nezha, OPTIONS.kvd, 3)) as (etcd, nezha):
+        fill(etcd, 12_000, "x" * 1000)
+        expected, leader, ttl = rows(etcd), nezha.leader(), 8
+
+        def kill_leader():
+            clusters.wait_for("the import", lambda: is_importing(nezha), interval=0.01)
+            nezha.signal(leader, signal.SIGKILL)
+
+        def refuses_reads(node):
+            nezha.connection = nezha.connect(node, TIMEOUT)
+            clusters.wait_for(f"n{node + 1} to refuse reads", lambda: is_importing(nezha, body=ALL))
+
+        def purge(node):
+            applied = nezha.statuses([node])[node]["raftAppliedIndex"]
+            return spawn(nezha.endpoints([node]), "purge", "--index", applied).wait() == 0
+
+        with paused_import(etcd, nezha, -signal.SIGKILL, during_copy=kill_leader) as process:
+            process.kill()
+        for node in set(nezha.nodes) - {leader}:
+            clusters.wait_for("a purge", lambda: purge(node))
+        nezha.execute(leader)
+        refuses_reads(leader)
+        assert "installed a snapshot" in (nezha.directory / f"n{leader + 1}.log").read_text()
+        for node in nezha.nodes:
+            nezha.signal(node, signal.SIGKILL)
+        for node in nezha.nodes:
+            nezha.execute(node)
+        for node in nezha.nodes:
+            refuses_reads(node)
+
+        ok(etcd, "lease/grant", ID=7, TTL=ttl)
+        ok(etcd, "kv/put", key="short", lease=7)
+        command = [find_etcd().with_name("etcdctl"), "--endpoints", etcd.endpoint(0), "lease", "keep-alive", "7"]
+        renewer = subprocess.Popen(command, stdout=subprocess.DEVNULL, preexec_fn=clusters.die_with_parent)
+        with paused_import(etcd, nezha, text='"expired_leases": 0'):
+            # A new leader loads the lease.
+            leader = clusters.Cluster.leader(nezha)
+            nezha.signal(leader, signal.SIGTERM)
+            nezha.execute(leader)
+            time.sleep(ttl + 2)
+            resumed = time.monotonic()
+        renewer.kill()
+        nezha.use(leader)
+        clusters.wait_for("the end of the lease", lambda: nezha.call("lease/timetolive", {"ID": 7}).get("TTL") == "-1")
+        assert time.monotonic() - resumed >= ttl
+        for node in nezha.nodes:
+            nezha.use(node)
+            expect(rows(nezha), expected)
+        clusters.wait_for("equal replicas", lambda: spawn(nezha.endpoints(), "check", "replicas").wait() == 0)
+        nezha.signal(leader, signal.SIGTERM)
+        subprocess.run([OPTIONS.kvd, "check", nezha.data_dir(leader)], check=True, stdout=subprocess.DEVNULL)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    CASES = {case.__name__: case for case in (changes, files, users, faults)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("cases", nargs="*", default=list(CASES), help="[default: %(default)s]")
+    parser.add_argument("--kvd", default=ROOT / "target/release/kvd", help="program of Nezha [default: %(default)s]")
+    parser.add_argument("--kvctl", default=ROOT / "target/release/kvctl", help="its client [default: %(default)s]")
+    OPTIONS = parser.parse_args()
+    for name in OPTIONS.cases:
+        began = time.monotonic()
+        CASES[name]()
+        print(f"kvctl import, {name}: passed in {time.monotonic() - began:.1f} s")

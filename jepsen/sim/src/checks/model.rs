@@ -169,11 +169,14 @@ impl Model {
             }
             Request::LeaseCheckpoint(_) | Request::RaiseFeatureLevel(_) => {}
             // The model keeps all versions.
-            Request::ClockMs(_) | Request::SetHistoryLimit(_) | Request::Compact(_) => {}
+            Request::ClockMs(_)
+            | Request::SetHistoryLimit(_)
+            | Request::Compact(_)
+            | Request::TrimHistory(_) => {}
             Request::Alarm(_) => unreachable!("simulated clients do not change alarms"),
             Request::Auth(_) => unreachable!("simulated clients do not change users"),
             Request::Backup(_) | Request::ForceRevision(_) => unreachable!("simulations have no backups"),
-            Request::BumpRevision(_) => unreachable!("simulated clients do not bump the revision"),
+            Request::Import(_) => unreachable!("simulations have no imports"),
         }
     }
 

@@ -4,7 +4,7 @@ use crate::client::call::CallKind;
 use crate::client::{Client, ClientError};
 use crate::etcd::{CompactionRequest, CompactionResponse};
 use crate::v1::history_service_client::HistoryServiceClient;
-use crate::v1::{BumpRevisionRequest, RevisionAtRequest, VersionsRequest, VersionsResponse};
+use crate::v1::{RevisionAtRequest, VersionsRequest, VersionsResponse};
 
 /// Past revisions. [`Client::get_at`] and [`Client::scan`] read them.
 impl Client {
@@ -50,18 +50,5 @@ impl Client {
             HistoryServiceClient::new(channel).compact(request).await
         })
         .await
-    }
-
-    /// Raises the revision to at least `revision`, and marks all earlier revisions as compacted. Returns the
-    /// new revision.
-    ///
-    /// Errors: as [`Client::put`]; `INVALID_STATE` if the store has keys; `LIMIT_EXCEEDED` above 2^52.
-    pub async fn bump_revision(&self, revision: u64) -> Result<u64, ClientError> {
-        let response = self.call_unary(
-            CallKind::Write,
-            BumpRevisionRequest { revision },
-            |channel, request| async move { HistoryServiceClient::new(channel).bump_revision(request).await },
-        );
-        Ok(response.await?.header.unwrap_or_default().revision)
     }
 }

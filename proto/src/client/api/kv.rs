@@ -259,6 +259,7 @@ has_header!(
     ReadSnapshotResponse,
     ReadLogResponse,
     RecordBackupResponse,
+    ImportResponse,
     StatusResponse,
     PurgeResponse,
     LogLevelResponse,

@@ -3,8 +3,8 @@
 pub(crate) mod auth;
 pub(crate) mod backup;
 pub(crate) mod cluster;
-pub(crate) mod etcd;
 pub(crate) mod history;
+mod import;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod lock;

@@ -43,8 +43,7 @@ macro_rules! changes {
 }
 
 fn enable_with_new_key(_: AuthEnableRequest) -> Change {
-    let bytes = rand::random::<[u8; 32]>().to_vec().into();
-    Change::Enable(Secret { bytes })
+    Change::Enable(Secret::random())
 }
 
 fn find_user<'a>(state: &'a AuthState, name: &str) -> Result<&'a User, AuthError> {
@@ -238,7 +237,9 @@ impl AuthHandler {
         call: CallContext,
         read: impl FnOnce(Option<ResponseHeader>, &AuthState) -> Result<A, AuthError>,
     ) -> Reply<A> {
-        let header = self.node.etcd_header(self.node.read_point(false, &call).await?);
+        let header = self
+            .node
+            .etcd_header(self.node.wait_readable(false, &call).await?);
         // Waits while memory is short. The size is known only after the read.
         let permit = call.account.acquire(Purpose::Response, 1, call.deadline).await?;
         let response = read(Some(header), &self.store.auth().state()).map_err(auth_status)?;

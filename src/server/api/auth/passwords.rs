@@ -19,7 +19,7 @@ use lru::LruCache;
 use nezha_api::errors;
 use nezha_api::etcd::AuthenticateRequest;
 use nezha_api::log::Secret;
-use nezha_store::system::auth::NAME_BYTES_MAX;
+use nezha_store::system::auth::{COST_MAX, NAME_BYTES_MAX};
 use nezha_store::txn::AuthError;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -33,7 +33,6 @@ use crate::server::memory::ClientId;
 
 /// Cost of new hashes, as in etcd: about 60 ms. Each step doubles the time.
 const COST: u32 = 10;
-const COST_MAX: u32 = 14;
 /// bcrypt ignores further bytes.
 const PASSWORD_BYTES_MAX: usize = 72;
 /// A shorter password causes a warning.

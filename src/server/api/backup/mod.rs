@@ -1,5 +1,8 @@
 //! `BackupService`: returns snapshots and log entries to `kvctl backup`, and records its progress.
+//! Also `Maintenance.Snapshot`, the backup of the etcd API.
 
+mod etcd_file;
+mod etcd_stream;
 mod transfer;
 
 use std::sync::Arc;
@@ -13,6 +16,7 @@ use nezha_api::v1::{
 };
 use nezha_store::{StoreError, command, log_position};
 use tonic::Status;
+use tonic::body::Body;
 
 use super::kv::KvHandler;
 use crate::node_state::NodeState;
@@ -46,7 +50,7 @@ impl BackupHandler {
     /// Waits until this member has applied all acknowledged writes. Returns the time before the wait.
     async fn catch_up(&self, call: &CallContext) -> Result<u64, Status> {
         let time_ms = self.node.store.executor().clock_ms();
-        self.node.read_point(false, call).await.map(|_| time_ms)
+        self.node.wait_readable(false, call).await.map(|_| time_ms)
     }
 
     /// Returns the current position, and whether the log follows an earlier one.
@@ -103,6 +107,11 @@ impl BackupHandler {
             header: Some(header),
             ..ReadSnapshotResponse::default()
         }))
+    }
+
+    /// Returns the body of a response with a snapshot file of etcd.
+    pub async fn etcd_snapshot(&self, call: CallContext) -> Result<Body, Status> {
+        etcd_stream::start(self.transfers.clone(), call).await
     }
 
     /// Returns applied log entries of about one chunk.

@@ -7,8 +7,7 @@ use nezha_api::errors::{self, Reason};
 use nezha_api::etcd::{CompactionRequest, CompactionResponse};
 use nezha_api::log::request::Request;
 use nezha_api::v1::{
-    self, BumpRevisionRequest, BumpRevisionResponse, GetRequest, RevisionAtRequest, RevisionAtResponse,
-    VersionsRequest, VersionsResponse,
+    self, GetRequest, RevisionAtRequest, RevisionAtResponse, VersionsRequest, VersionsResponse,
 };
 use tonic::Status;
 
@@ -103,21 +102,6 @@ impl KvHandler {
         tracing::info!(revision = request.revision, "history compacted on request");
         Ok(CompactionResponse {
             header: Some(self.node.etcd_header(result.revision)),
-        }
-        .into())
-    }
-
-    /// Raises the revision of a store without keys, and marks all earlier revisions as compacted.
-    pub async fn bump_revision(
-        self: &Arc<Self>,
-        request: BumpRevisionRequest,
-        call: CallContext,
-    ) -> Reply<BumpRevisionResponse> {
-        let command = command::request_of(call.caller, Request::BumpRevision(request.revision));
-        let result = self.write(command, call).await?.map_err(refusal_status)?;
-        tracing::info!(revision = result.revision, "revision bumped");
-        Ok(BumpRevisionResponse {
-            header: Some(self.node.header(result.revision)),
         }
         .into())
     }

@@ -4,6 +4,7 @@
 mod clients;
 mod hash;
 mod metrics;
+mod reclaim;
 mod scrub;
 
 use std::sync::Arc;
@@ -185,7 +186,7 @@ impl MaintenanceHandler {
                 let mut call = CallContext::internal(Duration::ZERO);
                 call.deadline = deadline;
                 if status.read_error.is_empty()
-                    && let Err(error) = self.node.read_point(false, &call).await
+                    && let Err(error) = self.node.wait_readable(false, &call).await
                 {
                     status.read_error = error.message().to_owned();
                 }
@@ -392,6 +393,7 @@ impl MaintenanceHandler {
             key_bytes_max: KEY_BYTES_MAX,
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
             clock_ms: self.store.executor().clock_ms(),
+            importing: self.store.is_importing(),
             read_error: service.read_error,
             write_error: service.write_error,
             slow_commit: service.slow_commit,

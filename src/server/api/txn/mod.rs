@@ -79,8 +79,13 @@ fn list_bytes(txn: &TxnRequest) -> usize {
 ///
 /// Errors: OVERLOADED, without a wait, because the lists are already in memory.
 pub fn admit_lists(txn: &TxnRequest, call: &CallContext) -> Result<Permit, Status> {
+    admit_list_bytes(list_bytes(txn), call)
+}
+
+/// Like [`admit_lists`], for any request whose lists take `bytes`.
+pub fn admit_list_bytes(bytes: usize, call: &CallContext) -> Result<Permit, Status> {
     // The gate and a reader thread may each keep a copy.
-    let (bytes, account) = (3 * list_bytes(txn) as u64, &call.account);
+    let (bytes, account) = (3 * bytes as u64, &call.account);
     if bytes <= SMALL_BYTES {
         return Ok(account.charge(Purpose::Request, bytes));
     }

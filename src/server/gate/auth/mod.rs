@@ -145,7 +145,7 @@ impl Authorizer {
         let mut call = call.clone();
         // A client must not skip the wait with a short deadline.
         call.deadline = Instant::now() + CATCH_UP_WAIT;
-        self.node.read_point(false, &call).await.map(drop)
+        self.node.wait_readable(false, &call).await.map(drop)
     }
 
     /// Identifies the caller, and returns an authorization that is not checked yet.

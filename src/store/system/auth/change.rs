@@ -11,7 +11,7 @@ use crate::txn::AuthError::{self, Invalid};
 use crate::txn::key_range;
 
 /// Maximum size of a user or a role, in bytes. Each change writes the whole row.
-const ROW_BYTES_MAX: usize = 1 << 20;
+pub(super) const ROW_BYTES_MAX: usize = 1 << 20;
 
 /// Writes the rows that `change` changes, or none. Needs its own batch, because it reads `state`.
 pub(crate) fn apply(state: &AuthState, rows: &mut SystemBatch<'_>, change: &Change) -> Result<(), AuthError> {
@@ -137,7 +137,7 @@ fn without_role(user: &User, role: &String) -> Option<User> {
     Some(user)
 }
 
-fn validate(permission: Option<Permission>) -> Result<Permission, AuthError> {
+pub(super) fn validate(permission: Option<Permission>) -> Result<Permission, AuthError> {
     let permission = permission.ok_or(Invalid("permission not given"))?;
     let Permission { key, range_end, .. } = &permission;
     let has_keys = !key.is_empty() && key_range(key, range_end).contains(key);

@@ -2,6 +2,7 @@
 
 mod caller;
 mod change;
+mod import;
 mod key_set;
 mod need;
 mod rows;
@@ -16,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
 
+use super::import::ImportState;
 use super::lease;
 use super::row::{Row, SystemBatch};
 use crate::index::{Index, IndexError, WriteSet};
@@ -23,9 +25,11 @@ use crate::txn::{AuthError, CommandError};
 
 pub use caller::Caller;
 pub(crate) use change::apply;
+pub use import::check_import;
+pub(crate) use import::{import, may_import};
 pub(crate) use need::of_request;
 pub use need::{Action, Need};
-pub use rows::{NAME_BYTES_MAX, ROOT, Role, Settings, User};
+pub use rows::{COST_MAX, NAME_BYTES_MAX, ROOT, Role, Settings, User};
 pub use state::AuthState;
 
 /// The users and roles of a store, in memory. Only the check of a lease blocks.
@@ -149,7 +153,8 @@ impl Auth {
         }
         // Without the flush, the member would accept former administrators after a crash, until it has
         // replayed its log. Roles need no flush, because it reads no keys until then.
-        match (revokes && rows.iter().all(|(key, _)| key[0] != Role::TABLE)).then(|| index.flush()) {
+        let changes = |table| rows.iter().any(|(key, _)| key[0] == table);
+        match (revokes && (!changes(Role::TABLE) || changes(ImportState::TABLE))).then(|| index.flush()) {
             None | Some(Ok(_) | Err(IndexError::DiskFull { .. })) => Ok(()),
             Some(Err(error)) => Err(error),
         }

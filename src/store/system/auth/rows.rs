@@ -9,6 +9,8 @@ use crate::system::row::Row;
 pub const ROOT: &str = "root";
 /// Maximum length of the name of a user or a role, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
+/// Maximum bcrypt cost of a password hash: each login occupies a thread for up to a second.
+pub const COST_MAX: u32 = 14;
 
 /// One row with an empty key, which exists after the first change of users or roles.
 #[derive(Clone, PartialEq, prost::Message)]

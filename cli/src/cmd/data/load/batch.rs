@@ -1,4 +1,4 @@
-//! Writes many keys in few transactions, for `load` and `import`.
+//! Writes many keys in few transactions.
 
 use nezha_api::errors::Reason;
 use nezha_api::etcd::request_op::Request;

@@ -3,7 +3,7 @@
 //! The transactions of one page of rows run concurrently. A page contains each key once, and starts after the
 //! previous page is written, so that the last row of a key wins.
 
-pub mod batch;
+mod batch;
 mod rows;
 
 use std::cell::RefCell;

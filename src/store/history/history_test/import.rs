@@ -1,0 +1,160 @@
+//! Steps of imports that are repeated, delayed or replayed, and the history of imported keys.
+
+use nezha_api::etcd::permission::Type;
+use nezha_api::etcd::{KeyValue, Permission};
+use nezha_api::log::{LeaseGrant, LeaseRevoke, Secret};
+use nezha_api::v1::ImportStep::{self, Begin, Copy, Finish, Revoke};
+use nezha_api::v1::{ImportLease, ImportRequest, ImportRole};
+
+use super::*;
+use crate::index::MapEngine;
+use crate::system::auth::Caller;
+
+fn run(store: &mut Fixture, command: Command) -> Result<u64, Refusal> {
+    store.apply();
+    store.append(command);
+    let (last, store) = (store.node.last(), &store.node.store);
+    let entries = store.log().entries_without_values(last..u64::MAX, 1).unwrap();
+    let mut results = store.apply(entries, &ApplyContext::default()).unwrap();
+    results.remove(0).map(|result| result.revision)
+}
+
+fn step(id: u64, step: ImportStep, fill: impl FnOnce(&mut ImportRequest)) -> Command {
+    let mut request = ImportRequest {
+        id,
+        step: step.into(),
+        revision: 1000,
+        ..ImportRequest::default()
+    };
+    fill(&mut request);
+    command::import(Caller::ANONYMOUS, request, Some(Secret::default()))
+}
+
+fn leases(id: u64, kind: ImportStep, ids: impl IntoIterator<Item = i64>) -> Command {
+    step(id, kind, |request| {
+        request
+            .leases
+            .extend(ids.into_iter().map(|id| ImportLease { id, ttl: 5 }))
+    })
+}
+
+/// Copies one key for each lease.
+fn keys(id: u64, leases: impl IntoIterator<Item = i64>) -> Command {
+    let pair = |lease| KeyValue {
+        key: format!("k{lease}").into(),
+        value: value(0),
+        create_revision: 3,
+        mod_revision: 500,
+        version: 77,
+        lease,
+    };
+    step(id, Copy, |request| {
+        request.keys.extend(leases.into_iter().map(pair))
+    })
+}
+
+fn finish(id: u64, keys: u64, leases: u64) -> Command {
+    step(id, Finish, |request| {
+        (request.key_count, request.lease_count) = (keys, leases)
+    })
+}
+
+#[test]
+fn repeated_steps_take_effect_once_also_in_a_replay() {
+    let engine = Arc::new(MapEngine::default());
+    let mut store = Fixture::on(engine.clone(), UNLIMITED);
+    let steps = [
+        step(1, Begin, |_| {}),
+        leases(1, Copy, [1, 2]),
+        keys(1, [0, 1, 1, 2]),
+        step(1, Begin, |_| {}),
+        leases(1, Revoke, [2]),
+    ];
+    for command in steps.iter().flat_map(|command| [command, command]) {
+        run(&mut store, command.clone()).unwrap();
+    }
+    let expiry = command::request(Request::LeaseRevoke(LeaseRevoke {
+        id: 1,
+        grant_index: 0,
+    }));
+    for (command, refusal) in [
+        (Command::put(b"k", b""), Refusal::Importing),
+        (expiry, Refusal::Importing),
+        (keys(1, [2]), Refusal::LeaseNotFound),
+        (finish(1, 3, 1), Refusal::ImportIncomplete),
+        (finish(1, 2, 2), Refusal::ImportIncomplete),
+        (finish(2, 2, 1), Refusal::ImportReplaced),
+    ] {
+        assert_eq!(run(&mut store, command), Err(refusal));
+    }
+    let finished = run(&mut store, finish(1, 2, 1)).unwrap();
+    store.append(Command::delete(b"k1"));
+    (1..=40).for_each(|number| store.put("k0", number));
+    for command in steps.into_iter().chain([finish(1, 2, 1)]) {
+        assert_eq!(run(&mut store, command), Ok(finished + 41));
+    }
+    let expected = store.state();
+    assert_eq!(expected.keys, 1);
+    for kept in 0..25 {
+        store.node = Node::open(Arc::new(store.fs.fork()), Arc::new(engine.after_crash(|_| kept))).unwrap();
+        store.apply();
+        assert_exact_live_bytes(&store.node.store.super_version());
+        assert_eq!(store.state(), expected);
+        assert!(!store.node.store.is_importing());
+        for key in ["k0", "k1"] {
+            assert_eq!(store.get(key, finished), Some(value(0)));
+        }
+    }
+}
+
+#[test]
+fn a_new_import_discards_only_an_unfinished_one() {
+    let mut store = Fixture::new(UNLIMITED);
+    store.append(step(1, Begin, |_| {}));
+    for ids in [-6000..0, 1..6000] {
+        store.append(leases(1, Copy, ids.clone()));
+        store.append(keys(1, ids));
+    }
+    // The third import replaces the second one while it discards.
+    for id in [2, 3] {
+        run(&mut store, step(id, Begin, |_| {})).unwrap();
+        assert!(store.node.store.import_state().is_discarding);
+        for id in [1, id] {
+            assert_eq!(run(&mut store, keys(id, [0])), Err(Refusal::ImportReplaced));
+        }
+    }
+    store.append(step(3, Begin, |_| {}));
+    run(&mut store, finish(3, 0, 0)).unwrap();
+    assert_exact_live_bytes(&store.node.store.super_version());
+    store
+        .view(|_, view| assert!(view.leases().unwrap().is_empty() && view.lease_keys(1).unwrap().is_empty()));
+
+    store.put("k", 0);
+    assert_eq!(run(&mut store, step(4, Begin, |_| {})), Err(Refusal::NotEmpty));
+    store.append(Command::delete(b"k"));
+    store.request(Request::LeaseGrant(LeaseGrant { id: -1, ttl: 5 }));
+    assert_eq!(run(&mut store, step(4, Begin, |_| {})), Err(Refusal::NotEmpty));
+}
+
+#[test]
+fn imported_permissions_are_sorted_and_merged() {
+    let allow = |kind: Type, end: &'static str| Permission {
+        perm_type: kind.into(),
+        key: "b".into(),
+        range_end: end.into(),
+    };
+    let permissions = vec![
+        allow(Type::Read, "d"),
+        allow(Type::Read, "c"),
+        allow(Type::Write, "d"),
+        allow(Type::Read, "a"),
+    ];
+    let (mut store, name) = (Fixture::new(0), "role".to_owned());
+    store.append(step(1, Begin, |_| {}));
+    store.append(step(1, Finish, |request| {
+        request.roles.push(ImportRole { name, permissions })
+    }));
+    store.apply();
+    let stored = store.node.store.auth().state().roles["role"].permissions.clone();
+    assert_eq!(stored, [allow(Type::Read, "c"), allow(Type::Readwrite, "d")]);
+}
