@@ -11,8 +11,12 @@ use tonic::Code;
 
 use crate::metrics::{CALL_SECONDS, CALLS_HANDLED, CALLS_STARTED};
 
+/// Methods that wait for other clients, or for work on the whole store. Their durations would raise etcd's
+/// alert about slow requests.
+const UNTIMED: [&str; 6] = ["Lock", "Campaign", "Compact", "Defragment", "Hash", "HashKV"];
+
 /// All methods of the client API by path, so that clients cannot create metrics.
-static METHODS: LazyLock<HashMap<String, Method>> = LazyLock::new(|| {
+pub(super) static METHODS: LazyLock<HashMap<String, Method>> = LazyLock::new(|| {
     let files = FileDescriptorSet::decode(nezha_api::FILE_DESCRIPTOR_SET).unwrap_or_default();
     let mut methods = HashMap::new();
     for file in &files.file {
@@ -34,12 +38,12 @@ static METHODS: LazyLock<HashMap<String, Method>> = LazyLock::new(|| {
 });
 
 /// Metrics of one method.
-struct Method {
+pub(super) struct Method {
     /// Type, service and name.
     labels: [String; 3],
     started: IntCounter,
     ok: IntCounter,
-    seconds: Histogram,
+    seconds: Option<Histogram>,
 }
 
 impl Method {
@@ -48,7 +52,7 @@ impl Method {
         Self {
             started: CALLS_STARTED.with_label_values(&labels),
             ok: CALLS_HANDLED.with_label_values(&[kind, service, name, "OK"]),
-            seconds: CALL_SECONDS.with_label_values(&labels),
+            seconds: (!UNTIMED.contains(&name)).then(|| CALL_SECONDS.with_label_values(&labels)),
             labels: labels.map(str::to_owned),
         }
     }
@@ -61,7 +65,7 @@ pub fn successes(path: &str) -> u64 {
 
 /// Returns the durations of the calls of the method with this path.
 pub fn durations(path: &str) -> Option<Histogram> {
-    METHODS.get(path).map(|method| method.seconds.clone())
+    METHODS.get(path).and_then(|method| method.seconds.clone())
 }
 
 /// A call in progress. If it is dropped before [`CallMetrics::finish`], the client has cancelled it.
@@ -95,7 +99,9 @@ impl CallMetrics {
 
     fn end(&mut self, code: Code) {
         let Some(method) = self.method.take() else { return };
-        method.seconds.observe(self.arrived.elapsed().as_secs_f64());
+        if let Some(seconds) = &method.seconds {
+            seconds.observe(self.arrived.elapsed().as_secs_f64());
+        }
         if code == Code::Ok {
             return method.ok.inc();
         }

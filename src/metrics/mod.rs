@@ -8,6 +8,7 @@ pub mod calls;
 
 use std::sync::LazyLock;
 
+use prometheus::proto::MetricFamily;
 use prometheus::{
     Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, exponential_buckets,
     histogram_opts, register_histogram, register_histogram_vec, register_int_counter,
@@ -21,6 +22,26 @@ macro_rules! metric {
         pub static $name: LazyLock<$type> =
             LazyLock::new(|| $register!($($arg),+).expect("the name is valid and unique"));
     };
+}
+
+/// Returns all metrics. Those of etcd exist before their first event, which a rate would otherwise miss.
+pub fn gather() -> Vec<MetricFamily> {
+    for counter in [
+        &LEADER_CHANGES,
+        &PROPOSALS_FAILED,
+        &WATCH_EVENTS,
+        &CLIENT_RECEIVED_BYTES,
+        &CLIENT_SENT_BYTES,
+        &PEER_RECEIVED_BYTES,
+        &PEER_SENT_BYTES,
+    ] {
+        LazyLock::force(counter);
+    }
+    LazyLock::force(&PROPOSALS_PENDING);
+    LazyLock::force(&LOG_SYNC_SECONDS);
+    LazyLock::force(&APPLY_SECONDS);
+    LazyLock::force(&calls::METHODS);
+    prometheus::gather()
 }
 
 /// Upper bounds from 0.1 ms to 13 s.
@@ -84,7 +105,7 @@ metric! {
     /// Proposed writes that failed.
     PROPOSALS_FAILED: IntCounter = register_int_counter!(
         "etcd_server_proposals_failed_total",
-        "Number of proposed writes that failed, or whose outcome is unknown."
+        "Number of writes that found no leader, that Raft has dropped, or whose outcome is unknown."
     )
 }
 metric! {
@@ -104,6 +125,20 @@ metric! {
         "etcd_network_peer_sent_failures_total",
         "Number of failed requests to another member.",
         &["To"]
+    )
+}
+metric! {
+    /// Bytes that other members have sent, on connections of both directions.
+    PEER_RECEIVED_BYTES: IntCounter = register_int_counter!(
+        "etcd_network_peer_received_bytes_total",
+        "Number of bytes received from other members."
+    )
+}
+metric! {
+    /// Bytes sent to other members.
+    PEER_SENT_BYTES: IntCounter = register_int_counter!(
+        "etcd_network_peer_sent_bytes_total",
+        "Number of bytes sent to other members."
     )
 }
 metric! {

@@ -94,6 +94,16 @@ impl Limits {
         }
     }
 
+    /// Limits that free as much space as [`Limits::manual`], without jobs that only sort.
+    pub fn garbage_only(&self) -> Limits {
+        Limits {
+            unsorted_record_bytes_min: 0,
+            overlap_max: u32::MAX,
+            job_per_mille: self.job_per_mille,
+            ..self.manual()
+        }
+    }
+
     /// Limits for a manual gc run: afterwards all eligible segments are sorted, no two of them cover the same
     /// key, and none has more than 10 % garbage. The space limits and sizes stay the same.
     pub fn manual(&self) -> Limits {

@@ -11,7 +11,8 @@ use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use nezha_transport::{
-    ConnectorOptions, Http2Stream, PONG_TIMEOUT, ProgressTimeout, TlsConnector, TlsError, set_socket_options,
+    ConnectorOptions, Http2Stream, Interceptor, PONG_TIMEOUT, ProgressTimeout, TlsConnector, TlsError,
+    set_socket_options,
 };
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
@@ -44,7 +45,7 @@ pub struct Dialer {
     allows_plaintext: bool,
     ping_interval: Duration,
     pong_timeout: Duration,
-    transferred: Arc<AtomicU64>,
+    traffic: Traffic,
 }
 
 #[derive(Clone)]
@@ -70,7 +71,11 @@ impl Dialer {
             allows_plaintext: false,
             ping_interval: PING_INTERVAL,
             pong_timeout,
-            transferred: Arc::default(),
+            traffic: Traffic {
+                transferred: Arc::default(),
+                on_received: drop,
+                on_sent: drop,
+            },
         }
     }
 
@@ -100,8 +105,16 @@ impl Dialer {
     }
 
     /// Adds the bytes that the connections send and receive to `transferred`.
-    pub(crate) fn with_counter(self, transferred: Arc<AtomicU64>) -> Dialer {
-        Dialer { transferred, ..self }
+    pub(crate) fn with_counter(mut self, transferred: Arc<AtomicU64>) -> Dialer {
+        self.traffic.transferred = transferred;
+        self
+    }
+
+    /// Calls these functions with the number of bytes of each read and of each write.
+    #[doc(hidden)]
+    pub fn with_observers(mut self, on_received: fn(u64), on_sent: fn(u64)) -> Dialer {
+        (self.traffic.on_received, self.traffic.on_sent) = (on_received, on_sent);
+        self
     }
 
     /// Returns a dialer that uses `dial`.
@@ -197,7 +210,7 @@ impl Dialer {
             tls: tls.clone(),
             allows_plaintext: self.allows_plaintext,
             ping_interval: self.ping_interval,
-            transferred: self.transferred.clone(),
+            traffic: self.traffic.clone(),
         };
         let mut origin = endpoint.uri().clone().into_parts();
         origin.scheme = Some(Scheme::HTTPS);
@@ -219,6 +232,30 @@ impl fmt::Debug for Dialer {
     }
 }
 
+/// Counts the bytes of connections.
+#[derive(Clone)]
+struct Traffic {
+    transferred: Arc<AtomicU64>,
+    on_received: fn(u64),
+    on_sent: fn(u64),
+}
+
+impl Interceptor for Traffic {
+    fn received(&mut self, data: &mut [u8]) {
+        self.transferred.received(data);
+        (self.on_received)(data.len() as u64);
+    }
+
+    fn sent(&mut self, bytes: usize) {
+        self.transferred.sent(bytes);
+        (self.on_sent)(bytes as u64);
+    }
+
+    fn sends_pings(&self) -> bool {
+        true
+    }
+}
+
 /// Connects over TCP, runs the TLS handshake, and waits for the first response of the server.
 #[derive(Clone)]
 struct TcpConnector {
@@ -226,7 +263,7 @@ struct TcpConnector {
     tls: Option<TlsConnector>,
     allows_plaintext: bool,
     ping_interval: Duration,
-    transferred: Arc<AtomicU64>,
+    traffic: Traffic,
 }
 
 impl TcpConnector {
@@ -247,7 +284,7 @@ impl TcpConnector {
 }
 
 impl Service<Uri> for TcpConnector {
-    type Response = TokioIo<ProgressTimeout<Http2Stream, Arc<AtomicU64>>>;
+    type Response = TokioIo<ProgressTimeout<Http2Stream, Traffic>>;
     type Error = Box<dyn StdError + Send + Sync>;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
@@ -259,10 +296,9 @@ impl Service<Uri> for TcpConnector {
         let connector = self.clone();
         Box::pin(async move {
             let stream = connector.clone().connect(uri.clone()).await?;
-            let (ping_interval, transferred) = (connector.ping_interval, connector.transferred.clone());
+            let (ping_interval, traffic) = (connector.ping_interval, connector.traffic.clone());
             let connect_again = move || connector.clone().connect(uri.clone()).map_ok(drop);
-            let stream =
-                ProgressTimeout::with_server_check(stream, transferred, ping_interval, connect_again);
+            let stream = ProgressTimeout::with_server_check(stream, traffic, ping_interval, connect_again);
             Ok(TokioIo::new(stream))
         })
     }

@@ -151,6 +151,9 @@ impl NetworkFactory {
 
     fn client(&self, target: NodeId, node: &MemberAddrs, class: ConnectionClass) -> PeerClient {
         self.identity.set_member_addr(target, &node.peer_addr);
+        // Creates the series, so that a rate includes their first event.
+        PEER_ROUND_TRIP_SECONDS.with_label_values(&[target.to_string()]);
+        PEER_SEND_FAILURES.with_label_values(&[target.to_string()]);
         PeerClient {
             network: self.clone(),
             target,
@@ -445,10 +448,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let sent = Instant::now();
         let response = self
             .unary(option.soft_ttl(), client.append(self.request(message)))
-            .await?;
-        if is_heartbeat {
+            .await;
+        // A timeout counts too, or the histogram would hide the slowest members.
+        if is_heartbeat && (response.is_ok() || sent.elapsed() >= option.soft_ttl()) {
             let round_trip = PEER_ROUND_TRIP_SECONDS.with_label_values(&[self.target.to_string()]);
             round_trip.observe(sent.elapsed().as_secs_f64());
+        }
+        let response = response?;
+        if is_heartbeat {
             let round_trips = &self.network.read_calls.round_trips;
             round_trips.lock().insert(self.target, sent.elapsed());
         }

@@ -25,6 +25,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::metrics::PROPOSALS_FAILED;
 use crate::node_state::NodeState;
 use crate::server::memory::Reply;
 use auth::{Authorization, Authorizer};
@@ -148,6 +149,9 @@ impl Gate {
             };
             (message, call) = copy;
             if !self.node.wait_for_leader(&call, started).await {
+                if call.may_forward() && (method.access)(&message) == Access::LeaderWrite {
+                    PROPOSALS_FAILED.inc();
+                }
                 return authorization.finish(result);
             }
         }

@@ -10,7 +10,8 @@ use nezha_transport::{Interceptor, ProgressTimeout};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::authority_filter::AuthorityFilter;
-use crate::metrics::{CLIENT_RECEIVED_BYTES, CLIENT_SENT_BYTES};
+use super::limits::{CLIENT_PORT, PEER_PORT};
+use crate::metrics::{CLIENT_RECEIVED_BYTES, CLIENT_SENT_BYTES, PEER_RECEIVED_BYTES, PEER_SENT_BYTES};
 use crate::platform::Io;
 
 /// Length of the HTTP/2 connection preface.
@@ -33,7 +34,7 @@ pub struct SocketState {
 }
 
 /// Waits for the first bytes of a connection.
-pub async fn open(mut stream: Box<dyn Io>, is_client: bool) -> io::Result<(Socket, Arc<SocketState>)> {
+pub async fn open(mut stream: Box<dyn Io>, port: &str) -> io::Result<(Socket, Arc<SocketState>)> {
     let mut start = [0; PREFACE_START.len()];
     stream.read_exact(&mut start).await?;
     let state = Arc::new(SocketState {
@@ -41,7 +42,8 @@ pub async fn open(mut stream: Box<dyn Io>, is_client: bool) -> io::Result<(Socke
         ..SocketState::default()
     });
     let traffic = Traffic {
-        is_client,
+        is_client: port == CLIENT_PORT.port,
+        is_peer: port == PEER_PORT.port,
         is_http2: state.is_http2,
         authority: AuthorityFilter::new(PREFACE_BYTES),
     };
@@ -135,10 +137,11 @@ impl AsyncWrite for Throttled {
     }
 }
 
-/// Counts the bytes of a client's connection, and changes its requests so that the HTTP/2 library accepts
-/// them.
+/// Counts the bytes of a connection, and changes the requests of a client so that the HTTP/2 library
+/// accepts them.
 pub struct Traffic {
     is_client: bool,
+    is_peer: bool,
     is_http2: bool,
     authority: AuthorityFilter,
 }
@@ -147,6 +150,8 @@ impl Interceptor for Traffic {
     fn received(&mut self, data: &mut [u8]) {
         if self.is_client {
             CLIENT_RECEIVED_BYTES.inc_by(data.len() as u64);
+        } else if self.is_peer {
+            PEER_RECEIVED_BYTES.inc_by(data.len() as u64);
         }
         if self.is_client && self.is_http2 {
             self.authority.apply(data);
@@ -156,6 +161,8 @@ impl Interceptor for Traffic {
     fn sent(&mut self, bytes: usize) {
         if self.is_client {
             CLIENT_SENT_BYTES.inc_by(bytes as u64);
+        } else if self.is_peer {
+            PEER_SENT_BYTES.inc_by(bytes as u64);
         }
     }
 

@@ -115,8 +115,8 @@ fn relocate_batch(
     Ok(overtaken)
 }
 
-/// Relocates values of the history in one write of the index. Returns the number of values whose buckets were
-/// dropped since.
+/// Relocates values of the history in one write of the index. Returns the number of values that were dropped
+/// since.
 fn relocate_history(
     _commits: &MutexGuard<'_, ()>,
     index: &dyn Index,
@@ -129,20 +129,33 @@ fn relocate_history(
     let (mut writer, mut overtaken) = (HistoryWriter::default(), 0);
     index.with_view(|view| -> Result<(), StoreError> {
         let mut reader = HistoryReader::new(view);
-        // They are in the order of the history, so each block is written once.
-        let mut relocations = relocations.iter().peekable();
-        while let Some(next) = relocations.peek() {
-            let revision = next.replaced_at.expect("all values belong to the history");
+        let mut kept = Vec::new();
+        for relocation in relocations {
+            let revision = relocation.replaced_at.expect("all values belong to the history");
             let Some(bucket) = set.state.history.bucket_of(revision) else {
-                overtaken += 1;
-                relocations.next();
                 continue;
             };
+            // Apply may have trimmed a compacted revision.
+            if revision <= set.state.history.compacted {
+                let mut values = reader
+                    .block(revision, &relocation.key)?
+                    .iter()
+                    .flat_map(|change| &change.old);
+                if !values.any(|old| old.location == ValueLocation::At(relocation.from)) {
+                    continue;
+                }
+            }
+            kept.push((bucket, revision, relocation));
+        }
+        overtaken = (relocations.len() - kept.len()) as u64;
+        // They are in the order of the history, so each block is written once.
+        let mut relocations = kept.into_iter().peekable();
+        while let Some(&(bucket, revision, next)) = relocations.peek() {
             let block = reader.block(revision, &next.key)?;
             let mut relocated = block.to_vec();
             for old in relocated.iter_mut().flat_map(|change| &mut change.old) {
-                if let Some(relocation) =
-                    relocations.next_if(|next| old.location == ValueLocation::At(next.from))
+                if let Some((.., relocation)) =
+                    relocations.next_if(|(.., next)| old.location == ValueLocation::At(next.from))
                 {
                     old.location = ValueLocation::At(relocation.to);
                     set.state.next_value_segment =

@@ -35,6 +35,16 @@ impl StoreStats {
 }
 
 impl Store {
+    /// Returns the part of `disk_bytes`, a result of [`Store::disk_bytes`], that is not garbage in segments.
+    pub fn bytes_in_use(&self, disk_bytes: u64) -> u64 {
+        let super_version = self.super_version();
+        let log_bytes: u64 = self.log.segments().iter().map(|segment| segment.bytes).sum();
+        let index_bytes = disk_bytes.saturating_sub(log_bytes + super_version.values.bytes());
+        let in_use = index_bytes + super_version.index.live_bytes().values().sum::<u64>();
+        // Inline values are only in the log until the index is flushed.
+        in_use.max(super_version.index.state().live_bytes).min(disk_bytes)
+    }
+
     /// Returns the statistics of the live store.
     ///
     /// Log segments beyond the log index `purgeable` are not eligible, because Raft needs them. Corrupt

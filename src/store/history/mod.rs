@@ -67,7 +67,7 @@ impl PastChange {
                 .is_some_and(|old| old.version % SHORTCUT_INTERVAL == 0)
     }
 
-    fn sort_key(&self) -> (u64, &[u8]) {
+    pub(crate) fn sort_key(&self) -> (u64, &[u8]) {
         (self.revision, &self.key)
     }
 }

@@ -102,12 +102,21 @@ impl<'a> HistoryReader<'a> {
     /// Returns the stored changes of `revisions`, in order. The oldest bucket may have some below the
     /// compacted revision.
     pub fn changes(&self, revisions: Range<u64>) -> impl Iterator<Item = Result<PastChange, IndexError>> {
+        self.changes_from(revisions, b"")
+    }
+
+    /// Like [`HistoryReader::changes`], without the keys below `key` in the first revision.
+    pub fn changes_from(
+        &self,
+        revisions: Range<u64>,
+        key: &[u8],
+    ) -> impl Iterator<Item = Result<PastChange, IndexError>> {
         let mut buckets = self.state.buckets_from(revisions.start);
-        let mut next_row = format::block_key(revisions.start, b"");
+        let mut next_row = format::block_key(revisions.start, key);
         let mut block = Vec::<PastChange>::new().into_iter();
         std::iter::from_fn(move || {
             loop {
-                if let Some(change) = block.find(|change| change.revision >= revisions.start) {
+                if let Some(change) = block.find(|change| change.sort_key() >= (revisions.start, key)) {
                     return (change.revision < revisions.end).then_some(Ok(change));
                 }
                 let read = match self.seek_block(buckets.first()?.first, &next_row) {

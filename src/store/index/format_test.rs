@@ -62,6 +62,8 @@ fn state() -> AppliedState {
             start_ms: 4,
             buckets: vec![crate::index::Bucket { first: 5, bytes: 6 }],
             clock_steps: Vec::new(),
+            trim_from: 0,
+            trim_key: Vec::new(),
         },
     }
 }

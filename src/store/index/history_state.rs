@@ -30,6 +30,12 @@ pub struct HistoryState {
     /// When `time_ms` went back, oldest first.
     #[prost(message, repeated, tag = "6")]
     pub clock_steps: Vec<ClockStep>,
+    /// Compacted revision from which on the oldest bucket still has values to drop; 0: there are none.
+    #[prost(uint64, tag = "7")]
+    pub trim_from: u64,
+    /// First key at `trim_from` that is not trimmed yet.
+    #[prost(bytes = "vec", tag = "8")]
+    pub trim_key: Vec<u8>,
 }
 
 /// The changes of consecutive revisions, which are dropped together.

@@ -32,7 +32,8 @@ use prost::Message;
 use super::index::feature_level::UnsupportedLevel;
 
 pub use engine::{Engine, MapEngine, RocksEngine};
-pub(super) use format::{decode_entry, encode_varint, put_entry};
+pub(super) use format::encode_varint;
+pub use format::{decode_entry, put_entry};
 pub use history_state::{Bucket, BucketSegment, HistoryState, HistoryWrites};
 pub use map::MapIndex;
 pub use rocks::{RocksIndex, RocksOptions, block_cache};
@@ -487,6 +488,12 @@ pub trait Index: Send + Sync {
     ///
     /// Errors: `DiskFull`; `Engine` if this cannot be determined.
     fn check_space(&self) -> Result<(), IndexError> {
+        Ok(())
+    }
+
+    /// Rewrites the files of the index if this may free a fifth of them, and if they have at most
+    /// `bytes_max`. Reads and commits continue.
+    fn compact(&self, _bytes_max: u64) -> Result<(), IndexError> {
         Ok(())
     }
 

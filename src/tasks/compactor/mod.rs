@@ -20,6 +20,8 @@ use schedule::Schedule;
 
 /// Interval between two checks.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Changes that one log entry trims. Other writes wait for such an entry.
+const TRIMMED_CHANGES: u32 = 1024;
 
 /// Decides which past revisions the cluster keeps.
 pub struct Compactor {
@@ -99,6 +101,10 @@ impl Compactor {
             tracing::debug!(revision, "compacting the history");
             // Apply refuses the entry if a client has compacted more in the meantime.
             self.write(Request::Compact(revision.cast_signed())).await?;
+        }
+        let started = Instant::now();
+        while self.store.index().state().history.trim_from > 0 && started.elapsed() < INTERVAL {
+            self.write(Request::TrimHistory(TRIMMED_CHANGES)).await?;
         }
         Ok(())
     }

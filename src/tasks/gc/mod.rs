@@ -4,6 +4,7 @@
 
 mod blocking_rate_limiter;
 mod rate_controller;
+mod reclaim;
 mod repair;
 mod space_monitor;
 mod status;

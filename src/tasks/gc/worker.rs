@@ -21,6 +21,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::blocking_rate_limiter::BlockingRateLimiter;
+use super::reclaim::Passes;
 use crate::raft::{AdminError, Purgeable, RaftHandle};
 use crate::space::rate_limiter::UNBOUNDED;
 use crate::space::write_admission::WriteController;
@@ -58,6 +59,10 @@ pub(super) enum JobError {
     Store(#[from] StoreError),
     #[error("disk full: {free} bytes free, {needed} needed")]
     NoSpace { needed: u64, free: u64 },
+    #[error("gc is paused; run `kvctl gc resume`")]
+    Paused,
+    #[error("the compaction makes no progress on this member; see `kvctl status`")]
+    CompactionStalled,
     #[error("cannot purge the Raft log: {0}")]
     Purge(#[from] AdminError),
     #[error(transparent)]
@@ -78,6 +83,10 @@ pub struct GcWorker {
     pub(super) rate: AtomicU64,
     state: Mutex<WorkerState>,
     pub(super) wake: Notify,
+    /// Held from the planning of a job to its end, and while files are deleted. It is fair, so the jobs
+    /// of [`GcWorker::reclaim`] alternate with the others.
+    pub(super) job_lock: tokio::sync::Mutex<()>,
+    pub(super) passes: Passes,
 }
 
 /// State that the worker shares with the callers of its API.
@@ -123,6 +132,8 @@ impl GcWorker {
             rate: AtomicU64::new(UNBOUNDED),
             state: Mutex::default(),
             wake: Notify::new(),
+            job_lock: tokio::sync::Mutex::default(),
+            passes: Passes::default(),
         })
     }
 
@@ -158,8 +169,9 @@ impl GcWorker {
     pub async fn run(self: Arc<Self>) {
         loop {
             let _ = tokio::time::timeout(PLAN_INTERVAL, self.wake.notified()).await;
-            self.delete_obsolete_files().await;
             loop {
+                let job_lock = self.job_lock.lock().await;
+                self.delete_obsolete_files().await;
                 self.repair_segments().await;
                 if self.job_limits().is_some() && std::mem::take(&mut self.state().must_rotate) {
                     // Gc continues if the log waits for space, or if a member lags.
@@ -167,7 +179,7 @@ impl GcWorker {
                 }
                 let Some(limits) = self.job_limits() else { break };
                 match self.run_next_job(limits).await {
-                    Ok(true) => self.delete_obsolete_files().await,
+                    Ok(true) => {}
                     Ok(false) => {
                         // A request may have arrived during the planning.
                         let mut state = self.state();
@@ -185,6 +197,7 @@ impl GcWorker {
                     Err(error) => {
                         tracing::error!(%error, "gc job failed; its input segments are kept");
                         self.set_failed(&error);
+                        drop(job_lock);
                         tokio::time::sleep(RETRY_DELAY).await;
                         break;
                     }
@@ -325,21 +338,29 @@ impl GcWorker {
         if let Some(last) = last.filter(|last| self.store.log().purged().is_none_or(|at| at.index < *last)) {
             self.raft.purge(last).await?;
         }
-        let (sender, receiver) = oneshot::channel();
         let (worker, runtime) = (self.clone(), tokio::runtime::Handle::current());
+        self.on_gc_thread(move || match job.reason {
+            GcReason::Repair => worker.repair(&job, store_number, &runtime),
+            _ => worker.rewrite(&job, store_number),
+        })
+        .await
+    }
+
+    /// Runs `work` on a thread with low priority.
+    pub(super) async fn on_gc_thread<T: Send + 'static, E: Into<JobError> + Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, E> + Send + 'static,
+    ) -> Result<T, JobError> {
+        let (sender, receiver) = oneshot::channel();
         // One thread per job: a thread cannot lower its niceness again, so the thread pool must not run jobs.
         self.store.executor().spawn_thread("gc", move || {
             if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
                 tracing::debug!(%error, "cannot lower the priority of the gc thread");
             }
-            let result = match job.reason {
-                GcReason::Repair => worker.repair(&job, store_number, &runtime),
-                _ => worker.rewrite(&job, store_number),
-            };
             // The receiver is dropped only when the process ends.
-            let _ = sender.send(result);
+            let _ = sender.send(work());
         })?;
-        Ok(receiver.await??)
+        receiver.await?.map_err(Into::into)
     }
 
     /// Rewrites the inputs of a job at the current rate limit, which applies to the search and to the copies.
@@ -369,7 +390,7 @@ impl GcWorker {
 
     /// Whether the disk is almost full or writes are delayed. A full job then stops, because it frees nothing
     /// before its end.
-    fn needs_space(&self) -> bool {
+    pub(super) fn needs_space(&self) -> bool {
         let space = self.write_controller.space();
         space.disk.is_short()
             || space

@@ -128,15 +128,17 @@ impl EtcdMaintenance {
             raft_term: self.raft.durable_term(),
             raft_applied_index: status.applied_index,
             errors,
-            db_size_in_use: status.live_bytes.cast_signed(),
+            db_size_in_use: self.store.bytes_in_use(status.disk_bytes).cast_signed(),
             is_learner: metrics.role == ServerState::Learner,
             storage_version: String::new(),
             db_size_quota: 0,
+            downgrade_info: Some(Default::default()),
         }))
     }
 
-    /// Gc frees space continuously, so there is nothing to do.
-    pub async fn defragment(&self, _: DefragmentRequest, _: CallContext) -> Reply<DefragmentResponse> {
+    /// Frees the garbage of this member. Unlike in etcd, other calls continue.
+    pub async fn defragment(&self, _: DefragmentRequest, call: CallContext) -> Reply<DefragmentResponse> {
+        self.maintenance.reclaim(0, &call).await?;
         Ok(Admitted::from(DefragmentResponse::default()))
     }
 

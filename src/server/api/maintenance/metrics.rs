@@ -78,7 +78,7 @@ impl MaintenanceHandler {
         let encoded = self.store.executor().spawn_blocking(move || {
             let _slot = slot;
             let metrics = this.gather().map_err(|error| error.to_string())?;
-            let mut families = prometheus::gather();
+            let mut families = crate::metrics::gather();
             families.extend(metrics.0);
             let encoded = TextEncoder::new().encode_to_string(&families);
             encoded.map_err(|error| error.to_string())
@@ -177,6 +177,7 @@ impl MaintenanceHandler {
         let index = store.index();
         let (state, cache) = (index.state(), index.cache_stats());
         let (disk_bytes, disk) = (store.disk_bytes()?, store.disk_space()?);
+        let reserve_bytes = self.gc.write_controller().space().disk.reserve_bytes;
         let backups = store.backups();
         let times = [
             ("continuous", backups.continuous_ms),
@@ -202,13 +203,13 @@ impl MaintenanceHandler {
         );
         to.gauge(
             "etcd_mvcc_db_total_size_in_use_in_bytes",
-            "Bytes of keys and values.",
-            state.live_bytes,
+            "Disk space of keys, values and history, without garbage.",
+            store.bytes_in_use(disk_bytes),
         );
         to.gauge(
             "etcd_server_quota_backend_bytes",
-            "Disk space that the data directory uses, and free space.",
-            disk_bytes + disk.free,
+            "Size of the data directory at which puts fail: used and free space, without the reserve for gc.",
+            disk_bytes + disk.free.saturating_sub(reserve_bytes),
         );
         to.gauge(
             "nezha_index_cache_bytes",

@@ -190,7 +190,13 @@ impl Router {
                 _ => self.http.call(request),
             };
         }
-        let metrics = CallMetrics::start(request.uri().path(), Instant::now());
+        // As in etcd, a call counts once, at the member of its client. Checks between members do not count.
+        let counted = if origin == Origin::Client {
+            request.uri().path()
+        } else {
+            ""
+        };
+        let metrics = CallMetrics::start(counted, Instant::now());
         let Some(open) = self.open.get() else {
             metrics.finish(Code::Unavailable);
             return reject(self.starting());

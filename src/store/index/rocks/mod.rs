@@ -4,6 +4,7 @@
 //! flushed in order: after a crash, RocksDB contains an exact prefix of the batches, including their applied
 //! log ids.
 
+mod compaction;
 mod errors;
 pub(super) mod options;
 mod verify;
@@ -334,6 +335,10 @@ impl Index for RocksIndex {
     fn verify(&self, on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
         // Corruption replaces the member, so a second pass must confirm it.
         self.verify_files(on_read).or_else(|_| self.verify_files(on_read))
+    }
+
+    fn compact(&self, bytes_max: u64) -> Result<(), IndexError> {
+        self.compact_files(bytes_max)
     }
 
     fn commit(&self, set: WriteSet) -> Result<(), IndexError> {

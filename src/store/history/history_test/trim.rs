@@ -1,0 +1,82 @@
+//! A bucket that is compacted in part loses the values of its compacted revisions.
+
+use super::*;
+
+/// Returns a store with 600 versions of 4 KiB, of which `batch` share a write of the index.
+fn overwritten(batch: u64) -> Fixture {
+    let mut store = Fixture::new(UNLIMITED);
+    for revision in 2..=601 {
+        store.append(Command::put(b"k", &value(revision).repeat(20)));
+        if revision % batch == 0 {
+            store.apply();
+        }
+    }
+    store.request(Request::Compact(590));
+    store.apply();
+    store
+}
+
+#[test]
+fn replicas_with_different_blocks_trim_the_same_changes() {
+    let mut stores = [overwritten(1), overwritten(13)];
+    for _ in 0..13 {
+        for store in &mut stores {
+            assert_ne!(store.state().history.trim_from, 0);
+            store.request(Request::TrimHistory(50));
+            store.apply();
+            assert_exact_live_bytes(&store.node.store.super_version());
+        }
+        assert_eq!(stores[0].state().history, stores[1].state().history);
+    }
+    let store = &stores[1];
+    assert_eq!(store.state().history.trim_from, 0);
+    let with_values = store.view(|_, view| {
+        let reader = HistoryReader::new(view);
+        let changes = reader.changes(0..u64::MAX).map(Result::unwrap);
+        Vec::from_iter(changes.filter_map(|change| change.old.and(Some(change.revision))))
+    });
+    assert_eq!(with_values, Vec::from_iter(590..=601));
+}
+
+#[test]
+fn gc_does_not_relocate_a_value_that_was_trimmed_during_the_job() {
+    let mut store = overwritten(13);
+    store.request(Request::TrimHistory(1000));
+    let copies = std::cell::Cell::new(0);
+    // The first copy may be the current value, before the job reads the history.
+    let jobs = store.gc(|store| {
+        if copies.replace(copies.get() + 1) == 2 {
+            store.apply();
+        }
+    });
+    assert!(jobs[0].finished && jobs[0].overtaken > 0, "{jobs:?}");
+    for revision in 590..=601 {
+        assert_eq!(store.get("k", revision).unwrap(), value(revision).repeat(20));
+    }
+}
+
+#[test]
+fn a_large_revision_is_trimmed_in_steps() {
+    let mut store = Fixture::new(UNLIMITED);
+    for _ in 0..2 {
+        let put = |n| {
+            Op::RequestPut(PutRequest {
+                key: format!("{n:03}").into(),
+                value: value(n).repeat(20).into(),
+                ..PutRequest::default()
+            })
+        };
+        store.txn((0..300).map(put).collect());
+    }
+    store.put("last", 0);
+    store.request(Request::Compact(3));
+    store.apply();
+    for _ in 0..6 {
+        assert_ne!(store.state().history.trim_from, 0);
+        store.request(Request::TrimHistory(100));
+        store.apply();
+        assert_exact_live_bytes(&store.node.store.super_version());
+    }
+    assert_eq!(store.state().history.trim_from, 0);
+    assert!(store.node.store.index().history_value_bytes().is_empty());
+}

@@ -1,0 +1,58 @@
+//! Manual compaction. RocksDB compacts only after writes, so an idle index keeps its deleted rows.
+
+use rocksdb::{BottommostLevelCompaction, CompactOptions, Range};
+
+use super::RocksIndex;
+use super::errors::engine_error;
+use crate::index::{Index, IndexError, format};
+
+/// Size of the smallest index that is compacted, in bytes.
+const BYTES_MIN: u64 = 1 << 20;
+
+impl RocksIndex {
+    /// Implements [`Index::compact`].
+    pub(super) fn compact_files(&self, bytes_max: u64) -> Result<(), IndexError> {
+        if !(BYTES_MIN..=bytes_max).contains(&self.estimate_garbage()?.0) {
+            return Ok(());
+        }
+        // The estimate sees only the deletes in table files.
+        self.flush()?;
+        let (bytes, garbage_bytes) = self.estimate_garbage()?;
+        if garbage_bytes >= bytes / 5 && bytes <= bytes_max {
+            let mut options = CompactOptions::default();
+            options.set_exclusive_manual_compaction(false);
+            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+            self.db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes of the table files, and about the most that a compaction frees.
+    fn estimate_garbage(&self) -> Result<(u64, u64), IndexError> {
+        let files = self
+            .db
+            .live_files()
+            .map_err(|e| engine_error("measure", &self.dir, &e))?;
+        let bottom = files.iter().map(|file| file.level).fold(1, i32::max);
+        let (mut bytes, mut rows, mut upper_rows) = (0, 0, 0);
+        for file in &files {
+            bytes += file.size as u64;
+            rows += file.num_entries;
+            // Each row above the bottom level may replace or delete an older one.
+            upper_rows += if file.level < bottom {
+                file.num_entries
+            } else {
+                file.num_deletions
+            };
+        }
+        let oldest = self
+            .state()
+            .history
+            .buckets
+            .first()
+            .map_or(u64::MAX, |bucket| bucket.first);
+        let [start, end] = [0, oldest].map(|bucket| format::history_key(bucket, b""));
+        let dropped_bytes = self.db.get_approximate_sizes(&[Range::new(&start, &end)])[0];
+        Ok((bytes, bytes / rows.max(1) * upper_rows + dropped_bytes))
+    }
+}

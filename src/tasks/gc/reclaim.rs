@@ -1,0 +1,204 @@
+//! Frees the garbage of this node while a client waits: for etcd's `Defragment` and physical compactions.
+//!
+//! A **pass** collects each segment that is at least a tenth garbage, and then compacts the index. It
+//! ignores segments that are created later, so it ends under any load.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use nezha_gc::plan::{Limits, plan};
+use nezha_store::{StoreError, StoreStats};
+use nezha_vlog::SegmentId;
+use parking_lot::Mutex;
+use tokio::sync::SetOnce;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::worker::{GcWorker, JobError, ROTATION_TIMEOUT};
+
+/// Maximum time that a pass waits for a reader or for a lagging member. etcdctl gives up after 5 s.
+const RELEASE_WAIT: Duration = Duration::from_secs(2);
+/// Maximum time without progress of a compaction.
+const TRIM_WAIT: Duration = Duration::from_secs(10);
+/// Pause after a pass, so that a loop of calls causes few flushes and small segments.
+const PASS_PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Minimum garbage for which a pass seals the active log segment, in bytes.
+const SEALED_GARBAGE_MIN: u64 = 256 << 10;
+
+type Outcome = Result<(), String>;
+
+/// At most one pass runs, and one waits.
+#[derive(Default)]
+pub(super) struct Passes {
+    running: tokio::sync::Mutex<()>,
+    /// New callers share the pass that has not started: the running one may miss their garbage.
+    next: Mutex<Option<Arc<SetOnce<Outcome>>>>,
+    /// Highest revision at which a caller has compacted.
+    compacted: AtomicU64,
+}
+
+impl GcWorker {
+    /// Frees the present garbage, except what a reader, a backup or a lagging member needs. The work
+    /// continues if the caller drops the future. `compacted` is the revision of its compaction, or 0.
+    ///
+    /// Errors: gc is paused, the compaction has stalled, or a job has failed.
+    pub fn reclaim(self: &Arc<Self>, compacted: u64) -> impl Future<Output = Outcome> + use<> {
+        self.passes.compacted.fetch_max(compacted, Ordering::Relaxed);
+        let mut next = self.passes.next.lock();
+        if next.is_none() {
+            tokio::spawn(self.clone().run_next_pass());
+        }
+        let outcome = next.get_or_insert_default().clone();
+        async move { outcome.wait().await.clone() }
+    }
+
+    async fn run_next_pass(self: Arc<Self>) {
+        let _running = self.passes.running.lock().await;
+        let outcome = self.passes.next.lock().take().expect("set with this task");
+        let result = self.run_pass().await;
+        if let Err(error) = &result {
+            tracing::warn!(%error, "cannot free space on request");
+        }
+        let _ = outcome.set(result.map_err(|error| error.to_string()));
+        sleep(PASS_PAUSE).await;
+    }
+
+    async fn run_pass(self: &Arc<Self>) -> Result<(), JobError> {
+        // A follower may not have applied the last compaction yet. Without a leader, it frees what it can.
+        let _ = timeout(RELEASE_WAIT, self.raft.read_barrier()).await;
+        self.wait_compacted().await?;
+        self.release_log().await;
+        let mut remaining: BTreeSet<SegmentId> = {
+            // The outputs of a running job may have values that were compacted since.
+            let _job = self.job_lock.lock().await;
+            self.stats().await?.segments.iter().map(|stat| stat.id).collect()
+        };
+        // While a reader pins the inputs, each job would only take more space.
+        while self.delete_when_unpinned().await && self.collect_some(&mut remaining).await? {}
+        self.wait_stall_end().await;
+        let index = self.store.index();
+        let bytes_max = self.write_controller.space().disk.free_bytes / 4;
+        // Not on the thread pool, for which a stop of the node may wait.
+        self.on_gc_thread(move || index.compact(bytes_max).map_err(StoreError::from))
+            .await
+    }
+
+    /// Gives the space monitor time to lift a write stall, so that a put directly after the call succeeds.
+    async fn wait_stall_end(&self) {
+        let started = Instant::now();
+        while self.needs_space() && started.elapsed() < RELEASE_WAIT {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until this member has applied the compactions so far, and has trimmed their revisions.
+    async fn wait_compacted(&self) -> Result<(), JobError> {
+        let requested = self.passes.compacted.load(Ordering::Relaxed);
+        let wanted = requested.max(self.store.index().state().history.compacted);
+        let (mut previous, mut changed) = (None, Instant::now());
+        loop {
+            let state = self.store.index().state();
+            let is_behind = state.compacted() < wanted;
+            if !is_behind && !(1..=wanted).contains(&state.history.trim_from) {
+                return Ok(());
+            }
+            let applied = state.applied.filter(|_| is_behind);
+            let progress = Some((applied, state.history.trim_from, state.history.trim_key));
+            if progress != previous {
+                (previous, changed) = (progress, Instant::now());
+            } else if changed.elapsed() >= TRIM_WAIT {
+                return Err(JobError::CompactionStalled);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Makes the log segments with garbage eligible: seals the active one, and waits for the other members.
+    async fn release_log(&self) {
+        let per_mille = u64::from(self.settings.limits.garbage_only().garbage_per_mille);
+        let newest_with_garbage = |sealed: bool, bytes_min: u64| {
+            let live = self.store.index().live_bytes();
+            self.store.log().segments().into_iter().rfind(|segment| {
+                let garbage = segment
+                    .bytes
+                    .saturating_sub(live.get(&segment.id).copied().unwrap_or(0));
+                segment.sealed == sealed && garbage >= bytes_min.max(segment.bytes * per_mille / 1000)
+            })
+        };
+        if newest_with_garbage(false, SEALED_GARBAGE_MIN).is_some()
+            && !self.write_controller.space().disk.full
+        {
+            let _ = timeout(ROTATION_TIMEOUT, self.seal_log(SEALED_GARBAGE_MIN)).await;
+        }
+        let last = newest_with_garbage(true, 0).and_then(|segment| segment.last);
+        if timeout(RELEASE_WAIT, self.wait_purgeable(last)).await.is_err() {
+            tracing::info!("keeping garbage in the Raft log: a lagging member or a backup needs it");
+        }
+    }
+
+    /// Deletes the segments that are obsolete now. Returns false if a reader keeps some.
+    async fn delete_when_unpinned(&self) -> bool {
+        let (mut pinned, started) = (self.store.pinned_segments(), Instant::now());
+        loop {
+            let job = self.job_lock.lock().await;
+            self.delete_obsolete_files().await;
+            drop(job);
+            let still_pinned = self.store.pinned_segments();
+            pinned.retain(|id, _| still_pinned.contains_key(id));
+            if pinned.is_empty() {
+                return true;
+            }
+            if started.elapsed() >= RELEASE_WAIT {
+                tracing::info!(
+                    files = pinned.len(),
+                    "keeping garbage: a reader or a snapshot pins it"
+                );
+                return false;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Runs one job on some of the `remaining` segments, and removes them. Returns false if none is useful.
+    async fn collect_some(self: &Arc<Self>, remaining: &mut BTreeSet<SegmentId>) -> Result<bool, JobError> {
+        let _job = self.job_lock.lock().await;
+        if self.state().paused {
+            return Err(JobError::Paused);
+        }
+        // Another job may just have collected the segments.
+        self.delete_obsolete_files().await;
+        let mut stats = self.stats().await?;
+        for stat in &mut stats.segments {
+            stat.eligible &= remaining.contains(&stat.id);
+        }
+        let disk = self.write_controller.space().disk;
+        let adapt = if disk.is_short() {
+            Limits::disk_almost_full
+        } else {
+            Limits::clone
+        };
+        let mut limits = adapt(&stats.reserve_history(&self.settings.limits)).garbage_only();
+        // Leaves space for writes. The smallest jobs exceed this limit, and use the disk reserve.
+        limits.job_bytes_max = limits.job_bytes_max.min(disk.available_bytes() / 2);
+        let planned = self
+            .store
+            .executor()
+            .spawn_blocking(move || plan(&stats.segments, stats.usage, &limits));
+        let Some(job) = planned.await? else {
+            return Ok(false);
+        };
+        remaining.retain(|id| job.inputs.binary_search(id).is_err());
+        self.run_and_report(job, stats.store).await.map(|_| true)
+    }
+
+    async fn stats(&self) -> Result<StoreStats, JobError> {
+        let (store, purgeable) = (self.store.clone(), self.purgeable().index);
+        let stats = self
+            .store
+            .executor()
+            .spawn_blocking(move || store.segment_stats(purgeable));
+        Ok(stats.await??)
+    }
+}
