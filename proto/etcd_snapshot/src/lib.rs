@@ -1,3 +1,25 @@
-//! Reads and writes the snapshot files of etcd.
+//! Reads and writes the snapshot files of etcd 3.4 to 3.7. All calls block.
+//!
+//! Such a file is a database of bbolt (`bbolt/`) with the buckets of etcd (`schema.rs`), followed by its
+//! SHA-256. [`Snapshot`] reads one. [`Writer`] writes one from keys in the order of their revisions, which
+//! [`Sorter`] produces.
 
 #![forbid(unsafe_code)]
+#![allow(clippy::big_endian_bytes, reason = "the numbers of etcd are big-endian")]
+
+mod bbolt;
+mod error;
+mod reader;
+mod schema;
+mod sorter;
+mod writer;
+
+#[cfg(test)]
+mod snapshot_test;
+
+pub use bbolt::{Layout, Source};
+pub use error::Error;
+pub use reader::Snapshot;
+pub use schema::{Auth, Lease, Role, SCHEMA_VERSION, User};
+pub use sorter::Sorter;
+pub use writer::{Writer, to_bytes};

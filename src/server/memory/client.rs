@@ -26,7 +26,7 @@ pub const RANGE_WRITES_MAX: usize = 8;
 /// Maximum number of tasks of one connection in each queue of the accountant. Further tasks wait outside,
 /// where they cost no CPU time.
 const QUEUED_MAX: usize = 32;
-/// Maximum number of hashes of one connection that run at the same time.
+/// Maximum number of hashes and snapshots for etcd of one connection that run at the same time.
 const HASHES_MAX: usize = 2;
 /// Maximum size of the writes of one connection that are proposed or next in line, in bytes.
 pub const PROPOSED_BYTES_MAX: u32 = 34 << 20;
@@ -112,7 +112,7 @@ pub struct Client {
     pub slots: Slots,
     /// Held by the stream that inflates the next compressed message.
     pub(super) inflating: tokio::sync::Mutex<()>,
-    /// Slots of threads that compute a hash.
+    /// Slots of threads that compute a hash, or write a snapshot for etcd.
     pub hashes: Arc<Semaphore>,
     /// Has [`FORWARDED_BYTES_MAX`] permits.
     pub forwarded_bytes: Semaphore,

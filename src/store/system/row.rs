@@ -85,21 +85,33 @@ pub(super) fn list<R: Row, T>(
     prefix: &[u8],
     convert: impl Fn(&[u8], R) -> Option<T>,
 ) -> Result<Vec<T>, IndexError> {
+    let mut rows = Vec::new();
+    scan(view, prefix, |key, row| {
+        rows.push(convert(key, row)?);
+        Some(ControlFlow::Continue(()))
+    })?;
+    Ok(rows)
+}
+
+/// Visits the rows that [`list`] returns, until `visit` breaks, or returns `None` for an invalid key.
+pub(super) fn scan<R: Row>(
+    view: &dyn IndexView,
+    prefix: &[u8],
+    mut visit: impl FnMut(&[u8], R) -> Option<ControlFlow<()>>,
+) -> Result<(), IndexError> {
     let start = full_key::<R>(prefix);
     // An exact end, so that the scan does not step over the deleted rows after the prefix.
     let end = prefix_end(&start);
-    let (mut rows, mut failed) = (Vec::new(), None);
+    let mut result = Ok(());
     view.scan_system(&start, &end, &mut |key, value| {
-        match R::decode(value)
-            .ok()
-            .and_then(|row| convert(&key[start.len()..], row))
-        {
-            Some(row) => rows.push(row),
-            None => failed = Some(invalid_row(key)),
-        }
-        ControlFlow::Continue(())
+        let row = R::decode(value).ok();
+        let flow = row.and_then(|row| visit(&key[start.len()..], row));
+        flow.unwrap_or_else(|| {
+            result = Err(invalid_row(key));
+            ControlFlow::Break(())
+        })
     })?;
-    failed.map_or(Ok(rows), Err)
+    result
 }
 
 /// The rows that a batch of log entries has read or written. Reads see the earlier writes of the batch.

@@ -14,6 +14,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "nezha-vlog",
             "nezha-api",
             "nezha-backup",
+            "nezha-etcd-snapshot",
             "nezha-manual",
             "nezha-transport",
         ],
@@ -25,10 +26,17 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("nezha-transport", &[]),
     ("nezha-ycsb", &["nezha-api"]),
     ("nezha-ycsb-etcd", &["nezha-api", "nezha-ycsb"]),
+    ("nezha-etcd-snapshot", &["nezha-api"]),
     ("nezha-backup", &["nezha-api", "nezha-vlog"]),
     (
         "kvctl",
-        &["nezha-api", "nezha-backup", "nezha-manual", "nezha-ycsb"],
+        &[
+            "nezha-api",
+            "nezha-backup",
+            "nezha-etcd-snapshot",
+            "nezha-manual",
+            "nezha-ycsb",
+        ],
     ),
     ("nezha-manual", &[]),
     (
@@ -50,7 +58,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("nezha-architecture", &[]),
-    ("nezha-fuzz", &["nezha-gc", "nezha-vlog", "nezha-api"]),
+    (
+        "nezha-fuzz",
+        &["nezha-etcd-snapshot", "nezha-gc", "nezha-vlog", "nezha-api"],
+    ),
 ];
 
 /// Dependencies that are allowed only as development dependencies.

@@ -160,9 +160,11 @@ def changes():
             ("lease/leases", {}),
             *((f"lease/{call}", {"ID": 404}) for call in ("revoke", "keepalive", "timetolive")),
             ("auth/role/add", {"name": "role"}),
-            ("maintenance/snapshot", {}),
         ]:
             assert is_importing(nezha, path, body), (path, nezha.call(path, body))
+        # After UNAVAILABLE, `etcdctl snapshot save` would retry for many minutes.
+        refusal = nezha.call("maintenance/snapshot", {})
+        assert "an import is unfinished" in str(refusal) and not is_importing(nezha, "maintenance/snapshot", {}), refusal
         expect([nezha.call(path, None)["http_status"] for path in ("/livez", "/readyz", "/health")], [200, 200, 503])
         kvctl(nezha, "status", code=6, text="kvctl import --abort")
 

@@ -4,6 +4,7 @@
 
 mod authority;
 mod checksums;
+mod etcd_snapshot;
 mod gateway;
 mod log;
 mod transaction;
@@ -20,8 +21,9 @@ pub struct Target {
 }
 
 /// All targets. `run.sh` has the same names.
-pub const TARGETS: [Target; 5] = [
+pub const TARGETS: [Target; 6] = [
     authority::TARGET,
+    etcd_snapshot::TARGET,
     gateway::TARGET,
     log::TARGET,
     transaction::TARGET,

@@ -156,3 +156,20 @@ fn a_backup_that_stalls_in_a_snapshot_delays_no_write() {
         target.assert_restores(&cluster).await;
     });
 }
+
+#[test]
+fn a_stalled_snapshot_for_etcd_delays_no_write() {
+    let cluster = with_little_space().plaintext().start_and_serve();
+    let node = &cluster.nodes[0];
+    block_on(async {
+        put_blocks(node, 0..BLOCKS).await;
+        let mut client = etcd_client::Client::connect([&node.client], None).await.unwrap();
+        let mut stream = client.snapshot().await.unwrap();
+        stream.message().await.unwrap();
+        overwrite_without_stall(node).await;
+        wait_logged(node, "aborted a snapshot for etcd").await;
+        while let Ok(message) = stream.message().await {
+            assert!(message.is_some(), "an incomplete file must end with an error");
+        }
+    });
+}

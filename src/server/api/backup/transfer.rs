@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,7 +28,7 @@ pub(super) const CHUNK_BYTES: usize = 2 << 20;
 /// Maximum number of transfers of one member.
 const TRANSFERS_MAX: usize = 8;
 /// Time without a request after which a transfer is aborted.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that a request waits for its chunk.
 const CHUNK_WAIT: Duration = Duration::from_secs(2);
 /// Interval at which a transfer compares its pinned files with the free space.
@@ -38,7 +39,9 @@ type ChunkRequest = (u64, oneshot::Sender<Result<ReadSnapshotResponse, Status>>)
 
 /// The running transfers of a member.
 pub(super) struct Transfers {
-    node: Arc<NodeState>,
+    pub node: Arc<NodeState>,
+    /// Held while a snapshot for etcd sorts its keys.
+    pub sorting: Arc<tokio::sync::Mutex<()>>,
     write_controller: Arc<WriteController>,
     slots: Arc<Semaphore>,
     by_id: Mutex<HashMap<u64, mpsc::Sender<ChunkRequest>>>,
@@ -48,6 +51,7 @@ impl Transfers {
     pub(super) fn new(node: Arc<NodeState>, write_controller: Arc<WriteController>) -> Self {
         Self {
             node,
+            sorting: Arc::default(),
             write_controller,
             slots: Arc::new(Semaphore::new(TRANSFERS_MAX)),
             by_id: Mutex::default(),
@@ -72,9 +76,10 @@ impl Transfers {
         });
         let this = self.clone();
         tokio::spawn(async move {
+            let sorted_bytes = AtomicU64::new(0);
             let end = tokio::select! {
                 end = this.serve(&mut requests, chunks, hash) => end,
-                () = this.wait_space_short() => Err(this.aborted("writes need the space that it pins")),
+                status = this.wait_space_short(&sorted_bytes) => Err(status),
             };
             drop(slot);
             if let Err(status) = &end {
@@ -118,7 +123,7 @@ impl Transfers {
         }
     }
 
-    fn aborted(&self, reason: &str) -> Status {
+    pub(super) fn aborted(&self, reason: &str) -> Status {
         errors::invalid_state(
             &self.node.name,
             &format!("the snapshot was aborted: {reason}"),
@@ -126,10 +131,12 @@ impl Transfers {
         )
     }
 
-    fn export_error(&self, error: io::Error) -> Status {
+    pub(super) fn export_error(&self, error: io::Error) -> Status {
         match error.downcast::<StoreError>() {
             Ok(error) => self.node.local_store_error(&error),
-            Err(error) => self.aborted(&error.to_string()),
+            Err(error) => error
+                .downcast()
+                .unwrap_or_else(|error| self.aborted(&error.to_string())),
         }
     }
 
@@ -176,10 +183,26 @@ impl Transfers {
         Err(self.aborted("its client has stopped reading"))
     }
 
-    /// Waits until the obsolete files that readers pin could soon delay writes.
-    async fn wait_space_short(&self) {
+    /// Checks that a temporary file of `bytes` bytes is not larger than the space that remains for writes.
+    pub(super) fn check_sort_space(&self, bytes: u64) -> Result<(), Status> {
+        let available = self.write_controller.current_space().disk.available_bytes();
+        if bytes <= available {
+            return Ok(());
+        }
+        Err(self.aborted(&format!(
+            "sorting the keys needs at least {bytes} bytes on disk, and {available} are available; free \
+             space, or use `kvctl backup`"
+        )))
+    }
+
+    /// Waits until the obsolete files that readers pin, or a temporary file of `sorted_bytes` bytes, could
+    /// soon delay writes. Returns the error for the client.
+    pub(super) async fn wait_space_short(&self, sorted_bytes: &AtomicU64) -> Status {
         loop {
             sleep(SPACE_INTERVAL).await;
+            if let Err(status) = self.check_sort_space(sorted_bytes.load(Ordering::Relaxed)) {
+                return status;
+            }
             let store = self.node.store.clone();
             let pinned = self
                 .node
@@ -188,7 +211,7 @@ impl Transfers {
                 .spawn_blocking(move || store.pinned_bytes());
             let is_leader = self.node.raft.metrics().role.is_leader();
             if pinned.await.unwrap_or(0) > self.write_controller.current_space().spare_bytes(is_leader) {
-                return;
+                return self.aborted("writes need the space that it pins");
             }
         }
     }

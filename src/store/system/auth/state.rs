@@ -12,7 +12,7 @@ use super::caller::Caller;
 use super::key_set::KeySet;
 use super::need::Action;
 use super::rows::{ROOT, Role, Settings, User};
-use crate::index::{Index, IndexError};
+use crate::index::{Index, IndexError, IndexView};
 use crate::system::row::{Row, decode, invalid_row};
 use crate::txn::{AuthError, key_range};
 
@@ -73,14 +73,17 @@ impl Permissions {
 impl AuthState {
     /// Reads all users and roles of an index. Blocking.
     pub(crate) fn read(index: &dyn Index) -> Result<Self, IndexError> {
+        Self::of_view(&*index.view()?)
+    }
+
+    /// Reads all users and roles of a view. Blocking.
+    pub fn of_view(view: &dyn IndexView) -> Result<Self, IndexError> {
         let (mut state, mut failed) = (Self::default(), None);
         let mut load = |key: &[u8], value: &[u8]| {
             failed = failed.take().or(state.load_row(key, Some(value)).err());
             ControlFlow::Continue(())
         };
-        index
-            .view()?
-            .scan_system(&[Settings::TABLE], &[Role::TABLE + 1], &mut load)?;
+        view.scan_system(&[Settings::TABLE], &[Role::TABLE + 1], &mut load)?;
         failed.map_or(Ok(state), Err)
     }
 

@@ -1,0 +1,248 @@
+//! Reads the rows of a bucket in ascending order, and verifies each node. The file is untrusted.
+//!
+//! Memory: one node for each level. Time: a walk reads at most as many pages as the file has.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use bytes::{Buf, Bytes};
+
+use super::format::*;
+use crate::error::{Error, corrupt, ensure};
+
+/// Maximum height of a tree. Each branch has at least two children.
+const HEIGHT_MAX: usize = 48;
+/// Maximum length of the nodes from the root to a leaf. bbolt keeps up to four values of any size in a leaf.
+const PATH_BYTES_MAX: u64 = 5 * nezha_api::VALUE_BYTES_CEILING as u64;
+
+/// A file, or its content in memory.
+pub trait Source: Send + Sync + 'static {
+    /// Returns the length in bytes.
+    fn size(&self) -> io::Result<u64>;
+    /// Fills `buffer` with the bytes at `offset`, which must exist.
+    fn fill(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
+}
+
+impl Source for File {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.metadata()?.len())
+    }
+
+    fn fill(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_exact_at(buffer, offset)
+    }
+}
+
+impl Source for Vec<u8> {
+    fn size(&self) -> io::Result<u64> {
+        Ok(self.len() as u64)
+    }
+
+    fn fill(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        buffer.copy_from_slice(&self[offset as usize..][..buffer.len()]);
+        Ok(())
+    }
+}
+
+/// An element of a node.
+pub struct Row {
+    /// The first page of its node, for errors.
+    pub page: u64,
+    pub key: Bytes,
+    pub value: Bytes,
+    flags: u32,
+    /// `None` in a leaf.
+    child: Option<u64>,
+}
+
+/// An open file of bbolt.
+pub struct Database {
+    pub source: Box<dyn Source>,
+    pub layout: Layout,
+    meta_page: u64,
+}
+
+impl Database {
+    /// Reads the meta pages. Unlike bbolt, it needs both: the other one may lack acknowledged writes.
+    pub fn open(source: Box<dyn Source>) -> Result<Self, Error> {
+        let size = source.size()?;
+        let truncated = |page| corrupt(page, format!("the file is truncated after {size} bytes"));
+        let read_meta = |page, offset: usize| {
+            if size < (offset + META_BYTES) as u64 {
+                return Err(truncated(if size < offset as u64 { 0 } else { page }));
+            }
+            let mut bytes = [0; META_BYTES];
+            source.fill(&mut bytes, offset as u64)?;
+            Layout::decode(page, &bytes)
+        };
+        let (first, first_id) = read_meta(0, 0)?;
+        let (second, second_id) = read_meta(1, first.page_bytes)?;
+        let (layout, meta_page) = if second_id > first_id {
+            (second, 1)
+        } else {
+            (first, 0)
+        };
+        if size < layout.bytes() {
+            return Err(truncated(size / layout.page_bytes as u64));
+        }
+        Ok(Self {
+            source,
+            layout,
+            meta_page,
+        })
+    }
+
+    /// Returns the rows of a bucket, which must exist.
+    pub fn bucket(&self, name: &str) -> Result<Walker<'_>, Error> {
+        let mut buckets = Walker::new(self);
+        buckets.descend(self.meta_page, self.layout.root)?;
+        let found = buckets.find(|row| !row.as_ref().is_ok_and(|row| row.key != name));
+        let missing = || corrupt(self.layout.root, format!("etcd's bucket `{name}` is missing"));
+        let Row {
+            page, value, flags, ..
+        } = found.ok_or_else(missing)??;
+        ensure(
+            flags == BUCKET_FLAG && value.len() >= BUCKET_BYTES,
+            page,
+            "invalid bucket",
+        )?;
+        let mut walker = Walker::new(self);
+        match (&value[..]).get_u64_le() {
+            0 => {
+                let leaf = &value[BUCKET_BYTES..];
+                ensure(leaf.len() >= HEADER_BYTES, page, "invalid inline bucket")?;
+                walker.push_node(page, leaf.to_vec(), leaf.len() as u64)?;
+            }
+            root => walker.descend(page, root)?,
+        }
+        Ok(walker)
+    }
+}
+
+/// Iterates over the rows of a tree. Ends after an error.
+pub struct Walker<'a> {
+    database: &'a Database,
+    /// The remaining elements and the length of each node from the root to the current one.
+    path: Vec<(std::vec::IntoIter<Row>, u64)>,
+    pages_read: u64,
+    last_key: Bytes,
+}
+
+impl<'a> Walker<'a> {
+    fn new(database: &'a Database) -> Self {
+        Self {
+            database,
+            path: Vec::new(),
+            pages_read: 0,
+            last_key: Bytes::new(),
+        }
+    }
+
+    /// Reads the node at `page`, to which the page `parent` refers.
+    fn descend(&mut self, parent: u64, page: u64) -> Result<(), Error> {
+        let Layout {
+            page_bytes, pages, ..
+        } = self.database.layout;
+        ensure(
+            (2..pages).contains(&page),
+            parent,
+            "it refers to a page that does not exist",
+        )?;
+        let mut bytes = vec![0; page_bytes];
+        self.database.source.fill(&mut bytes, page * page_bytes as u64)?;
+        let header = Header::decode(&bytes);
+        let span = u64::from(header.overflow) + 1;
+        ensure(header.page == page, page, "wrong page id")?;
+        ensure(span <= pages - page, page, "too many overflow pages")?;
+        self.pages_read += span;
+        let is_tree = self.pages_read <= pages && self.path.len() < HEIGHT_MAX;
+        ensure(is_tree, parent, "the tree uses a page twice")?;
+        self.push_node(page, bytes, span * page_bytes as u64)
+    }
+
+    /// Adds the node that starts with `bytes`, and has at most `capacity` bytes. Reads the rest only after it
+    /// has verified the lengths.
+    fn push_node(&mut self, page: u64, mut bytes: Vec<u8>, capacity: u64) -> Result<(), Error> {
+        let Header { kind, count, .. } = Header::decode(&bytes);
+        ensure(
+            kind == LEAF || kind == BRANCH,
+            page,
+            "neither a leaf nor a branch",
+        )?;
+        ensure(
+            count > 0 || kind == LEAF && self.path.is_empty(),
+            page,
+            "empty node",
+        )?;
+        let capacity = capacity.min(PATH_BYTES_MAX - self.path.iter().map(|(_, len)| len).sum::<u64>());
+        let read_up_to = |bytes: &mut Vec<u8>, len: u64| -> Result<(), Error> {
+            ensure(len <= capacity, page, "its elements are too long")?;
+            let (start, Database { source, layout, .. }) = (bytes.len(), self.database);
+            bytes.resize(start.max(len as usize), 0);
+            Ok(source.fill(
+                &mut bytes[start..],
+                page * layout.page_bytes as u64 + start as u64,
+            )?)
+        };
+        let table_end = HEADER_BYTES + usize::from(count) * ELEMENT_BYTES;
+        let (mut len, mut elements) = (table_end as u64, Vec::new());
+        read_up_to(&mut bytes, len)?;
+        for start in (HEADER_BYTES..table_end).step_by(ELEMENT_BYTES) {
+            let mut element = &bytes[start..];
+            let flags = if kind == LEAF { element.get_u32_le() } else { 0 };
+            let (offset, key_len) = (element.get_u32_le(), element.get_u32_le());
+            let value_len = if kind == LEAF { element.get_u32_le() } else { 0 };
+            let child = (kind == BRANCH).then(|| element.get_u64_le());
+            // bbolt leaves no gaps, so this also detects a wrong length or count.
+            ensure(
+                start as u64 + u64::from(offset) == len,
+                page,
+                "wrong offset of an element",
+            )?;
+            len += u64::from(key_len) + u64::from(value_len);
+            elements.push((key_len as usize, value_len as usize, flags, child));
+        }
+        read_up_to(&mut bytes, len)?;
+        let mut data = Bytes::from(bytes).slice(table_end..);
+        let rows = elements.into_iter().map(|(key_len, value_len, flags, child)| {
+            let (key, value) = (data.split_to(key_len), data.split_to(value_len));
+            Row {
+                page,
+                key,
+                value,
+                flags,
+                child,
+            }
+        });
+        self.path.push((Vec::from_iter(rows).into_iter(), len));
+        Ok(())
+    }
+
+    fn next_row(&mut self) -> Result<Option<Row>, Error> {
+        let mut branch_key = Bytes::new();
+        while let Some((node, _)) = self.path.last_mut() {
+            let Some(row) = node.next() else {
+                self.path.pop();
+                continue;
+            };
+            let ascends = row.key > self.last_key && row.key >= branch_key;
+            ensure(ascends, row.page, "keys are out of order")?;
+            let Some(child) = row.child else {
+                self.last_key = row.key.clone();
+                return Ok(Some(row));
+            };
+            self.descend(row.page, child)?;
+            branch_key = row.key;
+        }
+        Ok(None)
+    }
+}
+
+impl Iterator for Walker<'_> {
+    type Item = Result<Row, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.next_row().inspect_err(|_| self.path.clear()).transpose()
+    }
+}

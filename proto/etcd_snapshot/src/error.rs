@@ -1,0 +1,34 @@
+//! The errors of the reader.
+
+/// Why a snapshot file cannot be read. The caller adds the name of the file.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// Reading the file failed.
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    /// A page is invalid or missing.
+    #[error("page {page} is corrupt: {reason}")]
+    Corruption {
+        /// Number of the page, from 0.
+        page: u64,
+        /// The check that failed.
+        reason: String,
+    },
+    /// The SHA-256 differs, although all pages have a valid structure.
+    #[error("the file is corrupt: its SHA-256 differs; the page is unknown, because pages have no checksums")]
+    Checksum,
+}
+
+pub(crate) fn corrupt(page: u64, reason: impl Into<String>) -> Error {
+    let reason = reason.into();
+    Error::Corruption { page, reason }
+}
+
+/// Returns a corruption of `page` unless it `is_valid`.
+pub(crate) fn ensure(is_valid: bool, page: u64, reason: &str) -> Result<(), Error> {
+    if is_valid {
+        Ok(())
+    } else {
+        Err(corrupt(page, reason))
+    }
+}

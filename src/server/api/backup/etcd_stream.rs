@@ -1,0 +1,201 @@
+//! `Maintenance.Snapshot` of the etcd API. A thread writes the file, and a task sends its chunks.
+//!
+//! A member sorts for one call at a time. Afterwards, a call has no shared slot, so a slow client delays no
+//! other one.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use nezha_api::chunks::ChunkEncoder;
+use nezha_api::errors;
+use nezha_api::etcd::SnapshotResponse;
+use nezha_etcd_snapshot::{SCHEMA_VERSION, Sorter};
+use nezha_store::txn::Refusal;
+use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::etcd_file::{EtcdFile, to_io_error};
+use super::transfer::{IDLE_TIMEOUT, Transfers};
+use crate::node_state::NodeState;
+use crate::raft::ChunkWriter;
+use crate::server::api::etcd::convert;
+use crate::server::gate::call_context::CallContext;
+use crate::server::gate::refusal::refusal_status;
+use crate::server::memory::response_writer::grpc_body;
+use crate::server::memory::{Account, Permit, Purpose};
+
+/// Length of the blob of a response.
+const BLOB_BYTES: usize = 256 << 10;
+/// Length of the index entries that are sorted in memory.
+const RUN_BYTES: usize = 4 << 20;
+/// The largest database that etcd recommends.
+const ETCD_BYTES_MAX: u64 = 8 << 30;
+/// Time without a leader after which a member sends its own state. It allows for repeated elections.
+const MAJORITY_WAIT: Duration = Duration::from_secs(4);
+/// Pause between two attempts to reach a leader.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Starts a snapshot, and returns the body of its response.
+pub(super) async fn start(transfers: Arc<Transfers>, call: CallContext) -> Result<Body, Status> {
+    let slot = timeout_at(call.deadline, call.account.hashes.clone().acquire_owned()).await;
+    let what = "other snapshots and hashes of this connection";
+    let slot = slot.map_err(|_| errors::timed_out(&transfers.node.name, what))?;
+    catch_up(&transfers.node, &call).await?;
+    let (account, sorted_bytes) = (call.account, AtomicU64::new(0));
+    let export = Arc::new(Export {
+        transfers,
+        account,
+        sorted_bytes,
+    });
+    let (queue, messages) = mpsc::channel(1);
+    let task = tokio::spawn(async move {
+        let end = tokio::select! {
+            end = export.send(&queue) => end,
+            status = export.transfers.wait_space_short(&export.sorted_bytes) => Err(status),
+            () = queue.closed() => Err(export.transfers.aborted("its client has disconnected")),
+        };
+        drop(slot);
+        end.inspect_err(|status| tracing::warn!(reason = status.message(), "aborted a snapshot for etcd"))
+    });
+    let status = stream::once(task).map(|end| match end {
+        Ok(end) => end.map_or_else(convert, |()| Status::ok("")),
+        Err(error) => Status::internal(error.to_string()),
+    });
+    let messages = ReceiverStream::new(messages).map(|(message, _permit)| Ok(message));
+    Ok(grpc_body(messages.chain(status.map(Err))))
+}
+
+/// Waits until this member has all acknowledged writes. As in etcd, a member without a majority continues,
+/// because operators then need its data most.
+async fn catch_up(node: &NodeState, call: &CallContext) -> Result<(), Status> {
+    let (now, mut attempt) = (Instant::now(), call.clone());
+    attempt.deadline = now + call.deadline.saturating_duration_since(now) / 2;
+    while let Err(status) = node.wait_readable(false, &attempt).await {
+        let has_leader = node.leader_info().leader.is_some();
+        let is_ready = node.is_ready();
+        if is_ready {
+            // Fails immediately if this member may serve no read at all.
+            node.wait_readable(true, call).await?;
+        }
+        if Instant::now() >= attempt.deadline.min(now + MAJORITY_WAIT) {
+            if has_leader {
+                return Err(status);
+            }
+            if !is_ready {
+                // It may lack even the users. After NOT_READY, etcdctl would retry for many minutes.
+                let reason = "no leader since the start of this member; start a majority of the members, or \
+                              see `kvd recover --help`";
+                return Err(errors::invalid_state(&node.name, reason, None));
+            }
+            tracing::warn!("no leader: the snapshot for etcd may lack the latest writes");
+            break;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// The state that the thread and the task of one call share.
+struct Export {
+    transfers: Arc<Transfers>,
+    account: Account,
+    /// Upper bound of the length of the temporary file.
+    sorted_bytes: AtomicU64,
+}
+
+impl Export {
+    /// Starts the thread, and sends all messages. The thread ends if this future is dropped.
+    async fn send(self: &Arc<Self>, queue: &mpsc::Sender<(Bytes, Permit)>) -> Result<(), Status> {
+        let Self {
+            transfers, account, ..
+        } = &**self;
+        let (node, this) = (&transfers.node, self.clone());
+        let memory = account.acquire_thread(Instant::now() + IDLE_TIMEOUT).await?;
+        let sorting = transfers.sorting.clone().lock_owned().await;
+        memory.resize(memory.bytes() + 2 * RUN_BYTES as u64);
+        let (mut out, mut chunks) = ChunkWriter::new(node.store.executor().clone(), BLOB_BYTES);
+        let ((measured_tx, measured), (end_tx, end)) = (oneshot::channel(), oneshot::channel());
+        node.store.executor().spawn_detached(move || {
+            let _ = end_tx.send(this.write(sorting, measured_tx, &mut out));
+            drop(memory);
+        });
+        // A thread that fails before its measurement sends no chunks.
+        let (revision, bytes) = measured.await.unwrap_or_default();
+        if bytes > ETCD_BYTES_MAX {
+            tracing::warn!(
+                bytes,
+                "snapshot exceeds etcd's recommended 8 GiB; prefer `kvctl backup` for backups"
+            );
+        }
+        let (mut remaining_bytes, mut limiter) = (bytes, node.raft.catch_up_limiter().clone());
+        while let Some(blob) = chunks.recv().await {
+            let blob = blob.map_err(|error| transfers.export_error(error))?;
+            let len = blob.len() as u64;
+            remaining_bytes = remaining_bytes.saturating_sub(len);
+            let response = SnapshotResponse {
+                header: Some(node.etcd_header(revision)),
+                remaining_bytes,
+                blob,
+                version: SCHEMA_VERSION.to_owned(),
+            };
+            let message = ChunkEncoder::new(0, 0).finish_message(&response).concat();
+            let permit = account.charge(Purpose::Response, message.len() as u64);
+            let Ok(Ok(())) = timeout(IDLE_TIMEOUT, queue.send((message.into(), permit))).await else {
+                return Err(transfers.aborted("its client has stopped reading"));
+            };
+            // Half the rate of a lagging member, as for a backup.
+            let available_at = limiter.consume(2 * len).into();
+            if available_at > Instant::now() {
+                sleep_until(available_at).await;
+            }
+        }
+        let end = end.await.map_err(io::Error::other).flatten();
+        end.map_err(|error| transfers.export_error(error))?;
+        tracing::info!(revision, bytes, "sent a snapshot for etcd");
+        Ok(())
+    }
+
+    /// Pins the current state, sends its revision and the length of its file to `measured`, and writes the
+    /// file. Blocking.
+    fn write(
+        &self,
+        sorting: OwnedMutexGuard<()>,
+        measured: oneshot::Sender<(u64, u64)>,
+        out: &mut ChunkWriter,
+    ) -> io::Result<()> {
+        let store = &self.transfers.node.store;
+        let super_version = store.super_version();
+        let view = super_version.index().view().map_err(to_io_error)?;
+        if view.is_importing().map_err(to_io_error)? {
+            // After UNAVAILABLE, etcdctl would retry for many minutes.
+            let refusal = refusal_status(Refusal::Importing);
+            return Err(io::Error::other(Status::failed_precondition(refusal.message())));
+        }
+        let before_run = |sorter: &Sorter| {
+            if measured.is_closed() {
+                return Err(io::ErrorKind::BrokenPipe.into());
+            }
+            // This run, and the last one.
+            let bytes = sorter.file_bytes() + 2 * RUN_BYTES as u64;
+            self.sorted_bytes.store(bytes, Ordering::Relaxed);
+            self.transfers.check_sort_space(bytes).map_err(io::Error::other)
+        };
+        let sorter = Sorter::new(store.data().path().into(), RUN_BYTES);
+        let mut file = EtcdFile::sort(&*view, sorter, before_run)?;
+        let layout = file.measure()?;
+        drop(sorting);
+        let (account, bytes) = (self.account.clone(), file.value_bytes_max as u64);
+        let until = Instant::now() + IDLE_TIMEOUT;
+        let acquire = async move { account.acquire(Purpose::Response, bytes, until).await };
+        let _longest_value = store.executor().block_on(acquire).map_err(io::Error::other)?;
+        let _ = measured.send((view.state().revision, layout.bytes()));
+        file.write(super_version.clone(), layout, out)
+    }
+}
