@@ -16,7 +16,7 @@ use crate::metrics::{CALL_SECONDS, CALLS_HANDLED, CALLS_STARTED};
 const UNTIMED: [&str; 6] = ["Lock", "Campaign", "Compact", "Defragment", "Hash", "HashKV"];
 
 /// All methods of the client API by path, so that clients cannot create metrics.
-pub(super) static METHODS: LazyLock<HashMap<String, Method>> = LazyLock::new(|| {
+static METHODS: LazyLock<HashMap<String, Method>> = LazyLock::new(|| {
     let files = FileDescriptorSet::decode(nezha_api::FILE_DESCRIPTOR_SET).unwrap_or_default();
     let mut methods = HashMap::new();
     for file in &files.file {
@@ -38,7 +38,7 @@ pub(super) static METHODS: LazyLock<HashMap<String, Method>> = LazyLock::new(|| 
 });
 
 /// Metrics of one method.
-pub(super) struct Method {
+struct Method {
     /// Type, service and name.
     labels: [String; 3],
     started: IntCounter,
@@ -56,6 +56,11 @@ impl Method {
             labels: labels.map(str::to_owned),
         }
     }
+}
+
+/// Creates the metrics of all methods, so that a rate includes their first calls.
+pub fn register() {
+    LazyLock::force(&METHODS);
 }
 
 /// Returns the number of successful calls of the method with this path.

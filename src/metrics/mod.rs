@@ -40,7 +40,6 @@ pub fn gather() -> Vec<MetricFamily> {
     LazyLock::force(&PROPOSALS_PENDING);
     LazyLock::force(&LOG_SYNC_SECONDS);
     LazyLock::force(&APPLY_SECONDS);
-    LazyLock::force(&calls::METHODS);
     prometheus::gather()
 }
 

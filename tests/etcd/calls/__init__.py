@@ -513,6 +513,8 @@ def never_set(calls):
     requests = [name for name in MESSAGES if re.search("Request|^Compare$", name)]
     wanted = {*requests, *(f"{name}.{field}" for name in requests for field in MESSAGES[name])}
     wanted |= {f"{enum}.{value}" for enum, values in ENUMS.items() for value in values}
+    # The bytes of two snapshots differ. operations/conversions.py compares their contents.
+    wanted.remove("SnapshotRequest")
     for _, (path, body) in calls:
         path, requests = body if path == "open" else (path, [body])
         for request in requests:

@@ -78,6 +78,7 @@ impl MaintenanceHandler {
         let encoded = self.store.executor().spawn_blocking(move || {
             let _slot = slot;
             let metrics = this.gather().map_err(|error| error.to_string())?;
+            crate::metrics::calls::register();
             let mut families = crate::metrics::gather();
             families.extend(metrics.0);
             let encoded = TextEncoder::new().encode_to_string(&families);
