@@ -6,7 +6,8 @@ import stat
 from engine import docker, inspect, require, run
 
 USER = 65532
-PROGRAMS = {"usr/local/bin/kvd", "usr/local/bin/kvctl"}
+# etcd is a link to kvd.
+PROGRAMS = {"usr/local/bin/kvd", "usr/local/bin/kvctl", "usr/local/bin/etcd"}
 TEXTS = {"etc/nsswitch.conf", "etc/passwd", "etc/group", "etc/ssl/certs/ca-certificates.crt"}
 # Files that Docker adds to every container.
 DOCKERS = {".dockerenv", "etc/hosts", "etc/hostname", "etc/resolv.conf", "etc/mtab", "dev/console"}
