@@ -18,6 +18,8 @@ const BUCKETS: u64 = 10;
 /// Size of a revision, in bytes, above which a compaction at this revision frees the values that it has
 /// replaced. Also the size above which a partly compacted bucket is trimmed.
 const KEPT_BYTES_MAX: u64 = 1 << 20;
+/// Number of changes above which a compaction leaves a large current revision to [`Batch::trim_history`].
+const SPLIT_CHANGES_MAX: usize = 1024;
 
 impl Batch<'_> {
     /// Moves the changes of the current log entry to the history, or discards them if it is off.
@@ -85,7 +87,7 @@ impl Batch<'_> {
                 .is_some_and(|last| last.bytes > limit.bytes_max)
         {
             // The current revision alone may fit.
-            self.compact_to(revision)?;
+            self.compact_to(revision, true)?;
         }
         self.shrink_history(limit.bytes_max);
         Ok(())
@@ -100,12 +102,23 @@ impl Batch<'_> {
         if revision <= compacted && compacted > 0 {
             return Err(Refusal::Compacted(compacted).into());
         }
-        Ok(self.compact_to(revision)?)
+        let split = revision == self.state.revision && self.is_cheap_to_split(revision)?;
+        Ok(self.compact_to(revision, split)?)
     }
 
-    fn compact_to(&mut self, revision: u64) -> Result<(), IndexError> {
+    /// Whether one log entry can rewrite the changes of `revision` without delaying other writes.
+    fn is_cheap_to_split(&self, revision: u64) -> Result<bool, IndexError> {
+        self.index.with_view(|view| {
+            let reader = HistoryReader::new(view);
+            let excess = reader.changes(revision..revision + 1).nth(SPLIT_CHANGES_MAX);
+            Ok(excess.transpose()?.is_none() || !is_large(&reader, revision)?)
+        })?
+    }
+
+    /// Compacts at `revision`. With `split`, which requires the current revision, no trimming is needed.
+    fn compact_to(&mut self, revision: u64, split: bool) -> Result<(), IndexError> {
         let previous = std::mem::replace(&mut self.state.history.compacted, revision);
-        if revision == self.state.revision {
+        if split {
             self.split_last_bucket()?;
         }
         while self
@@ -119,10 +132,7 @@ impl Batch<'_> {
         }
         let history = &mut self.state.history;
         let is_worthwhile = |oldest: &Bucket| oldest.first <= revision && oldest.bytes > KEPT_BYTES_MAX;
-        if revision < self.state.revision
-            && history.trim_from == 0
-            && history.buckets.first().is_some_and(is_worthwhile)
-        {
+        if !split && history.trim_from == 0 && history.buckets.first().is_some_and(is_worthwhile) {
             history.trim_from = previous.max(1);
         }
         Ok(())

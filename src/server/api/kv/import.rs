@@ -64,7 +64,7 @@ impl KvHandler {
     fn validate_import(&self, request: &ImportRequest, leases_max: u64) -> Result<(), Status> {
         require(request.id != 0, "id", "must not be 0")?;
         require(request.step() != ImportStep::Unspecified, "step", "is unknown")?;
-        require(request.revision <= NUMBER_MAX as u64, "revision", "exceeds 2^52")?;
+        validate_revision(request.revision)?;
         require(request.keys.len() <= ITEMS_MAX, "keys", "are more than 10,000")?;
         require(
             request.leases.len() <= ITEMS_MAX,
@@ -104,6 +104,10 @@ impl KvHandler {
         }
         check_import(request).map_err(|text| errors::refused(Reason::InvalidAuthRequest, &text))
     }
+}
+
+pub(super) fn validate_revision(revision: u64) -> Result<(), Status> {
+    require(revision <= NUMBER_MAX as u64, "revision", "exceeds 2^52")
 }
 
 fn require(condition: bool, field: &str, problem: &str) -> Result<(), Status> {

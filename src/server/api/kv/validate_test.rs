@@ -9,6 +9,7 @@ use bytes::Bytes;
 use nezha_api::v1::ScanRequest;
 
 use super::*;
+use crate::server::api::kv::import::validate_revision;
 use crate::server::gate::key_ranges::scan_range as range;
 
 fn reason(status: &Status) -> Option<Reason> {
@@ -145,4 +146,13 @@ fn ranges_that_hold_no_key_are_rejected_by_field() {
         ..ScanRequest::default()
     };
     assert_eq!(reason(&range(&long).unwrap_err()), Some(Reason::InvalidRange));
+}
+
+#[test]
+fn the_revision_of_an_import_is_limited() {
+    validate_revision(1 << 52).unwrap();
+    for revision in [(1 << 52) + 1, u64::MAX] {
+        let status = validate_revision(revision).unwrap_err();
+        assert!(status.message().contains("exceeds 2^52"), "{status}");
+    }
 }

@@ -80,3 +80,41 @@ fn a_large_revision_is_trimmed_in_steps() {
     assert_eq!(store.state().history.trim_from, 0);
     assert!(store.node.store.index().history_value_bytes().is_empty());
 }
+
+/// With the smaller limit, the delete has its own bucket.
+#[test]
+fn a_current_revision_with_many_changes_is_trimmed_in_steps() {
+    for (bytes_max, first, steps) in [(UNLIMITED, 2, 6), (8 << 20, 4, 3)] {
+        let mut store = Fixture::new(bytes_max);
+        let put = |n| {
+            Op::RequestPut(PutRequest {
+                key: format!("{n:04}").into(),
+                value: vec![0; 1 << 10].into(),
+                ..PutRequest::default()
+            })
+        };
+        store.txn((0..2000).map(put).collect());
+        store.txn((0..2000).map(put).collect());
+        store.txn(vec![Op::RequestDeleteRange(DeleteRangeRequest {
+            key: "0".into(),
+            range_end: "9".into(),
+            prev_kv: false,
+        })]);
+        store.apply();
+        let bucket = *store.state().history.buckets.last().unwrap();
+        assert_eq!(bucket.first, first);
+        store.request(Request::Compact(4));
+        store.apply();
+        assert_eq!(store.state().history.buckets, [bucket]);
+        for _ in 0..steps {
+            assert_ne!(store.state().history.trim_from, 0);
+            store.request(Request::TrimHistory(1000));
+            store.apply();
+            assert_exact_live_bytes(&store.node.store.super_version());
+        }
+        assert_eq!(store.state().history.trim_from, 0);
+        assert!(store.node.store.index().history_value_bytes().is_empty());
+        let events = store.view(|_, view| HistoryReader::new(view).changes(4..5).count());
+        assert_eq!((store.state().oldest_changes(), events), (4, 2000));
+    }
+}
