@@ -34,9 +34,19 @@ impl Options {
     ///
     /// `env` returns the value of a variable such as `KVD_DATA_DIR`. Unknown variables are ignored, because
     /// orchestrators set such variables for services of the same name.
-    pub fn resolve(mut self, env: impl Fn(&str) -> Option<OsString>) -> Result<Config, ConfigError> {
+    pub fn resolve(self, env: impl Fn(&str) -> Option<OsString>) -> Result<Config, ConfigError> {
+        self.merge(env)?.check()
+    }
+
+    /// Returns the names of the options that are set.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
+    /// Merges and parses the sources. The caller must complete the result with [`Config::check`].
+    pub(super) fn merge(mut self, env: impl Fn(&str) -> Option<OsString>) -> Result<Config, ConfigError> {
         let from_env = option_names().into_iter().filter_map(|name| {
-            let value = env(&format!("KVD_{}", name.replace('-', "_").to_uppercase()))?;
+            let value = env(&variable_name(&name))?;
             Some((name, value))
         });
         self.fill_from("environment", Options(from_env.collect()))?;
@@ -50,7 +60,7 @@ impl Options {
             }
         }
         let config = Config::from_arg_matches(&self.parse("flags")?);
-        config.map_err(|error| malformed("flags", &error))?.check()
+        config.map_err(|error| malformed("flags", &error))
     }
 
     /// Validates and takes each option of the source `lower` that is not set here.
@@ -120,6 +130,11 @@ impl FromArgMatches for Options {
         }
         Ok(())
     }
+}
+
+/// Returns the name of the environment variable that sets `option`.
+pub(super) fn variable_name(option: &str) -> String {
+    format!("KVD_{}", option.replace('-', "_").to_uppercase())
 }
 
 fn parser() -> Command {

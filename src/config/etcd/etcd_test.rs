@@ -65,7 +65,35 @@ fn flags_have_the_syntax_of_go_and_variables_add_to_them() {
     assert_eq!(config.election_timeout, Duration::from_millis(500));
     assert_eq!(config.watch_progress_interval, Duration::from_millis(1500));
     assert_eq!(config.scan_lifetime, Duration::from_secs(1));
-    assert_eq!(ignored(&config), ["ETCD_VERSION", "--pre-vote"]);
+    assert_eq!(ignored(&config), ["ETCD_VERSION", "--pre-vote", "KVD_DATA_DIR"]);
+}
+
+#[test]
+fn overridden_variables_of_kvd_are_reported() {
+    for variable in [
+        "KVD_LISTEN_CLIENT",
+        "KVD_LISTEN_ETCD",
+        "KVD_LISTEN_PEER",
+        "KVD_ALLOW_PLAINTEXT",
+        "KVD_JOIN",
+        "KVD_ELECTION_TIMEOUT",
+    ] {
+        let config = parse(&format!("{variable}=x KVD_LISTEN_METRICS_URLS=http://a:1")).unwrap();
+        assert_eq!(ignored(&config), [variable]);
+        assert_eq!(config.listen_metrics.len(), 1);
+    }
+}
+
+#[test]
+fn a_list_without_the_own_name_allows_only_a_restart() {
+    let line = "--name=a --initial-cluster=ab=http://b:1";
+    for state in ["new", "existing"] {
+        let config = parse(&format!("{line} --initial-cluster-state={state} KVD_JOIN=b:1")).unwrap();
+        assert_eq!(config.bootstrap, Bootstrap::None);
+        assert_eq!(ignored(&config), ["KVD_JOIN", "--initial-cluster"]);
+    }
+    let config = parse(&format!("{line} KVD_AUTO_MEMBERSHIP=true")).unwrap();
+    assert!(matches!(config.bootstrap, Bootstrap::InitialCluster(_)));
 }
 
 #[test]

@@ -16,7 +16,7 @@ use super::addresses::items;
 use super::error::ConfigError;
 use super::etcd_settings::EtcdSettings;
 use super::options::Config;
-use super::sources::Options;
+use super::sources::{Options, variable_name};
 use flags::{Environment, Flags};
 use table::Rule;
 
@@ -76,6 +76,9 @@ fn translate(mut flags: Flags, env: &Environment) -> Result<Config, ConfigError>
             }
         }
     }
+    let env = without_overridden_variables(&mut flags, &options, env);
+    let mut config = options.merge(|name| env.get(OsStr::new(name)).cloned())?;
+    ignore_list_without_own_name(&mut flags, &mut config);
     let etcd = EtcdSettings {
         is_enabled: true,
         ciphers: cipher_policy(&flags)?,
@@ -84,13 +87,41 @@ fn translate(mut flags: Flags, env: &Environment) -> Result<Config, ConfigError>
         ignores_certificate_names: !flags.is_on("client-cert-auth"),
         ignored: flags.ignored,
     };
-    let mut config = options.resolve(|name| env.get(OsStr::new(name)).cloned())?;
+    let mut config = config.check()?;
     config.client_addrs = urls::dual_stack(client_addrs);
     config.peer_addrs = urls::dual_stack(peer_addrs);
     config.listen_metrics = urls::dual_stack(config.listen_metrics);
     config.advertises_tls = advertises_tls;
     config.etcd = etcd;
     Ok(config)
+}
+
+/// Removes and records the `KVD_*` variables that the flags of etcd override. They are not errors, because
+/// the container image sets two of them.
+fn without_overridden_variables(flags: &mut Flags, options: &Options, env: &Environment) -> Environment {
+    let replaced = ["listen-client", "listen-etcd", "listen-peer", "join"];
+    let mut env = env.clone();
+    for variable in options.names().chain(replaced).map(variable_name) {
+        if env.remove(OsStr::new(&variable)).is_some() {
+            let reason = "the flags of etcd or their defaults override this variable; see etcd --help";
+            flags.ignored.push((variable, reason));
+        }
+    }
+    env
+}
+
+/// Ignores an initial cluster that omits this member, because etcd reads the list only at its first start.
+/// Without a list, a node with an empty data directory refuses to start.
+fn ignore_list_without_own_name(flags: &mut Flags, config: &mut Config) {
+    let own = format!("{}=", config.name);
+    let list = config.initial_cluster.as_deref().unwrap_or_default();
+    let is_listed = items(list).any(|item| item.starts_with(&own));
+    // With automatic membership, an unlisted node joins through the listed members.
+    if !is_listed && !config.auto_membership {
+        config.initial_cluster = None;
+        let reason = "--name is missing from the list; add it if this member has no data yet";
+        flags.ignore("initial-cluster", reason);
+    }
 }
 
 /// Records the values of supported flags that have no effect.
