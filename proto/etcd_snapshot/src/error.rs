@@ -17,6 +17,20 @@ pub enum Error {
     /// The SHA-256 differs, although all pages have a valid structure.
     #[error("the file is corrupt: its SHA-256 differs; the page is unknown, because pages have no checksums")]
     Checksum,
+    /// The name of a user or role is not UTF-8. etcd allows such a name, so the file is not corrupt.
+    #[error(
+        "the {kind} name \"{name}\" in page {page} is not UTF-8, which Nezha requires. Next: in etcd, \
+         replace this {kind} by one with a UTF-8 name (`etcdctl {kind} add`, `etcdctl {kind} delete`), and \
+         import a new snapshot"
+    )]
+    NameNotUtf8 {
+        /// "user" or "role".
+        kind: &'static str,
+        /// The name, with escapes for the bytes that are not printable ASCII.
+        name: String,
+        /// Number of the page, from 0.
+        page: u64,
+    },
 }
 
 pub(crate) fn corrupt(page: u64, reason: impl Into<String>) -> Error {

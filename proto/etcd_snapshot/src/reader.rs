@@ -170,7 +170,24 @@ fn read_messages<M: Message + Default>(
     messages.collect()
 }
 
+/// Refuses a name of a user or role that is not UTF-8. Decoding would report it as corruption.
+fn check_names(database: &Database) -> Result<(), Error> {
+    for (bucket, kind) in [(USERS, "user"), (ROLES, "role")] {
+        for row in database.bucket(bucket)? {
+            let row = row?;
+            // A row has its name twice. If the copies differ, the row is corrupt.
+            if std::str::from_utf8(&row.key).is_err() && decode::<RawName>(&row)?.name == row.key {
+                verify_checksum(database)?;
+                let (name, page) = (row.key.escape_ascii().to_string(), row.page);
+                return Err(Error::NameNotUtf8 { kind, name, page });
+            }
+        }
+    }
+    Ok(())
+}
+
 fn read_auth(database: &Database) -> Result<Auth, Error> {
+    check_names(database)?;
     let mut auth = Auth {
         users: read_messages(database, USERS, |user: &User, key| user.name.as_bytes() == key)?,
         roles: read_messages(database, ROLES, |role: &Role, key| role.name.as_bytes() == key)?,

@@ -95,6 +95,13 @@ pub struct Role {
     pub permissions: Vec<Permission>,
 }
 
+/// The name of a [`User`] or [`Role`] as bytes, which etcd does not validate.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct RawName {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub name: Bytes,
+}
+
 pub fn revision_key(revision: i64, position: i64, is_tombstone: bool) -> Vec<u8> {
     let mark: &[u8] = if is_tombstone { b"t" } else { b"" };
     [&revision.to_be_bytes()[..], b"_", &position.to_be_bytes(), mark].concat()

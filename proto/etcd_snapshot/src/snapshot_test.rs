@@ -190,6 +190,24 @@ fn a_lost_page_and_a_cycle_are_refused_without_a_checksum() {
 }
 
 #[test]
+fn a_name_that_is_not_utf8_is_not_corruption() {
+    let mut auth = auth(1);
+    auth.users[0].name = "user?".into();
+    auth.users[0].roles = vec!["role?".into()];
+    auth.roles[0].name = "role?".into();
+    for kind in ["user", "role"] {
+        let (mut file, name) = (to_bytes(2, &[], &[], &auth), format!("{kind}?"));
+        while let Some(at) = file.windows(5).position(|bytes| bytes == name.as_bytes()) {
+            file[at + 4] = 0xff;
+        }
+        assert!(matches!(Snapshot::open(file.clone()), Err(Error::Checksum)));
+        let error = Snapshot::open(without_checksum(file)).err().unwrap().to_string();
+        let expected = format!(r#"the {kind} name "{kind}\xff" in page "#);
+        assert!(error.starts_with(&expected), "{error}");
+    }
+}
+
+#[test]
 fn the_newer_meta_page_is_current() {
     let (mut file, other) = (without_checksum(file_with(3)), file_with(9));
     file[..PAGE].copy_from_slice(&other[..PAGE]);
