@@ -430,7 +430,13 @@ impl Node {
         // First, because the calls of all members wait for the new leader.
         let has_resigned = state.raft.resign(self.shutdown_timeout).await;
         let remaining = self.shutdown_timeout.saturating_sub(began.elapsed());
-        if !self.services.wait_idle(remaining).await {
+        let is_idle = tokio::select! {
+            biased;
+            is_idle = self.services.wait_idle(remaining) => is_idle,
+            // The last member of a stopping cluster cannot commit its pending writes.
+            () = state.wait_leaderless() => false,
+        };
+        if !is_idle {
             tracing::warn!("stopping with calls in flight; their outcome is unknown");
         }
         if has_resigned {

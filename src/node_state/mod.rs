@@ -135,6 +135,13 @@ impl NodeState {
         }
     }
 
+    /// Waits until this node has had no leader for longer than an election takes. Waits at least one election
+    /// timeout, so that calls that need no leader can finish.
+    pub async fn wait_leaderless(&self) {
+        tokio::time::sleep(self.election_timeout).await;
+        drop(self.is_leaderless.subscribe().wait_for(|is_lost| *is_lost).await);
+    }
+
     /// Checks that this node has a leader or is about to have one, if a call requires that. Errors:
     /// NO_LEADER.
     pub fn check_leader(&self, requires_leader: bool) -> Result<(), Status> {

@@ -130,6 +130,26 @@ fn a_planned_stop_fails_no_call_to_another_member_and_logs_no_error() {
     }
 }
 
+/// Regression: the last member waited for its pending writes until the shutdown timeout.
+#[test]
+fn a_leader_without_a_majority_stops_before_its_shutdown_timeout() {
+    let timeout = 5 * STOP_PATIENCE;
+    let mut cluster = Cluster::new(2)
+        .with_options(&["--shutdown-timeout", &format!("{}s", timeout.as_secs())])
+        .start_and_serve();
+    block_on(async {
+        let leader = cluster.leader().await;
+        let conn = cluster.nodes[leader].conn();
+        conn.put_surely("stops/pending", "first").await;
+        cluster.nodes[1 - leader].kill();
+        let conn = conn.patience(timeout);
+        let put = tokio::spawn(async move { conn.put("stops/pending", "second").await });
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        cluster.nodes[leader].stop();
+        put.await.unwrap().unwrap_err();
+    });
+}
+
 #[test]
 fn signals_stop_a_node_in_order_or_leave_it_running() {
     let mut cluster = Cluster::serving(1);
