@@ -1,8 +1,8 @@
 //! The requests of the bad neighbour: at least one for each method.
 //!
-//! None of them changes the members, the leader, the alarms, the history or gc. They write only keys below
-//! `neighbour/`. Their responses are large if the store has large values at `large/0`, below `large/`, and
-//! below `neighbour/lock/`.
+//! None of them changes the members, the leader, the alarms, the history or the settings of gc. `Defragment`
+//! may run gc jobs. The requests write only keys below `neighbour/`. Their responses are large if the store
+//! has large values at `large/0`, below `large/`, and below `neighbour/lock/`.
 
 use std::sync::LazyLock;
 
@@ -19,7 +19,8 @@ pub struct Request {
     /// A gRPC path of the method.
     pub path: &'static str,
     /// Distinguishes the requests of one method. Empty if the request and its response are small, and the
-    /// call leaves nothing behind.
+    /// call leaves nothing behind. Also empty for `Defragment` and `Snapshot`, which process the whole store:
+    /// the fault harness draws only requests with a load.
     pub load: &'static str,
     /// Whether a complete request may append to the Raft log.
     pub proposes: bool,
@@ -30,7 +31,8 @@ pub struct Request {
 /// Template of a message without fields. It needs no descriptor, which the methods of the peer port lack.
 const EMPTY: &str = "{}";
 /// Template of a message that no member can decode, for methods whose valid requests may have an effect.
-const UNDECODABLE: &str = "";
+/// It is not empty, because the JSON gateway reads an empty body as [`EMPTY`].
+const UNDECODABLE: &str = "!";
 
 const fn read(path: &'static str, load: &'static str, template: &'static str) -> Request {
     Request {
@@ -249,5 +251,12 @@ mod tests {
         for request in REQUESTS {
             request.grpc().unwrap();
         }
+    }
+
+    /// Regression: the body was empty, so the gateway ran `AuthEnable`, `AuthDisable` and `UserAdd`.
+    #[test]
+    fn an_undecodable_request_has_a_syntax_error_in_json() {
+        let parsed = serde_json::from_slice::<serde_json::Value>(&expand_template(UNDECODABLE));
+        assert!(parsed.unwrap_err().is_syntax());
     }
 }
