@@ -24,6 +24,9 @@ use nezha_store::data_dir::Identity;
 /// Time for which all initial members must be up and empty. Members that have lost contact with them call in
 /// this time.
 const QUIET_PERIOD: Duration = announce::INTERVAL.saturating_mul(2);
+/// The same for the only initial member under the name etcd. It has no peers to ask, so only a call reveals a
+/// cluster of etcd. The time allows for a lost connection attempt and a slow TLS handshake.
+const ETCD_QUIET_PERIOD: Duration = Duration::from_secs(3);
 
 /// Returns the part of a cluster id that the configuration determines: FNV-1a over the members, sorted by
 /// name, and the token.
@@ -121,7 +124,11 @@ impl<'a> Formation<'a> {
         let mut cluster_id = self.find_cluster_id(peers).await?;
         if cluster_id.is_none() {
             self.check_may_create().await?;
-            sleep(QUIET_PERIOD).await;
+            if self.config.etcd.is_enabled && peers.is_empty() {
+                sleep(ETCD_QUIET_PERIOD).await;
+            } else {
+                sleep(QUIET_PERIOD).await;
+            }
             cluster_id = self.find_cluster_id(peers).await?;
         }
         Ok(Identity {

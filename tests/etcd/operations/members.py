@@ -11,10 +11,12 @@ import os
 import pathlib
 import re
 import shutil
+import signal
 import ssl
 import subprocess
 import sys
 import tempfile
+import time
 import urllib.error
 import urllib.request
 
@@ -376,7 +378,11 @@ def mixed(program, tls=False):
         expect_refusal(first, second)
         # The first member of kubeadm lists only itself.
         first.variables["ETCD_INITIAL_CLUSTER"] = f"{first.name}={first.peer}"
+        # The call of a busy etcd arrives late.
+        third.process.send_signal(signal.SIGSTOP)
         first.start(program)
+        time.sleep(1)
+        third.process.send_signal(signal.SIGCONT)
         first.wait_log("not creating a cluster until kvd is restarted")
         expect(((first.data / "IDENTITY").exists(), third.process.poll()), (False, None))
 
