@@ -201,14 +201,7 @@ impl Tracer {
 
     fn detach(&mut self) {
         match &mut self.strace {
-            Strace::Attached(strace) => {
-                if let Some(pid) = Pid::from_raw(strace.id() as i32)
-                    && strace.try_wait().ok().flatten().is_none()
-                {
-                    let _ = kill_process(pid, Signal::TERM);
-                    let _ = strace.wait();
-                }
-            }
+            Strace::Attached(strace) => terminate(strace, ATTACH_PATIENCE),
             // strace ends together with the process; until then, /proc has its process id.
             Strace::Wrapped(pid) => {
                 let process = PathBuf::from(format!("/proc/{pid}"));
@@ -229,6 +222,20 @@ impl Drop for Tracer {
     fn drop(&mut self) {
         self.detach();
     }
+}
+
+/// Sends SIGTERM to strace, and SIGKILL after `timeout`. If the traced process exits while strace detaches,
+/// strace can wait forever for the main thread, because it has not reaped the other threads.
+fn terminate(strace: &mut Child, timeout: Duration) {
+    let started = Instant::now();
+    if matches!(strace.try_wait(), Ok(None)) {
+        let _ = kill_process(Pid::from_child(strace), Signal::TERM);
+    }
+    while matches!(strace.try_wait(), Ok(None)) && started.elapsed() < timeout {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    let _ = strace.kill();
+    let _ = strace.wait();
 }
 
 fn strings(texts: &[&str]) -> Vec<String> {
@@ -437,4 +444,16 @@ fn a_wrapped_process_is_let_go() {
     assert!(child.try_wait().unwrap().is_none(), "the process continues");
     child.kill().unwrap();
     child.wait().unwrap();
+}
+
+#[cfg(test)]
+#[test]
+fn a_process_that_ignores_sigterm_is_killed() {
+    let mut command = Command::new("sh");
+    command.args(["-c", "trap '' TERM; exec sleep 30 >&-"]);
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    // The pipe closes after the shell has set the trap.
+    std::io::read_to_string(child.stdout.take().unwrap()).unwrap();
+    terminate(&mut child, Duration::from_millis(10));
+    assert_eq!(child.wait().unwrap().code(), None);
 }
