@@ -344,7 +344,8 @@ def client(section, options):
     for language, needs in {"rust": [], "python": [machine.ETCD3GW], "go": [machine.GO]}.items():
         if section.can_run(f"examples in {language}", *needs):
             section.run("python3", "-B", "tests/client/examples.py", language)
-    section.compile("nice", "tests/client/crates.py", *(["--all"] if options.all else []))
+    # At low priority, the long build of --all would block its lane until the process tests have ended.
+    section.compile(*(["tests/client/crates.py", "--all"] if options.all else ["nice", "tests/client/crates.py"]))
 
 
 def postgresql(section, options):
