@@ -12,7 +12,7 @@ use nezha_api::etcd::{
 use nezha_api::v1::{ImportRequest, ImportResponse};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::Request;
+use tonic::codegen::http::{Request, Response};
 use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
@@ -28,9 +28,13 @@ use crate::server::gate::Gate;
 use crate::server::gate::auth::Authorization;
 use crate::server::gate::call_context::{CallContext, Origin};
 use crate::server::gate::methods::{self, Access, Method, Row};
-use crate::server::memory::Reply;
 use crate::server::memory::admission::{BodyKind, MessageLimit};
 use crate::server::memory::response_writer::trailers;
+use crate::server::memory::{Purpose, Reply};
+
+/// Memory of a reflection stream, in bytes. tonic queues two file descriptors of up to about 32 KiB, and
+/// keeps a buffer for two more.
+const REFLECTION_BYTES: u64 = 128 << 10;
 
 /// The handler of one method.
 pub(super) struct Handler {
@@ -211,15 +215,8 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
     let standard = standard_services(services);
     all.add(&methods::STANDARD, move |services, call| {
         call.serve(|request| {
-            let (parts, body) = request.into_parts();
-            let head = tonic::Request::from_http(Request::from_parts(parts.clone(), ()));
-            match services
-                .gate
-                .route(&methods::STANDARD, &(), &CallContext::of_stream(&head))
-            {
-                Ok(_) => Box::pin(standard.clone().call(Request::from_parts(parts, body))),
-                Err(status) => Box::pin(async { Ok(status.into_http()) }),
-            }
+            let response = serve_standard(services, standard.clone(), request);
+            Box::pin(async { Ok(response.await.unwrap_or_else(Status::into_http)) })
         })
     });
 
@@ -376,6 +373,31 @@ async fn import(services: Arc<Services>, request: ImportRequest, call: CallConte
         .gate
         .serve(&methods::IMPORT, request, call, handler)
         .await
+}
+
+/// Serves a call of [`standard_services`], and counts the memory of a reflection stream until it ends.
+async fn serve_standard(
+    services: Arc<Services>,
+    mut standard: tonic::service::Routes,
+    request: Request<Body>,
+) -> Result<Response<Body>, Status> {
+    let (parts, body) = request.into_parts();
+    let call = CallContext::of_stream(&tonic::Request::from_http(Request::from_parts(parts.clone(), ())));
+    services.gate.route(&methods::STANDARD, &(), &call)?;
+    let permit = if parts.uri.path().starts_with("/grpc.reflection.") {
+        let permit = call
+            .account
+            .acquire(Purpose::Stream, REFLECTION_BYTES, call.deadline);
+        Some(permit.await?)
+    } else {
+        None
+    };
+    let Ok(response) = standard.call(Request::from_parts(parts, body)).await;
+    let hold_permit = move |frame| {
+        let _held = &permit;
+        frame
+    };
+    Ok(response.map(|body| Body::new(body.map_frame(hold_permit))))
 }
 
 /// Returns the services that all gRPC servers have: `grpc.health.v1` and `grpc.reflection`.

@@ -25,7 +25,8 @@ use crate::harness::{block_on, random};
 use stage::Stage;
 
 /// Cases that each run includes, because they once stopped the calls of other clients or leaked memory.
-const REGRESSIONS: [&str; 6] = [
+const REGRESSIONS: [&str; 7] = [
+    "zero-window grpc /grpc.reflection.v1.ServerReflection/ServerReflectionInfo file follower",
     "cancels grpc /v3lockpb.Lock/Lock waiter follower",
     "unread-socket json-http1 /v3/watch idle follower",
     "zero-window grpc /nezha.v1.PipelineService/Pipeline get follower",
