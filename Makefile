@@ -41,7 +41,7 @@ help:
 	@echo "make package      build a Debian package, an archive and the image into target/package"
 	@echo "make check        run lints and unit tests; needs neither root nor Docker"
 	@echo "make test         run all tests that this machine allows, long ones in part; ONLY=process,unit selects sections"
-	@echo "make test-all     the same, with the long tests completely (about two hours)"
+	@echo "make test-all     the same, with the long tests completely (about four hours on two cores)"
 	@echo "make verify       check formatting, lints, licences and crate dependencies; changes no source file"
 	@echo "make fix          format the code, apply the fixes of clippy, and generate the option references"
 	@echo "make jepsen       inject faults into clusters for HOURS=n (1) and check the responses to clients (needs root)"
