@@ -321,6 +321,7 @@ MIGRATION_TESTS = [
     ("tests/etcd/operations/round_trip.py clients", [machine.ETCD, machine.GO, machine.ISOLATION], 50),
     ("tests/etcd/operations/round_trip.py patroni", [machine.ETCD, *PATRONI], 80),
     ("tests/etcd/operations/kvctl_import.py changes files users", [machine.ETCD], 15),
+    ("tests/etcd/operations/kvctl_import.py full_lease", [machine.ETCD], 30),
     ("tests/etcd/operations/kvctl_import.py faults", [machine.ETCD], 30),
 ]
 # Without --all, the seed draws one test, and further ones while all take at most this many seconds.

@@ -86,6 +86,14 @@ pub const MESSAGE_BYTES_MAX: usize = VALUE_BYTES_CEILING + (4 << 20);
 #[doc(hidden)]
 pub const SUBMESSAGES_MAX: usize = 100_000;
 
+/// Maximum number of keys of a lease or of a deleted range, which one write of the index must delete. The
+/// limit belongs to the format of the log, because all replicas must refuse the same requests.
+#[doc(hidden)]
+pub const DELETED_KEYS_MAX: u64 = 1_000_000;
+/// Maximum sum of the lengths of these keys.
+#[doc(hidden)]
+pub const DELETED_KEY_BYTES_MAX: u64 = 128 << 20;
+
 /// Size above which a request has more time than its timeout, in bytes; see [`transfer_time`].
 pub const LARGE_REQUEST_BYTES: usize = 64 << 10;
 

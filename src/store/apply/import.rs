@@ -140,13 +140,11 @@ impl Batch<'_> {
         state: &mut ImportState,
     ) -> Result<(), CommandError> {
         // A refused step must change nothing.
-        for pair in &request.keys {
+        for (pair, record) in request.keys.iter().zip(records) {
             if pair.mod_revision.cast_unsigned() > self.state.revision {
                 return Err(Refusal::FutureRevision(self.state.revision).into());
             }
-            if pair.lease != 0 && lease::get(&mut self.system, pair.lease)?.is_none() {
-                return Err(Refusal::LeaseNotFound.into());
-            }
+            self.check_lease(pair.lease, &record.key)?;
         }
         let log_index = self.log_index();
         for new in &request.leases {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
 use nezha_api::log::operation::Operation;
 use nezha_api::log::{Put, Txn};
+use nezha_api::{DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX};
 use nezha_vlog::RecordRef;
 
 use super::batch::Batch;
@@ -18,10 +19,6 @@ use crate::txn::{
 
 planted!(mod "../../../jepsen/planted/txn.rs");
 
-/// Limits of one delete: the keys of a lease or of a range are deleted at one revision, in one write of the
-/// index. They belong to the format of the log, because all replicas must refuse the same requests.
-const DELETED_KEYS_MAX: u64 = 1_000_000;
-const DELETED_KEY_BYTES_MAX: u64 = 128 << 20;
 /// Maximum size of the previous values that one request returns.
 const PREVIOUS_BYTES_MAX: u64 = 64 << 20;
 /// Maximum number of keys that all range reads of a transaction must look up in its own writes: each read has
@@ -130,14 +127,7 @@ impl TxnApplier<'_, '_> {
                 return Err(Refusal::Conflict.into());
             }
         }
-        if put.lease != 0 {
-            let lease = lease::get(&mut self.batch.system, put.lease)?.ok_or(Refusal::LeaseNotFound)?;
-            let is_full = lease.keys >= DELETED_KEYS_MAX || lease.key_bytes >= DELETED_KEY_BYTES_MAX;
-            if is_full && current.is_none_or(|meta| meta.lease != put.lease) {
-                return Err(Refusal::LeaseFull.into());
-            }
-        }
-        Ok(())
+        self.batch.check_lease(put.lease, &record.key)
     }
 
     /// Reads the keys that `delete` selects into the batch, until there are too many.
@@ -254,6 +244,20 @@ impl TxnApplier<'_, '_> {
             keys_only: range.keys_only,
             read,
         })
+    }
+}
+
+impl Batch<'_> {
+    /// Checks that the lease `id` exists, and that `key` can be attached to it. The id 0 means no lease.
+    pub(super) fn check_lease(&mut self, id: i64, key: &Bytes) -> Result<(), CommandError> {
+        if id != 0 {
+            let lease = lease::get(&mut self.system, id)?.ok_or(Refusal::LeaseNotFound)?;
+            let is_full = lease.keys >= DELETED_KEYS_MAX || lease.key_bytes >= DELETED_KEY_BYTES_MAX;
+            if is_full && self.meta(key)?.is_none_or(|meta| meta.lease != id) {
+                return Err(Refusal::LeaseFull.into());
+            }
+        }
+        Ok(())
     }
 }
 

@@ -241,6 +241,19 @@ def files():
             expect(rows(restored), expected)
 
 
+def full_lease():
+    """kvctl refuses a lease with more than 128 MiB of keys before it changes the target."""
+    with start((Etcd, find_etcd()), (Nezha, OPTIONS.kvd)) as (etcd, nezha):
+        ok(etcd, "lease/grant", ID=0xABC, TTL=3600)
+        for first in range(0, 16 << 10, 128):
+            ok(etcd, "kv/txn", success=[{"request_put": {"key": f"{n:08}" * 1024, "lease": 0xABC}} for n in range(first, first + 128)])
+        ok(etcd, "kv/put", key="excess", lease=0xABC)
+        kvctl(nezha, "import", "--source", etcd.endpoint(0), code=4, text="cannot import the lease abc")
+        assert not is_importing(nezha)
+        ok(etcd, "kv/put", key="excess")
+        kvctl(nezha, "import", "--source", etcd.endpoint(0))
+
+
 def users():
     """The source needs TLS and a user. One target has no users, and one has its own root."""
     with start((Etcd, find_etcd()), (Nezha, OPTIONS.kvd), (Nezha, OPTIONS.kvd)) as (etcd, nezha, secured):
@@ -328,7 +341,7 @@ def faults():
 
 
 if __name__ == "__main__":
-    CASES = {case.__name__: case for case in (changes, files, users, faults)}
+    CASES = {case.__name__: case for case in (changes, files, full_lease, users, faults)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("cases", nargs="*", default=list(CASES), help="[default: %(default)s]")
     parser.add_argument("--kvd", default=ROOT / "target/release/kvd", help="program of Nezha [default: %(default)s]")

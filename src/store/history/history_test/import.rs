@@ -136,6 +136,31 @@ fn a_new_import_discards_only_an_unfinished_one() {
     assert_eq!(run(&mut store, step(4, Begin, |_| {})), Err(Refusal::NotEmpty));
 }
 
+/// Regression: the import accepted a lease of any size, although one log entry must delete all its keys.
+#[test]
+fn a_full_lease_accepts_only_repeated_keys() {
+    let long_keys = |numbers: std::ops::Range<u32>| {
+        let pair = |number| KeyValue {
+            key: format!("{number:08}").repeat(1 << 10).into(),
+            create_revision: 3,
+            mod_revision: 3,
+            version: 1,
+            lease: 1,
+            ..KeyValue::default()
+        };
+        step(1, Copy, |request| request.keys.extend(numbers.map(pair)))
+    };
+    let mut store = Fixture::new(0);
+    store.append(step(1, Begin, |_| {}));
+    store.append(leases(1, Copy, [1]));
+    // 128 MiB of keys.
+    for start in (0..16 << 10).step_by(128) {
+        run(&mut store, long_keys(start..start + 128)).unwrap();
+    }
+    assert_eq!(run(&mut store, keys(1, [1])), Err(Refusal::LeaseFull));
+    run(&mut store, long_keys(0..128)).unwrap();
+}
+
 #[test]
 fn imported_permissions_are_sorted_and_merged() {
     let allow = |kind: Type, end: &'static str| Permission {

@@ -13,7 +13,7 @@ use nezha_api::import::KeysHash;
 use nezha_api::v1::{
     ImportLease, ImportRequest, ImportResponse, ImportRole, ImportStep, ImportUser, StatusResponse,
 };
-use nezha_api::{Client, SUBMESSAGES_MAX};
+use nezha_api::{Client, DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX, SUBMESSAGES_MAX};
 use nezha_etcd_snapshot::{Lease, Snapshot};
 use prost::Message;
 
@@ -73,7 +73,7 @@ impl<'a> Target<'a> {
         })
     }
 
-    /// Checks that the target accepts all `keys` of `snapshot`. Reads them only to name a refused one.
+    /// Checks that the target accepts all `keys` of `snapshot`. Reads them only if it may refuse one.
     pub fn check_limits(
         &self,
         snapshot: &Snapshot,
@@ -90,14 +90,31 @@ impl<'a> Target<'a> {
                 format!("its value has {value_bytes} bytes, limit {value_max} (--value-bytes-max of kvd)")
             })
         };
-        if problem(snapshot.key_bytes_max, snapshot.value_bytes_max).is_some() {
-            for pair in keys {
-                let KeyValue { key, value, .. } = pair?;
-                if let Some(problem) = problem(key.len(), value.len()) {
-                    let key = self.context.encoding.encode(&key);
-                    return Err(refused(format!("cannot import the key {key:.200}: {problem}")));
-                }
+        let exceeds_lease = |count, bytes| count > DELETED_KEYS_MAX || bytes > DELETED_KEY_BYTES_MAX;
+        let all_key_bytes_max = snapshot.key_count * snapshot.key_bytes_max as u64;
+        let may_exceed_lease =
+            !snapshot.leases.is_empty() && exceeds_lease(snapshot.key_count, all_key_bytes_max);
+        if !may_exceed_lease && problem(snapshot.key_bytes_max, snapshot.value_bytes_max).is_none() {
+            return Ok(());
+        }
+        let mut attached: HashMap<i64, (u64, u64)> = HashMap::new();
+        for pair in keys {
+            let KeyValue {
+                key, value, lease, ..
+            } = pair?;
+            if let Some(problem) = problem(key.len(), value.len()) {
+                let key = self.context.encoding.encode(&key);
+                return Err(refused(format!("cannot import the key {key:.200}: {problem}")));
             }
+            let (count, bytes) = attached.entry(lease).or_default();
+            // As for a put, the last key may cross the limit of bytes.
+            if lease != 0 && exceeds_lease(*count + 1, *bytes + 1) {
+                return Err(refused(format!(
+                    "cannot import the lease {lease:x}: too many keys, limit 1,000,000 keys or 128 MiB; \
+                     attach some of them to another lease in the source"
+                )));
+            }
+            (*count, *bytes) = (*count + 1, *bytes + key.len() as u64);
         }
         Ok(())
     }
