@@ -117,9 +117,12 @@ impl Export {
             transfers, account, ..
         } = &**self;
         let (node, this) = (&transfers.node, self.clone());
-        let memory = account.acquire_thread(Instant::now() + IDLE_TIMEOUT).await?;
+        let (bytes, until) = (
+            account.thread_bytes() + 2 * RUN_BYTES as u64,
+            Instant::now() + IDLE_TIMEOUT,
+        );
+        let memory = account.acquire(Purpose::Keys, bytes, until).await?;
         let sorting = transfers.sorting.clone().lock_owned().await;
-        memory.resize(memory.bytes() + 2 * RUN_BYTES as u64);
         let (mut out, mut chunks) = ChunkWriter::new(node.store.executor().clone(), BLOB_BYTES);
         let ((measured_tx, measured), (end_tx, end)) = (oneshot::channel(), oneshot::channel());
         node.store.executor().spawn_detached(move || {
