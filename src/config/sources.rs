@@ -35,7 +35,7 @@ impl Options {
     /// `env` returns the value of a variable such as `KVD_DATA_DIR`. Unknown variables are ignored, because
     /// orchestrators set such variables for services of the same name.
     pub fn resolve(self, env: impl Fn(&str) -> Option<OsString>) -> Result<Config, ConfigError> {
-        self.merge(env)?.check()
+        self.merge(env, |_| true)?.check()
     }
 
     /// Returns the names of the options that are set.
@@ -44,14 +44,20 @@ impl Options {
     }
 
     /// Merges and parses the sources. The caller must complete the result with [`Config::check`].
-    pub(super) fn merge(mut self, env: impl Fn(&str) -> Option<OsString>) -> Result<Config, ConfigError> {
+    /// Ignores each key of the file for which `keep_key` returns false.
+    pub(super) fn merge(
+        mut self,
+        env: impl Fn(&str) -> Option<OsString>,
+        mut keep_key: impl FnMut(&str) -> bool,
+    ) -> Result<Config, ConfigError> {
         let from_env = option_names().into_iter().filter_map(|name| {
             let value = env(&variable_name(&name))?;
             Some((name, value))
         });
         self.fill_from("environment", Options(from_env.collect()))?;
         if let Some(file) = self.0.get("config") {
-            let (origin, from_file) = (file.display().to_string(), read_file(Path::new(file))?);
+            let (origin, mut from_file) = (file.display().to_string(), read_file(Path::new(file))?);
+            from_file.0.retain(|key, _| keep_key(key));
             self.fill_from(&origin, from_file)?;
         }
         for option in ["name", "data-dir"] {

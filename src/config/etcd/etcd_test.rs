@@ -85,6 +85,15 @@ fn overridden_variables_of_kvd_are_reported() {
 }
 
 #[test]
+fn overridden_keys_in_the_file_of_kvd_are_reported() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "listen-client = 'x'\nscan-lifetime = '1s'").unwrap();
+    let config = parse(&format!("KVD_CONFIG={}", file.path().display())).unwrap();
+    assert_eq!(ignored(&config), ["listen-client in KVD_CONFIG"]);
+    assert_eq!(config.scan_lifetime, Duration::from_secs(1));
+}
+
+#[test]
 fn a_list_without_the_own_name_allows_only_a_restart() {
     let line = "--name=a --initial-cluster=ab=http://b:1";
     for state in ["new", "existing"] {

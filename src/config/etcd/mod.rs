@@ -76,8 +76,7 @@ fn translate(mut flags: Flags, env: &Environment) -> Result<Config, ConfigError>
             }
         }
     }
-    let env = without_overridden_variables(&mut flags, &options, env);
-    let mut config = options.merge(|name| env.get(OsStr::new(name)).cloned())?;
+    let mut config = merge_kvd_settings(&mut flags, options, env.clone())?;
     ignore_list_without_own_name(&mut flags, &mut config);
     let etcd = EtcdSettings {
         is_enabled: true,
@@ -96,18 +95,29 @@ fn translate(mut flags: Flags, env: &Environment) -> Result<Config, ConfigError>
     Ok(config)
 }
 
-/// Removes and records the `KVD_*` variables that the flags of etcd override. They are not errors, because
-/// the container image sets two of them.
-fn without_overridden_variables(flags: &mut Flags, options: &Options, env: &Environment) -> Environment {
+/// Adds the `KVD_*` variables and the file `KVD_CONFIG` to `options`. Ignores and records the settings that
+/// the flags of etcd override. They are not errors, because the container image sets two of them.
+fn merge_kvd_settings(
+    flags: &mut Flags,
+    options: Options,
+    mut env: Environment,
+) -> Result<Config, ConfigError> {
     let replaced = ["listen-client", "listen-etcd", "listen-peer", "join"];
-    let mut env = env.clone();
-    for variable in options.names().chain(replaced).map(variable_name) {
-        if env.remove(OsStr::new(&variable)).is_some() {
-            let reason = "the flags of etcd or their defaults override this variable; see etcd --help";
-            flags.ignored.push((variable, reason));
+    let overridden = Vec::from_iter(options.names().chain(replaced).map(variable_name));
+    let reason = "the flags of etcd or their defaults override this setting; see etcd --help";
+    for variable in &overridden {
+        if env.remove(OsStr::new(variable)).is_some() {
+            flags.ignored.push((variable.clone(), reason));
         }
     }
-    env
+    let keep_key = |key: &str| {
+        let is_overridden = overridden.contains(&variable_name(key));
+        if is_overridden {
+            flags.ignored.push((format!("{key} in KVD_CONFIG"), reason));
+        }
+        !is_overridden
+    };
+    options.merge(|name| env.get(OsStr::new(name)).cloned(), keep_key)
 }
 
 /// Ignores an initial cluster that omits this member, because etcd reads the list only at its first start.
