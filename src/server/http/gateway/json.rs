@@ -161,7 +161,7 @@ impl JsonEncoder {
                 Kind::Uint64 => format!("\"{varint}\""),
                 Kind::Enum(values) => match values.get_value(varint as i32) {
                     Some(value) => format!("\"{}\"", value.name()),
-                    None => varint.to_string(),
+                    None => varint.cast_signed().to_string(),
                 },
                 _ => return Err(invalid(format!("unexpected varint for {kind:?}"))),
             };
@@ -238,6 +238,16 @@ mod tests {
         for frame_bytes in [1, 7, 32 << 10, usize::MAX] {
             let json = convert(descriptor.clone(), encoded.clone(), frame_bytes);
             assert_eq!(str::from_utf8(&json), str::from_utf8(&wanted), "{frame_bytes}");
+        }
+    }
+
+    /// Regression: -7 was written as an unsigned number.
+    #[test]
+    fn an_unknown_enum_value_keeps_its_sign() {
+        let mut member = nezha_api::etcd::AlarmMember::default();
+        for alarm in [-7, 7] {
+            member.alarm = alarm;
+            check("AlarmMember", &member);
         }
     }
 
