@@ -18,8 +18,9 @@ use nezha_checker::history::Fault;
 const TICK: Duration = Duration::from_millis(50);
 /// How long a fault waits for an available member or a leader before it is skipped.
 const POSTPONED_MAX: Duration = Duration::from_secs(12);
-/// Maximum number of further attempts for a kind of fault that a schedule has not injected.
-const EXTRA_ATTEMPTS_MAX: usize = 3;
+/// Factors of the durations in the further attempts for a kind of fault that has not happened. On a slow
+/// machine, a short fault can end before it has an effect.
+const ATTEMPT_FACTORS: [u32; 3] = [1, 2, 4];
 /// Time limit until a restarted member installs a snapshot.
 const INSTALL_PATIENCE: Duration = Duration::from_secs(12);
 /// Pause before a refused membership change is retried.
@@ -56,6 +57,8 @@ pub struct Executor<V, A> {
     pub(super) past: BTreeMap<usize, (FaultKind, Instant)>,
     /// Time of the last check of all processes.
     pub(super) last_restart_check: Instant,
+    /// [`INSTALL_PATIENCE`] times the factor of the current attempt.
+    install_patience: Duration,
     /// Number of process exits that each fault caused, by number of the fault.
     pub(super) ends: BTreeMap<usize, usize>,
     /// Number of unexplained exits of each member.
@@ -91,6 +94,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         let members = (0..cluster.names().len()).collect();
         Executor {
             last_restart_check: cluster.now(),
+            install_patience: INSTALL_PATIENCE,
             cluster,
             api,
             recorder,
@@ -168,25 +172,28 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
     pub fn inject_missing(&mut self, schedule: &Schedule) {
         for kind in FaultKind::all() {
             let planned = schedule.faults.iter().filter(|fault| fault.kind == kind);
-            for fault in planned.cycle().take(EXTRA_ATTEMPTS_MAX) {
+            for (fault, factor) in planned.cycle().zip(ATTEMPT_FACTORS) {
                 let is_done = self.report.done.get(kind.name()).is_some_and(|count| *count > 0);
                 if is_done || !self.report.findings.is_empty() || !self.report.harness_failures.is_empty() {
                     break;
                 }
+                let duration = fault.duration * factor;
+                self.install_patience = INSTALL_PATIENCE * factor;
                 let single = Schedule {
                     seed: schedule.seed,
                     faults: vec![PlannedFault {
                         at: Duration::ZERO,
+                        duration,
                         ..fault.clone()
                     }],
                 };
                 let extra = if kind == FaultKind::KillAtInstall {
-                    INSTALL_PATIENCE
+                    self.install_patience
                 } else {
                     REFUSED_PAUSE
                 };
                 self.wait_for_leader();
-                self.run(&single, fault.duration + extra, &AtomicBool::new(false));
+                self.run(&single, duration + extra, &AtomicBool::new(false));
                 self.heal();
             }
         }
@@ -328,7 +335,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
                 }
                 kept.push(ActiveFault {
                     undo: Undo::SyscallFaults(member),
-                    until: now + INSTALL_PATIENCE,
+                    until: now + self.install_patience,
                     ..fault
                 });
             } else if due && (!fault.undo.is_membership() || calm && self.leader().is_some()) {

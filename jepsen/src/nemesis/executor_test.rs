@@ -329,3 +329,15 @@ fn a_missing_kind_is_injected_once_after_the_schedule() {
     let (fake, report) = nemesis.finish();
     assert_eq!((report.done["remove-live"], fake.running.len()), (1, 3));
 }
+
+/// Regression: on a busy machine, all attempts ended before the member had started.
+#[test]
+fn a_fault_without_effect_is_repeated_for_longer() {
+    let (mut nemesis, _, _) = executor(Fake::of(3));
+    let mut schedule = Schedule::draw(1, &[FaultKind::FsyncErrors], Duration::from_secs(20));
+    schedule.faults.truncate(1);
+    schedule.faults[0].duration = Duration::from_secs(10);
+    let started = nemesis.cluster().now();
+    nemesis.inject_missing(&schedule);
+    assert!(nemesis.cluster().now() - started >= Duration::from_secs(70));
+}
