@@ -426,5 +426,10 @@ def find_etcd(cache):
             done = subprocess.run(command, capture_output=True, text=True, timeout=300)
             if done.returncode != 0:
                 raise Failed(f"cannot download etcd from Debian 13: {(done.stdout + done.stderr)[-500:]}")
-            root.rename(directory)
+            try:
+                root.rename(directory)
+            except OSError:
+                # Another process may have finished its download first.
+                if not directory.exists():
+                    raise
     return directory / "usr/bin/etcd"
