@@ -16,16 +16,16 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches};
-use nezha_api::ClientError;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use nezha_api::{ClientError, signals};
+use tokio::runtime::Builder;
+use tokio::signal::unix::{Signal, SignalKind};
 
 use args::{Cli, Command};
 use cmd::{admin, auth, data};
 use context::{Context, Progress};
 use error::{CliError, Exit};
 
-#[tokio::main(worker_threads = 2)]
-async fn main() -> ExitCode {
+fn main() -> ExitCode {
     nezha_manual::write_if_requested(Cli::command);
     let matches = Cli::command().get_matches();
     let endpoints_from = match matches.value_source("endpoints") {
@@ -34,7 +34,12 @@ async fn main() -> ExitCode {
         _ => "the default",
     };
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    match run(cli, endpoints_from).await {
+    // The workers inherit the blocked signals, as `signals::listen` requires.
+    signals::block_stop_signals();
+    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    signals::unblock_stop_signals();
+    let runtime = runtime.expect("starting threads failed");
+    match runtime.block_on(run(cli, endpoints_from)) {
         Ok(code) => code,
         Err(error) if error.is_broken_pipe() => ExitCode::from(Exit::Ok as u8),
         Err(error) => {
@@ -90,7 +95,7 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
     let progress = Progress::default();
     // Without this handler, the exit code would be that of the signal. `lock` has its own handler.
     if !matches!(cli.command, Command::Lock(_))
-        && let Ok(interrupt) = signal(SignalKind::interrupt())
+        && let Ok(interrupt) = signals::listen(SignalKind::interrupt())
     {
         let progress = matches!(
             cli.command,

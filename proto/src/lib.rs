@@ -32,6 +32,9 @@ mod print_macros;
 mod redacted;
 #[doc(hidden)]
 pub mod replicas;
+#[cfg(unix)]
+#[doc(hidden)]
+pub mod signals;
 #[doc(hidden)]
 pub mod status;
 #[doc(hidden)]

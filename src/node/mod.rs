@@ -47,7 +47,7 @@ pub use serve::{run_as_etcd, run_process};
 use exit::NodeError;
 use opening::{OpenedDir, gc_settings, open_data_dir, open_store, raft_settings, restore_backup};
 use ports::{Port, check_peer_port, listen, open_port};
-use signals::StopSignals;
+use signals::StopRequests;
 
 /// Maximum time to flush and close the files when the node stops. Then the process ends anyway: no
 /// acknowledged write depends on it.
@@ -85,30 +85,28 @@ pub fn run(config: Config, parts: NodeParts) -> Result<(), NodeError> {
             source,
         })?;
     // In the library, because the binary would otherwise compile the whole node again.
-    let result = runtime.block_on(serve(config, parts));
+    let result = signals::handle_during(&runtime, |stop| runtime.block_on(serve(config, parts, stop)));
     std::mem::forget(runtime);
-    result
-}
-
-async fn serve(config: Config, parts: NodeParts) -> Result<(), NodeError> {
-    let stop = signals::ignore_others().and_then(|()| StopSignals::listen());
-    let mut stop = stop.map_err(|source| NodeError::System {
+    result.map_err(|source| NodeError::System {
         what: "listening for signals failed".to_owned(),
         source,
-    })?;
+    })?
+}
+
+async fn serve(config: Config, parts: NodeParts, mut stop: StopRequests) -> Result<(), NodeError> {
     tokio::select! {
         started = Node::start(config, parts) => {
             let mut node = started?;
             let reporter = tokio::spawn(systemd::report_state(node.state.clone()));
             let ended = tokio::select! {
                 error = node.ended() => Some(error),
-                signal = stop.wait() => {
+                Some(signal) = stop.recv() => {
                     tracing::info!(signal, "stopping; a second signal ends the process immediately");
                     None
                 }
             };
             tokio::spawn(async move {
-                stop.wait().await;
+                stop.recv().await;
                 tracing::warn!("second signal, ending immediately");
                 logging::flush_and_exit(exit::OTHER);
             });
@@ -126,7 +124,7 @@ async fn serve(config: Config, parts: NodeParts) -> Result<(), NodeError> {
             }
             ended.map_or(Ok(()), Err)
         }
-        signal = stop.wait() => {
+        Some(signal) = stop.recv() => {
             tracing::info!(signal, "stopped during startup");
             Ok(())
         }

@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::exit::NodeError;
+use super::signals;
 use crate::logging;
 use crate::membership::bootstrap::BootstrapError;
 use crate::raft::StartError;
@@ -20,7 +21,7 @@ const REPLACE: &str = "NEZHA_REPLACE_MEMBER";
 /// Limits the rate of restarts.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
 
-/// Executes the program again if corruption has caused `error`. Otherwise returns.
+/// Executes the program again if corruption has caused `error`, unless a stop signal has arrived.
 pub(super) fn restart_if_corrupt(error: &NodeError) {
     let must_replace = match error {
         // The member can probably start, and then repairs its log or reports its index.
@@ -37,6 +38,9 @@ pub(super) fn restart_if_corrupt(error: &NodeError) {
     };
     tracing::error!(%error, must_replace, "corrupt data, restarting automatically");
     std::thread::sleep(RESTART_DELAY);
+    if signals::is_stop_requested() {
+        return;
+    }
     logging::flush();
     let mut args = std::env::args_os();
     let mut command = Command::new(args.next().unwrap_or_default());

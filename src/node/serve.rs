@@ -40,6 +40,8 @@ fn refuse(program: &str, error: impl Display) -> i32 {
 }
 
 fn run_configured(program: &str, config: Config, parts: impl FnOnce(&Config) -> NodeParts) -> i32 {
+    // Logging starts the first threads. They must inherit the blocked signals.
+    nezha_api::signals::block_stop_signals();
     if let Err(error) = logging::start(&config) {
         return refuse(program, format!("--log-level {}: {error}", config.log_level));
     }

@@ -1,8 +1,13 @@
 //! Signal handling of a node and of `kvd local`.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use nezha_api::signals::{block_stop_signals, listen};
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{Signal, SignalKind};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 /// The signals that stop a process gracefully.
 pub struct StopSignals {
@@ -12,12 +17,12 @@ pub struct StopSignals {
 }
 
 impl StopSignals {
-    /// Installs the signal handlers.
+    /// Installs the signal handlers, and unblocks the signals in this thread.
     pub fn listen() -> io::Result<Self> {
         Ok(Self {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-            quit: signal(SignalKind::quit())?,
+            terminate: listen(SignalKind::terminate())?,
+            interrupt: listen(SignalKind::interrupt())?,
+            quit: listen(SignalKind::quit())?,
         })
     }
 
@@ -31,15 +36,51 @@ impl StopSignals {
     }
 }
 
+/// The names of the received stop signals. The channel is never closed.
+pub type StopRequests = UnboundedReceiver<&'static str>;
+
+static STOP_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+/// Whether a stop signal has arrived during [`handle_during`].
+pub fn is_stop_requested() -> bool {
+    STOP_REQUESTED.load(Ordering::Relaxed)
+}
+
+/// Handles the signals of a node while `body` runs. All existing threads must block the stop signals.
+///
+/// Only one thread receives the stop signals, and it ends with `body`. So a later signal stays pending, and
+/// reaches the new program after an `exec`.
+pub fn handle_during<T>(runtime: &Runtime, body: impl FnOnce(StopRequests) -> T) -> io::Result<T> {
+    let _context = runtime.enter();
+    ignore_others()?;
+    let mut signals = StopSignals::listen()?;
+    let (sender, requests) = unbounded_channel();
+    runtime.spawn(async move {
+        loop {
+            let name = signals.wait().await;
+            STOP_REQUESTED.store(true, Ordering::Relaxed);
+            let _ = sender.send(name);
+        }
+    });
+    let (running, ended) = mpsc::channel::<()>();
+    let thread = std::thread::Builder::new().name("signals".to_owned());
+    let thread = thread.spawn(move || ended.recv())?;
+    block_stop_signals();
+    let result = body(requests);
+    drop(running);
+    let _ = thread.join();
+    Ok(result)
+}
+
 /// Ignores SIGHUP, SIGUSR1 and SIGUSR2, which would end the process by default.
-pub fn ignore_others() -> io::Result<()> {
+fn ignore_others() -> io::Result<()> {
     for kind in [
         SignalKind::hangup(),
         SignalKind::user_defined1(),
         SignalKind::user_defined2(),
     ] {
         // The handler remains installed after the drop.
-        drop(signal(kind)?);
+        drop(listen(kind)?);
     }
     Ok(())
 }

@@ -106,5 +106,6 @@ mod operations {
     pub(crate) mod monitoring;
     mod permissions;
     mod refusals;
+    mod signals;
     mod tls;
 }

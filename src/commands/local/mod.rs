@@ -83,7 +83,8 @@ struct Member {
 
 /// Runs the cluster until a signal arrives or all nodes have ended. Returns the exit code.
 pub fn run_local(options: &LocalOptions) -> i32 {
-    // One thread: the kernel signals a child when the thread that started it ends.
+    // One thread: the kernel signals a child when the thread that started it ends. Another thread could
+    // also discard a signal during `StopSignals::listen`.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.and_then(|runtime| runtime.block_on(supervise(options))) {
         Ok(code) => code,

@@ -267,6 +267,18 @@ fn a_member_with_a_corrupt_identity_replaces_only_data_of_its_cluster() {
     });
 }
 
+/// Regression test: the member discarded a signal between its failure and its `exec`.
+#[test]
+fn a_member_stops_on_a_signal_during_its_automatic_restart() {
+    let mut cluster = describe(3, 3).start_and_serve();
+    cluster.kill_all();
+    let node = &mut cluster.nodes[0];
+    flip_file(node, "./IDENTITY", &mut rng(1, 0));
+    node.start();
+    block_on(wait_logged(node, "restarting automatically"));
+    node.stop();
+}
+
 #[test]
 fn a_lost_value_is_named_and_a_write_ends_the_problem() {
     let seed = seed("a_lost_value_is_named_and_a_write_ends_the_problem", 1);

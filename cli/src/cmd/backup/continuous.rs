@@ -7,9 +7,10 @@ use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use nezha_api::signals::listen;
 use nezha_api::v1::{LogPosition, ReadLogRequest};
 use nezha_backup::{BackupError, Catalog, Header, IndexHash, Target, TargetLock, chain_name};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -59,7 +60,7 @@ pub struct RunArgs {
 /// Runs until SIGTERM, or until an error that a retry cannot mend.
 pub async fn run(context: &Context, args: &RunArgs) -> Result<(), CliError> {
     // The first process of a container ignores signals without a handler.
-    let mut terminate = signal(SignalKind::terminate()).map_err(CliError::io("listen for signals"))?;
+    let mut terminate = listen(SignalKind::terminate()).map_err(CliError::io("listen for signals"))?;
     let (mut source, mut lock) = (Source::new(context)?, TargetLock::new(args.target.clone()));
     let attempts = async {
         loop {

@@ -1,0 +1,35 @@
+//! Installs the signal handlers of kvd and kvctl.
+//!
+//! The handler of tokio discards signals until its listener exists. The kernel delays a signal only if all
+//! threads block it. So a program calls [`block_stop_signals`] before it starts threads, and then [`listen`].
+
+use std::io;
+
+use nix::sys::signal::{SigSet, Signal};
+use tokio::signal::unix::{self, SignalKind};
+
+const STOP_SIGNALS: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGQUIT];
+
+/// Blocks SIGTERM, SIGINT and SIGQUIT in this thread. Its new threads and child processes inherit the mask.
+pub fn block_stop_signals() {
+    let result = SigSet::from_iter(STOP_SIGNALS).thread_block();
+    result.expect("pthread_sigmask fails only for an invalid operation");
+}
+
+/// Reverses [`block_stop_signals`] in this thread.
+pub fn unblock_stop_signals() {
+    let result = SigSet::from_iter(STOP_SIGNALS).thread_unblock();
+    result.expect("pthread_sigmask fails only for an invalid operation");
+}
+
+/// Returns a listener for `kind`, and unblocks this signal in this thread. All other threads must block it.
+///
+/// Errors: the signal cannot have a handler. Panics outside a tokio runtime.
+pub fn listen(kind: SignalKind) -> io::Result<unix::Signal> {
+    let mask = SigSet::from(Signal::try_from(kind.as_raw_value())?);
+    mask.thread_block()?;
+    #[allow(clippy::disallowed_methods, reason = "the signal is blocked")]
+    let listener = unix::signal(kind);
+    mask.thread_unblock()?;
+    listener
+}
