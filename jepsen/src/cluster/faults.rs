@@ -159,6 +159,15 @@ impl Cluster {
         Ok(())
     }
 
+    /// Whether the member could not stage a snapshot on the disk of [`Cluster::disk_errors`].
+    pub fn has_staging_failed(&self, i: usize) -> Result<bool> {
+        let member = self.member(i)?;
+        let (Some(Disk::Failing(disk)), Some(process)) = (&member.disk, &member.process) else {
+            return Ok(false);
+        };
+        Ok(disk.has_failed()? && process.has_logged("removing the staged snapshot"))
+    }
+
     /// Undoes [`Cluster::disk_errors`]: kills the member and moves it to a working disk with all durable data
     /// of the failing one, as if the blocks were copied to a new device. All data before the last successful
     /// fsync is included, and nothing that existed only in the page cache. The member must then be started

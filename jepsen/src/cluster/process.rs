@@ -14,6 +14,8 @@ use rustix::process::{Pid, Signal, kill_process};
 pub struct Process {
     child: Child,
     log: PathBuf,
+    /// Length of the log before the start, in bytes.
+    log_offset: usize,
 }
 
 impl Process {
@@ -25,6 +27,7 @@ impl Process {
             .open(log)
             .with_context(|| format!("cannot open the log file {}", log.display()))?;
         let err = out.try_clone().context("cannot clone a file descriptor")?;
+        let log_offset = out.metadata().context("cannot stat the log file")?.len() as usize;
         let child = Command::new(program)
             .args(args)
             .envs(env.iter().map(|(k, v)| (k, v)))
@@ -37,6 +40,7 @@ impl Process {
         Ok(Process {
             child,
             log: log.to_path_buf(),
+            log_offset,
         })
     }
 
@@ -155,6 +159,12 @@ impl Process {
     /// The whole log.
     pub fn log(&self) -> String {
         log_of(&self.log)
+    }
+
+    /// Whether this process has logged `text`. The lines of earlier processes do not count.
+    pub fn has_logged(&self, text: &str) -> bool {
+        let log = self.log();
+        log[log.floor_char_boundary(self.log_offset)..].contains(text)
     }
 
     /// The last `lines` of the log.

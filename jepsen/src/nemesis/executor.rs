@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -59,8 +59,8 @@ pub struct Executor<V, A> {
     pub(super) last_restart_check: Instant,
     /// [`INSTALL_PATIENCE`] times the factor of the current attempt.
     install_patience: Duration,
-    /// Number of process exits that each fault caused, by number of the fault.
-    pub(super) ends: BTreeMap<usize, usize>,
+    /// Numbers of the faults that have caused a process exit.
+    pub(super) fatal_faults: BTreeSet<usize>,
     /// Number of unexplained exits of each member.
     pub(super) unexplained: BTreeMap<usize, u32>,
     say: Box<dyn Fn(&str) + Send>,
@@ -104,7 +104,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             rng: StdRng::seed_from_u64(seed ^ 0x6465_6564),
             report: NemesisReport::default(),
             past: BTreeMap::new(),
-            ends: BTreeMap::new(),
+            fatal_faults: BTreeSet::new(),
             unexplained: BTreeMap::new(),
             say: Box::new(say),
         }
@@ -357,10 +357,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
                 self.active.pop();
             }
         }
-        let nothing = matches!(
-            fault.kind,
-            FaultKind::Eio | FaultKind::KillAtCall | FaultKind::KillAtInstall | FaultKind::FsyncErrors
-        ) && self.ends_of(fault.number) == 0;
+        let nothing = !self.had_effect(&fault);
         match self.undo_now(&fault) {
             Ok(()) => {}
             Err((rest, error)) if error.downcast_ref::<Refused>().is_some() => {
@@ -387,10 +384,6 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         for member in fault.holds {
             self.past.insert(member, (fault.kind, self.cluster.now()));
         }
-    }
-
-    fn ends_of(&self, number: usize) -> usize {
-        self.ends.get(&number).copied().unwrap_or(0)
     }
 
     /// Errors: the remaining action, and why it failed.

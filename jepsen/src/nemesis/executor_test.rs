@@ -22,6 +22,7 @@ struct Fake {
     running: BTreeSet<usize>,
     wrongs: Wrongs,
     ended: Vec<(usize, Exit)>,
+    needs_snapshots: bool,
 }
 
 impl Fake {
@@ -32,6 +33,7 @@ impl Fake {
             now: Instant::now(),
             wrongs: Wrongs::new(),
             ended: Vec::new(),
+            needs_snapshots: false,
         }
     }
 
@@ -122,6 +124,9 @@ impl TargetCluster for Fake {
             self.kill(member)?;
         }
         self.mark(failing, format!("{member} fails to sync"))
+    }
+    fn has_staging_failed(&self, member: usize) -> Result<bool> {
+        Ok(self.needs_snapshots && self.wrongs.contains(&format!("{member} fails to sync")))
     }
     fn slow_disk(&mut self, member: usize, bytes_per_second: Option<u64>) -> Result<()> {
         self.mark(bytes_per_second.is_some(), format!("{member} slow"))
@@ -340,4 +345,19 @@ fn a_fault_without_effect_is_repeated_for_longer() {
     let started = nemesis.cluster().now();
     nemesis.inject_missing(&schedule);
     assert!(nemesis.cluster().now() - started >= Duration::from_secs(70));
+}
+
+/// Regression: a run was invalid, because a lagging member survived each failure of its disk.
+#[test]
+fn disk_errors_count_without_an_exit_only_if_a_staging_has_failed() {
+    for needs_snapshots in [false, true] {
+        let (mut nemesis, _, _) = executor(Fake {
+            needs_snapshots,
+            ..Fake::of(3)
+        });
+        let schedule = Schedule::draw(1, &[FaultKind::FsyncErrors], Duration::from_secs(20));
+        nemesis.inject_missing(&schedule);
+        let (_, report) = nemesis.finish();
+        assert_eq!(report.done["fsync-errors"], u64::from(needs_snapshots));
+    }
 }

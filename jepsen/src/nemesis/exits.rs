@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::FaultKind;
 use super::executor::Executor;
 use super::target_cluster::{Api, Exit, TargetCluster};
-use super::undo::explains_exit;
+use super::undo::{ActiveFault, Undo, explains_exit};
 use nezha_checker::history::Fault;
 
 /// How long after its end a fault may still cause an exit, such as while a member replays its log.
@@ -38,9 +38,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         let cause = cause.or_else(past);
         let detail = match cause {
             Some((kind, number)) => {
-                if let Some(number) = number {
-                    *self.ends.entry(number).or_default() += 1;
-                }
+                self.fatal_faults.extend(number);
                 format!("{how}, caused by {}", kind.name())
             }
             None => {
@@ -82,6 +80,24 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         if let Err(error) = self.cluster.start(member) {
             self.failed("restarting a member", &error);
         }
+    }
+
+    /// Whether an active fault has had an effect. Faults of system calls count only if the process has
+    /// exited. Disk errors also count if the staging of a snapshot has failed, which a member survives.
+    pub(super) fn had_effect(&mut self, fault: &ActiveFault) -> bool {
+        if self.fatal_faults.contains(&fault.number) {
+            return true;
+        }
+        if let Undo::DiskErrors(member) = fault.undo {
+            return self.cluster.has_staging_failed(member).unwrap_or_else(|error| {
+                self.failed("checking a disk", &error);
+                false
+            });
+        }
+        !matches!(
+            fault.kind,
+            FaultKind::Eio | FaultKind::KillAtCall | FaultKind::KillAtInstall
+        )
     }
 
     /// Whether a member is not restarted any more, because of its unexplained exits.

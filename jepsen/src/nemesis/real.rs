@@ -159,6 +159,10 @@ impl TargetCluster for LocalCluster {
         }
     }
 
+    fn has_staging_failed(&self, member: usize) -> Result<bool> {
+        self.cluster.has_staging_failed(member)
+    }
+
     fn slow_disk(&mut self, member: usize, bytes_per_second: Option<u64>) -> Result<()> {
         self.cluster.slow_disk(member, bytes_per_second)
     }

@@ -96,6 +96,10 @@ pub trait TargetCluster: Send {
     fn disk_errors(&mut self, _member: usize, _failing: bool) -> Result<()> {
         unsupported()
     }
+    /// Whether the member could not stage a snapshot because of [`TargetCluster::disk_errors`].
+    fn has_staging_failed(&self, _member: usize) -> Result<bool> {
+        unsupported()
+    }
     /// Throttles the disk; `None` ends the throttling.
     fn slow_disk(&mut self, _member: usize, _bytes_per_second: Option<u64>) -> Result<()> {
         unsupported()

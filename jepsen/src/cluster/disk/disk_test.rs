@@ -78,6 +78,7 @@ fn a_failing_disk_fails_a_sync_and_what_it_had_promised_is_rescued() {
     assert_eq!(std::fs::read(data.join("before")).unwrap(), b"kept");
     // While the journal needs new blocks, its errors hide that a block of data was written in part.
     failing.fill_journal().unwrap();
+    assert!(!failing.has_failed().unwrap());
     // Block after block in one file, as a log does, until a sync fails.
     let mut file = File::create(data.join("log")).unwrap();
     let mut durable = 0;
@@ -93,6 +94,7 @@ fn a_failing_disk_fails_a_sync_and_what_it_had_promised_is_rescued() {
     let expected = [rustix::io::Errno::IO, rustix::io::Errno::NOSPC].map(|errno| Some(errno.raw_os_error()));
     assert!(expected.contains(&error.raw_os_error()), "{error}");
     assert!(durable > 2, "some blocks go first: {durable}");
+    assert!(failing.has_failed().unwrap());
     drop(file);
     let rescued = failing.rescue(root.path(), "rescued").unwrap();
     assert_eq!(std::fs::read(rescued.data().join("before")).unwrap(), b"kept");

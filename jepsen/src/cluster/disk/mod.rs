@@ -323,6 +323,12 @@ impl FailingDisk {
         Ok(())
     }
 
+    /// Whether the headroom is used up, so that each write of a new block fails.
+    pub fn has_failed(&self) -> Result<bool> {
+        let space = statvfs(self.below.path()).context("cannot get the free space")?;
+        Ok(space.f_bfree == 0)
+    }
+
     /// The mount point.
     pub fn disk(&self) -> &LoopDisk {
         &self.disk
