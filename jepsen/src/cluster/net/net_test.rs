@@ -74,12 +74,13 @@ fn a_cut_link_is_silent_in_one_direction_until_healed() {
     network.heal(0, 1).unwrap();
     b.read_exact(&mut [0])
         .expect("messages sent during the fault arrive late");
-    // The other direction alone: what it is told is not answered.
-    network.cut(1, 0).unwrap();
-    assert!(crossing(&mut a, &mut b).is_some());
-    assert_eq!(crossing_within(&mut b, &mut a, PATIENCE), None);
+    // The other direction needs a connection without losses. After a retransmission, TCP sends no new data
+    // until it receives an acknowledgement, which this cut can drop.
+    network.cut(1, 2).unwrap();
+    assert!(crossing(&mut c, &mut d).is_some());
+    assert_eq!(crossing_within(&mut d, &mut c, PATIENCE), None);
     network.heal_all().unwrap();
-    a.read_exact(&mut [0]).unwrap();
+    c.read_exact(&mut [0]).unwrap();
 }
 
 #[test]
