@@ -166,20 +166,29 @@ impl NodeState {
 
     /// Waits until this node has applied the [`NodeState::known_revision`]: for at most [`REVISION_WAIT`],
     /// and at most half of the time until `deadline`. Returns the revision that it then has.
-    pub async fn wait_known_revision(&self, deadline: Instant) -> u64 {
+    ///
+    /// Errors: STOPPING if Raft stops during the wait.
+    pub async fn wait_known_revision(&self, deadline: Instant) -> Result<u64, Status> {
         let (wanted, applied) = (
             self.leader_revision.load(Ordering::Relaxed),
             self.store.index().revision(),
         );
         if applied >= wanted {
-            return applied;
+            return Ok(applied);
         }
         let limit = REVISION_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2);
         let mut changes = self.raft.changes();
-        let wait = async { while self.store.index().revision() < wanted && changes.next().await.is_ok() {} };
+        let wait = async {
+            while self.store.index().revision() < wanted {
+                changes.next().await.map_err(|_| errors::stopping(&self.name))?;
+            }
+            Ok(())
+        };
         // Boxed, so that the future of other reads stays small.
-        let _ = Box::pin(tokio::time::timeout(limit, wait)).await;
-        self.store.index().revision()
+        match Box::pin(tokio::time::timeout(limit, wait)).await {
+            Ok(Err(status)) => Err(status),
+            Ok(Ok(())) | Err(_) => Ok(self.store.index().revision()),
+        }
     }
 
     /// Checks that a read of `revision` does not call it a future revision after this node has returned it.

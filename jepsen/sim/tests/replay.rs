@@ -87,3 +87,10 @@ fn many_seeds_are_told_together_and_what_does_not_fail_is_not_shrunk() {
     assert!(String::from_utf8_lossy(&shrunk.stderr).contains("does not fail"));
     assert_eq!(sim(&["--seeds", "x..y"]).status.code(), Some(2));
 }
+
+/// Regression (R22): the stop of Raft ended the wait of a stale read, which then returned an older revision.
+#[test]
+fn a_lagging_member_returns_no_older_revision_while_it_stops() {
+    let run = line(&["--seed", "153313100"]);
+    assert!(run.violations.is_empty(), "{run:?}");
+}

@@ -43,7 +43,7 @@ impl NodeState {
         self.check_not_minority()?;
         if is_stale {
             self.check_local_read()?;
-            return Ok(self.wait_known_revision(call.deadline).await);
+            return self.wait_known_revision(call.deadline).await;
         }
         let started = Instant::now();
         loop {

@@ -34,13 +34,13 @@ impl Hasher {
     ///
     /// Stops at the deadline or when the client disconnects, because the SuperVersion keeps obsolete files.
     /// Errors: OVERLOADED without memory for its thread; INVALID_STATE if the requested log index has
-    /// passed; TIMED_OUT if it is not reached, or the range not read, in time; DATA_CORRUPT.
+    /// passed; TIMED_OUT if it is not reached, or the range not read, in time; DATA_CORRUPT; STOPPING.
     pub async fn hash(&self, request: HashRequest, call: &CallContext) -> Result<HashResponse, Status> {
         let node = &self.node;
         let asked = request.applied_index;
         let hash_options = hash_options(request, call)?;
         if asked == 0 {
-            node.wait_known_revision(call.deadline).await;
+            node.wait_known_revision(call.deadline).await?;
         }
         let slot = tokio::time::timeout_at(call.deadline, call.account.hashes.clone().acquire_owned()).await;
         let slot =

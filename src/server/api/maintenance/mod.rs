@@ -333,7 +333,7 @@ impl MaintenanceHandler {
         let node = &self.node;
         // One limit for both waits, so that a lagging member still responds before its caller gives up.
         let deadline = call.deadline.min(Instant::now() + SERVICE_WAIT);
-        node.wait_known_revision(call.deadline).await;
+        node.wait_known_revision(call.deadline).await?;
         let service = if request.check_service {
             self.check_service(deadline, call.account.clone()).await
         } else {
