@@ -125,7 +125,13 @@ fn any_flipped_bit_of_a_segment_is_found_and_repaired() {
 #[test]
 fn flipped_bits_of_an_open_index_are_found() {
     let dir = tempfile::tempdir().unwrap();
-    let node = filled(&CrashFs::new(), RocksBelow(dir.path().into()));
+    let mut node = Node::open(Arc::new(CrashFs::new()), Arc::new(RocksBelow(dir.path().into()))).unwrap();
+    for n in 0..150 {
+        node.put(&[n], &[n; 200]);
+    }
+    node.apply();
+    // Only one flush: a compaction would delete files during the test.
+    node.store.index().flush().unwrap();
     let verify = || node.store.index().verify(&mut |_| {});
     let mut missed = Vec::new();
     for entry in std::fs::read_dir(dir.path().join("data/store-1/index")).unwrap() {
