@@ -130,16 +130,17 @@ fn flipped_bits_of_an_open_index_are_found() {
         node.put(&[n], &[n; 200]);
     }
     node.apply();
-    // Only one flush: a compaction would delete files during the test.
+    // The test flushes only once, because a compaction would delete the files that it lists.
     node.store.index().flush().unwrap();
     let verify = || node.store.index().verify(&mut |_| {});
-    let mut missed = Vec::new();
+    let (mut missed, mut tables) = (Vec::new(), 0);
     for entry in std::fs::read_dir(dir.path().join("data/store-1/index")).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
         if !(name.ends_with(".sst") || name.starts_with("MANIFEST") || name == "CURRENT") {
             continue;
         }
+        tables += usize::from(name.ends_with(".sst"));
         let bytes = std::fs::read(&path).unwrap();
         let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
         for (offset, byte) in (0..).zip(&bytes).step_by(bytes.len() / 50 + 1) {
@@ -151,6 +152,7 @@ fn flipped_bits_of_an_open_index_are_found() {
             file.write_all_at(&[*byte], offset).unwrap();
         }
     }
+    assert!(tables > 0, "the index has no table file");
     assert!(missed.is_empty(), "{missed:#?}");
     verify().unwrap();
 }
