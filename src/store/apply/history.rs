@@ -18,7 +18,8 @@ const BUCKETS: u64 = 10;
 /// Size of a revision, in bytes, above which a compaction at this revision frees the values that it has
 /// replaced. Also the size above which a partly compacted bucket is trimmed.
 const KEPT_BYTES_MAX: u64 = 1 << 20;
-/// Number of changes above which a compaction leaves a large current revision to [`Batch::trim_history`].
+/// Number of changes above which a large current revision stays in its bucket. A compaction leaves it to
+/// [`Batch::trim_history`], and a lower limit drops it with the bucket.
 const SPLIT_CHANGES_MAX: usize = 1024;
 
 impl Batch<'_> {
@@ -85,6 +86,7 @@ impl Batch<'_> {
                 .buckets
                 .last()
                 .is_some_and(|last| last.bytes > limit.bytes_max)
+            && self.is_cheap_to_split(revision)?
         {
             // The current revision alone may fit.
             self.compact_to(revision, true)?;

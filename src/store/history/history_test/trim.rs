@@ -81,20 +81,25 @@ fn a_large_revision_is_trimmed_in_steps() {
     assert!(store.node.store.index().history_value_bytes().is_empty());
 }
 
+/// Returns puts of 2,000 keys with values of 1 KiB.
+fn many_puts() -> Vec<Op> {
+    let put = |n| {
+        Op::RequestPut(PutRequest {
+            key: format!("{n:04}").into(),
+            value: vec![0; 1 << 10].into(),
+            ..PutRequest::default()
+        })
+    };
+    (0..2000).map(put).collect()
+}
+
 /// With the smaller limit, the delete has its own bucket.
 #[test]
 fn a_current_revision_with_many_changes_is_trimmed_in_steps() {
     for (bytes_max, first, steps) in [(UNLIMITED, 2, 6), (8 << 20, 4, 3)] {
         let mut store = Fixture::new(bytes_max);
-        let put = |n| {
-            Op::RequestPut(PutRequest {
-                key: format!("{n:04}").into(),
-                value: vec![0; 1 << 10].into(),
-                ..PutRequest::default()
-            })
-        };
-        store.txn((0..2000).map(put).collect());
-        store.txn((0..2000).map(put).collect());
+        store.txn(many_puts());
+        store.txn(many_puts());
         store.txn(vec![Op::RequestDeleteRange(DeleteRangeRequest {
             key: "0".into(),
             range_end: "9".into(),
@@ -117,4 +122,23 @@ fn a_current_revision_with_many_changes_is_trimmed_in_steps() {
         let events = store.view(|_, view| HistoryReader::new(view).changes(4..5).count());
         assert_eq!((store.state().oldest_changes(), events), (4, 2000));
     }
+}
+
+/// Regression: one log entry rewrote up to a million changes, and all other writes waited.
+#[test]
+fn a_lower_limit_drops_a_current_revision_with_many_changes() {
+    let mut store = Fixture::new(UNLIMITED);
+    for _ in 0..2 {
+        store.txn(many_puts());
+    }
+    store.request(Request::SetHistoryLimit(SetHistoryLimit {
+        bytes_max: 1 << 20,
+        clock_ms: 1000,
+    }));
+    store.apply();
+    assert_exact_live_bytes(&store.node.store.super_version());
+    assert_eq!(
+        (store.state().compacted(), store.state().oldest_changes()),
+        (3, 4)
+    );
 }
