@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use nezha_api::{DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX};
 use nezha_vlog::{RecordRef, SegmentId, record_len};
 
 use super::batch::Batch;
 use crate::index::{AppliedState, IndexEntry, IndexEntryMeta, IndexError, ValueLocation};
 use crate::system::lease;
+use crate::txn::{CommandError, Refusal};
 
 /// A put or a delete that has taken effect.
 ///
@@ -113,5 +115,31 @@ pub(crate) fn account(
         if let Some(segment) = new.segment {
             *live_delta.entry(segment).or_default() += signed(bytes);
         }
+    }
+}
+
+/// Number and bytes of the keys that one log entry attaches, by lease id.
+#[derive(Default)]
+pub(super) struct AttachedKeys(BTreeMap<i64, (u64, u64)>);
+
+impl AttachedKeys {
+    /// Adds `key` to the count of the lease `id`. The id 0 means no lease.
+    ///
+    /// Errors: the lease does not exist, or would exceed its limits. Keys that the same entry detaches still
+    /// count.
+    pub(super) fn add(&mut self, batch: &mut Batch<'_>, id: i64, key: &Bytes) -> Result<(), CommandError> {
+        if id == 0 {
+            return Ok(());
+        }
+        let lease = lease::get(&mut batch.system, id)?.ok_or(Refusal::LeaseNotFound)?;
+        if batch.slot(key)?.meta.is_none_or(|meta| meta.lease != id) {
+            let (keys, bytes) = self.0.entry(id).or_default();
+            *keys += 1;
+            *bytes += key.len() as u64;
+            if lease.keys + *keys > DELETED_KEYS_MAX || lease.key_bytes + *bytes > DELETED_KEY_BYTES_MAX {
+                return Err(Refusal::LeaseFull.into());
+            }
+        }
+        Ok(())
     }
 }

@@ -11,7 +11,7 @@ use nezha_api::v1::{ImportRequest, ImportStep};
 use nezha_vlog::RecordRef;
 
 use super::batch::Batch;
-use super::change::location_of;
+use super::change::{AttachedKeys, location_of};
 use crate::Store;
 use crate::index::{IndexEntry, IndexError, ScanRange};
 use crate::system::auth::{self, Auth};
@@ -140,11 +140,12 @@ impl Batch<'_> {
         state: &mut ImportState,
     ) -> Result<(), CommandError> {
         // A refused step must change nothing.
+        let mut attached = AttachedKeys::default();
         for (pair, record) in request.keys.iter().zip(records) {
             if pair.mod_revision.cast_unsigned() > self.state.revision {
                 return Err(Refusal::FutureRevision(self.state.revision).into());
             }
-            self.check_lease(pair.lease, &record.key)?;
+            attached.add(self, pair.lease, &record.key)?;
         }
         let log_index = self.log_index();
         for new in &request.leases {

@@ -10,8 +10,9 @@ use nezha_api::{DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX};
 use nezha_vlog::RecordRef;
 
 use super::batch::Batch;
+use super::change::AttachedKeys;
 use crate::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
-use crate::system::{alarm, lease};
+use crate::system::alarm;
 use crate::txn::{
     Branch, CommandError, OperationResult, Overlay, Pair, PendingRange, RangeMemory, RangeRead, Refusal,
     Step, TxnResult, TxnState, Visitor, check_revision, collect_range, key_range,
@@ -49,6 +50,7 @@ struct Totals {
     written_key_bytes: u64,
     range_reads: u64,
     previous_bytes: u64,
+    attached: AttachedKeys,
 }
 
 impl Totals {
@@ -127,7 +129,7 @@ impl TxnApplier<'_, '_> {
                 return Err(Refusal::Conflict.into());
             }
         }
-        self.batch.check_lease(put.lease, &record.key)
+        totals.attached.add(self.batch, put.lease, &record.key)
     }
 
     /// Reads the keys that `delete` selects into the batch, until there are too many.
@@ -244,20 +246,6 @@ impl TxnApplier<'_, '_> {
             keys_only: range.keys_only,
             read,
         })
-    }
-}
-
-impl Batch<'_> {
-    /// Checks that the lease `id` exists, and that `key` can be attached to it. The id 0 means no lease.
-    pub(super) fn check_lease(&mut self, id: i64, key: &Bytes) -> Result<(), CommandError> {
-        if id != 0 {
-            let lease = lease::get(&mut self.system, id)?.ok_or(Refusal::LeaseNotFound)?;
-            let is_full = lease.keys >= DELETED_KEYS_MAX || lease.key_bytes >= DELETED_KEY_BYTES_MAX;
-            if is_full && self.meta(key)?.is_none_or(|meta| meta.lease != id) {
-                return Err(Refusal::LeaseFull.into());
-            }
-        }
-        Ok(())
     }
 }
 

@@ -245,12 +245,13 @@ def full_lease():
     """kvctl refuses a lease with more than 128 MiB of keys before it changes the target."""
     with start((Etcd, find_etcd()), (Nezha, OPTIONS.kvd)) as (etcd, nezha):
         ok(etcd, "lease/grant", ID=0xABC, TTL=3600)
+        # The import reads this key first, so that a long key crosses the limit.
+        ok(etcd, "kv/put", key="/excess", lease=0xABC)
         for first in range(0, 16 << 10, 128):
             ok(etcd, "kv/txn", success=[{"request_put": {"key": f"{n:08}" * 1024, "lease": 0xABC}} for n in range(first, first + 128)])
-        ok(etcd, "kv/put", key="excess", lease=0xABC)
         kvctl(nezha, "import", "--source", etcd.endpoint(0), code=4, text="cannot import the lease abc")
         assert not is_importing(nezha)
-        ok(etcd, "kv/put", key="excess")
+        ok(etcd, "kv/put", key="/excess")
         kvctl(nezha, "import", "--source", etcd.endpoint(0))
 
 

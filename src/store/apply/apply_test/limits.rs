@@ -63,30 +63,44 @@ fn reads_of_many_written_keys_are_refused() {
     });
 }
 
-/// Regression: the key was also refused if it already belonged to the lease.
+/// Regression: a lease could exceed its limits, so that an import refused the snapshot of the store. A full
+/// lease also refused its own keys.
 #[test]
-fn a_full_lease_accepts_only_its_own_keys() {
-    Machine::each(|mut machine| {
-        machine.grant(7);
-        let attached = |key: &'static str| {
-            let put = PutRequest {
-                key: key.into(),
-                lease: 7,
-                ..PutRequest::default()
-            };
-            txn(vec![], vec![put_with(put)], vec![])
+fn a_lease_accepts_new_keys_only_within_its_limits() {
+    let attached = |keys: &[&'static str]| {
+        let put = |key: &'static str| PutRequest {
+            key: key.into(),
+            lease: 7,
+            ..PutRequest::default()
         };
-        machine.txn(attached("a")).unwrap();
-        let index = machine.node.store.index();
-        let mut batch = Batch::load(index.as_ref(), [].into_iter(), false).unwrap();
-        let mut full = index.lease(7).unwrap().unwrap();
-        full.keys = 1_000_000;
-        lease::set(&mut batch.system, 7, Some(full));
-        index.commit(batch.into_write_set()).unwrap();
+        txn(
+            vec![],
+            keys.iter().map(|key| put_with(put(key))).collect(),
+            vec![],
+        )
+    };
+    let cases: [(u64, u64, &[&str]); 3] = [
+        (999_999, 1, &["b", "c"]),
+        (1, (128 << 20) - 1, &["b", "c"]),
+        (1, (128 << 20) - 1, &["bb"]),
+    ];
+    for (keys, key_bytes, excess) in cases {
+        Machine::each(|mut machine| {
+            machine.grant(7);
+            machine.txn(attached(&["a"])).unwrap();
+            let index = machine.node.store.index();
+            let mut batch = Batch::load(index.as_ref(), [].into_iter(), false).unwrap();
+            let mut almost_full = index.lease(7).unwrap().unwrap();
+            (almost_full.keys, almost_full.key_bytes) = (keys, key_bytes);
+            lease::set(&mut batch.system, 7, Some(almost_full));
+            index.commit(batch.into_write_set()).unwrap();
 
-        assert_eq!(machine.txn(attached("b")).err(), Some(Refusal::LeaseFull));
-        machine.txn(attached("a")).unwrap();
-    });
+            assert_eq!(machine.txn(attached(excess)).err(), Some(Refusal::LeaseFull));
+            machine.txn(attached(&["a", "d"])).unwrap();
+            assert_eq!(machine.txn(attached(&["b"])).err(), Some(Refusal::LeaseFull));
+            machine.txn(attached(&["a", "d"])).unwrap();
+        });
+    }
 }
 
 /// Regression: the read returned the state before all entries of its batch.

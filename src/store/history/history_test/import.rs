@@ -153,10 +153,16 @@ fn a_full_lease_accepts_only_repeated_keys() {
     let mut store = Fixture::new(0);
     store.append(step(1, Begin, |_| {}));
     store.append(leases(1, Copy, [1]));
-    // 128 MiB of keys.
-    for start in (0..16 << 10).step_by(128) {
-        run(&mut store, long_keys(start..start + 128)).unwrap();
+    // The last step completes 128 MiB of keys.
+    let last = (16 << 10) - 64;
+    for start in (0..last).step_by(64) {
+        run(&mut store, long_keys(start..start + 64)).unwrap();
     }
+    assert_eq!(
+        run(&mut store, long_keys(last..last + 65)),
+        Err(Refusal::LeaseFull)
+    );
+    run(&mut store, long_keys(last..last + 64)).unwrap();
     assert_eq!(run(&mut store, keys(1, [1])), Err(Refusal::LeaseFull));
     run(&mut store, long_keys(0..128)).unwrap();
 }

@@ -107,14 +107,13 @@ impl<'a> Target<'a> {
                 return Err(refused(format!("cannot import the key {key:.200}: {problem}")));
             }
             let (count, bytes) = attached.entry(lease).or_default();
-            // As for a put, the last key may cross the limit of bytes.
-            if lease != 0 && exceeds_lease(*count + 1, *bytes + 1) {
+            (*count, *bytes) = (*count + 1, *bytes + key.len() as u64);
+            if lease != 0 && exceeds_lease(*count, *bytes) {
                 return Err(refused(format!(
                     "cannot import the lease {lease:x}: too many keys, limit 1,000,000 keys or 128 MiB; \
                      attach some of them to another lease in the source"
                 )));
             }
-            (*count, *bytes) = (*count + 1, *bytes + key.len() as u64);
         }
         Ok(())
     }
