@@ -49,6 +49,8 @@ fn a_full_disk_takes_nothing_until_freed() {
     let refused = write_synced(&disk.path().join("more"), &more).unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::StorageFull);
     disk.fill().unwrap();
+    // Simulates the file descriptor that a child process inherits.
+    let _inherited = File::open(disk.path().join(FILLER)).unwrap();
     disk.free().unwrap();
     disk.free().unwrap();
     write_synced(&disk.path().join("more"), &more).unwrap();
@@ -124,4 +126,18 @@ fn another_mount_namespace_does_not_keep_an_unmounted_disk_active() {
     disk.unmount().unwrap();
     assert!(!disk.has_loop_device().unwrap());
     other.wait().unwrap();
+}
+
+#[test]
+fn unmounting_waits_until_an_open_file_is_closed() {
+    let root = tempfile::tempdir().unwrap();
+    let disk = LoopDisk::new(root.path(), "disk", 64).unwrap();
+    let file = File::create(disk.path().join("open")).unwrap();
+    std::thread::scope(|scope| {
+        let unmounting = scope.spawn(|| disk.unmount().unwrap());
+        std::thread::sleep(Duration::from_millis(500));
+        assert!(!unmounting.is_finished());
+        drop(file);
+    });
+    assert!(!disk.has_loop_device().unwrap());
 }

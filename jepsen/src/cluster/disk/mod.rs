@@ -67,7 +67,9 @@ impl LoopDisk {
 
     /// Unmounts the disk in all mount namespaces, and waits until the kernel no longer uses its image.
     fn unmount(&self) -> Result<()> {
-        run("umount", &[text(&self.mount)?])?;
+        // The unmount is lazy, because a child process of another thread keeps inherited file descriptors
+        // open until it calls exec.
+        run("umount", &["-l", text(&self.mount)?])?;
         // Each `ip netns exec` on this machine copies all mounts, and the copy keeps the file system active.
         // Removing the mount point detaches these copies.
         std::fs::remove_dir(&self.mount)
@@ -177,9 +179,11 @@ impl LoopDisk {
     /// Undoes [`LoopDisk::fill`].
     pub fn free(&self) -> Result<()> {
         let path = self.mount.join(FILLER);
-        match std::fs::remove_file(&path) {
+        // A removed file keeps its blocks while a child process holds a copy of its file descriptor.
+        let truncated = OpenOptions::new().write(true).truncate(true).open(&path);
+        match truncated.and_then(|_| std::fs::remove_file(&path)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(error).with_context(|| format!("cannot remove {}", path.display()))
+                Err(error).with_context(|| format!("cannot truncate or remove {}", path.display()))
             }
             _ => Ok(()),
         }
