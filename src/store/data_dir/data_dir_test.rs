@@ -37,6 +37,16 @@ fn an_identity_is_created_once_and_read_back() {
 }
 
 #[test]
+fn an_inherited_file_descriptor_does_not_keep_the_lock() {
+    let dir = tempfile::tempdir().unwrap();
+    let held = lock(dir.path()).unwrap();
+    let _inherited = held.0.try_clone().unwrap();
+    assert!(matches!(lock(dir.path()), Err(DataDirError::Locked { .. })));
+    drop(held);
+    lock(dir.path()).unwrap();
+}
+
+#[test]
 fn a_reset_deletes_only_the_data_of_the_member() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path()).unwrap();

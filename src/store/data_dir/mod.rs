@@ -34,7 +34,7 @@ pub use error::{DataDirError, REPLACE_NODE, io_error};
 pub use etcd::has_etcd_data;
 pub use identity::Identity;
 use identity::IdentityFile;
-use lock::{LOCK, lock};
+use lock::{FileLock, LOCK, lock};
 pub use marks_file::MarksFile;
 pub use peers::{OlderCopy, PeerError, PeerRecords, Peers, RecordError, StartRecord};
 
@@ -45,8 +45,8 @@ pub struct DataDir {
     path: PathBuf,
     /// Content of IDENTITY when it was last read or written, for its repair.
     identity_file: Mutex<Option<IdentityFile>>,
-    /// The kernel releases the lock when this file is closed, even if the process is killed.
-    _lock: Option<fs::File>,
+    /// The kernel releases the lock if the process is killed.
+    _lock: Option<FileLock>,
 }
 
 impl DataDir {
@@ -70,9 +70,10 @@ impl DataDir {
         let lock = lock(path)?;
         // The process id is only for error messages, so it is not synced, and a full disk does not prevent
         // the start.
-        let noted = lock
+        let mut file = &lock.0;
+        let noted = file
             .set_len(0)
-            .and_then(|()| writeln!(&lock, "{}", std::process::id()));
+            .and_then(|()| writeln!(file, "{}", std::process::id()));
         if let Err(error) = noted
             && error.kind() != io::ErrorKind::StorageFull
         {
