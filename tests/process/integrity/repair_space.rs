@@ -26,7 +26,7 @@ fn a_full_follower_delays_its_repair_but_no_backup() {
         let (node, spare) = (&cluster.nodes[2], disk.path().join("spare"));
         std::fs::write(&spare, vec![1; 1600 << 10]).unwrap();
         disk.fill().unwrap();
-        std::fs::remove_file(spare).unwrap();
+        std::fs::write(spare, []).unwrap();
         wait_logged(node, "disk almost full").await;
         flip_record(node, seed, 0, &mut rng(seed, 0));
         let (leader, follower) = (cluster.nodes[0].conn(), node.conn());

@@ -4,7 +4,6 @@ mod fake;
 mod kvd;
 
 use std::io::Write;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -106,9 +105,8 @@ pub fn kvctl(args: &[&str], env: &[(&str, &str)], input: &[u8]) -> Output {
 /// Returns an address with a closed port. Other tests do not use this host, so that none of their servers
 /// gets the port.
 pub fn closed_endpoint() -> String {
-    TcpListener::bind("127.0.0.9:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string()
+    // The socket never listens, because a child process of another thread can keep it open.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.9:0".parse().unwrap()).unwrap();
+    socket.local_addr().unwrap().to_string()
 }
