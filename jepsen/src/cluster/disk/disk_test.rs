@@ -50,7 +50,8 @@ fn a_full_disk_takes_nothing_until_freed() {
     assert_eq!(refused.kind(), std::io::ErrorKind::StorageFull);
     disk.fill().unwrap();
     // Simulates the file descriptor that a child process inherits.
-    let _inherited = File::open(disk.path().join(FILLER)).unwrap();
+    let filler = disk.path().join(FILLER);
+    let _inherited = OpenOptions::new().read(true).open(filler).unwrap();
     disk.free().unwrap();
     disk.free().unwrap();
     write_synced(&disk.path().join("more"), &more).unwrap();
