@@ -152,7 +152,7 @@ pub fn level() -> String {
 /// Ends the process without running destructors, after writing the queued log lines (at most [`FLUSH_WAIT`]).
 pub fn flush_and_exit(code: i32) -> ! {
     flush();
-    std::process::exit(code)
+    nezha_store::exit_process(code)
 }
 
 /// Writes a line without time and level.

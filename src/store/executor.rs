@@ -186,10 +186,17 @@ impl Executor {
     /// soon.
     pub fn exit(&self, code: i32) {
         match &self.0 {
-            None => std::process::exit(code),
+            None => exit_process(code),
             Some(simulated) => simulated.exit(code),
         }
     }
+}
+
+/// Ends the process with `_exit`, which runs no destructors or exit handlers. Does not flush stdout.
+///
+/// `std::process::exit` would destroy RocksDB's static objects, and so crash the threads that still use them.
+pub fn exit_process(code: i32) -> ! {
+    signal_hook::low_level::exit(code)
 }
 
 #[cfg(test)]

@@ -102,6 +102,7 @@ mod operations {
     mod cli;
     mod clients;
     mod etcd_mixin;
+    mod exit;
     mod local;
     pub(crate) mod monitoring;
     mod permissions;

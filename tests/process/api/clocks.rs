@@ -1,15 +1,15 @@
 //! Goal: a wrong wall clock does no lasting harm to the history, and `kvctl status` names its member.
 //! Method: a preloaded library adds an offset to the wall clock of a member.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 
 use crate::api::history::{history, kvctl, wait_history};
 use crate::harness::block_on;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::process::run;
+use crate::harness::cluster::Cluster;
+use crate::harness::process::build_preload_library;
 
 /// Error of a wrong clock in seconds. The certificates of the tests are valid for longer.
 const ERROR: i64 = 100 * 24 * 3600;
@@ -32,17 +32,9 @@ struct Clock(PathBuf);
 
 impl Clock {
     fn attach(cluster: &mut Cluster) -> Clock {
-        let [source, library, offset] =
-            ["clock.c", "clock.so", "offset"].map(|name| cluster.root().join(name).display().to_string());
-        std::fs::write(&source, LIBRARY).unwrap();
-        let (code, _, errors) = run(
-            Path::new("cc"),
-            &["-shared", "-fPIC", "-o", &library, &source],
-            SERVING_PATIENCE,
-        );
-        assert_eq!(code, 0, "{errors}");
+        let offset = cluster.root().join("offset").display().to_string();
         cluster.nodes[0].env = vec![
-            ("LD_PRELOAD".into(), library),
+            build_preload_library(cluster.root(), LIBRARY),
             ("CLOCK_OFFSET".into(), offset.clone()),
         ];
         Clock(offset.into())
