@@ -257,13 +257,18 @@ impl RaftHandle {
     }
 
     /// Waits until the last membership in this member's log is committed, because it could still be reverted,
-    /// and returns the members. Errors: Raft stopped.
+    /// and returns the members. After `kvd recover`, also waits until the leader has recorded its addresses.
+    ///
+    /// Errors: Raft stopped.
     pub async fn committed_members(&self) -> Result<Vec<MemberInfo>, AdminError> {
         let mut changes = self.changes();
         loop {
             let now = changes.0.borrow_watched().clone();
             if *now.membership_config.log_id() <= now.local_committed {
-                return Ok(self.to_metrics(now).members);
+                let members = self.to_metrics(now).members;
+                if members.iter().all(|member| !member.node.peer_addr.is_empty()) {
+                    return Ok(members);
+                }
             }
             changes.next().await?;
         }

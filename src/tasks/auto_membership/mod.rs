@@ -128,10 +128,6 @@ impl AutoMembership {
         check_node(others.iter().copied(), &node)?;
         self.check_read_replica_name(&node)?;
         let others: Vec<&MemberInfo> = others.into_iter().filter(|m| is_or_becomes_voter(m)).collect();
-        // After `kvd recover`, the leader must first record its own addresses.
-        if others.iter().any(|other| other.node.peer_addr.is_empty()) {
-            return Err(errors::not_ready(&self.node.name, "recording its addresses"));
-        }
         self.check_ordinal(&node.name, &others).await.map_err(refused)?;
         self.check_no_identity(&request).await.map_err(refused)?;
         if !planted!("replace-two-at-once") {

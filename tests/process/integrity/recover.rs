@@ -3,7 +3,7 @@
 //! Method: one test loses a majority, and another one copies a directory while the cluster continues to run.
 //! Members of the old cluster then try to join.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nezha_api::v1::GetResponse;
 
@@ -91,6 +91,32 @@ fn a_cluster_that_lost_its_majority_starts_again_from_one_member() {
         cluster.wait_node_serving(at).await;
         assert_same(&cluster.nodes[at].conn(), &rows).await;
     });
+}
+
+/// Regression: a new member received an empty address of the recovered one, and never joined.
+#[test]
+fn the_first_member_list_after_a_recovery_has_addresses() {
+    let mut cluster = Cluster::serving(1);
+    let node = &mut cluster.nodes[0];
+    // The addresses are missing for at most 200 ms after the election, so one round can miss the bug.
+    for _ in 0..3 {
+        node.stop();
+        let (code, output) = recover(&node.dir);
+        assert_eq!(code, 0, "{output}");
+        node.start();
+        let started = Instant::now();
+        let members = block_on(async {
+            loop {
+                match node.conn().members().await {
+                    Ok(list) => break list.members,
+                    Err(error) => assert!(started.elapsed() < SERVING_PATIENCE, "{error:?}"),
+                }
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        });
+        assert_eq!(members[0].peer_endpoint, node.peer);
+        assert_eq!(members[0].client_endpoint, node.client);
+    }
 }
 
 #[test]
