@@ -1,7 +1,46 @@
 //! Compiles the .proto files with protox: no protoc is needed.
 use std::path::PathBuf;
 
+use prost_build::{Service, ServiceGenerator};
 use protox::prost::Message;
+
+/// The services that have a generated server: that of Raft, and those that tests of the client imitate. kvd
+/// routes the others itself.
+const SERVERS: [&str; 4] = ["PeerService", "KvService", "PipelineService", "WatchService"];
+
+/// Generates tonic's clients, the [`SERVERS`], and a constant for each method (`src/client/rpc.rs`).
+struct Generator {
+    /// tonic's generators without and with a server.
+    tonic: [Box<dyn ServiceGenerator>; 2],
+}
+
+impl ServiceGenerator for Generator {
+    fn generate(&mut self, service: Service, code: &mut String) {
+        let Service {
+            name,
+            package,
+            proto_name,
+            ..
+        } = &service;
+        *code += &format!("pub(crate) enum {name}Methods {{}} impl {name}Methods {{");
+        for method in &service.methods {
+            let (constant, request, response) = (
+                method.name.to_uppercase(),
+                &method.input_type,
+                &method.output_type,
+            );
+            let path = format!("/{package}.{proto_name}/{}", method.proto_name);
+            *code += &format!("pub const {constant}: crate::client::Method<{request}, {response}> =");
+            *code += &format!("crate::client::Method::new({path:?});");
+        }
+        *code += "}";
+        self.tonic[usize::from(SERVERS.contains(&&**name))].generate(service, code);
+    }
+
+    fn finalize(&mut self, code: &mut String) {
+        self.tonic.iter_mut().for_each(|tonic| tonic.finalize(code));
+    }
+}
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from("proto");
@@ -28,10 +67,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .retain(|file| !["nezha.log.v1", "nezha.peer.v1"].contains(&file.package()));
     let to = PathBuf::from(std::env::var("OUT_DIR")?).join("descriptors.bin");
     std::fs::write(to, public.encode_to_vec())?;
+    let tonic = [false, true].map(|has_server| {
+        tonic_prost_build::configure()
+            .build_server(has_server)
+            .server_mod_attribute(".", "#[doc(hidden)]")
+            .codec_path("crate::codec::SizedCodec")
+            .service_generator()
+    });
+    let mut builder = prost_build::Config::new();
     // `kvctl gc status` prints these messages as JSON, and has its own format for header and history.
-    let mut builder = tonic_prost_build::configure();
     for message in ["StatusResponse", "Level", "Job", "Pin", "Space", "Debt"] {
-        builder = builder.type_attribute(format!(".nezha.v1.Gc{message}"), "#[derive(serde::Serialize)]");
+        builder.type_attribute(format!(".nezha.v1.Gc{message}"), "#[derive(serde::Serialize)]");
     }
     builder
         .field_attribute(".nezha.v1.GcStatusResponse.header", "#[serde(skip)]")
@@ -47,10 +93,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".nezha.v1.ImportUser",
         ])
         .boxed(".nezha.log.v1.Request.request.import")
-        .server_mod_attribute(".", "#[doc(hidden)]")
         .include_file("api.rs")
-        .bytes(".")
-        .codec_path("crate::codec::SizedCodec")
+        .bytes(["."])
+        .service_generator(Box::new(Generator { tonic }))
         .compile_fds(descriptors)?;
     Ok(())
 }

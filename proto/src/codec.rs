@@ -1,15 +1,18 @@
-//! gRPC codec of all services: prost's codec, but it reserves the encoded length of a message first, and
-//! limits the memory of a decoded transaction.
+//! gRPC codecs: prost's codec, but they reserve the encoded length of a message first, and limit the memory
+//! of a decoded transaction.
+//!
+//! Unary calls use [`AnyCodec`], so that the code between the network and a handler is compiled once, and not
+//! for each of about 80 methods.
 
-use std::any::TypeId;
+use std::any::{Any, TypeId};
 use std::marker::PhantomData;
+use std::sync::Arc;
 
-use bytes::Buf;
+use bytes::{Buf, BufMut};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encoded_len_varint, skip_field};
 use prost::{DecodeError, Message};
 use tonic::Status;
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::etcd::TxnRequest;
 use crate::v1::ImportRequest;
@@ -20,7 +23,121 @@ use crate::{SUBMESSAGES_MAX, errors};
 const OF_TXN: &[u32] = &[2, 3];
 const OF_OPERATION: &[u32] = &[4];
 
-/// Codec that the generated clients and servers use. Encodes messages `T` and decodes messages `U`.
+/// A message of any type. Cheap to clone.
+#[derive(Clone)]
+pub struct AnyMessage(Arc<dyn Encode>);
+
+/// The part of [`Message`] that a trait object can have.
+trait Encode: Any + Send + Sync {
+    fn encoded_len(&self) -> usize;
+    fn encode(&self, buffer: &mut dyn BufMut);
+}
+
+impl<M: Message + 'static> Encode for M {
+    fn encoded_len(&self) -> usize {
+        Message::encoded_len(self)
+    }
+
+    fn encode(&self, mut buffer: &mut dyn BufMut) {
+        self.encode_raw(&mut buffer);
+    }
+}
+
+impl AnyMessage {
+    /// Erases the type of `message`.
+    pub fn new(message: impl Message + 'static) -> Self {
+        Self(Arc::new(message))
+    }
+
+    /// Decodes a message of the type `M`. Errors: as [`decode`].
+    pub fn decode<M: Message + Default + 'static>(buffer: &mut dyn Buf) -> Result<Self, Status> {
+        decode::<M>(buffer).map(Self::new)
+    }
+
+    /// Returns the length of the encoded message, in bytes.
+    pub fn encoded_len(&self) -> usize {
+        Encode::encoded_len(&*self.0)
+    }
+
+    /// Appends the encoded message to `buffer`.
+    pub fn encode(&self, buffer: &mut dyn BufMut) {
+        Encode::encode(&*self.0, buffer);
+    }
+
+    /// Returns the message, for a downcast.
+    pub fn as_any(&self) -> &(dyn Any + Send + Sync) {
+        &*self.0
+    }
+
+    /// Returns the message, or a copy if it is shared. Panics if its type is not `M`.
+    pub fn downcast<M: Clone + Send + Sync + 'static>(self) -> M {
+        let message: Arc<dyn Any + Send + Sync> = self.0;
+        Arc::unwrap_or_clone(
+            message
+                .downcast()
+                .expect("a method determines the types of its messages"),
+        )
+    }
+}
+
+/// A function that decodes one message.
+pub type Decode<T = AnyMessage> = fn(&mut dyn Buf) -> Result<T, Status>;
+
+/// Decodes all of `buffer`, which must be contiguous for a request.
+///
+/// Errors: INTERNAL without details for a malformed message, as in tonic. INVALID_REQUEST for a transaction
+/// or an import with more than [`SUBMESSAGES_MAX`] submessages. Other requests of clients have no lists, or a
+/// low limit on their size.
+pub fn decode<M: Message + Default + 'static>(buffer: &mut dyn Buf) -> Result<M, Status> {
+    let with_lists = [TypeId::of::<TxnRequest>(), TypeId::of::<ImportRequest>()];
+    if buffer.remaining() > SUBMESSAGES_MAX && with_lists.contains(&TypeId::of::<M>()) {
+        let count = count_txn_submessages(buffer.chunk());
+        check_submessages(count.map_err(|error| errors::invalid_request("message", &error.to_string()))?)?;
+    }
+    M::decode(buffer).map_err(|error| Status::internal(error.to_string()))
+}
+
+/// Codec that encodes an [`AnyMessage`], and decodes with a function.
+pub struct AnyCodec<T = AnyMessage>(pub Decode<T>);
+
+impl<T: Send + 'static> Codec for AnyCodec<T> {
+    type Encode = AnyMessage;
+    type Decode = T;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self(self.0)
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self(self.0)
+    }
+}
+
+impl<T> Encoder for AnyCodec<T> {
+    type Item = AnyMessage;
+    type Error = Status;
+
+    fn encode(&mut self, message: AnyMessage, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        // Without this, the buffer grows several times while a large message is encoded, and each time copies
+        // its content.
+        buffer.reserve(message.encoded_len());
+        message.encode(buffer);
+        Ok(())
+    }
+}
+
+impl<T> Decoder for AnyCodec<T> {
+    type Item = T;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<T>, Status> {
+        self.0(buffer).map(Some)
+    }
+}
+
+/// Codec of streams, and of the generated clients and servers. Encodes messages `T` and decodes messages `U`.
 pub struct SizedCodec<T, U>(PhantomData<(T, U)>);
 
 impl<T, U> Default for SizedCodec<T, U> {
@@ -29,66 +146,29 @@ impl<T, U> Default for SizedCodec<T, U> {
     }
 }
 
-impl<T, U> Codec for SizedCodec<T, U>
-where
-    T: Message + 'static,
-    U: Message + Default + 'static,
-{
+impl<T: Message + 'static, U: Message + Default + 'static> Codec for SizedCodec<T, U> {
     type Encode = T;
     type Decode = U;
-    type Encoder = SizedEncoder<T>;
-    type Decoder = LimitedDecoder<U>;
+    type Encoder = Self;
+    type Decoder = AnyCodec<U>;
 
-    fn encoder(&mut self) -> SizedEncoder<T> {
-        SizedEncoder(ProstEncoder::default())
+    fn encoder(&mut self) -> Self {
+        Self::default()
     }
 
-    fn decoder(&mut self) -> LimitedDecoder<U> {
-        LimitedDecoder(ProstCodec::<T, U>::default().decoder())
+    fn decoder(&mut self) -> AnyCodec<U> {
+        AnyCodec(decode)
     }
 }
 
-/// Encoder of [`SizedCodec`].
-pub struct SizedEncoder<T>(ProstEncoder<T>);
-
-impl<T: Message> Encoder for SizedEncoder<T> {
+impl<T: Message, U> Encoder for SizedCodec<T, U> {
     type Item = T;
     type Error = Status;
 
     fn encode(&mut self, message: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        // Without this, the buffer grows several times while a large message is encoded, and each time copies
-        // its content.
         buffer.reserve(message.encoded_len());
-        self.0.encode(message, buffer)
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        self.0.buffer_settings()
-    }
-}
-
-/// Decoder of [`SizedCodec`]. Refuses a transaction or an import with more than [`SUBMESSAGES_MAX`]
-/// submessages. Other requests of clients have no lists, or a low limit on their size.
-pub struct LimitedDecoder<U>(ProstDecoder<U>);
-
-impl<U: Message + Default + 'static> Decoder for LimitedDecoder<U> {
-    type Item = U;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        let with_lists = [TypeId::of::<TxnRequest>(), TypeId::of::<ImportRequest>()];
-        if buffer.remaining() > SUBMESSAGES_MAX && with_lists.contains(&TypeId::of::<U>()) {
-            // The buffer of tonic is contiguous.
-            let count = count_txn_submessages(buffer.chunk());
-            check_submessages(
-                count.map_err(|error| errors::invalid_request("message", &error.to_string()))?,
-            )?;
-        }
-        self.0.decode(buffer)
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        self.0.buffer_settings()
+        message.encode_raw(buffer);
+        Ok(())
     }
 }
 

@@ -49,7 +49,7 @@ pub use client::{Client, ClientError, ClientOptions, Condition, Lock, Session};
 pub use v1::Consistency;
 
 /// One module for each package.
-#[allow(missing_docs, clippy::all, reason = "generated code")]
+#[allow(missing_docs, dead_code, clippy::all, reason = "generated code")]
 mod generated {
     tonic::include_proto!("api");
 }

@@ -26,6 +26,7 @@ pub use errors::{BenchError, NOT_CONNECTED, OpError, exit_code};
 pub use runner::run_workload;
 
 use anyhow::Context;
+use futures::future::LocalBoxFuture;
 use nezha_api::client::ClientOptions;
 
 use crate::args::BenchCommand;
@@ -38,7 +39,16 @@ use crate::probes::{disk, echo};
 /// its key. `downcast_ref` finds a [`BenchError`], or the [`std::io::Error`] of a local file, in some of
 /// them.
 /// Blocking: no; the disk probe runs on its own threads.
-pub async fn run(args: BenchArgs, endpoints: Vec<String>, options: ClientOptions) -> anyhow::Result<()> {
+pub fn run(
+    args: BenchArgs,
+    endpoints: Vec<String>,
+    options: ClientOptions,
+) -> LocalBoxFuture<'static, anyhow::Result<()>> {
+    // Boxed, so that the load generator is compiled here, and not in kvctl, which is optimized less.
+    Box::pin(run_command(args, endpoints, options))
+}
+
+async fn run_command(args: BenchArgs, endpoints: Vec<String>, options: ClientOptions) -> anyhow::Result<()> {
     match args.command {
         BenchCommand::Ycsb(args) => {
             let drivers = NezhaDriver::connect(&args, &endpoints, options)?;

@@ -2,12 +2,16 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use prost::Message;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
 use super::connection::Connection;
 use super::endpoint::{Endpoint, cause_of};
+use super::rpc::{Method, UnaryRequest};
 use super::{Client, ClientError, EndpointFailure, FailureKind};
+use crate::codec::AnyMessage;
 use crate::errors::{ApiError, LeaderHint, Reason, is_connect_error, is_timeout};
 use crate::transfer_time;
 use crate::v1::ResponseHeader;
@@ -50,7 +54,63 @@ enum AttemptError {
     },
 }
 
+/// A response, and the endpoint that has sent it.
+type ResponseFuture<'a> = BoxFuture<'a, Result<(Arc<Endpoint>, AnyMessage), ClientError>>;
+
 impl Client {
+    /// Calls a unary method, and repeats it as [`Client::call`] does.
+    pub(crate) async fn call_unary<Q: Message + 'static, A: Message + Default + Clone + 'static>(
+        &self,
+        kind: CallKind,
+        method: Method<Q, A>,
+        request: Q,
+    ) -> Result<A, ClientError> {
+        let (_, response) = self.call_any(kind, method.with(request)).await?;
+        self.sync_if_due();
+        Ok(response.downcast())
+    }
+
+    /// As [`Client::call_unary`], for responses whose header names the leader.
+    pub(crate) async fn call_with_header<
+        Q: Message + 'static,
+        A: Message + Default + Clone + HasHeader + 'static,
+    >(
+        &self,
+        kind: CallKind,
+        method: Method<Q, A>,
+        request: Q,
+    ) -> Result<(ResponseHeader, A), ClientError> {
+        let (endpoint, response) = self.call_any(kind, method.with(request)).await?;
+        let mut response = response.downcast();
+        Ok((self.take_header(&endpoint, &mut response)?, response))
+    }
+
+    /// Sends a request about one member to its endpoint. Repeats it only after a new login.
+    pub(crate) async fn call_endpoint<
+        Q: Message + 'static,
+        A: Message + Default + Clone + HasHeader + 'static,
+    >(
+        &self,
+        address: &str,
+        kind: CallKind,
+        method: Method<Q, A>,
+        request: Q,
+    ) -> Result<(ResponseHeader, A), ClientError> {
+        let (endpoint, response) = self
+            .call_any_endpoint(address, kind, method.with(request))
+            .await?;
+        let mut response = response.downcast();
+        Ok((self.take_header(&endpoint, &mut response)?, response))
+    }
+
+    /// Boxed, because each crate that awaits an `async fn` compiles it again.
+    fn call_any(&self, kind: CallKind, request: UnaryRequest) -> ResponseFuture<'_> {
+        let bytes = request.message.encoded_len();
+        Box::pin(self.call_raw(kind, bytes, move |connection, timeout| {
+            request.send(&connection.channel, Some(timeout))
+        }))
+    }
+
     /// Sends a request of about `request_bytes` bytes to one endpoint after another until a response, a final
     /// error or the deadline. Large requests have more time, see [`transfer_time`].
     ///
@@ -207,64 +267,56 @@ impl Client {
         Ok((connection, generation))
     }
 
-    /// Sends a request about one member to its endpoint. Repeats it only after a new login.
-    pub(crate) async fn call_endpoint<T, F, S>(
-        &self,
-        address: &str,
+    fn call_any_endpoint<'a>(
+        &'a self,
+        address: &'a str,
         kind: CallKind,
-        send: S,
-    ) -> Result<(ResponseHeader, T), ClientError>
-    where
-        T: HasHeader,
-        F: Future<Output = Result<Response<T>, Status>>,
-        S: Fn(Arc<Connection>, Duration) -> F,
-    {
-        let options = &self.inner.options;
-        let endpoint = self.inner.pool.get(address, options)?;
-        let deadline = options.end_of(options.timeout);
-        let mut token_retries = 0..TOKEN_RETRIES_MAX;
-        let error = loop {
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            let connecting = self.connect_and_log_in(&endpoint, remaining, remaining, deadline);
-            let (connection, generation) = match connecting.await {
-                Ok(connected) => connected,
-                Err(error) => break error,
-            };
-            let sent_at = Instant::now();
-            let timeout = deadline.saturating_duration_since(sent_at);
-            match tokio::time::timeout(timeout, send(connection.clone(), timeout)).await {
-                Ok(Ok(response)) => {
-                    let mut response = response.into_inner();
-                    let header = self.take_header(&endpoint, &mut response)?;
-                    return Ok((header, response));
-                }
-                Ok(Err(status)) => {
-                    if connection.expire_login(&status, sent_at) && token_retries.next().is_some() {
-                        continue;
+        request: UnaryRequest,
+    ) -> ResponseFuture<'a> {
+        Box::pin(async move {
+            let options = &self.inner.options;
+            let endpoint = self.inner.pool.get(address, options)?;
+            let deadline = options.end_of(options.timeout);
+            let mut token_retries = 0..TOKEN_RETRIES_MAX;
+            let error = loop {
+                let remaining = deadline.saturating_duration_since(Instant::now());
+                let connecting = self.connect_and_log_in(&endpoint, remaining, remaining, deadline);
+                let (connection, generation) = match connecting.await {
+                    Ok(connected) => connected,
+                    Err(error) => break error,
+                };
+                let sent_at = Instant::now();
+                let timeout = deadline.saturating_duration_since(sent_at);
+                match tokio::time::timeout(timeout, request.send(&connection.channel, Some(timeout))).await {
+                    Ok(Ok(response)) => return Ok((endpoint, response.into_inner())),
+                    Ok(Err(status)) => {
+                        if connection.expire_login(&status, sent_at) && token_retries.next().is_some() {
+                            continue;
+                        }
+                        if needs_new_connection(&status) {
+                            endpoint.disconnect(generation).await;
+                        }
+                        break classify(kind, &endpoint, &status, timeout);
                     }
-                    if needs_new_connection(&status) {
+                    Err(_) => {
                         endpoint.disconnect(generation).await;
+                        break timeout_error(kind, &endpoint, timeout);
                     }
-                    break classify(kind, &endpoint, &status, timeout);
                 }
-                Err(_) => {
-                    endpoint.disconnect(generation).await;
-                    break timeout_error(kind, &endpoint, timeout);
+            };
+            Err(match error {
+                AttemptError::Final(error) => error,
+                AttemptError::Retryable { kind, cause, .. } => {
+                    let endpoint = endpoint.address().to_owned();
+                    ClientError::Unavailable {
+                        failures: vec![EndpointFailure {
+                            endpoint,
+                            kind,
+                            cause,
+                        }],
+                    }
                 }
-            }
-        };
-        Err(match error {
-            AttemptError::Final(error) => error,
-            AttemptError::Retryable { kind, cause, .. } => {
-                let endpoint = endpoint.address().to_owned();
-                ClientError::Unavailable {
-                    failures: vec![EndpointFailure {
-                        endpoint,
-                        kind,
-                        cause,
-                    }],
-                }
-            }
+            })
         })
     }
 

@@ -10,12 +10,12 @@ use tonic::{Code, Response, Status};
 use super::login::{Credentials, Login};
 use super::member_channel::MemberChannel;
 use super::pipeline::{Pipeline, PipelineError, VALUE_BYTES_MAX};
-use super::rpc;
 use crate::MESSAGE_BYTES_MAX;
+use crate::codec::AnyMessage;
 use crate::v1::pipeline_request::Operation;
 use crate::v1::{
-    DeleteRequest, DeleteResponse, GetRequest, GetResponse, PutRequest, PutResponse, ResponseHeader,
-    pipeline_response,
+    DeleteRequest, DeleteResponse, GetRequest, GetResponse, KvServiceMethods, PutRequest, PutResponse,
+    ResponseHeader, pipeline_response,
 };
 
 /// Minimum number of bytes that a connection must transfer within a timeout to extend it. Pings are smaller.
@@ -173,14 +173,15 @@ macro_rules! impl_point_request {
                 channel: MemberChannel,
                 timeout: Duration,
             ) -> Result<Response<$response>, Status> {
-                rpc::kv(channel)
-                    .$method(rpc::with_timeout(self, timeout))
-                    .await
+                let response = KvServiceMethods::$method
+                    .with(self)
+                    .send(&channel, Some(timeout));
+                Ok(response.await?.map(AnyMessage::downcast))
             }
         }
     };
 }
 
-impl_point_request!(PutRequest, PutResponse, Put, put);
-impl_point_request!(DeleteRequest, DeleteResponse, Delete, delete);
-impl_point_request!(GetRequest, GetResponse, Get, get);
+impl_point_request!(PutRequest, PutResponse, Put, PUT);
+impl_point_request!(DeleteRequest, DeleteResponse, Delete, DELETE);
+impl_point_request!(GetRequest, GetResponse, Get, GET);

@@ -10,10 +10,10 @@ use tonic::codegen::http::HeaderValue;
 use tonic::{Code, Status};
 
 use super::member_channel::MemberChannel;
-use super::rpc;
+use super::rpc::Method;
 use crate::errors::{ApiError, Reason};
-use crate::etcd::AuthenticateRequest;
-use crate::etcd::auth_client::AuthClient;
+use crate::etcd::{AuthMethods, AuthenticateRequest, AuthenticateResponse};
+use crate::v1::AuthServiceMethods;
 
 /// The token while authentication is off. The server rejects it when authentication is enabled. Without any
 /// token, the calls would then run as the user of the client certificate.
@@ -108,18 +108,14 @@ impl Login {
         // The first code is that of a server without authentication, the second that of AUTH_DISABLED.
         let is_off =
             |status: &Status| matches!(status.code(), Code::Unimplemented | Code::FailedPrecondition);
-        let (channel, request) = (&self.channel, &self.credentials.0);
-        let result = match rpc::auth(channel.clone()).authenticate(request.clone()).await {
+        let send = |method: Method<_, _>| method.with(self.credentials.0.clone()).send(&self.channel, None);
+        let result = match send(AuthServiceMethods::AUTHENTICATE).await {
             // The source of an import has only the etcd API.
-            Err(status) if status.code() == Code::Unimplemented => {
-                AuthClient::new(channel.clone())
-                    .authenticate(request.clone())
-                    .await
-            }
+            Err(status) if status.code() == Code::Unimplemented => send(AuthMethods::AUTHENTICATE).await,
             result => result,
         };
         let token = match result {
-            Ok(response) => response.into_inner().token,
+            Ok(response) => response.into_inner().downcast::<AuthenticateResponse>().token,
             Err(status) if is_off(&status) => PLACEHOLDER_TOKEN.to_owned(),
             Err(status) => return Err(status),
         };

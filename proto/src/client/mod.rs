@@ -46,6 +46,7 @@ pub use login::Credentials;
 pub use member_channel::{CLUSTER_ID_HEADER, FROM_HEADER, MemberChannel, TO_HEADER, header_number};
 pub use nezha_transport::{ConnectorOptions, TlsConnector, TlsError};
 pub use options::ClientOptions;
+pub(crate) use rpc::Method;
 
 use parking_lot::Mutex;
 use pool::Pool;

@@ -1,57 +1,64 @@
-//! Generated gRPC clients with message size limits.
+//! Sends unary requests, with one copy of the code for all methods.
 
+use std::marker::PhantomData;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use prost::Message;
-use tonic::Request;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::{Request, Response, Status};
 
 use super::member_channel::MemberChannel;
-use crate::v1::auth_service_client::AuthServiceClient;
-use crate::v1::cluster_service_client::ClusterServiceClient;
-use crate::v1::kv_service_client::KvServiceClient;
-use crate::v1::lease_service_client::LeaseServiceClient;
-use crate::v1::txn_service_client::TxnServiceClient;
-use crate::v1::watch_service_client::WatchServiceClient;
+use crate::codec::{AnyCodec, AnyMessage, Decode};
 use crate::{LARGE_REQUEST_BYTES, MESSAGE_BYTES_MAX};
 
-pub(crate) fn kv(channel: MemberChannel) -> KvServiceClient<MemberChannel> {
-    KvServiceClient::new(channel)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX)
-}
+/// The path of a method with requests `Q` and responses `A`. `build.rs` defines one for each method.
+pub(crate) struct Method<Q, A>(&'static str, PhantomData<fn(Q) -> A>);
 
-/// The server limits the size of responses. A second limit here could hide that a transaction took effect.
-pub(crate) fn txn(channel: MemberChannel) -> TxnServiceClient<MemberChannel> {
-    TxnServiceClient::new(channel)
-        .max_decoding_message_size(usize::MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX)
-}
-
-/// A lease may have a million keys.
-pub(crate) fn lease(channel: MemberChannel) -> LeaseServiceClient<MemberChannel> {
-    LeaseServiceClient::new(channel).max_decoding_message_size(usize::MAX)
-}
-
-/// A watch cannot skip an event, whatever its size.
-pub(crate) fn watch(channel: MemberChannel) -> WatchServiceClient<MemberChannel> {
-    WatchServiceClient::new(channel).max_decoding_message_size(usize::MAX)
-}
-
-pub(crate) fn auth(channel: MemberChannel) -> AuthServiceClient<MemberChannel> {
-    AuthServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
-}
-
-pub(crate) fn cluster(channel: MemberChannel) -> ClusterServiceClient<MemberChannel> {
-    ClusterServiceClient::new(channel)
-}
-
-/// Sends the timeout to the server, too (`grpc-timeout`), except with large messages: they may need longer to
-/// arrive.
-pub(crate) fn with_timeout<T: Message>(message: T, timeout: Duration) -> Request<T> {
-    let is_large = message.encoded_len() > LARGE_REQUEST_BYTES;
-    let mut request = Request::new(message);
-    if !is_large {
-        request.set_timeout(timeout);
+impl<Q: Message + 'static, A: Message + Default + 'static> Method<Q, A> {
+    pub(crate) const fn new(path: &'static str) -> Self {
+        Self(path, PhantomData)
     }
-    request
+
+    /// Erases the types of a request and of its response.
+    pub(crate) fn with(self, request: Q) -> UnaryRequest {
+        UnaryRequest {
+            path: self.0,
+            message: AnyMessage::new(request),
+            decode: AnyMessage::decode::<A>,
+        }
+    }
+}
+
+/// A request of any unary method.
+pub(crate) struct UnaryRequest {
+    path: &'static str,
+    pub(crate) message: AnyMessage,
+    decode: Decode,
+}
+
+impl UnaryRequest {
+    /// Sends the request once. The server receives the timeout, too (`grpc-timeout`), except with large
+    /// messages: they may need longer to arrive.
+    pub(crate) fn send(
+        &self,
+        channel: &MemberChannel,
+        timeout: Option<Duration>,
+    ) -> BoxFuture<'static, Result<Response<AnyMessage>, Status>> {
+        let mut request = Request::new(self.message.clone());
+        if let Some(timeout) = timeout.filter(|_| self.message.encoded_len() <= LARGE_REQUEST_BYTES) {
+            request.set_timeout(timeout);
+        }
+        // The server limits the size of responses. A second limit here could hide that a write took effect.
+        let mut grpc = Grpc::new(channel.clone())
+            .max_decoding_message_size(usize::MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let (path, codec) = (PathAndQuery::from_static(self.path), AnyCodec(self.decode));
+        Box::pin(async move {
+            let ready = grpc.ready().await;
+            ready.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
+            grpc.unary(request, path, codec).await
+        })
+    }
 }

@@ -1,6 +1,6 @@
 use crate::client::call::CallKind;
-use crate::client::{Client, ClientError, rpc};
-use crate::v1::{self, ResponseHeader};
+use crate::client::{Client, ClientError};
+use crate::v1::{self, ClusterServiceMethods, ResponseHeader};
 
 /// A member, by id or by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,13 +23,11 @@ impl MemberRef {
 impl Client {
     /// Lists the members, and adds their client addresses to the known endpoints.
     pub async fn member_list(&self) -> Result<(ResponseHeader, Vec<v1::Member>), ClientError> {
-        let (header, response) = self
-            .call(CallKind::Read, 0, |connection, timeout| async move {
-                rpc::cluster(connection.channel.clone())
-                    .member_list(rpc::with_timeout(v1::MemberListRequest { local: false }, timeout))
-                    .await
-            })
-            .await?;
+        let (method, request) = (
+            ClusterServiceMethods::MEMBER_LIST,
+            v1::MemberListRequest { local: false },
+        );
+        let (header, response) = self.call_with_header(CallKind::Read, method, request).await?;
         self.inner
             .pool
             .set_members(&response.members, &self.inner.options);
@@ -41,13 +39,12 @@ impl Client {
         &self,
         endpoint: &str,
     ) -> Result<(ResponseHeader, Vec<v1::Member>), ClientError> {
+        let (method, request) = (
+            ClusterServiceMethods::MEMBER_LIST,
+            v1::MemberListRequest { local: true },
+        );
         let (header, response) = self
-            .call_endpoint(endpoint, CallKind::Read, |connection, timeout| async move {
-                let request = v1::MemberListRequest { local: true };
-                rpc::cluster(connection.channel.clone())
-                    .member_list(rpc::with_timeout(request, timeout))
-                    .await
-            })
+            .call_endpoint(endpoint, CallKind::Read, method, request)
             .await?;
         Ok((header, response.members))
     }
@@ -75,10 +72,7 @@ impl Client {
     /// Errors: as [`Client::member_add`].
     pub async fn member_add_with(&self, request: v1::MemberAddRequest) -> Result<v1::Member, ClientError> {
         let (_, response) = self
-            .call(CallKind::Write, 0, |connection, timeout| {
-                let request = rpc::with_timeout(request.clone(), timeout);
-                async move { rpc::cluster(connection.channel.clone()).member_add(request).await }
-            })
+            .call_with_header(CallKind::Write, ClusterServiceMethods::MEMBER_ADD, request)
             .await?;
         Ok(response.member.unwrap_or_default())
     }
@@ -89,15 +83,8 @@ impl Client {
     pub async fn member_promote(&self, member: &MemberRef) -> Result<(), ClientError> {
         let (id, name) = member.split();
         let request = v1::MemberPromoteRequest { id, name };
-        self.call(CallKind::Write, 0, |connection, timeout| {
-            let request = rpc::with_timeout(request.clone(), timeout);
-            async move {
-                rpc::cluster(connection.channel.clone())
-                    .member_promote(request)
-                    .await
-            }
-        })
-        .await?;
+        self.call_with_header(CallKind::Write, ClusterServiceMethods::MEMBER_PROMOTE, request)
+            .await?;
         Ok(())
     }
 
@@ -118,14 +105,7 @@ impl Client {
             client_endpoint: client_endpoint.to_owned(),
         };
         let (_, response) = self
-            .call(CallKind::Write, 0, |connection, timeout| {
-                let request = rpc::with_timeout(request.clone(), timeout);
-                async move {
-                    rpc::cluster(connection.channel.clone())
-                        .member_update(request)
-                        .await
-                }
-            })
+            .call_with_header(CallKind::Write, ClusterServiceMethods::MEMBER_UPDATE, request)
             .await?;
         Ok(response.member.unwrap_or_default())
     }
@@ -136,15 +116,8 @@ impl Client {
     pub async fn member_remove(&self, member: &MemberRef) -> Result<(), ClientError> {
         let (id, name) = member.split();
         let request = v1::MemberRemoveRequest { id, name };
-        self.call(CallKind::Write, 0, |connection, timeout| {
-            let request = rpc::with_timeout(request.clone(), timeout);
-            async move {
-                rpc::cluster(connection.channel.clone())
-                    .member_remove(request)
-                    .await
-            }
-        })
-        .await?;
+        self.call_with_header(CallKind::Write, ClusterServiceMethods::MEMBER_REMOVE, request)
+            .await?;
         Ok(())
     }
 
@@ -156,14 +129,7 @@ impl Client {
         let (id, name) = target.map(MemberRef::split).unwrap_or_default();
         let request = v1::LeaderTransferRequest { id, name };
         let (_, response) = self
-            .call(CallKind::Write, 0, |connection, timeout| {
-                let request = rpc::with_timeout(request.clone(), timeout);
-                async move {
-                    rpc::cluster(connection.channel.clone())
-                        .leader_transfer(request)
-                        .await
-                }
-            })
+            .call_with_header(CallKind::Write, ClusterServiceMethods::LEADER_TRANSFER, request)
             .await?;
         Ok(response.leader_id)
     }

@@ -3,8 +3,7 @@ use bytes::Bytes;
 use crate::client::call::CallKind;
 use crate::client::{Client, ClientError};
 use crate::etcd::{CompactionRequest, CompactionResponse};
-use crate::v1::history_service_client::HistoryServiceClient;
-use crate::v1::{RevisionAtRequest, VersionsRequest, VersionsResponse};
+use crate::v1::{HistoryServiceMethods, RevisionAtRequest, VersionsRequest, VersionsResponse};
 
 /// Past revisions. [`Client::get_at`] and [`Client::scan`] read them.
 impl Client {
@@ -20,10 +19,8 @@ impl Client {
             key: key.into(),
             revision,
         };
-        self.call_unary(CallKind::Read, request, |channel, request| async move {
-            HistoryServiceClient::new(channel).versions(request).await
-        })
-        .await
+        self.call_unary(CallKind::Read, HistoryServiceMethods::VERSIONS, request)
+            .await
     }
 
     /// Returns the revision that the store had at a time, in milliseconds since 1970.
@@ -32,8 +29,8 @@ impl Client {
     pub async fn revision_at(&self, time_ms: u64) -> Result<u64, ClientError> {
         let response = self.call_unary(
             CallKind::Read,
+            HistoryServiceMethods::REVISION_AT,
             RevisionAtRequest { time_ms },
-            |channel, request| async move { HistoryServiceClient::new(channel).revision_at(request).await },
         );
         Ok(response.await?.revision)
     }
@@ -46,9 +43,7 @@ impl Client {
             revision: i64::try_from(revision).unwrap_or(i64::MAX),
             physical: false,
         };
-        self.call_unary(CallKind::Write, request, |channel, request| async move {
-            HistoryServiceClient::new(channel).compact(request).await
-        })
-        .await
+        self.call_unary(CallKind::Write, HistoryServiceMethods::COMPACT, request)
+            .await
     }
 }

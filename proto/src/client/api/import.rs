@@ -1,19 +1,14 @@
 //! The calls of `kvctl import`, to its target and to its source.
 
 use futures::{StreamExt, stream};
-use prost::Message;
-use tonic::{Request, Streaming};
+use tonic::Streaming;
 
 use crate::client::call::CallKind;
-use crate::client::{Client, ClientError, rpc};
-use crate::etcd::auth_client::AuthClient;
-use crate::etcd::kv_client::KvClient;
-use crate::etcd::lease_client::LeaseClient;
+use crate::client::{Client, ClientError};
 use crate::etcd::maintenance_client::MaintenanceClient;
 use crate::etcd::watch_client::WatchClient;
-use crate::etcd::{self, SnapshotResponse, WatchResponse};
-use crate::v1::import_service_client::ImportServiceClient;
-use crate::v1::{ImportRequest, ImportResponse, ResponseHeader};
+use crate::etcd::{self, AuthMethods, KvMethods, LeaseMethods, SnapshotResponse, WatchResponse};
+use crate::v1::{ImportRequest, ImportResponse, ImportServiceMethods, ResponseHeader};
 
 impl Client {
     /// Runs one step of an import. Repeats it if its outcome is unknown.
@@ -22,45 +17,64 @@ impl Client {
         &self,
         request: &ImportRequest,
     ) -> Result<(ResponseHeader, ImportResponse), ClientError> {
-        self.call(
-            CallKind::Read,
-            request.encoded_len(),
-            |connection, timeout| async move {
-                let mut service = ImportServiceClient::new(connection.channel.clone());
-                service.import(rpc::with_timeout(request.clone(), timeout)).await
-            },
-        )
-        .await
-    }
-}
-
-macro_rules! etcd_calls {
-    ($($name:ident($request:ty) -> $response:ty = $service:ident.$method:ident($($convert:expr)?);)*) => {$(
-        #[doc(hidden)]
-        pub async fn $name(&self, request: $request) -> Result<$response, ClientError> {
-            self.call_unary(CallKind::Read, request, |channel, request| async move {
-                $(let request = $convert(request);)?
-                $service::new(channel).max_decoding_message_size(usize::MAX).$method(request).await
-            })
+        self.call_with_header(CallKind::Read, ImportServiceMethods::IMPORT, request.clone())
             .await
-        }
-    )*};
+    }
 }
 
 /// These calls use the etcd API, so that the server can be etcd or Nezha. Their errors have no
 /// [`Reason`](crate::errors::Reason). The timeout limits only the start of a stream.
+#[doc(hidden)]
 impl Client {
-    etcd_calls! {
-        etcd_range(etcd::RangeRequest) -> etcd::RangeResponse = KvClient.range();
-        etcd_leases(etcd::LeaseLeasesRequest) -> etcd::LeaseLeasesResponse = LeaseClient.lease_leases();
-        etcd_auth_status(etcd::AuthStatusRequest) -> etcd::AuthStatusResponse = AuthClient.auth_status();
-        etcd_snapshot(etcd::SnapshotRequest) -> Streaming<SnapshotResponse> =
-            MaintenanceClient.snapshot(Request::into_inner);
-        etcd_watch(etcd::WatchRequest) -> Streaming<WatchResponse> = WatchClient.watch(open_stream);
+    pub async fn etcd_range(&self, request: etcd::RangeRequest) -> Result<etcd::RangeResponse, ClientError> {
+        self.call_unary(CallKind::Read, KvMethods::RANGE, request).await
     }
-}
 
-/// Returns a stream that sends one message, and then stays open.
-fn open_stream<T>(request: Request<T>) -> impl futures::Stream<Item = T> {
-    stream::iter([request.into_inner()]).chain(stream::pending())
+    pub async fn etcd_leases(
+        &self,
+        request: etcd::LeaseLeasesRequest,
+    ) -> Result<etcd::LeaseLeasesResponse, ClientError> {
+        self.call_unary(CallKind::Read, LeaseMethods::LEASE_LEASES, request)
+            .await
+    }
+
+    pub async fn etcd_auth_status(
+        &self,
+        request: etcd::AuthStatusRequest,
+    ) -> Result<etcd::AuthStatusResponse, ClientError> {
+        self.call_unary(CallKind::Read, AuthMethods::AUTH_STATUS, request)
+            .await
+    }
+
+    pub async fn etcd_snapshot(
+        &self,
+        request: etcd::SnapshotRequest,
+    ) -> Result<Streaming<SnapshotResponse>, ClientError> {
+        let opening = self.call_raw(CallKind::Read, 0, |connection, _| async move {
+            let service = MaintenanceClient::new(connection.channel.clone());
+            service
+                .max_decoding_message_size(usize::MAX)
+                .snapshot(request)
+                .await
+        });
+        Ok(opening.await?.1)
+    }
+
+    pub async fn etcd_watch(
+        &self,
+        request: etcd::WatchRequest,
+    ) -> Result<Streaming<WatchResponse>, ClientError> {
+        let opening = self.call_raw(CallKind::Read, 0, |connection, _| {
+            // The stream stays open after its only message.
+            let requests = stream::iter([request.clone()]).chain(stream::pending());
+            let service = WatchClient::new(connection.channel.clone());
+            async move {
+                service
+                    .max_decoding_message_size(usize::MAX)
+                    .watch(requests)
+                    .await
+            }
+        });
+        Ok(opening.await?.1)
+    }
 }

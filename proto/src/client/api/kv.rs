@@ -1,8 +1,8 @@
 use bytes::Bytes;
 
 use crate::client::call::{CallKind, HasHeader};
-use crate::client::{Client, ClientError, rpc};
-use crate::v1::{self, Consistency, KeyMetadata, ResponseHeader, precondition};
+use crate::client::{Client, ClientError};
+use crate::v1::{self, Consistency, KeyMetadata, KvServiceMethods, ResponseHeader, precondition};
 
 /// Condition of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -178,10 +178,8 @@ impl Client {
         request: v1::ListChildrenRequest,
     ) -> Result<v1::ListChildrenResponse, ClientError> {
         let kind = read_kind(request.consistency());
-        self.call_unary(kind, request, |channel, request| async move {
-            rpc::kv(channel).list_children(request).await
-        })
-        .await
+        self.call_unary(kind, KvServiceMethods::LIST_CHILDREN, request)
+            .await
     }
 
     /// Checks whether the member at `endpoint` serves linearizable reads, by reading `key`. Not retried.
@@ -198,10 +196,7 @@ impl Client {
             keys_only: true,
             revision: 0,
         };
-        let response = self.call_endpoint(endpoint, CallKind::Read, |connection, timeout| {
-            let request = rpc::with_timeout(request.clone(), timeout);
-            async move { rpc::kv(connection.channel.clone()).get(request).await }
-        });
+        let response = self.call_endpoint(endpoint, CallKind::Read, KvServiceMethods::GET, request);
         Ok(response.await?.0)
     }
 

@@ -6,11 +6,13 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use super::kv::read_kind;
+use crate::MESSAGE_BYTES_MAX;
 use crate::client::call::{describe_status, full_jitter, is_redirected_read, is_transport_error};
 use crate::client::connection::Connection;
 use crate::client::endpoint::Endpoint;
-use crate::client::{Client, ClientError, EndpointFailure, FailureKind, ScanPosition, rpc};
+use crate::client::{Client, ClientError, EndpointFailure, FailureKind, ScanPosition};
 use crate::errors::{ApiError, Reason};
+use crate::v1::kv_service_client::KvServiceClient;
 use crate::v1::{Consistency, ResponseHeader, Row, ScanRequest, ScanResponse};
 
 /// A running scan: rows in key order, from one consistent state.
@@ -190,7 +192,11 @@ impl Scan {
             .call_raw(read_kind(consistency), 0, |connection, _| {
                 let request = request.clone();
                 async move {
-                    let response = rpc::kv(connection.channel.clone()).scan(request).await?;
+                    let service = KvServiceClient::new(connection.channel.clone());
+                    let response = service
+                        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                        .scan(request)
+                        .await?;
                     Ok(response.map(|responses| (connection, responses)))
                 }
             })

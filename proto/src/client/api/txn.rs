@@ -1,14 +1,12 @@
 use bytes::Bytes;
-use prost::Message;
-use tonic::{Request, Response, Status};
 
 use crate::client::call::CallKind;
-use crate::client::member_channel::MemberChannel;
-use crate::client::{Client, ClientError, rpc};
+use crate::client::{Client, ClientError};
 use crate::etcd::request_op::Request as Operation;
 use crate::etcd::{
     DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
+use crate::v1::TxnServiceMethods;
 
 impl Client {
     /// Runs a transaction atomically. Returns when its writes are durable on a majority.
@@ -23,10 +21,7 @@ impl Client {
         } else {
             CallKind::Write
         };
-        self.call_unary(kind, request, |channel, request| async move {
-            rpc::txn(channel).txn(request).await
-        })
-        .await
+        self.call_unary(kind, TxnServiceMethods::TXN, request).await
     }
 
     /// Reads a range of keys; see [`prefix_range`]. For large ranges, use [`Client::scan`].
@@ -36,10 +31,7 @@ impl Client {
         } else {
             CallKind::Read
         };
-        self.call_unary(kind, request, |channel, request| async move {
-            rpc::txn(channel).range(request).await
-        })
-        .await
+        self.call_unary(kind, TxnServiceMethods::RANGE, request).await
     }
 
     /// Deletes a range of keys atomically; see [`prefix_range`].
@@ -49,32 +41,8 @@ impl Client {
         &self,
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, ClientError> {
-        self.call_unary(CallKind::Write, request, |channel, request| async move {
-            rpc::txn(channel).delete_range(request).await
-        })
-        .await
-    }
-
-    /// As [`Client::call`], for the messages of etcd, whose headers do not name the leader.
-    pub(crate) async fn call_unary<Q: Message + Clone, T, F>(
-        &self,
-        kind: CallKind,
-        message: Q,
-        send: impl Fn(MemberChannel, Request<Q>) -> F,
-    ) -> Result<T, ClientError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let (_, response) = self
-            .call_raw(kind, message.encoded_len(), |connection, timeout| {
-                send(
-                    connection.channel.clone(),
-                    rpc::with_timeout(message.clone(), timeout),
-                )
-            })
-            .await?;
-        self.sync_if_due();
-        Ok(response)
+        self.call_unary(CallKind::Write, TxnServiceMethods::DELETE_RANGE, request)
+            .await
     }
 }
 

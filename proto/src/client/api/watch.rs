@@ -10,10 +10,11 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::client::call::{CallKind, describe_status, full_jitter};
 use crate::client::endpoint::Endpoint;
 use crate::client::member_channel::MemberChannel;
-use crate::client::{Client, ClientError, EndpointFailure, FailureKind, rpc};
+use crate::client::{Client, ClientError, EndpointFailure, FailureKind};
 use crate::errors::{self, ApiError, Reason};
 use crate::etcd::watch_request::RequestUnion;
 use crate::etcd::{Event, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
+use crate::v1::watch_service_client::WatchServiceClient;
 
 /// Watch id of the response to a progress request.
 const ALL_WATCHES: i64 = -1;
@@ -263,7 +264,9 @@ async fn create(channel: MemberChannel, request: WatchCreateRequest) -> Result<R
     // Without this, a member that is cut off from the cluster would keep the watch and send no events.
     call.metadata_mut()
         .insert("hasleader", MetadataValue::from_static("true"));
-    let mut responses = rpc::watch(channel).watch(call).await?.into_inner();
+    // A watch cannot skip an event, whatever its size.
+    let mut service = WatchServiceClient::new(channel).max_decoding_message_size(usize::MAX);
+    let mut responses = service.watch(call).await?.into_inner();
     let created = next_response(&mut responses).await?;
     Ok(Response::new((requests, created, responses)))
 }
