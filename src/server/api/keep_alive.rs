@@ -32,7 +32,10 @@ pub async fn serve(
 ) -> StreamReply<LeaseKeepAliveResponse> {
     let mut authorization = services
         .gate
-        .admit(&KEEP_ALIVE_STREAM, &LeaseKeepAliveRequest::default(), &mut call)
+        .admit(
+            KEEP_ALIVE_STREAM.with(&LeaseKeepAliveRequest::default()),
+            &mut call,
+        )
         .await?;
     let (responses, receiver) = mpsc::channel(1);
     // In a task: the connection does not poll the stream of a client that stops reading, and a lease cannot

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nezha_api::codec::AnyMessage;
 use nezha_api::transfer_time;
 use nezha_store::system::auth::Caller;
-use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::Request;
@@ -100,7 +100,7 @@ pub struct CallContext {
 
 impl CallContext {
     /// Reads the metadata of `request` and takes its permit.
-    pub fn of<T: Message>(request: &Request<T>) -> Self {
+    pub fn of(request: &Request<AnyMessage>) -> Self {
         let mut call = Self::of_stream(request);
         call.permit = request
             .extensions()
@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     /// Returns `request` as the router passes it on.
-    fn arrive(mut request: Request<()>, at: Instant, origin: Origin) -> Request<()> {
+    fn arrive(mut request: Request<()>, at: Instant, origin: Origin) -> Request<AnyMessage> {
         let (is_etcd, account) = (false, Account::internal());
         request.extensions_mut().insert(Arrival {
             at,
@@ -314,7 +314,7 @@ mod tests {
             is_etcd,
             account,
         });
-        request
+        request.map(AnyMessage::new)
     }
 
     fn call(pairs: &[(&'static str, &'static str)]) -> CallContext {

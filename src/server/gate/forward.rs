@@ -4,11 +4,11 @@ use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::{Buf, Bytes};
 use futures::future::OptionFuture;
 use nezha_api::client::Dialer;
-use nezha_api::codec::SizedCodec;
+use nezha_api::codec::{AnyCodec, AnyMessage, Decode};
 use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
-use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tonic::client::Grpc;
@@ -16,9 +16,10 @@ use tonic::codegen::http::{self, uri::PathAndQuery};
 use tonic::{Code, Request, Response, Status};
 use tower::util::MapResponse;
 
+use super::any_method::AnyMethod;
 use super::call_context::{CUT_OFF, CallContext, LEADER_REVISION, Origin, REQUEST_BYTES};
 use super::leader_connection::{LARGE_MESSAGE_BYTES, LeaderConnection};
-use super::methods::{Access, ETCD_CLUSTER_SERVICE, Method};
+use super::methods::{Access, ETCD_CLUSTER_SERVICE};
 use super::read_point::LEADER_WAIT;
 use super::write_stream;
 use crate::node_state::NodeState;
@@ -51,26 +52,23 @@ impl Forwarder {
         }
     }
 
-    /// Sends a unary call to the peer port of `leader`.
+    /// Sends a unary call to the peer port of `leader`, and decodes the response with `decode`.
     ///
     /// Errors: from the leader, unchanged. NOT_LEADER (proposed=false) if the leader is unreachable or
     /// stopping, or if the connection broke or the leader changed during a read. TIMED_OUT if a read timed
     /// out. OUTCOME_UNKNOWN if the connection broke or the deadline expired after a write may have been sent.
-    pub async fn forward<Q, A>(
+    pub async fn forward(
         &self,
         leader: &LeaderHint,
-        method: &Method<Q>,
-        message: Q,
+        method: &dyn AnyMethod,
+        message: AnyMessage,
         call: &CallContext,
-    ) -> Reply<A>
-    where
-        Q: Message + 'static,
-        A: Message + Default + 'static,
-    {
-        let access = (method.access)(&message);
+        decode: Decode,
+    ) -> Reply<AnyMessage> {
+        let (access, bytes) = (method.access(message.as_any()), message.encoded_len());
         let slots = async {
             // Small calls, such as the renewals of leases, do not wait for the bytes of large ones.
-            let bytes = Some(message.encoded_len()).filter(|bytes| *bytes > LARGE_MESSAGE_BYTES);
+            let bytes = Some(bytes).filter(|bytes| *bytes > LARGE_MESSAGE_BYTES);
             let bytes = bytes.map(|bytes| FORWARDED_WINDOW_BYTES.min(bytes as u32));
             let window =
                 OptionFuture::from(bytes.map(|bytes| call.account.forwarded_bytes.acquire_many(bytes)));
@@ -87,13 +85,12 @@ impl Forwarder {
             .leader_peer_addr
             .as_deref()
             .filter(|_| info.leader.as_ref() == Some(leader));
-        let bytes = message.encoded_len();
-        let is_shared = bytes <= write_stream::MESSAGE_BYTES_MAX && (method.shares_stream)(&message);
+        let is_shared = bytes <= write_stream::MESSAGE_BYTES_MAX && method.shares_stream(message.as_any());
         let attempt = Attempt {
             forwarder: self,
             leader,
             addr: addr.ok_or_else(|| self.node.not_leader())?,
-            path: method.row.path(call.is_etcd),
+            path: method.row().path(call.is_etcd),
             call,
         };
         let (mut request, slot) = (call.forwarded(message), PermitSlot::default());
@@ -103,7 +100,7 @@ impl Forwarder {
         let sending = async {
             if is_shared
                 && let Ok(_bytes) = call.account.shared_stream_bytes.try_acquire_many(bytes as u32)
-                && let Some(response) = attempt.send_shared::<A>(&request, &slot).await?
+                && let Some(response) = attempt.send_shared(&request, &slot).await?
             {
                 return Ok(response);
             }
@@ -111,15 +108,16 @@ impl Forwarder {
             Box::pin(attempt.send_alone(request, access, slot.clone())).await
         };
         let sent = Instant::now();
-        let mut response = self.wait_response(leader, access, call, sending).await?;
+        let response = self.wait_response(leader, access, call, sending).await?;
         self.node.log_slow_forward(call.arrived, sent, &leader.endpoint);
+        let mut header = Vec::new();
         if call.is_etcd {
-            // In etcd, the header (always field 1) names the member that the client has called. Merging keeps
-            // the revision.
-            let mut header = Vec::new();
+            // In etcd, the header (always field 1) names the member that the client has called. Protobuf
+            // merges a second header into the first, which keeps the revision.
             prost::encoding::message::encode(1, &self.node.etcd_header(0), &mut header);
-            response.merge(&header[..]).expect("each response has a header");
         }
+        let response = decode(&mut response.chain(&header[..]));
+        let response = response.map_err(|status| self.client_error(leader, access, status))?;
         if access == Access::LeaderWrite && attempt.path.starts_with(ETCD_CLUSTER_SERVICE) {
             // etcdctl 3.4 prints the variables of a new member from the local list of this member. The wait
             // fails if the change has removed this member or the leader.
@@ -129,13 +127,13 @@ impl Forwarder {
         Ok(Admitted(response, slot.take()))
     }
 
-    async fn wait_response<A>(
+    async fn wait_response(
         &self,
         leader: &LeaderHint,
         access: Access,
         call: &CallContext,
-        sending: impl Future<Output = Result<Response<A>, Status>>,
-    ) -> Result<A, Status> {
+        sending: impl Future<Output = Result<Response<Bytes>, Status>>,
+    ) -> Result<Bytes, Status> {
         let response = tokio::select! {
             biased;
             response = timeout_at(call.deadline, sending) => response,
@@ -195,11 +193,11 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     /// Sends the call on the shared stream. Returns `None` if it has changed nothing and must be sent alone.
-    async fn send_shared<A: Message + Default>(
+    async fn send_shared(
         &self,
-        request: &Request<impl Message>,
+        request: &Request<AnyMessage>,
         slot: &PermitSlot,
-    ) -> Result<Option<Response<A>>, Status> {
+    ) -> Result<Option<Response<Bytes>>, Status> {
         let stream = self
             .forwarder
             .connection
@@ -234,16 +232,12 @@ impl Attempt<'_> {
     }
 
     /// Sends the call on its own HTTP/2 stream. `slot` receives the permit of a large response.
-    async fn send_alone<Q, A>(
+    async fn send_alone(
         &self,
-        mut request: Request<Q>,
+        mut request: Request<AnyMessage>,
         access: Access,
         slot: PermitSlot,
-    ) -> Result<Response<A>, Status>
-    where
-        Q: Message + 'static,
-        A: Message + Default + 'static,
-    {
+    ) -> Result<Response<Bytes>, Status> {
         let (Forwarder { node, connection }, call) = (self.forwarder, self.call);
         let channel = connection.channel(self.leader.id, self.addr, request.get_ref().encoded_len())?;
         node.raft.identity().sign(request.metadata_mut(), self.leader.id);
@@ -267,7 +261,8 @@ impl Attempt<'_> {
             .await
             .map_err(|error| Status::from_error(error.into()))?;
         let path = PathAndQuery::from_static(self.path);
-        let response = grpc.unary(request, path, SizedCodec::<Q, A>::default()).await;
+        let codec = AnyCodec(|message| Ok(message.copy_to_bytes(message.remaining())));
+        let response = grpc.unary(request, path, codec).await;
         response.map_err(|status| {
             let has_responded = has_responded.load(Ordering::Relaxed);
             // After the headers, the leader reports a cut-off with the reset ENHANCE_YOUR_CALM.

@@ -5,6 +5,7 @@
 //! pipeline, the messages of watch and keep-alive streams, and the calls that locks and health checks make.
 //! The status page passes it as the calls whose data it shows.
 
+pub mod any_method;
 pub mod auth;
 pub mod call_context;
 pub mod forward;
@@ -16,10 +17,12 @@ pub mod read_point;
 pub mod refusal;
 pub mod write_stream;
 
-use std::fmt::Debug;
 use std::sync::Arc;
 
+use futures::TryFutureExt;
+use futures::future::BoxFuture;
 use nezha_api::client::Dialer;
+use nezha_api::codec::{AnyMessage, Decode};
 use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
 use prost::Message;
 use tokio::time::Instant;
@@ -27,7 +30,8 @@ use tonic::Status;
 
 use crate::metrics::PROPOSALS_FAILED;
 use crate::node_state::NodeState;
-use crate::server::memory::Reply;
+use crate::server::memory::{Admitted, Reply};
+use any_method::{AnyMethod, AnyRequest, RequestMessage};
 use auth::{Authorization, Authorizer};
 use call_context::CallContext;
 use forward::Forwarder;
@@ -64,22 +68,21 @@ impl Gate {
     /// and again with each message.
     ///
     /// Errors: from [`Gate::route`] and [`Authorizer::authorize`].
-    pub async fn admit<Q: Debug>(
+    pub async fn admit(
         &self,
-        method: &Method<Q>,
-        request: &Q,
+        request: AnyRequest<'_>,
         call: &mut CallContext,
     ) -> Result<Authorization, Status> {
-        self.route(method, request, call)?;
-        self.authorizer.authorize(method, request, call).await
+        self.route(request, call)?;
+        self.authorizer.authorize(request, call).await
     }
 
     /// Decides whether a call may run now, and on which member. Does not wait, and checks no permission.
     ///
     /// Errors: STOPPING; NOT_READY; NO_LEADER; TIMED_OUT; NOT_LEADER if the call may not be forwarded.
-    pub fn route<Q>(&self, method: &Method<Q>, request: &Q, call: &CallContext) -> Result<Route, Status> {
+    pub fn route(&self, request: AnyRequest<'_>, call: &CallContext) -> Result<Route, Status> {
         let node = &self.node;
-        match (method.access)(request) {
+        match request.access() {
             Access::Always => {}
             Access::Local => {
                 node.check_not_stopping()?;
@@ -120,19 +123,37 @@ impl Gate {
     pub async fn serve<Q, A, F>(
         &self,
         method: &Method<Q>,
-        mut message: Q,
-        mut call: CallContext,
-        handler: impl Fn(Q, CallContext) -> F,
+        message: Q,
+        call: CallContext,
+        handler: impl Fn(Q, CallContext) -> F + Send + Sync,
     ) -> Reply<A>
     where
-        Q: Message + Debug + Clone + 'static,
-        A: Message + Default + 'static,
-        F: Future<Output = Reply<A>>,
+        Q: RequestMessage,
+        A: Message + Default + Clone + 'static,
+        F: Future<Output = Reply<A>> + Send,
     {
+        let handler = |message: AnyMessage, call| erase_reply(handler(message.downcast(), call));
+        let (message, decode) = (AnyMessage::new(message), AnyMessage::decode::<A>);
+        let Admitted(response, permit) = self.serve_any(method, message, call, &handler, decode).await?;
+        Ok(Admitted(response.downcast(), permit))
+    }
+
+    /// Like [`Gate::serve`], for messages of any type. `decode` decodes the response of the leader.
+    pub async fn serve_any<'a>(
+        &self,
+        method: &dyn AnyMethod,
+        mut message: AnyMessage,
+        mut call: CallContext,
+        handler: &(dyn Fn(AnyMessage, CallContext) -> ReplyFuture<'a> + Sync),
+        decode: Decode,
+    ) -> Reply<AnyMessage> {
         let started = Instant::now();
-        let mut authorization = self.authorizer.authorize(method, &message, &mut call).await?;
+        let mut authorization = self
+            .authorizer
+            .authorize(AnyRequest::new(method, &message), &mut call)
+            .await?;
         loop {
-            let route = self.route(method, &message, &call);
+            let route = self.route(AnyRequest::new(method, &message), &call);
             // Other calls keep no copy, so that the handler can free a large value early.
             let may_repeat = call.waits_for_leader() || !matches!(route, Ok(Route::Local));
             let copy = may_repeat.then(|| (message.clone(), call.clone()));
@@ -140,7 +161,7 @@ impl Gate {
                 Ok(Route::Local) => handler(message, call).await,
                 Ok(Route::Forward(leader)) => {
                     // Boxed, so that the future of a local call stays small.
-                    Box::pin(self.forwarder.forward(&leader, method, message, &call)).await
+                    Box::pin(self.forwarder.forward(&leader, method, message, &call, decode)).await
                 }
                 Err(status) => Err(status),
             };
@@ -149,13 +170,23 @@ impl Gate {
             };
             (message, call) = copy;
             if !self.node.wait_for_leader(&call, started).await {
-                if call.may_forward() && (method.access)(&message) == Access::LeaderWrite {
+                if call.may_forward() && method.access(message.as_any()) == Access::LeaderWrite {
                     PROPOSALS_FAILED.inc();
                 }
                 return authorization.finish(result);
             }
         }
     }
+}
+
+/// The future of a handler with any type of response.
+pub type ReplyFuture<'a> = BoxFuture<'a, Reply<AnyMessage>>;
+
+/// Erases the types of a handler's future and of its response.
+pub fn erase_reply<'a, A: Message + 'static>(
+    reply: impl Future<Output = Reply<A>> + Send + 'a,
+) -> ReplyFuture<'a> {
+    Box::pin(reply.map_ok(|Admitted(response, permit)| Admitted(AnyMessage::new(response), permit)))
 }
 
 fn lacks_leader(status: &Status) -> bool {

@@ -6,8 +6,8 @@
 
 use bytes::{BufMut, Bytes};
 use http_body_util::{BodyExt, Full};
+use nezha_api::codec::AnyMessage;
 use nezha_api::peer::{ForwardedCall, ForwardedResponse, Header};
-use prost::Message;
 use tonic::body::Body;
 use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{self, HeaderMap, HeaderName, HeaderValue, Uri, Version};
@@ -27,12 +27,12 @@ pub(super) const MESSAGE_BYTES_MAX: usize = 32 << 10;
 pub(super) type WriteStream = CallStream<ForwardedCall, ForwardedResponse>;
 
 /// Encodes a call of the method `path`.
-pub(super) fn encode_call(path: &'static str, request: &Request<impl Message>) -> ForwardedCall {
+pub(super) fn encode_call(path: &'static str, request: &Request<AnyMessage>) -> ForwardedCall {
     let len = request.get_ref().encoded_len();
     let mut body = Vec::with_capacity(PREFIX_BYTES + len);
     body.put_u8(0);
     body.put_u32(len as u32);
-    request.get_ref().encode_raw(&mut body);
+    request.get_ref().encode(&mut body);
     ForwardedCall {
         path: path.into(),
         headers: encode_headers(request.metadata().as_ref()),
@@ -63,10 +63,9 @@ pub async fn encode_response(response: http::Response<Body>) -> (ForwardedRespon
     (encoded, head.extensions)
 }
 
-/// Decodes a response that is not too large. Errors: from the leader, with its metadata.
-pub(super) fn decode_response<A: Message + Default>(
-    response: ForwardedResponse,
-) -> Result<Response<A>, Status> {
+/// Returns the encoded message of a response that is not too large. Errors: from the leader, with its
+/// metadata.
+pub(super) fn decode_response(response: ForwardedResponse) -> Result<Response<Bytes>, Status> {
     let headers = decode_headers(response.headers)?;
     if let Some(status) = Status::from_header_map(&headers) {
         return Err(status);
@@ -75,9 +74,10 @@ pub(super) fn decode_response<A: Message + Default>(
         .body
         .get(PREFIX_BYTES..)
         .ok_or_else(|| malformed("no message"))?;
+    // A copy, so that a slow client does not keep the buffer of the stream in memory.
     let (metadata, message) = (
         MetadataMap::from_headers(headers),
-        A::decode(message).map_err(malformed)?,
+        Bytes::copy_from_slice(message),
     );
     Ok(Response::from_parts(metadata, message, Extensions::new()))
 }

@@ -12,7 +12,6 @@
 mod gets;
 mod responses;
 
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,9 +31,10 @@ use super::Services;
 use super::kv::{delete_response, put_response, validate};
 use crate::metrics::calls::CallMetrics;
 use crate::server::gate::Route;
+use crate::server::gate::any_method::AnyRequest;
 use crate::server::gate::auth::Authorization;
 use crate::server::gate::call_context::CallContext;
-use crate::server::gate::methods::{DELETE, GET, Method, PIPELINE, PUT};
+use crate::server::gate::methods::{DELETE, GET, PIPELINE, PUT};
 use crate::server::gate::refusal::refusal_status;
 use crate::server::memory::admission::PermitSlot;
 use crate::server::memory::response_writer::grpc_body;
@@ -56,7 +56,7 @@ pub fn serve(
     call: CallContext,
     permits: PermitSlot,
 ) -> Result<Body, Status> {
-    services.gate.route(&PIPELINE, &(), &call)?;
+    services.gate.route(PIPELINE.with(&()), &call)?;
     let (responses, stream) =
         responses::channel(services.kv.clone(), call.account.charge(Purpose::Buffer, 0));
     let reader = Reader {
@@ -106,7 +106,7 @@ impl Reader {
         // The call is copied, so that each operation verifies the token again. Without a valid user, the
         // stream stays open and each operation receives the error.
         let authorizer = &self.services.gate.authorizer;
-        let mut authorization = authorizer.try_authorize(&PIPELINE, &(), &mut self.call.clone());
+        let mut authorization = authorizer.try_authorize(PIPELINE.with(&()), &mut self.call.clone());
         // Polled only after it has woken this task, and not for each operation.
         let mut revoked = FuturesUnordered::from_iter(authorization.as_mut().map(Authorization::revoked));
         while let Ok(slot) = self.slots.clone().acquire_owned().await {
@@ -129,9 +129,9 @@ impl Reader {
         let mut call = self.call.operation(timeout, self.permits.take());
         call.account.add(Count::Operations, 1);
         let (path, authorization) = match &request.operation {
-            Some(Operation::Put(put)) => self.try_admit(&PUT, put, &mut call),
-            Some(Operation::Delete(delete)) => self.try_admit(&DELETE, delete, &mut call),
-            Some(Operation::Get(get)) if get.revision == 0 => self.try_admit(&GET, get, &mut call),
+            Some(Operation::Put(put)) => self.try_admit(PUT.with(put), &mut call),
+            Some(Operation::Delete(delete)) => self.try_admit(DELETE.with(delete), &mut call),
+            Some(Operation::Get(get)) if get.revision == 0 => self.try_admit(GET.with(get), &mut call),
             Some(Operation::Get(_)) => (GET.row.paths[0], None),
             None => ("", None),
         };
@@ -168,16 +168,15 @@ impl Reader {
     }
 
     /// Returns the path of an operation, and its authorization if it can run on this member without a wait.
-    fn try_admit<Q: Debug>(
+    fn try_admit(
         &self,
-        method: &Method<Q>,
-        request: &Q,
+        request: AnyRequest<'_>,
         call: &mut CallContext,
     ) -> (&'static str, Option<Authorization>) {
         let gate = &self.services.gate;
-        let is_local = matches!(gate.route(method, request, call), Ok(Route::Local));
-        let authorization = is_local.then(|| gate.authorizer.try_authorize(method, request, call));
-        (method.row.paths[0], authorization.flatten())
+        let is_local = matches!(gate.route(request, call), Ok(Route::Local));
+        let authorization = is_local.then(|| gate.authorizer.try_authorize(request, call));
+        (request.method.row().paths[0], authorization.flatten())
     }
 
     /// Proposes a put or a delete. Starts a task only if the write must wait for space.

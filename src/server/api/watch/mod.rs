@@ -68,7 +68,7 @@ impl WatchHandler {
         mut call: CallContext,
     ) -> Result<Body, Status> {
         self.gate
-            .admit(&WATCH, &WatchRequest::default(), &mut call)
+            .admit(WATCH.with(&WatchRequest::default()), &mut call)
             .await?;
         let (watcher, permit) = self.open(&call, 0).await?;
         let (mut writer, body) = ResponseWriter::new(call.account.clone());

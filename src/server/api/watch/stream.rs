@@ -158,7 +158,7 @@ impl<'a> WatchStream<'a> {
     async fn handle(&mut self, request: WatchRequest) -> Result<bool, Status> {
         let admit = async {
             let mut call = self.call.operation(Duration::ZERO, None);
-            self.context.gate.admit(&WATCH, &request, &mut call).await
+            self.context.gate.admit(WATCH.with(&request), &mut call).await
         };
         // Boxed, so that an idle stream stays small.
         let authorization = match Box::pin(admit).await {

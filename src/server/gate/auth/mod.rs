@@ -6,7 +6,6 @@
 mod audit;
 mod tokens;
 
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,8 +16,9 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 
+use super::any_method::AnyRequest;
 use super::call_context::{CallContext, Origin, token_of, token_text};
-use super::methods::{Access, GC_STATUS, Method};
+use super::methods::{Access, GC_STATUS};
 use super::refusal::auth_status;
 use crate::config::AuthOptions;
 use crate::logging::audit::AuditLog;
@@ -80,27 +80,26 @@ impl Authorizer {
     /// refuses a call, and before it allows one that needs the role `root`: apply checks only some of these.
     ///
     /// Errors: USER_REQUIRED, INVALID_TOKEN, PERMISSION_DENIED; those of [`Authorizer::catch_up`].
-    pub async fn authorize<Q: Debug>(
+    pub async fn authorize(
         self: &Arc<Self>,
-        method: &Method<Q>,
-        request: &Q,
+        request: AnyRequest<'_>,
         call: &mut CallContext,
     ) -> Result<Authorization, Status> {
-        if let Some(authorization) = self.try_authorize(method, request, call) {
+        if let Some(authorization) = self.try_authorize(request, call) {
             return Ok(authorization);
         }
         // Boxed, so that the future of other calls stays small.
         let caught_up = Box::pin(async {
             // Records a refusal even if the client cancels the call during the wait.
-            let mut attempt = self.prepare(method, request, call);
+            let mut attempt = self.prepare(request, call);
             attempt.refusal = attempt.check().err();
-            attempt.start_record(method, request, call);
+            attempt.start_record(request, call);
             let caught_up = self.catch_up(call).await;
             attempt.record = None;
             caught_up
         })
         .await;
-        let mut authorization = self.prepare(method, request, call);
+        let mut authorization = self.prepare(request, call);
         let checked = authorization.check();
         // A new member lacks the users until it has caught up. GC_STATUS shows why it lags.
         let is_state_unknown = self.started_empty
@@ -109,8 +108,8 @@ impl Authorizer {
             && self.node.leader_info().leader.is_some()
             && authorization.needs_root()
             && !authorization.is_leader_write
-            && !std::ptr::eq(&method.row, &GC_STATUS.row);
-        authorization.start_record(method, request, call);
+            && !std::ptr::eq(request.method.row(), &GC_STATUS.row);
+        authorization.start_record(request, call);
         authorization.refusal = checked.err();
         match (checked, caught_up) {
             (Err(AuthError::PermissionDenied), Err(status)) => Err(status),
@@ -121,13 +120,12 @@ impl Authorizer {
     }
 
     /// Like [`Authorizer::authorize`], but returns `None` instead of waiting or refusing.
-    pub fn try_authorize<Q: Debug>(
+    pub fn try_authorize(
         self: &Arc<Self>,
-        method: &Method<Q>,
-        request: &Q,
+        request: AnyRequest<'_>,
         call: &mut CallContext,
     ) -> Option<Authorization> {
-        let mut authorization = self.prepare(method, request, call);
+        let mut authorization = self.prepare(request, call);
         let is_newer =
             |(caller, _): (Caller, _)| caller.login_revision > self.auth().state().settings.revision;
         if authorization.needs_root() && !(self.node.is_ready() && self.auth().state().users.is_empty())
@@ -136,7 +134,7 @@ impl Authorizer {
             return None;
         }
         authorization.check().ok()?;
-        authorization.start_record(method, request, call);
+        authorization.start_record(request, call);
         Some(authorization)
     }
 
@@ -149,12 +147,7 @@ impl Authorizer {
     }
 
     /// Identifies the caller, and returns an authorization that is not checked yet.
-    fn prepare<Q>(
-        self: &Arc<Self>,
-        method: &Method<Q>,
-        request: &Q,
-        call: &mut CallContext,
-    ) -> Authorization {
+    fn prepare(self: &Arc<Self>, request: AnyRequest<'_>, call: &mut CallContext) -> Authorization {
         if let Some(token) = call.token() {
             let caller = self.tokens.verify(&self.auth().state().settings, token);
             call.caller = caller.unwrap_or(Caller::INVALID);
@@ -170,9 +163,9 @@ impl Authorizer {
             authorizer: self.clone(),
             account: call.account.clone(),
             caller: call.caller,
-            needs: (method.needs)(request),
+            needs: request.method.needs(request.message),
             revocations: 0,
-            is_leader_write: (method.access)(request) == Access::LeaderWrite,
+            is_leader_write: request.access() == Access::LeaderWrite,
             refusal: None,
             record: None,
         }
@@ -245,11 +238,11 @@ impl Authorization {
         result
     }
 
-    fn start_record<Q: Debug>(&mut self, method: &Method<Q>, request: &Q, call: &CallContext) {
+    fn start_record(&mut self, request: AnyRequest<'_>, call: &CallContext) {
         if self.authorizer.audit_log.is_some() && call.origin == Origin::Client {
             let user = self.authorizer.auth().state().name(self.caller).cloned();
             let is_due = self.is_leader_write && self.authorizer.audits_writes;
-            let (path, user) = (method.row.path(call.is_etcd), user.unwrap_or_default());
+            let (path, user) = (request.method.row().path(call.is_etcd), user.unwrap_or_default());
             self.record = Some(Box::new(AuditRecord::new(
                 path,
                 (
@@ -260,7 +253,7 @@ impl Authorization {
                         self.caller.user_id
                     },
                 ),
-                request,
+                request.method.debug(request.message),
                 &self.needs,
                 is_due,
             )));

@@ -81,7 +81,8 @@ impl Viewers {
         }
         self.log_in(&mut call).await?;
         let gate = &self.services.gate;
-        gate.admit(&STATUS, &StatusRequest::default(), &mut call).await?;
+        gate.admit(STATUS.with(&StatusRequest::default()), &mut call)
+            .await?;
         // The audit log must not record refusals of sections that the viewer has not asked for.
         let allowed = self.permissions(call.caller, prefix)?;
         let wants_prefix = allowed.sees_prefix || !prefix.is_empty();

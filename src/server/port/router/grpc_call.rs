@@ -4,11 +4,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{Stream, TryFutureExt, TryStreamExt, stream};
+use futures::{FutureExt, Stream, TryFutureExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::BodyExt;
 use nezha_api::chunks::{COPIED_BYTES_MAX, EncodeChunks, encode_stream};
-use nezha_api::codec::SizedCodec;
+use nezha_api::codec::{AnyCodec, AnyMessage, Decode, SizedCodec};
 use nezha_api::{MESSAGE_BYTES_MAX, errors};
 use parking_lot::Mutex;
 use prost::Message;
@@ -27,6 +27,7 @@ use super::expensive_call;
 use crate::metrics::calls::CallMetrics;
 use crate::server::api::pipeline;
 use crate::server::api::txn::TxnReply;
+use crate::server::gate::any_method::RequestMessage;
 use crate::server::gate::call_context::{
     Arrival, CallContext, ENCODING, Origin, admission_deadline, is_etcd,
 };
@@ -49,6 +50,8 @@ const STREAM_MESSAGE_BYTES_MAX: u64 = 1 << 10;
 const COMPRESSED_BYTES_MAX: u64 = 256 << 10;
 
 pub(super) type ResponseFuture = BoxFuture<Response<Body>, Infallible>;
+type UnaryHandler =
+    Box<dyn FnOnce(AnyMessage, CallContext) -> BoxFuture<tonic::Response<AnyMessage>, Status> + Send>;
 
 /// A body that tonic does not encode, in the extensions of a response with an empty message.
 #[derive(Clone)]
@@ -122,19 +125,27 @@ impl GrpcCall {
     /// Serves a unary method with `handler`.
     pub(super) fn unary<Q, R, F>(
         self,
-        handler: impl FnOnce(Q, CallContext) -> F + Clone + Send + 'static,
+        handler: impl FnOnce(Q, CallContext) -> F + Send + 'static,
     ) -> ResponseFuture
     where
-        Q: Message + Default + 'static,
+        Q: RequestMessage,
         R: UnaryResponse<Message: Message + 'static>,
-        F: Future<Output = Result<R, Status>> + Send,
+        F: Future<Output = Result<R, Status>> + Send + 'static,
     {
-        let service = service_fn(move |request: tonic::Request<Q>| {
-            let (call, handler) = (CallContext::of(&request), handler.clone());
-            let message = request.into_inner();
-            async move { handler(message, call).await.map(R::into_response) }
+        let erase = |response: R| response.into_response().map(AnyMessage::new);
+        let handler =
+            move |request: AnyMessage, call| handler(request.downcast(), call).map_ok(erase).boxed();
+        self.unary_any(AnyMessage::decode::<Q>, Box::new(handler))
+    }
+
+    /// Like [`GrpcCall::unary`], for messages of any type. `decode` decodes the request.
+    pub(super) fn unary_any(self, decode: Decode, handler: UnaryHandler) -> ResponseFuture {
+        let mut handler = Some(handler);
+        let service = service_fn(move |request: tonic::Request<AnyMessage>| {
+            let (call, handler) = (CallContext::of(&request), handler.take());
+            handler.expect("a unary call has one request")(request.into_inner(), call)
         });
-        let mut grpc = self.codec();
+        let mut grpc = self.grpc(AnyCodec(decode));
         self.serve(|request| Box::pin(async move { Ok(grpc.unary(service, request).await) }))
     }
 
@@ -153,7 +164,7 @@ impl GrpcCall {
             let call = CallContext::of_stream(&request);
             handler(request.into_inner(), call).map_ok(tonic::Response::new)
         });
-        let mut grpc = self.codec();
+        let mut grpc = self.grpc(SizedCodec::default());
         self.serve(|request| Box::pin(async move { Ok(grpc.streaming(service, request).await) }))
     }
 
@@ -199,13 +210,9 @@ impl GrpcCall {
 
     /// Returns the decoder of the request and the encoder of the response. Only the etcd API supports
     /// compression.
-    fn codec<Q, A>(&self) -> Grpc<SizedCodec<A, Q>>
-    where
-        Q: Message + Default + 'static,
-        A: Message + 'static,
-    {
+    fn grpc<C: Codec>(&self, codec: C) -> Grpc<C> {
         let bytes_max = usize::try_from(self.limit.message_bytes_max).unwrap_or(usize::MAX);
-        let grpc = Grpc::new(SizedCodec::default()).max_decoding_message_size(bytes_max);
+        let grpc = Grpc::new(codec).max_decoding_message_size(bytes_max);
         if is_etcd(self.request.uri().path()) {
             return grpc.accept_compressed(Gzip).send_compressed(Gzip);
         }

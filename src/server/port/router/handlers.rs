@@ -1,11 +1,11 @@
 //! Connects each method of `gate/methods.rs` to its handler.
 
 use std::collections::HashMap;
-use std::fmt::Debug;
 use std::sync::Arc;
 
 use futures::{StreamExt, TryFutureExt, stream};
 use http_body_util::{BodyExt, StreamBody};
+use nezha_api::codec::{AnyMessage, Decode};
 use nezha_api::etcd::{
     AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, TxnRequest, TxnResponse,
 };
@@ -24,10 +24,11 @@ use crate::server::api::keep_alive;
 use crate::server::api::lock::LockCall;
 use crate::server::api::pipeline;
 use crate::server::api::txn::{TxnReply, admit_list_bytes, admit_lists};
-use crate::server::gate::Gate;
+use crate::server::gate::any_method::{AnyMethod, RequestMessage};
 use crate::server::gate::auth::Authorization;
 use crate::server::gate::call_context::{CallContext, Origin};
 use crate::server::gate::methods::{self, Access, Method, Row};
+use crate::server::gate::{Gate, ReplyFuture, erase_reply};
 use crate::server::memory::admission::{BodyKind, MessageLimit};
 use crate::server::memory::response_writer::trailers;
 use crate::server::memory::{Purpose, Reply};
@@ -54,11 +55,8 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
     // The gate runs these methods on this member, or forwards them.
     macro_rules! unary {
         ($($method:ident => $service:ident.$handler:ident,)*) => {$(
-            all.add(&methods::$method, |services, call| {
-                call.unary(|request, call| async move {
-                    let handler = |request, call| services.$service.$handler(request, call);
-                    services.gate.serve(&methods::$method, request, call, handler).await
-                })
+            all.add_unary(&methods::$method, |services, request, call| async move {
+                services.$service.$handler(request, call).await
             });
         )*};
     }
@@ -225,6 +223,28 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
     all.handlers
 }
 
+type Serve = Box<dyn Fn(Arc<Services>, GrpcCall) -> ResponseFuture + Send + Sync>;
+type AnyHandler = dyn Fn(Arc<Services>, AnyMessage, CallContext) -> ReplyFuture<'static> + Send + Sync;
+
+/// The part of [`Registry::add_unary`] that is compiled once. `decode` decodes the response of the leader.
+fn serve_unary(method: &'static dyn AnyMethod, handler: Arc<AnyHandler>, decode: Decode) -> Serve {
+    Box::new(move |services, call| {
+        let handler = handler.clone();
+        let serve = move |request, call| async move {
+            let handler = |request, call| handler(services.clone(), request, call);
+            let reply = services
+                .gate
+                .serve_any(method, request, call, &handler, decode)
+                .await;
+            reply.map(UnaryResponse::into_response)
+        };
+        call.unary_any(
+            method.decoder(),
+            Box::new(|request, call| Box::pin(serve(request, call))),
+        )
+    })
+}
+
 /// Collects the handlers.
 struct Registry {
     services: Arc<Services>,
@@ -233,17 +253,38 @@ struct Registry {
 
 impl Registry {
     /// Adds a handler that calls the gate itself.
-    fn add<Q: Default>(
+    fn add<Q: RequestMessage>(
         &mut self,
         method: &'static Method<Q>,
         serve: impl Fn(Arc<Services>, GrpcCall) -> ResponseFuture + Send + Sync + 'static,
     ) {
-        let (services, row) = (self.services.clone(), &method.row);
+        self.insert(&method.row, (method.access)(&Q::default()), Box::new(serve));
+    }
+
+    /// Adds a unary method that the gate runs on this member with `handler`, or forwards.
+    fn add_unary<Q, A, F>(
+        &mut self,
+        method: &'static Method<Q>,
+        handler: fn(Arc<Services>, Q, CallContext) -> F,
+    ) where
+        Q: RequestMessage,
+        A: prost::Message + Default + 'static,
+        F: Future<Output = Reply<A>> + Send + 'static,
+    {
+        let handler = move |services, request: AnyMessage, call| {
+            erase_reply(handler(services, request.downcast(), call))
+        };
+        let serve = serve_unary(method, Arc::new(handler), AnyMessage::decode::<A>);
+        self.insert(&method.row, (method.access)(&Q::default()), serve);
+    }
+
+    fn insert(&mut self, row: &'static Row, access: Access, serve: Serve) {
+        let services = self.services.clone();
         let limit = request_limit(row.size, services.kv.value_bytes_max());
         let handler = Arc::new(Handler {
             row,
             limit,
-            is_endless: limit.kind == BodyKind::Stream || (method.access)(&Q::default()) == Access::Watch,
+            is_endless: limit.kind == BodyKind::Stream || access == Access::Watch,
             serve: Box::new(move |call| serve(services.clone(), call)),
         });
         self.handlers
@@ -253,13 +294,13 @@ impl Registry {
     /// Adds a unary method of locks or elections.
     fn add_lock<Q, A, F>(&mut self, method: &'static Method<Q>, handler: fn(LockCall, Q) -> F)
     where
-        Q: prost::Message + Debug + Default + 'static,
+        Q: RequestMessage,
         A: prost::Message + 'static,
         F: Future<Output = Reply<A>> + Send + 'static,
     {
         self.add(method, move |services, call| {
             call.unary(move |request, mut call| async move {
-                let mut authorization = services.gate.admit(method, &request, &mut call).await?;
+                let mut authorization = services.gate.admit(method.with(&request), &mut call).await?;
                 let waits = (method.access)(&request) == Access::Watch;
                 tokio::select! {
                     biased;
@@ -272,14 +313,14 @@ impl Registry {
 }
 
 /// Serves a read on this member. A streamed response ends if the caller loses its permission.
-async fn read<Q: Debug, A, F: Future<Output = Result<TxnReply<A>, Status>>>(
+async fn read<Q: RequestMessage, A, F: Future<Output = Result<TxnReply<A>, Status>>>(
     gate: &Gate,
     method: &Method<Q>,
     request: Q,
     mut call: CallContext,
     handler: impl FnOnce(Q, CallContext) -> F,
 ) -> Result<TxnReply<A>, Status> {
-    let (mut authorization, is_etcd) = (gate.admit(method, &request, &mut call).await?, call.is_etcd);
+    let (mut authorization, is_etcd) = (gate.admit(method.with(&request), &mut call).await?, call.is_etcd);
     Ok(match authorization.finish(handler(request, call).await)? {
         TxnReply::Streamed(body) => TxnReply::Streamed(until_revoked(body, authorization, is_etcd)),
         whole => whole,
@@ -383,7 +424,7 @@ async fn serve_standard(
 ) -> Result<Response<Body>, Status> {
     let (parts, body) = request.into_parts();
     let call = CallContext::of_stream(&tonic::Request::from_http(Request::from_parts(parts.clone(), ())));
-    services.gate.route(&methods::STANDARD, &(), &call)?;
+    services.gate.route(methods::STANDARD.with(&()), &call)?;
     let permit = if parts.uri.path().starts_with("/grpc.reflection.") {
         let permit = call
             .account
