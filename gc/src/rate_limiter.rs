@@ -3,29 +3,30 @@
 use std::time::{Duration, Instant};
 
 /// No rate limit.
-pub(crate) const UNBOUNDED: u64 = u64::MAX;
+pub const UNBOUNDED: u64 = u64::MAX;
 
 /// Idle time that may be used for a burst.
 const BURST: Duration = Duration::from_millis(50);
 
 /// Spreads bytes evenly over time. Never blocks: the caller waits until [`RateLimiter::available_at`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RateLimiter {
+pub struct RateLimiter {
     available_at: Instant,
 }
 
 impl RateLimiter {
-    pub(crate) fn new(now: Instant) -> RateLimiter {
+    /// Creates a limiter that allows bytes from `now` on.
+    pub fn new(now: Instant) -> RateLimiter {
         RateLimiter { available_at: now }
     }
 
     /// Returns when the next bytes may be consumed; it may be in the past.
-    pub(crate) fn available_at(&self) -> Instant {
+    pub fn available_at(&self) -> Instant {
         self.available_at
     }
 
     /// Consumes `bytes` at `rate` bytes per second; [`UNBOUNDED`] for no limit.
-    pub(crate) fn consume(&mut self, now: Instant, bytes: u64, rate: u64) {
+    pub fn consume(&mut self, now: Instant, bytes: u64, rate: u64) {
         if rate == UNBOUNDED {
             self.available_at = now;
             return;

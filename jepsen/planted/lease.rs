@@ -1,4 +1,4 @@
-//! `lease-local-clock`, a part of `src/tasks/lease_expiry/`.
+//! `lease-local-clock`, a part of `src/server/tasks/lease_expiry/`.
 
 use tokio::time::Instant;
 

@@ -1,4 +1,4 @@
-//! `remove-restarting-member`, a part of `src/tasks/auto_membership/mod.rs`.
+//! `remove-restarting-member`, a part of `src/server/tasks/auto_membership/mod.rs`.
 
 use super::{AutoMembership, MemberInfo};
 

@@ -5,7 +5,7 @@ use nezha_vlog::Command;
 use openraft::errors::ClientWriteError;
 
 use super::{CallbackResponder, RaftHandle, WriteError, write_result};
-use crate::raft::bugs::written_at;
+use crate::bugs::written_at;
 
 impl RaftHandle {
     /// Proposes a write, and reports it as applied with the next revision if its entry was discarded.

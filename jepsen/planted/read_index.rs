@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::{QUEUE, Raft, ReadError, RoundResult, Rounds, Waiter};
-use crate::raft::types::TypeConfig;
+use crate::types::TypeConfig;
 
 /// `stale-read-deposed`: read index without confirmation by a quorum. `None` if this node is not the leader,
 /// or has not committed an entry in its term; then the normal path is used.

@@ -151,7 +151,7 @@ fn main() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     if program.ends_with("etcd") {
-        nezha::flush_and_exit(nezha::run_as_etcd(VERSION, parts));
+        nezha_store::exit_process(nezha::run_as_etcd(VERSION, parts));
     }
     let cli = Cli::parse();
     let code = match cli.command {
@@ -169,7 +169,7 @@ fn main() {
         Some(KvdCommand::FillSecrets(options)) => exit_code(nezha::fill_secrets(&options)),
     };
     // Do not return from main: threads that still run must not delay the exit, and no destructor may write.
-    nezha::flush_and_exit(code);
+    nezha_store::exit_process(code);
 }
 
 fn parts(config: &Config) -> NodeParts {

@@ -17,8 +17,8 @@ use nezha_vlog::{Entry, Payload};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::config::RestoreOptions;
-use crate::raft::{MemberAddrs, NodeId, OfflineStore, decode_entries};
+use nezha_raft::{MemberAddrs, NodeId, OfflineStore, decode_entries};
+use nezha_server::config::RestoreOptions;
 
 /// Interval of reports about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);

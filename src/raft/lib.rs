@@ -1,24 +1,34 @@
 //! Implements the storage, network and state machine of openraft, one trait per file. The interface for the
-//! server is [`RaftHandle`]. No other module uses openraft. `OPENRAFT.md` lists what openraft requires.
+//! server is [`RaftHandle`]. No other crate uses openraft. `OPENRAFT.md` lists what openraft requires.
 //!
 //! Path of a write: [`RaftHandle::propose`] -> openraft -> `log::storage` (append: sets log index and
 //! checksum, makes the entry readable, and queues it for the log-writer thread) -> `network` (in parallel) ->
 //! `log::reader` (keys and value locations, once they are durable on this node) -> `state_machine` ->
 //! callback of the caller.
+#![forbid(unsafe_code)]
+
+#[macro_use(planted)]
+extern crate nezha_vlog;
 
 mod clock;
 mod drop_on_blocking;
 mod handle;
 mod leader_contact;
 mod log;
+pub mod metrics;
 mod network;
 mod settings;
 mod snapshot;
 mod state_machine;
 mod types;
 
+#[cfg(all(test, debug_assertions))]
+mod planted_bugs_test;
 #[cfg(test)]
 mod raft_test;
+#[cfg(test)]
+#[path = "../store/tests/seeds.rs"]
+mod test_seeds;
 
 pub use handle::status::{MemberDisk, MemberInfo, RaftStatus};
 pub use handle::{Purgeable, RaftHandle};
@@ -29,8 +39,9 @@ pub use network::{EXIT_REFUSED, PeerIdentity, PeerServer, call_stream};
 pub use openraft::ServerState;
 pub use settings::RaftSettings;
 pub use snapshot::ChunkWriter;
+pub use state_machine::Applier;
 pub use types::codec::{decode_entries, encode_entries};
 pub use types::errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
-pub use types::{MemberAddrs, NodeId};
+pub use types::{MemberAddrs, NodeId, addr_problem};
 
 planted!(mod "../../jepsen/planted/raft.rs");

@@ -33,7 +33,19 @@ use super::snapshot::SnapshotData;
 use super::state_machine::{FlushPolicy, StateMachine};
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use crate::test_seeds::{PrintSeedOnPanic, seeds};
-use crate::watch::Hub;
+
+/// Without watches.
+impl crate::Applier for Store {
+    fn apply(
+        &self,
+        entries: Vec<nezha_vlog::Entry>,
+        context: nezha_store::ApplyContext<'_>,
+    ) -> Result<Vec<nezha_store::ApplyResult>, nezha_store::index::IndexError> {
+        Store::apply(self, entries, &context)
+    }
+
+    fn publish_snapshot(&self) {}
+}
 use nezha_store::data_dir::DataDir;
 use nezha_store::index::MapEngine;
 use nezha_store::{Store, StoreOptions};
@@ -85,8 +97,7 @@ impl MemberAddrs {
         };
         let inline = store.options().inline_value_max;
         let log = LogStore::new(store.log().clone(), durable, inline, Some(store.clone()));
-        let hub = Arc::new(Hub::new(store.clone(), 0));
-        let machine = StateMachine::new(store.clone(), hub, FlushPolicy::default(), log.stages());
+        let machine = StateMachine::new(store.clone(), store.clone(), FlushPolicy::default(), log.stages());
         (
             MemberAddrs {
                 fs,

@@ -18,8 +18,6 @@ pub struct RaftSettings {
     pub message_bytes_max: usize,
     /// Rate limit of all outgoing snapshots together, in bytes per second. Default 0: unlimited.
     pub snapshot_bytes_per_second: u64,
-    /// Memory for the recent events of watches, in bytes. Default 0.
-    pub watch_cache_bytes: u64,
     /// Limit with which the leader switches the history on before a write, in bytes. Default 0: it stays off.
     pub history_bytes_max: u64,
 }
@@ -32,7 +30,6 @@ impl Default for RaftSettings {
             flush: FlushPolicy::default(),
             message_bytes_max: 80 << 20,
             snapshot_bytes_per_second: 0,
-            watch_cache_bytes: 0,
             history_bytes_max: 0,
         }
     }

@@ -22,7 +22,6 @@ use super::types::codec::{
 use super::types::errors::stop_unsupported;
 use super::types::{LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::metrics::APPLY_SECONDS;
-use crate::watch::Hub;
 use nezha_store::index::IndexError;
 use nezha_store::{ApplyContext, ApplyResult, Store};
 
@@ -56,10 +55,23 @@ impl Default for FlushPolicy {
     }
 }
 
+/// Applies entries to the store, and publishes their changes to watches. Its calls do not overlap.
+pub trait Applier: Send + Sync {
+    /// Calls [`Store::apply`], and publishes the changes. Blocking.
+    fn apply(
+        &self,
+        entries: Vec<nezha_vlog::Entry>,
+        context: ApplyContext<'_>,
+    ) -> Result<Vec<ApplyResult>, IndexError>;
+
+    /// Publishes the revisions of an installed snapshot.
+    fn publish_snapshot(&self);
+}
+
 /// State machine of openraft, which makes one call at a time.
 pub struct StateMachine {
     store: Arc<Store>,
-    watch_hub: Arc<Hub>,
+    applier: Arc<dyn Applier>,
     policy: FlushPolicy,
     flushing: Arc<AtomicBool>,
     /// Whether openraft has started, and has read its initial state.
@@ -73,13 +85,13 @@ impl StateMachine {
     /// [`LogStore::stages`]: super::log::storage::LogStore::stages
     pub fn new(
         store: Arc<Store>,
-        watch_hub: Arc<Hub>,
+        applier: Arc<dyn Applier>,
         policy: FlushPolicy,
         stages: Arc<WriteStages>,
     ) -> Self {
         Self {
             store,
-            watch_hub,
+            applier,
             policy,
             flushing: Arc::new(AtomicBool::new(false)),
             is_started: Arc::default(),
@@ -210,16 +222,16 @@ async fn apply_batch(machine: &StateMachine, batch: Vec<Item>) -> io::Result<()>
 
 /// Applies a batch. Waits for disk space first if the index might have to write files.
 async fn apply_with_space(
-    StateMachine { store, watch_hub, .. }: &StateMachine,
+    StateMachine { store, applier, .. }: &StateMachine,
     mut entries: Vec<nezha_vlog::Entry>,
     responds: Arc<HashSet<u64>>,
 ) -> io::Result<Vec<ApplyResult>> {
     let mut wait = SpaceRetry::new(store, "apply");
     loop {
-        let (applier, watch_hub, responds) = (store.clone(), watch_hub.clone(), responds.clone());
+        let (checked, applier, responds) = (store.clone(), applier.clone(), responds.clone());
         let applied = store
             .executor()
-            .spawn_blocking(move || match applier.index().check_space() {
+            .spawn_blocking(move || match checked.index().check_space() {
                 Ok(()) => {
                     let _timer = APPLY_SECONDS.start_timer();
                     let context = ApplyContext {
@@ -227,7 +239,7 @@ async fn apply_with_space(
                         responds: &|index| responds.contains(&index),
                         on_changes: None,
                     };
-                    Ok(watch_hub.apply(entries, context))
+                    Ok(applier.apply(entries, context))
                 }
                 Err(error) => Err((entries, error)),
             });
@@ -295,7 +307,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let at = meta.last_log_id;
         let install = move || store.install(&staged);
         retry_until_space(&self.store, "install snapshot", install).await?;
-        self.watch_hub.publish_snapshot();
+        self.applier.publish_snapshot();
         let switch_ms = started.elapsed().as_secs_f64() * 1000.0;
         let store = self.store.clone();
         self.store.executor().spawn_detached(move || {
@@ -327,7 +339,7 @@ mod tests {
     use nezha_vlog::{RecordRef, SegmentId, ValueRef};
 
     use super::*;
-    use crate::raft::types::Entry;
+    use crate::types::Entry;
 
     fn item(index: u64, value_len: usize) -> Item {
         let record = RecordRef {

@@ -1,4 +1,5 @@
-//! The servers of the client port and of the peer port. A call passes these folders:
+//! The servers of the client port and of the peer port, and the background tasks of a member. A call passes
+//! these folders:
 //!
 //! 1. `port` accepts the connection, speaks TLS and HTTP, and routes each call to its handler.
 //! 2. `http` serves what is not gRPC: metrics, probes, the status page, and the JSON gateway, which
@@ -6,21 +7,39 @@
 //! 3. `gate` admits the call, and decides which member runs it.
 //! 4. `memory` counts the memory that each connection holds, and shares it fairly.
 //! 5. `api` has the handlers.
+#![forbid(unsafe_code)]
+
+#[macro_use(planted)]
+extern crate nezha_vlog;
 
 mod api;
+pub mod config;
 mod gate;
 mod http;
+pub mod logging;
+pub mod membership;
 mod memory;
+pub mod metrics;
+mod node_state;
+pub mod platform;
 mod port;
+mod space;
+pub mod tasks;
+#[cfg(test)]
+#[path = "../store/tests/seeds.rs"]
+mod test_seeds;
+mod watch;
 
 pub use api::Services;
 pub use api::etcd::VERSION as ETCD_VERSION;
 pub use gate::methods::{Ports, ROWS};
 pub use http::ui::StatusPage;
-pub use memory::Accountant;
-pub use memory::SCAN_THREADS_MAX;
-pub use port::connection::PortService;
+pub use memory::{Accountant, SCAN_THREADS_MAX};
+pub use node_state::NodeState;
+pub use port::connection::port_service;
 pub use port::limits::{METRICS_PORT, port_limits, raise_open_files_limit};
 pub use port::listener::PortServer;
 pub use port::peer_port::{DirContents, PeerPort};
 pub use port::router::{AddresseeCheck, PeerRouter, Router};
+pub use space::WriteController;
+pub use watch::Hub;

@@ -1,21 +1,26 @@
 //! Runs blocking work on threads, or on the one thread of a simulation.
 
+use std::any::Any;
 use std::fmt;
 use std::io;
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
-use futures::FutureExt;
-use futures::future::{BoxFuture, Either};
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
+/// Runs before [`exit_process`] ends the process. The server sets it, to write its queued log lines.
+pub static BEFORE_EXIT: OnceLock<fn()> = OnceLock::new();
+
 /// Blocking work.
 pub type Work = Box<dyn FnOnce() + Send>;
+type AnyOutput = Box<dyn Any + Send>;
 
 /// Blocking work that returned no result: it panicked, or the runtime stopped.
 #[derive(Debug, Error)]
@@ -77,22 +82,25 @@ impl Executor {
         T: Send + 'static,
         W: FnOnce() -> T + Send + 'static,
     {
-        let started = match &self.0 {
-            None => Either::Left(tokio::task::spawn_blocking(work)),
-            Some(simulated) => {
-                let (done, result) = oneshot::channel();
-                simulated.spawn_blocking(Box::new(move || {
-                    let _ = done.send(work());
-                }));
-                Either::Right(result)
-            }
+        let done = self.spawn_any(Box::new(|| Box::new(work())));
+        done.map(|result| Ok(*result?.downcast().expect("the work has returned this type")))
+    }
+
+    /// Not generic, because tokio compiles much code for each type of task.
+    fn spawn_any(
+        &self,
+        work: Box<dyn FnOnce() -> AnyOutput + Send>,
+    ) -> BoxFuture<'static, Result<AnyOutput, JoinError>> {
+        let Some(simulated) = &self.0 else {
+            return tokio::task::spawn_blocking(work)
+                .map_err(|error| JoinError(error.to_string()))
+                .boxed();
         };
-        async move {
-            match started {
-                Either::Left(thread) => thread.await.map_err(|error| JoinError(error.to_string())),
-                Either::Right(result) => result.await.map_err(|error| JoinError(error.to_string())),
-            }
-        }
+        let (done, result) = oneshot::channel();
+        simulated.spawn_blocking(Box::new(move || {
+            let _ = done.send(work());
+        }));
+        result.map_err(|error| JoinError(error.to_string())).boxed()
     }
 
     /// Runs `work` on a blocking thread of the runtime. It may call [`Executor::block_on`].
@@ -182,8 +190,7 @@ impl Executor {
         since_1970.map_or(0, |time| time.as_millis() as u64)
     }
 
-    /// Ends the process immediately, without running destructors. In a simulation, returns and ends the node
-    /// soon.
+    /// Calls [`exit_process`]. In a simulation, returns and ends the node soon.
     pub fn exit(&self, code: i32) {
         match &self.0 {
             None => exit_process(code),
@@ -192,10 +199,12 @@ impl Executor {
     }
 }
 
-/// Ends the process with `_exit`, which runs no destructors or exit handlers. Does not flush stdout.
+/// Runs [`BEFORE_EXIT`], and ends the process with `_exit`, which runs no destructors or exit handlers. Does
+/// not flush stdout.
 ///
 /// `std::process::exit` would destroy RocksDB's static objects, and so crash the threads that still use them.
 pub fn exit_process(code: i32) -> ! {
+    BEFORE_EXIT.get().inspect(|run| run());
     signal_hook::low_level::exit(code)
 }
 

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs the Rust compiler with the instrumentation that libFuzzer needs. run.sh uses it only for the crates of
-# this workspace, so cargo reuses the dependencies of the dev profile. Their generic code, such as the JSON
+# this workspace, so cargo reuses the dependencies of the tests. Their generic code, such as the JSON
 # parser, is compiled as part of our crates and is instrumented too.
 set -euo pipefail
 

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use nezha_jepsen::cluster::loopback::{claim_subnet, loopback_host};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -28,9 +29,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn start(number: u32, choice: &str) -> Cluster {
-        let process = std::process::id();
-        let host = |node| format!("127.{}.{}.{}", 220 + number, process % 251, node + 1);
+    fn start(choice: &str) -> Cluster {
+        let subnet = claim_subnet();
+        let host = |node| loopback_host(subnet, node);
         let mut cluster = Cluster {
             dir: tempfile::tempdir().unwrap(),
             hosts: (0..NODES).map(host).collect(),
@@ -130,8 +131,8 @@ fn kvctl() -> PathBuf {
     path
 }
 
-fn serves_and_survives(number: u32, choice: &str, version: &str) {
-    let mut cluster = Cluster::start(number, choice);
+fn serves_and_survives(choice: &str, version: &str) {
+    let mut cluster = Cluster::start(choice);
     let status = cluster.wait_ready();
     let members = status["members"].as_array().unwrap();
     assert_eq!(members.len(), NODES);
@@ -157,14 +158,10 @@ fn serves_and_survives(number: u32, choice: &str, version: &str) {
 
 #[test]
 fn store_with_wal_survives_kills() {
-    serves_and_survives(
-        0,
-        "--system original --settings tuned",
-        " baseline original tuned",
-    );
+    serves_and_survives("--system original --settings tuned", " baseline original tuned");
 }
 
 #[test]
 fn store_without_wal_survives_kills() {
-    serves_and_survives(1, "--system pasv --settings paper", " baseline pasv paper");
+    serves_and_survives("--system pasv --settings paper", " baseline pasv paper");
 }

@@ -4,7 +4,7 @@
 //! store. `NEZHA_SEED=n` runs a single seed.
 //!
 //! Results for different limits (seed 1;
-//! `cargo test --release -p nezha-gc metrics -- --ignored --nocapture`). A data set of S output segments is
+//! `cargo test --workspace --lib metrics -- --ignored --nocapture`). A data set of S output segments is
 //! loaded with unique keys in random order, then overwritten 5 times, uniform / zipfian. Gc may copy 3 bytes
 //! per written byte, and twice as many when it has priority. "written" is the write amplification: log and
 //! copies of gc per logical byte. "space" is the size of the files per live byte. "slowed" is the number of

@@ -11,6 +11,7 @@ pub mod command;
 pub mod disk;
 mod faults;
 mod leftovers;
+pub mod loopback;
 pub mod membership;
 pub mod net;
 pub mod process;

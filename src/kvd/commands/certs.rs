@@ -8,7 +8,7 @@ use clap::Args;
 use nezha_api::outln;
 use nezha_transport::{ADMIN_NAME, Authority, MEMBER_NAME, is_host, member_options};
 
-use crate::config::name_problem;
+use nezha_server::config::name_problem;
 
 /// Options of `kvd certs`.
 #[derive(Debug, Args)]

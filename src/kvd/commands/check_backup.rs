@@ -12,9 +12,9 @@ use nezha_store::data_dir::DataDir;
 use nezha_store::{StoreError, export_with_hash};
 use tokio::runtime::Handle;
 
-use crate::membership::restore::{BackupReader, RestoreError};
 use crate::node::exit;
-use crate::raft::OfflineStore;
+use crate::restore::{BackupReader, RestoreError};
+use nezha_raft::OfflineStore;
 
 /// Options of `kvd check-backup`.
 #[derive(Debug, Args)]

@@ -6,11 +6,11 @@ use std::io;
 
 use thiserror::Error;
 
-use crate::membership::bootstrap::BootstrapError;
-use crate::membership::kubernetes::KubernetesError;
-use crate::membership::restore::RestoreError;
-use crate::raft::{AdminError, StartError};
+use crate::restore::RestoreError;
 use nezha_backup::BackupError;
+use nezha_raft::{AdminError, StartError};
+use nezha_server::membership::bootstrap::BootstrapError;
+use nezha_server::membership::kubernetes::KubernetesError;
 use nezha_store::data_dir::DataDirError;
 use nezha_store::index::IndexError;
 use nezha_store::{StoreError, caused_by_no_space};
@@ -22,12 +22,12 @@ pub const USAGE: i32 = 2;
 /// Disk full.
 pub const NO_SPACE: i32 = 10;
 /// A write or sync of the log failed. Entries that were not synced are not acknowledged.
-pub const LOG_FAILED: i32 = crate::raft::EXIT_LOG_FAILED;
+pub const LOG_FAILED: i32 = nezha_raft::EXIT_LOG_FAILED;
 /// Corrupt data, an unknown format, or an unsupported feature level.
-pub const DATA_REFUSED: i32 = crate::raft::EXIT_DATA_REFUSED;
+pub const DATA_REFUSED: i32 = nezha_raft::EXIT_DATA_REFUSED;
 /// The data directory belongs to another node or cluster, was wiped, or is an older copy; or this member was
 /// removed.
-pub const WRONG_DIRECTORY: i32 = crate::raft::EXIT_REFUSED;
+pub const WRONG_DIRECTORY: i32 = nezha_raft::EXIT_REFUSED;
 /// Another process uses the data directory.
 pub const LOCKED: i32 = 14;
 /// A port is in use.
@@ -35,7 +35,7 @@ pub const PORT_IN_USE: i32 = 15;
 
 /// The leader's log contradicts an entry that this member has committed: other members have lost acknowledged
 /// writes.
-pub const LOG_CONFLICT: i32 = crate::raft::EXIT_CONFLICT;
+pub const LOG_CONFLICT: i32 = nezha_raft::EXIT_CONFLICT;
 
 /// Error that prevents a node from starting, or stops it.
 #[derive(Debug, Error)]

@@ -20,24 +20,23 @@ use nezha_api::client::Dialer;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::config::Config;
-use crate::logging::{self, audit::AuditLog};
-use crate::membership::bootstrap;
-use crate::membership::bootstrap::BootstrapError;
-use crate::membership::bootstrap::announce::Announcer;
-use crate::membership::bootstrap::{NewNode, auto_join};
-use crate::membership::cluster_size::ClusterSize;
-use crate::metrics::{PEER_RECEIVED_BYTES, PEER_SENT_BYTES};
-use crate::node_state::NodeState;
-use crate::platform::Platform;
-use crate::raft::{PeerIdentity, PeerServer, RaftHandle};
-use crate::server;
-use crate::server::Services;
-use crate::server::{Accountant, AddresseeCheck, DirContents, PeerPort, PeerRouter, PortServer, Router};
-use crate::space::WriteController;
-use crate::tasks::Tasks;
-use crate::tasks::certificate_expiry::Certificates;
-use crate::tasks::gc::GcWorker;
+use nezha_raft::{PeerIdentity, PeerServer, RaftHandle};
+use nezha_server::config::Config;
+use nezha_server::logging::{self, audit::AuditLog};
+use nezha_server::membership::bootstrap;
+use nezha_server::membership::bootstrap::BootstrapError;
+use nezha_server::membership::bootstrap::announce::Announcer;
+use nezha_server::membership::bootstrap::{NewNode, auto_join};
+use nezha_server::membership::cluster_size::ClusterSize;
+use nezha_server::metrics::{PEER_RECEIVED_BYTES, PEER_SENT_BYTES};
+use nezha_server::platform::Platform;
+use nezha_server::tasks::Tasks;
+use nezha_server::tasks::certificate_expiry::Certificates;
+use nezha_server::tasks::gc::GcWorker;
+use nezha_server::{
+    Accountant, AddresseeCheck, DirContents, Hub, NodeState, PeerPort, PeerRouter, PortServer, Router,
+    Services, WriteController, port_service,
+};
 use nezha_store::Store;
 use nezha_store::data_dir::{DataDir, Identity};
 use nezha_store::index::{INDEX_CORRUPTION, NO_SPACE_LEFT};
@@ -77,7 +76,7 @@ pub fn run(config: Config, parts: NodeParts) -> Result<(), NodeError> {
         .enable_all()
         .thread_name("kvd")
         // Each open scan occupies a thread, and must not delay apply and reads.
-        .max_blocking_threads(server::SCAN_THREADS_MAX + BLOCKING_THREADS_SPARE)
+        .max_blocking_threads(nezha_server::SCAN_THREADS_MAX + BLOCKING_THREADS_SPARE)
         .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build()
         .map_err(|source| NodeError::System {
@@ -108,7 +107,7 @@ async fn serve(config: Config, parts: NodeParts, mut stop: StopRequests) -> Resu
             tokio::spawn(async move {
                 stop.recv().await;
                 tracing::warn!("second signal, ending immediately");
-                logging::flush_and_exit(exit::OTHER);
+                nezha_store::exit_process(exit::OTHER);
             });
             reporter.abort();
             let ended = match ended {
@@ -215,8 +214,9 @@ impl Node {
             contents,
         );
         let certificates = Certificates::new(client_tls.clone(), peer_tls.clone());
-        let open_files = server::raise_open_files_limit();
-        let (mut client_limits, peer_limits) = server::port_limits(open_files, config.client_memory_bytes);
+        let open_files = nezha_server::raise_open_files_limit();
+        let (mut client_limits, peer_limits) =
+            nezha_server::port_limits(open_files, config.client_memory_bytes);
         if let Some(streams) = config.etcd.streams_max {
             client_limits.streams_max = streams.min(client_limits.streams_max);
         }
@@ -227,7 +227,7 @@ impl Node {
             tls: client_tls,
             ignores_certificate_names: config.etcd.ignores_certificate_names,
             accountant: accountant.clone(),
-            service: client_router,
+            service: port_service(client_router),
         };
         let clients = open_port(client_listeners, client_server);
         let mut metrics = Vec::new();
@@ -235,11 +235,11 @@ impl Node {
             let tls = tls::of_metrics(&config);
             let listener = listen(&net, std::slice::from_ref(url), &tls).await?;
             let server = PortServer {
-                limits: server::METRICS_PORT,
+                limits: nezha_server::METRICS_PORT,
                 ignores_certificate_names: false,
                 tls: tls::acceptor(&tls, &config.advertise_client)?,
                 accountant: new_accountant(OTHER_PORT_BYTES),
-                service: router.http(),
+                service: port_service(router.http()),
             };
             metrics.push(open_port(listener, server));
         }
@@ -249,7 +249,7 @@ impl Node {
             tls: peer_tls,
             ignores_certificate_names: false,
             accountant: new_accountant(OTHER_PORT_BYTES),
-            service: AddresseeCheck::new(peer_router, &config.name, addressee.clone()),
+            service: port_service(AddresseeCheck::new(peer_router, &config.name, addressee.clone())),
         };
         let members = open_port(peer_listeners, peer_server);
         tracing::info!(
@@ -303,8 +303,16 @@ impl Node {
         let announcer = Announcer::new(net.dialer.clone(), peer_identity, &config);
         announcer.announce(&others, needed).await?;
         let settings = raft_settings(&config, MESSAGE_BYTES_MAX);
-        let raft =
-            RaftHandle::start(&settings, store.clone(), writer, &peer_server, net.dialer.clone()).await?;
+        let hub = Arc::new(Hub::new(store.clone(), config.watch_cache_bytes));
+        let raft = RaftHandle::start(
+            &settings,
+            store.clone(),
+            hub.clone(),
+            writer,
+            &peer_server,
+            net.dialer.clone(),
+        )
+        .await?;
         create_cluster(&net.dialer, &config, &identity, &raft).await?;
         let write_controller = Arc::new(WriteController::new(
             disk_reserve_bytes,
@@ -316,7 +324,7 @@ impl Node {
         if !store.executor().is_simulated() {
             raft.pass_on_corrupt_reads();
         }
-        let state = Arc::new(NodeState::new(&config, &identity, raft, store));
+        let state = Arc::new(NodeState::new(&config, &identity, raft, store, hub));
         let tasks = Tasks::new(&config, &state, gc, certificates, size, net.dialer.clone());
         let services = Services::new(
             &config,
@@ -330,7 +338,7 @@ impl Node {
         let services = Arc::new(services);
         // The page samples the real time, and metrics that all nodes of a simulation share.
         let page = (!state.store.executor().is_simulated())
-            .then(|| server::StatusPage::start(&config, &services, net.dialer.clone()));
+            .then(|| nezha_server::StatusPage::start(&config, &services, net.dialer.clone()));
         tasks.start(&config, &state, net.dialer, services.own_hash());
         router.open(&services, page);
         // The node ends if one of these two ends.

@@ -12,13 +12,13 @@ use nezha_vlog::fs::{DiskSpace, Fs};
 
 use super::replacement::replaced_identity;
 use super::{NodeParts, systemd};
-use crate::config::{Bootstrap, Config, GcMode, MIB};
-use crate::membership::bootstrap;
-use crate::membership::bootstrap::{BootstrapError, auto_join};
-use crate::membership::restore::restore;
 use crate::node::exit::NodeError;
-use crate::raft::{OfflineStore, RaftSettings};
-use crate::tasks::gc;
+use crate::restore::restore;
+use nezha_raft::{OfflineStore, RaftSettings};
+use nezha_server::config::{Bootstrap, Config, GcMode, MIB};
+use nezha_server::membership::bootstrap;
+use nezha_server::membership::bootstrap::{BootstrapError, auto_join};
+use nezha_server::tasks::gc;
 use nezha_store::Executor;
 use nezha_store::data_dir::{DataDir, DataDirError, Identity, has_etcd_data};
 use nezha_store::{Store, StoreOptions};
@@ -222,7 +222,6 @@ pub(super) fn raft_settings(config: &Config, message_bytes_max: usize) -> RaftSe
         election_ms: millis(config.election_timeout),
         message_bytes_max,
         snapshot_bytes_per_second: config.snapshot_bytes_per_second,
-        watch_cache_bytes: config.watch_cache_bytes,
         history_bytes_max: config.history.limit(0),
         ..RaftSettings::default()
     }
@@ -254,7 +253,7 @@ mod tests {
     use nezha_vlog::fs::OsFs;
 
     use super::*;
-    use crate::config::Options;
+    use nezha_server::config::Options;
 
     #[test]
     fn free_space_is_checked_on_the_file_system_of_the_future_directory() {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use nezha_vlog::fs::{Fs, OsFs};
 
-use crate::platform::Platform;
+use nezha_server::platform::Platform;
 use nezha_store::StoreOptions;
 use nezha_store::index::{Engine, RocksEngine, RocksOptions};
 

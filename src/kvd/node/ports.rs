@@ -8,9 +8,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::exit::NodeError;
-use crate::config::{Config, PortAddr, PortTls, TlsMode};
-use crate::platform::{Listener, Transport};
-use crate::server::{PortServer, PortService};
+use nezha_server::PortServer;
+use nezha_server::config::{Config, PortAddr, PortTls, TlsMode};
+use nezha_server::platform::{Listener, Transport};
 
 /// Maximum time for connections to close when the node stops.
 const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -93,8 +93,8 @@ pub fn list(addrs: &[PortAddr]) -> String {
 }
 
 /// Runs `server` in the background until the port is closed.
-pub fn open_port<S: PortService>(listeners: Listeners, server: PortServer<S>) -> Port {
+pub fn open_port(listeners: Listeners, server: PortServer) -> Port {
     let (stop, stopped) = watch::channel(false);
-    let serving = tokio::spawn(server.serve(listeners, stopped));
+    let serving = server.spawn(listeners, stopped);
     Port { serving, stop }
 }

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use super::exit::NodeError;
 use super::signals;
-use crate::logging;
-use crate::membership::bootstrap::BootstrapError;
-use crate::raft::StartError;
+use nezha_raft::StartError;
+use nezha_server::logging;
+use nezha_server::membership::bootstrap::BootstrapError;
 use nezha_store::StoreError;
 use nezha_store::data_dir::{DataDirError, Identity};
 

@@ -3,10 +3,10 @@
 use std::fmt::Display;
 
 use super::{exit, replacement, signals, systemd};
-use crate::config::{Config, EtcdCommand, LogFormat, Options};
-use crate::logging;
 use crate::node::{self, NodeParts};
-use crate::server::ETCD_VERSION;
+use nezha_server::ETCD_VERSION;
+use nezha_server::config::{Config, EtcdCommand, LogFormat, Options};
+use nezha_server::logging;
 
 /// Runs a node with the configuration from `options`, environment and file. Returns the exit code, with which
 /// the caller must end the process immediately.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use sd_notify::NotifyState::{self, Ready, Status, Stopping};
 use tokio::time::{Instant, sleep};
 
-use crate::node_state::NodeState;
+use nezha_server::NodeState;
 
 /// Time without a leader after which the start is complete.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);

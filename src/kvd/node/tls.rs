@@ -5,7 +5,7 @@ use nezha_transport::{
     AcceptorOptions, AllowedNames, ConnectorOptions, TlsAcceptor, TlsConnector, TlsError, self_signed,
 };
 
-use crate::config::{Config, PortTls};
+use nezha_server::config::{Config, PortTls};
 
 /// Returns the acceptor of a port with the address `advertised`; `None` without TLS.
 pub fn acceptor(tls: &PortTls, advertised: &str) -> Result<Option<TlsAcceptor>, TlsError> {

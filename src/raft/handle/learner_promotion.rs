@@ -6,8 +6,8 @@ use openraft::ChangeMembers;
 
 use super::RaftHandle;
 use super::status::{MemberInfo, RaftStatus};
-use crate::raft::types::NodeId;
-use crate::raft::types::errors::AdminError;
+use crate::types::NodeId;
+use crate::types::errors::AdminError;
 
 /// Maximum lag of a learner that is promoted, in log entries.
 const PROMOTE_LAG_MAX: u64 = 1000;

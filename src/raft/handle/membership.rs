@@ -11,9 +11,9 @@ use openraft::{ChangeMembers, ServerState};
 
 use super::RaftHandle;
 use super::status::{MemberInfo, RaftStatus};
-use crate::raft::state_machine::was_removed;
-use crate::raft::types::errors::{AdminError, admin_error};
-use crate::raft::types::{MemberAddrs, NodeId};
+use crate::state_machine::was_removed;
+use crate::types::errors::{AdminError, admin_error};
+use crate::types::{MemberAddrs, NodeId};
 
 /// Time for a running change to append its second log entry.
 const JOINT_CONFIG_GRACE: Duration = Duration::from_secs(1);

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use nezha_api::client::Dialer;
 use nezha_vlog::{Command, Writer};
 use openraft::errors::ClientWriteError;
@@ -39,7 +40,7 @@ use super::state_machine::{Raft, StateMachine};
 use super::types::errors::{AdminError, ReadError, StartError, WriteError, leader_of};
 use super::types::responder::CallbackResponder;
 use super::types::{MemberAddrs, NodeId, TypeConfig};
-use crate::watch::Hub;
+use crate::Applier;
 use nezha_store::index::{INDEX_CORRUPTION, feature_level};
 use nezha_store::txn::Refusal;
 use nezha_store::{ApplyResult, Store, command};
@@ -72,7 +73,6 @@ pub struct RaftHandle {
     pub(super) network: NetworkFactory,
     pub(super) contact: LeaderContact,
     reads: ReadIndex,
-    watch_hub: Arc<Hub>,
     clock: Arc<LogClock>,
     durable_purge: watch::Receiver<Option<u64>>,
     purge_limit: PurgeLimit,
@@ -89,85 +89,85 @@ impl RaftHandle {
     /// Starts the log writer and Raft on an open store.
     ///
     /// Errors: the settings are invalid, Raft rejects the state on disk, or the log is corrupt.
-    pub async fn start(
-        settings: &RaftSettings,
+    pub fn start<'a>(
+        settings: &'a RaftSettings,
         store: Arc<Store>,
+        applier: Arc<dyn Applier>,
         writer: Writer,
-        peers: &PeerServer,
+        peers: &'a PeerServer,
         dialer: Dialer,
-    ) -> Result<Self, StartError> {
-        let identity = peers.identity().clone();
-        let config = Arc::new(settings.to_openraft(identity.cluster_id)?);
-        let writer = LogWriter::spawn(store.log(), writer, store.executor())?;
-        let log = LogStore::new(
-            store.log().clone(),
-            writer.durable(),
-            store.options().inline_value_max,
-            Some(store.clone()),
-        );
-        let (durable_purge, corruption) = (log.durable_purge(), log.corruption());
-        let durable_term = log.durable_term();
-        let catch_up_limiter = log.catch_up_limiter();
-        let watch_hub = Arc::new(Hub::new(store.clone(), settings.watch_cache_bytes));
-        let state_machine = StateMachine::new(
-            store.clone(),
-            watch_hub.clone(),
-            settings.flush.clone(),
-            log.stages(),
-        );
-        let stages = log.stages();
-        let is_started = state_machine.is_started();
-        let transfer_limits = TransferLimits::new(
-            settings.snapshot_bytes_per_second,
-            TransferTimeouts::DEFAULT,
-            catch_up_limiter.clone(),
-        );
-        let purge_limit = PurgeLimit::new(store.log().purged().map_or(0, |id| id.index));
-        let contact = LeaderContact::new(&config);
-        let network = NetworkFactory::new(
-            identity.clone(),
-            settings.message_bytes_max,
-            transfer_limits,
-            dialer,
-            purge_limit.clone(),
-            contact.clone(),
-        );
-        let started = Raft::new(identity.node_id, config, network.clone(), log, state_machine).await;
-        let raft = started.map_err(|error| match corruption.get() {
-            Some(found) => StartError::Corruption(found.to_owned()),
-            None if error.to_string().contains(INDEX_CORRUPTION) => StartError::Corruption(error.to_string()),
-            None => StartError::Raft(error),
-        })?;
-        is_started.store(true, Ordering::Release);
-        contact.attach(raft.metrics());
-        let reads = ReadIndex::spawn(raft.clone(), store.clone(), network.clone(), contact.clone());
-        peers
-            .attach(
-                raft.clone(),
-                store.clone(),
+    ) -> BoxFuture<'a, Result<Self, StartError>> {
+        // Boxed, so that openraft is compiled in this crate, and not in the one that awaits the future.
+        Box::pin(async move {
+            let identity = peers.identity().clone();
+            let config = Arc::new(settings.to_openraft(identity.cluster_id)?);
+            let writer = LogWriter::spawn(store.log(), writer, store.executor())?;
+            let log = LogStore::new(
+                store.log().clone(),
+                writer.durable(),
+                store.options().inline_value_max,
+                Some(store.clone()),
+            );
+            let (durable_purge, corruption) = (log.durable_purge(), log.corruption());
+            let durable_term = log.durable_term();
+            let catch_up_limiter = log.catch_up_limiter();
+            let state_machine =
+                StateMachine::new(store.clone(), applier, settings.flush.clone(), log.stages());
+            let stages = log.stages();
+            let is_started = state_machine.is_started();
+            let transfer_limits = TransferLimits::new(
+                settings.snapshot_bytes_per_second,
+                TransferTimeouts::DEFAULT,
+                catch_up_limiter.clone(),
+            );
+            let purge_limit = PurgeLimit::new(store.log().purged().map_or(0, |id| id.index));
+            let contact = LeaderContact::new(&config);
+            let network = NetworkFactory::new(
+                identity.clone(),
+                settings.message_bytes_max,
+                transfer_limits,
+                dialer,
                 purge_limit.clone(),
-                network.failures().clone(),
                 contact.clone(),
-                reads.clone(),
-            )
-            .map_err(StartError::Twice)?;
-        Ok(Self {
-            raft,
-            store,
-            network,
-            contact,
-            reads,
-            watch_hub,
-            clock: Arc::new(LogClock::new(settings.history_bytes_max)),
-            durable_purge,
-            purge_limit,
-            corruption,
-            durable_term,
-            group_times: writer.times(),
-            stages,
-            oldest_uncommitted: OldestUncommitted::default(),
-            catch_up_limiter,
-            writer: Arc::new(Mutex::new(Some(writer))),
+            );
+            let started = Raft::new(identity.node_id, config, network.clone(), log, state_machine).await;
+            let raft = started.map_err(|error| match corruption.get() {
+                Some(found) => StartError::Corruption(found.to_owned()),
+                None if error.to_string().contains(INDEX_CORRUPTION) => {
+                    StartError::Corruption(error.to_string())
+                }
+                None => StartError::Raft(error),
+            })?;
+            is_started.store(true, Ordering::Release);
+            contact.attach(raft.metrics());
+            let reads = ReadIndex::spawn(raft.clone(), store.clone(), network.clone(), contact.clone());
+            peers
+                .attach(
+                    raft.clone(),
+                    store.clone(),
+                    purge_limit.clone(),
+                    network.failures().clone(),
+                    contact.clone(),
+                    reads.clone(),
+                )
+                .map_err(StartError::Twice)?;
+            Ok(Self {
+                raft,
+                store,
+                network,
+                contact,
+                reads,
+                clock: Arc::new(LogClock::new(settings.history_bytes_max)),
+                durable_purge,
+                purge_limit,
+                corruption,
+                durable_term,
+                group_times: writer.times(),
+                stages,
+                oldest_uncommitted: OldestUncommitted::default(),
+                catch_up_limiter,
+                writer: Arc::new(Mutex::new(Some(writer))),
+            })
         })
     }
 
@@ -187,11 +187,6 @@ impl RaftHandle {
         self.raft.is_initialized().await.map_err(|e| AdminError::Unknown {
             reason: e.to_string(),
         })
-    }
-
-    /// Returns the hub to which apply publishes its changes.
-    pub fn watch_hub(&self) -> &Arc<Hub> {
-        &self.watch_hub
     }
 
     /// Returns the highest durable term, for response headers. It cannot decrease after a crash.
@@ -230,7 +225,6 @@ impl RaftHandle {
             // Boxed, so that the future of other writes stays small.
             Box::pin(self.clock.propose(&self.raft, &self.store)).await;
         }
-        planted!("event-before-commit" => self.watch_hub.publish_early(&command));
         planted!("write-lost-on-transfer" => return self.propose_hiding_loss(command, done).await);
         let responder = CallbackResponder::new(move |result| done(write_result(result)));
         // If Raft has stopped, it drops the responder, which then calls `done`.
@@ -274,7 +268,7 @@ impl RaftHandle {
     }
 
     /// Rate limiter of the log entries and snapshots for lagging members.
-    pub(crate) fn catch_up_limiter(&self) -> &CatchUpLimiter {
+    pub fn catch_up_limiter(&self) -> &CatchUpLimiter {
         &self.catch_up_limiter
     }
 

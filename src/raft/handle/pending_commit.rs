@@ -10,8 +10,8 @@ use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
 
 use super::RaftHandle;
-use crate::raft::log::write_stages::WriteStages;
-use crate::raft::types::TypeConfig;
+use crate::log::write_stages::WriteStages;
+use crate::types::TypeConfig;
 
 /// Time without a response to a heartbeat after which a member counts as absent, and not as slow.
 const ABSENT_AFTER: Duration = Duration::from_secs(3);

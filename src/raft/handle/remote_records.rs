@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::RaftHandle;
-use crate::raft::types::NodeId;
+use crate::types::NodeId;
 use nezha_store::gc::Fetched;
 use nezha_store::index::IndexEntry;
 

@@ -9,10 +9,10 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ServerState};
 
 use super::RaftHandle;
-use crate::raft::network::PeerFailure;
-use crate::raft::network::read_index::wait_applied;
-use crate::raft::types::errors::{AdminError, ReadError};
-use crate::raft::types::{LogId, MemberAddrs, NodeId, TypeConfig};
+use crate::network::PeerFailure;
+use crate::network::read_index::wait_applied;
+use crate::types::errors::{AdminError, ReadError};
+use crate::types::{LogId, MemberAddrs, NodeId, TypeConfig};
 
 /// A member of the cluster.
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use crate::space::rate_limiter::{RateLimiter, UNBOUNDED};
+use nezha_gc::rate_limiter::{RateLimiter, UNBOUNDED};
 
 /// Maximum payload of a replication request in bytes. It allows large groups at the follower, and several
 /// requests fit into the window. A larger entry is sent alone.
@@ -23,7 +23,7 @@ const LAGGING_BYTES_MIN: u64 = 128 << 20;
 
 /// Limit for one lagging member. A clone limits another member at the same rate.
 #[derive(Debug, Clone)]
-pub(crate) struct CatchUpLimiter {
+pub struct CatchUpLimiter {
     /// In bytes per second.
     rate: Arc<AtomicU64>,
     rate_limiter: RateLimiter,
@@ -47,7 +47,7 @@ impl CatchUpLimiter {
     }
 
     /// Sets the limit of each member in bytes per second; [`UNBOUNDED`] for none.
-    pub(crate) fn set_rate(&self, rate: u64) {
+    pub fn set_rate(&self, rate: u64) {
         self.rate.store(rate, Ordering::Relaxed);
     }
 

@@ -6,8 +6,8 @@
 
 use openraft::raft::AppendEntriesRequest;
 
-use crate::raft::types::TypeConfig;
-use crate::raft::types::codec::{log_id_to_vlog, vote_to_vlog};
+use crate::types::TypeConfig;
+use crate::types::codec::{log_id_to_vlog, vote_to_vlog};
 use nezha_store::Store;
 
 /// Exit code if the leader's log contradicts an entry that is committed on this member.
@@ -54,6 +54,6 @@ fn stop(store: &Store, ours: nezha_vlog::LogId, theirs: nezha_vlog::LogId) -> St
          docs/operating/recovery.md"
     );
     tracing::error!("{text}");
-    crate::platform::exit(store.executor(), EXIT_CONFLICT);
+    store.executor().exit(EXIT_CONFLICT);
     text
 }

@@ -12,8 +12,8 @@ use nezha_store::index::{RocksEngine, RocksOptions};
 use nezha_store::{ApplyContext, SnapshotImport, Store, StoreError, StoreOptions, command};
 use nezha_vlog::{Command, Entry, LogId, Payload, Seq, Vote, Writer};
 
-use crate::raft::types::codec::{encode_membership, max_node_id};
-use crate::raft::types::{MemberAddrs, Membership, NodeId};
+use crate::types::codec::{encode_membership, max_node_id};
+use crate::types::{MemberAddrs, Membership, NodeId};
 
 /// The start of 2026, in milliseconds since 1970.
 const EPOCH_MS: u64 = 1_767_225_600_000;

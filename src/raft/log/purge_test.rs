@@ -11,7 +11,7 @@ use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::raft::raft_test::{MemberAddrs, put, run};
+use crate::raft_test::{MemberAddrs, put, run};
 use crate::test_seeds::{PrintSeedOnPanic, seeds};
 
 #[test]

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::catch_up_limiter::{CatchUpLimiter, REPLICATION_BYTES};
 use super::writer::to_io;
-use crate::raft::types::codec::{entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vlog};
-use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
+use crate::types::codec::{entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vlog};
+use crate::types::{Entry, LogId, TypeConfig, Vote};
 use nezha_store::Executor;
 use nezha_store::{Store, StoreError};
 
@@ -125,7 +125,7 @@ impl LogReader {
     ///
     /// Errors: the log writer stopped, or the first entry is missing, because apply must never skip one.
     async fn durable_entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
-        planted!("flush-without-log" => return crate::raft::bugs::undurable_entries(&self.log, range));
+        planted!("flush-without-log" => return crate::bugs::undurable_entries(&self.log, range));
         let first = range.start;
         let seq = self.log.seq_of(range.clone()).map_err(to_io)?;
         let mut durable = self.durable.clone();

@@ -15,10 +15,10 @@ use tokio::sync::{oneshot, watch};
 use super::catch_up_limiter::CatchUpLimiter;
 use super::reader::{FirstCorruption, LogReader};
 use super::writer::to_io;
+use crate::log::write_stages::WriteStages;
 use crate::metrics::PUT_BYTES;
-use crate::raft::log::write_stages::WriteStages;
-use crate::raft::types::codec::{entry_to_vlog, log_id_from_vlog, log_id_to_vlog, vote_to_vlog};
-use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
+use crate::types::codec::{entry_to_vlog, log_id_from_vlog, log_id_to_vlog, vote_to_vlog};
+use crate::types::{Entry, LogId, TypeConfig, Vote};
 use nezha_store::Store;
 
 /// Log storage of openraft.
@@ -139,7 +139,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             stages.durable(last_index, queued);
             callback.io_completed(result.map_err(to_io));
         });
-        planted!("apply-before-commit" => crate::raft::bugs::apply_now(self.guard.as_deref(), &entries)?);
+        planted!("apply-before-commit" => crate::bugs::apply_now(self.guard.as_deref(), &entries)?);
         self.log.append(entries, done).map_err(to_io)?;
         Ok(())
     }

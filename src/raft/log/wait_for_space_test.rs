@@ -9,8 +9,8 @@ use nezha_vlog::fs::CrashFs;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::time::timeout;
 
-use crate::raft::raft_test::{MemberAddrs, log_id, put, run, stage};
-use crate::raft::types::Vote;
+use crate::raft_test::{MemberAddrs, log_id, put, run, stage};
+use crate::types::Vote;
 
 /// Longer than any call that does not wait for space.
 const SHORT_WAIT: Duration = Duration::from_millis(300);

@@ -9,7 +9,7 @@ use std::time::Instant;
 use nezha_vlog::{Error, Log, Seq, Writer};
 use tokio::sync::watch;
 
-use crate::raft::log::write_stages::GroupTimes;
+use crate::log::write_stages::GroupTimes;
 use nezha_store::Executor;
 
 /// Exit code after a failed write or sync of the log (I7).
@@ -94,7 +94,7 @@ impl LogWriter {
 
 fn exit_failed(executor: &Executor, error: &Error) {
     tracing::error!(%error, "writing the log failed, stopping the process");
-    crate::platform::exit(executor, EXIT_LOG_FAILED);
+    executor.exit(EXIT_LOG_FAILED);
 }
 
 /// Converts an error of the log for openraft.

@@ -24,7 +24,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::identity::PeerIdentity;
-use crate::raft::types::NodeId;
+use crate::types::NodeId;
 
 /// The responses of a stream.
 pub type Responses = BoxStream<'static, Result<CallMessage, Status>>;

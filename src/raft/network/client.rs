@@ -28,16 +28,16 @@ use super::identity::PeerIdentity;
 use super::inflights::Inflights;
 use super::read_calls::ReadCalls;
 use super::scoped_stream::scoped;
+use crate::leader_contact::LeaderContact;
+use crate::log::purge_limit::PurgeLimit;
 use crate::metrics::{PEER_ROUND_TRIP_SECONDS, PEER_SEND_FAILURES};
-use crate::raft::leader_contact::LeaderContact;
-use crate::raft::log::purge_limit::PurgeLimit;
-use crate::raft::snapshot::{Snapshot, SnapshotData, SnapshotTransport};
-use crate::raft::snapshot::{SnapshotSender, TransferLimits};
-use crate::raft::types::codec::{
+use crate::snapshot::{Snapshot, SnapshotData, SnapshotTransport};
+use crate::snapshot::{SnapshotSender, TransferLimits};
+use crate::types::codec::{
     append_result, entry_bytes, entry_to_peer, invalid_data, log_id_to_peer, vote_from_message,
     vote_to_message, vote_to_peer,
 };
-use crate::raft::types::{MemberAddrs, NodeId, TypeConfig, Vote};
+use crate::types::{MemberAddrs, NodeId, TypeConfig, Vote};
 
 /// Maximum bytes in flight to one follower. One request is always allowed.
 const WINDOW_BYTES: u64 = 8 << 20;
@@ -73,7 +73,7 @@ pub struct NetworkFactory {
 impl NetworkFactory {
     /// `message_bytes_max`: maximum size of a message in bytes. Must exceed the maximum value size plus
     /// overhead. On streams of entries and snapshots, only the receiver checks it.
-    pub(in crate::raft) fn new(
+    pub(crate) fn new(
         identity: Arc<PeerIdentity>,
         message_bytes_max: usize,
         transfer_limits: TransferLimits,
@@ -95,40 +95,36 @@ impl NetworkFactory {
     }
 
     /// Members that do not respond.
-    pub(in crate::raft) fn failures(&self) -> &PeerFailures {
+    pub(crate) fn failures(&self) -> &PeerFailures {
         &self.failures
     }
 
     /// Identity of this member.
-    pub(in crate::raft) fn identity(&self) -> &Arc<PeerIdentity> {
+    pub(crate) fn identity(&self) -> &Arc<PeerIdentity> {
         &self.identity
     }
 
     /// Returns whether a member responds and belongs to an initialized cluster.
-    pub(in crate::raft) async fn is_reachable(&self, target: NodeId, node: &MemberAddrs) -> bool {
+    pub(crate) async fn is_reachable(&self, target: NodeId, node: &MemberAddrs) -> bool {
         let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
         self.is_reachable_at(target, &addr).await
     }
 
     /// As [`NetworkFactory::is_reachable`], at this address.
-    pub(in crate::raft) async fn is_reachable_at(&self, target: NodeId, addr: &str) -> bool {
+    pub(crate) async fn is_reachable_at(&self, target: NodeId, addr: &str) -> bool {
         self.identify(target, addr)
             .await
             .is_some_and(|member| member.initialized)
     }
 
     /// Requests the feature level and the free space of a member. Both are 0 if it does not respond.
-    pub(in crate::raft) async fn describe(
-        &self,
-        target: NodeId,
-        node: &MemberAddrs,
-    ) -> peer::IdentifyResponse {
+    pub(crate) async fn describe(&self, target: NodeId, node: &MemberAddrs) -> peer::IdentifyResponse {
         let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
         self.identify(target, &addr).await.unwrap_or_default()
     }
 
     /// Requests a value record from a member. Errors: `NotFound` if it has no intact copy.
-    pub(in crate::raft) async fn read_record(
+    pub(crate) async fn read_record(
         &self,
         target: NodeId,
         node: &MemberAddrs,

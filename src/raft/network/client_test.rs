@@ -2,8 +2,8 @@
 //! Method: single requests, and a peer on loopback.
 
 use super::*;
-use crate::raft::raft_test::log_id;
-use crate::raft::snapshot::transfer_test::{TIMEOUTS, network, unlimited};
+use crate::raft_test::log_id;
+use crate::snapshot::transfer_test::{TIMEOUTS, network, unlimited};
 
 /// Regression: the connection continued to poll the requests, and took the entries of the next stream.
 #[tokio::test]

@@ -17,7 +17,7 @@ use tonic::codegen::http::Request;
 use tonic::transport::{Endpoint, Error};
 use tower::util::MapRequest;
 
-use crate::raft::types::NodeId;
+use crate::types::NodeId;
 
 /// Maximum time to open a connection, including the TLS handshake. It is longer for log entries and
 /// snapshots, so that they also work over very slow networks.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::raft::types::NodeId;
+use crate::types::NodeId;
 
 /// Time after which a failure is reported. An election, or the restart of a member, takes seconds.
 const REPORTED_AFTER: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ impl PeerFailures {
     }
 
     /// Returns whether the last request to `peer` has failed.
-    pub(in crate::raft) fn has_failed(&self, peer: NodeId) -> bool {
+    pub(crate) fn has_failed(&self, peer: NodeId) -> bool {
         self.0.lock().contains_key(&peer)
     }
 

@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::failures::PeerFailures;
-use crate::raft::state_machine::Raft;
-use crate::raft::types::TypeConfig;
-use crate::raft::types::codec::{log_id_to_vlog, vote_to_vlog};
+use crate::state_machine::Raft;
+use crate::types::TypeConfig;
+use crate::types::codec::{log_id_to_vlog, vote_to_vlog};
 
 /// Confirms the leader before openraft has processed its heartbeat.
 ///

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
-use crate::raft::types::NodeId;
+use crate::types::NodeId;
 use nezha_store::Executor;
 use nezha_store::data_dir::{Identity, PeerError, Peers};
 
@@ -38,7 +38,7 @@ pub struct PeerIdentity {
     /// Each open append stream from a leader has a clone.
     pub(super) append_streams: Arc<()>,
     /// Whether this member has begun a planned stop.
-    pub(in crate::raft) is_stopping: AtomicBool,
+    pub(crate) is_stopping: AtomicBool,
 }
 
 /// State of the other members that is not persisted.
@@ -95,7 +95,7 @@ impl PeerIdentity {
     }
 
     /// Returns the current peer address of member `id`, if it is known.
-    pub(crate) fn addr_of(&self, id: NodeId) -> Option<String> {
+    pub fn addr_of(&self, id: NodeId) -> Option<String> {
         self.known_peers.lock().addrs.get(&id).cloned()
     }
 
@@ -157,7 +157,7 @@ impl PeerIdentity {
     }
 
     /// Adds sender and receiver to a request.
-    pub(crate) fn sign(&self, metadata: &mut MetadataMap, to: NodeId) {
+    pub fn sign(&self, metadata: &mut MetadataMap, to: NodeId) {
         self.insert(metadata, to);
         metadata.insert(TO_HEADER, MetadataValue::from(to));
     }
@@ -175,7 +175,7 @@ impl PeerIdentity {
     ///
     /// Errors: FAILED_PRECONDITION with the difference; UNAVAILABLE if the sender has not announced its start
     /// yet.
-    pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<NodeId, Status> {
+    pub fn check(&self, metadata: &MetadataMap) -> Result<NodeId, Status> {
         let from = number(metadata, FROM_HEADER)?;
         self.check_sender(from, metadata).map_err(|refused| {
             let mut status = refusal(&refused);
@@ -225,7 +225,7 @@ impl PeerIdentity {
             reason = status.message(),
             "data directory rejected by the cluster, stopping the process"
         );
-        crate::platform::exit(&self.executor, EXIT_REFUSED);
+        self.executor.exit(EXIT_REFUSED);
     }
 }
 

@@ -14,7 +14,7 @@ mod read_quorum;
 mod scoped_stream;
 mod server;
 
-pub(in crate::raft) use client::NetworkFactory;
+pub(crate) use client::NetworkFactory;
 pub use failures::PeerFailure;
 pub use identity::{EXIT_REFUSED, PeerIdentity};
 pub use server::PeerServer;

@@ -12,8 +12,8 @@ use tonic::Status;
 use super::call_stream::CallStream;
 use super::connections::{ConnectionClass, Connections};
 use super::identity::PeerIdentity;
-use crate::raft::types::codec::{vote_from_peer, vote_to_peer};
-use crate::raft::types::{NodeId, Vote};
+use crate::types::codec::{vote_from_peer, vote_to_peer};
+use crate::types::{NodeId, Vote};
 
 /// The stream to each member, with its peer address.
 type Streams<Q, A> = Mutex<BTreeMap<NodeId, (String, Arc<CallStream<Q, A>>)>>;

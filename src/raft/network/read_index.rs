@@ -18,11 +18,11 @@ use tokio::time::timeout;
 
 use super::NetworkFactory;
 use super::read_quorum::LeaderState;
-use crate::raft::leader_contact::LeaderContact;
-use crate::raft::state_machine::Raft;
-use crate::raft::types::codec::vote_from_vlog;
-use crate::raft::types::errors::ReadError;
-use crate::raft::types::{NodeId, Vote};
+use crate::leader_contact::LeaderContact;
+use crate::state_machine::Raft;
+use crate::types::codec::vote_from_vlog;
+use crate::types::errors::ReadError;
+use crate::types::{NodeId, Vote};
 
 planted!(mod "../../../jepsen/planted/read_index.rs");
 

@@ -17,8 +17,8 @@ use openraft::ServerState;
 use tokio::time::timeout;
 
 use super::read_calls::ReadCalls;
-use crate::raft::state_machine::Raft;
-use crate::raft::types::{NodeId, StoredMembership, Vote};
+use crate::state_machine::Raft;
+use crate::types::{NodeId, StoredMembership, Vote};
 
 /// The leader waits for a voter for twice its round-trip time, plus this time.
 const EXTRA_WAIT: Duration = Duration::from_millis(10);

@@ -20,19 +20,19 @@ use super::call_stream;
 use super::failures::PeerFailures;
 use super::heartbeat::LeaderConfirmation;
 use super::identity::PeerIdentity;
-use crate::config::addr_problem;
-use crate::raft::leader_contact::LeaderContact;
-use crate::raft::log::conflict;
-use crate::raft::log::purge_limit::PurgeLimit;
-use crate::raft::network::read_index::ReadIndex;
-use crate::raft::snapshot::Snapshot;
-use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
-use crate::raft::state_machine::{Raft, was_removed};
-use crate::raft::types::codec::{
+use crate::leader_contact::LeaderContact;
+use crate::log::conflict;
+use crate::log::purge_limit::PurgeLimit;
+use crate::network::read_index::ReadIndex;
+use crate::snapshot::Snapshot;
+use crate::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
+use crate::state_machine::{Raft, was_removed};
+use crate::types::addr_problem;
+use crate::types::codec::{
     check_sequence, entry_from_peer, log_id_from_peer, log_id_to_peer, vote_from_peer, vote_from_vlog,
     vote_to_peer,
 };
-use crate::raft::types::{Entry, LogId, NodeId, TypeConfig, Vote};
+use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote};
 use nezha_store::Store;
 use nezha_store::data_dir::RecordError;
 use nezha_store::index::feature_level;
@@ -75,7 +75,7 @@ impl PeerServer {
     }
 
     /// Enables all calls. Errors: Raft was already attached.
-    pub(in crate::raft) fn attach(
+    pub(crate) fn attach(
         &self,
         raft: Raft,
         store: Arc<Store>,

@@ -8,8 +8,8 @@ use openraft::storage::EntryResponder;
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::*;
-use crate::raft::snapshot::{Snapshot, SnapshotBuilder};
-use crate::raft::types::{SnapshotMeta, StoredMembership};
+use crate::snapshot::{Snapshot, SnapshotBuilder};
+use crate::types::{SnapshotMeta, StoredMembership};
 use nezha_store::index::{Engine, RocksEngine, RocksOptions};
 
 /// Stages snapshots before it installs them, because the suite passes them on without a transfer.
@@ -63,8 +63,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for Builder 
         let store = Arc::new(store);
         // Without a store that limits purges, because the suite purges entries that it never applied.
         let log = LogStore::new(store.log().clone(), durable, 128, None);
-        let hub = Arc::new(Hub::new(store.clone(), 0));
-        let machine = StateMachine::new(store.clone(), hub, FlushPolicy::default(), log.stages());
+        let machine = StateMachine::new(store.clone(), store.clone(), FlushPolicy::default(), log.stages());
         Ok((dir, log, Machine(machine, store)))
     }
 }

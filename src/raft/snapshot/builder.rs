@@ -6,8 +6,8 @@ use std::sync::Arc;
 use openraft::storage::RaftSnapshotBuilder;
 
 use super::chunker::{Snapshot, SnapshotData, snapshot_meta};
-use crate::raft::log::wait_for_space::retry_until_space;
-use crate::raft::types::TypeConfig;
+use crate::log::wait_for_space::retry_until_space;
+use crate::types::TypeConfig;
 use nezha_store::Store;
 
 /// Builds snapshots that contain only metadata.

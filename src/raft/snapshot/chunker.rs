@@ -6,9 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::raft::drop_on_blocking::DropOnBlocking;
-use crate::raft::types::codec::{log_id_from_vlog, stored_membership};
-use crate::raft::types::{NodeId, SnapshotMeta, TypeConfig};
+use crate::drop_on_blocking::DropOnBlocking;
+use crate::types::codec::{log_id_from_vlog, stored_membership};
+use crate::types::{NodeId, SnapshotMeta, TypeConfig};
 use nezha_store::index::AppliedState;
 use nezha_store::{Executor, SnapshotPin, StagedSnapshot, Store, export};
 

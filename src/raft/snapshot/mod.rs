@@ -24,8 +24,8 @@ use std::time::{Duration, Instant};
 use nezha_api::peer;
 use parking_lot::Mutex;
 
-use crate::raft::log::catch_up_limiter::CatchUpLimiter;
-use crate::space::rate_limiter::{RateLimiter, UNBOUNDED};
+use crate::log::catch_up_limiter::CatchUpLimiter;
+use nezha_gc::rate_limiter::{RateLimiter, UNBOUNDED};
 
 pub(super) use builder::SnapshotBuilder;
 pub use chunker::ChunkWriter;

@@ -21,20 +21,19 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use tonic::Status;
 
 use super::{TransferTimeouts, chunk_checksum, response};
-use crate::raft::drop_on_blocking::DropOnBlocking;
-use crate::raft::snapshot::chunker::{Snapshot, SnapshotData, snapshot_meta};
-use crate::raft::types::codec::{check_sequence, vote_from_peer, vote_to_peer};
-use crate::raft::types::errors::stop_unsupported;
-use crate::raft::types::{NodeId, SnapshotMeta, Vote};
+use crate::drop_on_blocking::DropOnBlocking;
+use crate::snapshot::chunker::{Snapshot, SnapshotData, snapshot_meta};
+use crate::types::codec::{check_sequence, vote_from_peer, vote_to_peer};
+use crate::types::errors::stop_unsupported;
+use crate::types::{NodeId, SnapshotMeta, Vote};
 use nezha_store::index::AppliedState;
 use nezha_store::index::feature_level;
 use nezha_store::{JoinError, SnapshotImport, Store};
 
 /// Messages that arrive on one connection.
-pub(in crate::raft) type SnapshotParts =
-    Pin<Box<dyn Stream<Item = Result<peer::SnapshotPart, Status>> + Send>>;
+pub(crate) type SnapshotParts = Pin<Box<dyn Stream<Item = Result<peer::SnapshotPart, Status>> + Send>>;
 /// Responses on one connection.
-pub(in crate::raft) type SnapshotResponses =
+pub(crate) type SnapshotResponses =
     Pin<Box<dyn Stream<Item = Result<peer::SnapshotResponse, Status>> + Send>>;
 
 type Import = DropOnBlocking<SnapshotImport>;
@@ -62,7 +61,7 @@ fn receive_ahead(mut parts: SnapshotParts) -> SnapshotParts {
 }
 
 /// Installs received snapshots: Raft, or a state machine in tests.
-pub(in crate::raft) trait SnapshotInstaller: Send + Sync + 'static {
+pub(crate) trait SnapshotInstaller: Send + Sync + 'static {
     /// Highest vote that this member has seen.
     fn vote(&self) -> Vote;
     /// Installs a staged snapshot from the leader with this vote, and returns the vote of this member
@@ -72,7 +71,7 @@ pub(in crate::raft) trait SnapshotInstaller: Send + Sync + 'static {
 
 /// Receives snapshots from other members. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::raft) struct SnapshotReceiver {
+pub(crate) struct SnapshotReceiver {
     shared: Arc<Shared>,
 }
 
@@ -104,7 +103,7 @@ impl IncomingStream {
 }
 
 impl SnapshotReceiver {
-    pub(in crate::raft) fn new(
+    pub(crate) fn new(
         store: Arc<Store>,
         installer: Arc<dyn SnapshotInstaller>,
         timeouts: TransferTimeouts,
@@ -125,7 +124,7 @@ impl SnapshotReceiver {
     ///
     /// Errors: `InvalidArgument` if the header is malformed; `Aborted` if the sender has dropped chunks that
     /// are not staged here; `Unavailable` if several connections arrive at the same time.
-    pub(in crate::raft) async fn accept(
+    pub(crate) async fn accept(
         &self,
         from: NodeId,
         mut parts: SnapshotParts,

@@ -14,9 +14,9 @@ use tonic::{Code, Status, Streaming};
 
 use super::send_window::SendWindow;
 use super::{TransferLimits, chunk_checksum, part};
-use crate::raft::snapshot::chunker::SnapshotStream;
-use crate::raft::types::codec::{invalid_data, vote_from_peer, vote_to_peer};
-use crate::raft::types::{NodeId, TypeConfig, Vote};
+use crate::snapshot::chunker::SnapshotStream;
+use crate::types::codec::{invalid_data, vote_from_peer, vote_to_peer};
+use crate::types::{NodeId, TypeConfig, Vote};
 
 /// First and longest pause before a reconnect. It doubles after each failure.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
@@ -24,7 +24,7 @@ const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Connects to the receiver of a snapshot.
 #[tonic::async_trait]
-pub(in crate::raft) trait SnapshotTransport: Sync {
+pub(crate) trait SnapshotTransport: Sync {
     /// Returns the id of the receiver.
     fn target(&self) -> NodeId;
 
@@ -39,7 +39,7 @@ pub(in crate::raft) trait SnapshotTransport: Sync {
 }
 
 /// Sends one snapshot. Memory: the window, and the chunks that the stream reads ahead.
-pub(in crate::raft) struct SnapshotSender<'a> {
+pub(crate) struct SnapshotSender<'a> {
     client: &'a dyn SnapshotTransport,
     limits: TransferLimits,
     header: peer::SnapshotHeader,
@@ -79,7 +79,7 @@ struct OutgoingStream {
 }
 
 impl<'a> SnapshotSender<'a> {
-    pub(in crate::raft) fn new(
+    pub(crate) fn new(
         client: &'a dyn SnapshotTransport,
         limits: TransferLimits,
         vote: &Vote,
@@ -113,7 +113,7 @@ impl<'a> SnapshotSender<'a> {
     ///
     /// If the receiver never responds, this fails after the first connection: openraft pauses between calls,
     /// and a snapshot that waits for a stopped member would keep obsolete files.
-    pub(in crate::raft) async fn run(mut self) -> Result<Vote, StreamingError<TypeConfig>> {
+    pub(crate) async fn run(mut self) -> Result<Vote, StreamingError<TypeConfig>> {
         let mut pause = RECONNECT_PAUSE;
         loop {
             let status = match self.run_connection().await {

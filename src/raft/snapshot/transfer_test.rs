@@ -24,11 +24,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::chunker::CHUNK_BYTES;
 use super::send_window::WINDOW_CHUNKS;
 use super::{SnapshotResponses, TransferLimits, TransferTimeouts, chunk_checksum, part, response};
-use crate::raft::log::catch_up_limiter::CatchUpLimiter;
-use crate::raft::log::purge_limit::PurgeLimit;
-use crate::raft::network::NetworkFactory;
-use crate::raft::raft_test::{MemberAddrs, put, run};
-use crate::raft::types::{self, Vote};
+use crate::log::catch_up_limiter::CatchUpLimiter;
+use crate::log::purge_limit::PurgeLimit;
+use crate::network::NetworkFactory;
+use crate::raft_test::{MemberAddrs, put, run};
+use crate::types::{self, Vote};
 
 use member::{Accept, CorruptField, Fault, Member, identity, serve, serve_member, vote};
 
@@ -38,7 +38,7 @@ const VALUE_BYTES: usize = 100_000;
 const CHUNKS: u64 = (VALUES as usize * VALUE_BYTES).div_ceil(CHUNK_BYTES) as u64;
 
 /// Long enough for a busy machine. They expire only if a test fails.
-pub(in crate::raft) const TIMEOUTS: TransferTimeouts = TransferTimeouts {
+pub(crate) const TIMEOUTS: TransferTimeouts = TransferTimeouts {
     keep_alive: Duration::from_millis(100),
     progress: Duration::from_secs(60),
     idle: Duration::from_secs(150),
@@ -62,14 +62,14 @@ fn receiver() -> MemberAddrs {
 }
 
 /// Returns the network of member 1.
-pub(in crate::raft) fn network(limits: TransferLimits) -> NetworkFactory {
+pub(crate) fn network(limits: TransferLimits) -> NetworkFactory {
     NetworkFactory::new(
         identity(1),
         80 << 20,
         limits,
         nezha_api::client::Dialer::default(),
         PurgeLimit::new(0),
-        crate::raft::leader_contact::LeaderContact::new(&openraft::Config::default()),
+        crate::leader_contact::LeaderContact::new(&openraft::Config::default()),
     )
 }
 
@@ -89,12 +89,12 @@ async fn send(node: &mut MemberAddrs, addr: &str, limits: TransferLimits) -> Res
     sent.map(|response| response.vote).map_err(|e| format!("{e:?}"))
 }
 
-pub(in crate::raft) fn unlimited(timeouts: TransferTimeouts) -> TransferLimits {
+pub(crate) fn unlimited(timeouts: TransferTimeouts) -> TransferLimits {
     TransferLimits::new(0, timeouts, CatchUpLimiter::new())
 }
 
 fn values(store: &nezha_store::Store) -> BTreeMap<Vec<u8>, Vec<u8>> {
-    crate::raft::raft_test::values(&store.super_version())
+    crate::raft_test::values(&store.super_version())
 }
 
 /// Sends a snapshot in one call that must succeed, and compares the stores.
@@ -346,7 +346,7 @@ fn the_sender_never_exceeds_the_window() {
                             Part::KeepAlive(_) => {}
                             Part::End(_) => {
                                 assert!(full > 3 && next == CHUNKS);
-                                respond(Progress::Done(crate::raft::types::codec::vote_to_peer(&vote(3))))
+                                respond(Progress::Done(crate::types::codec::vote_to_peer(&vote(3))))
                                     .await
                                     .unwrap();
                             }

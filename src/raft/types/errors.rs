@@ -1,4 +1,4 @@
-//! Errors of [`crate::raft::RaftHandle`].
+//! Errors of [`crate::RaftHandle`].
 
 use std::io;
 
@@ -14,7 +14,7 @@ pub const EXIT_DATA_REFUSED: i32 = 12;
 /// replicas differ.
 pub fn stop_unsupported(executor: &Executor, error: &dyn std::error::Error) {
     tracing::error!("{error}");
-    crate::platform::exit(executor, EXIT_DATA_REFUSED);
+    executor.exit(EXIT_DATA_REFUSED);
 }
 
 /// Error of a write.

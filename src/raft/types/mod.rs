@@ -95,3 +95,21 @@ pub type Membership = openraft::Membership<NodeId, MemberAddrs>;
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 /// Snapshot metadata.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
+
+/// Returns what is wrong with the address `host:port`. Port 0 (chosen by the system) is valid only for
+/// listening.
+pub fn addr_problem(addr: &str, port_zero: bool) -> Option<String> {
+    let Some((host, port)) = addr.rsplit_once(':') else {
+        return Some("expected HOST:PORT".to_owned());
+    };
+    let bracketed = host.starts_with('[') && host.ends_with(']');
+    let is_bad = |c: char| c.is_whitespace() || c.is_control() || "/,=".contains(c);
+    if host.is_empty() || host.len() > 255 || (host.contains(':') && !bracketed) || host.contains(is_bad) {
+        return Some("expected HOST:PORT (an IPv6 address in brackets)".to_owned());
+    }
+    match port.parse::<u16>() {
+        Ok(0) if !port_zero => Some("port 0 is valid only for listening".to_owned()),
+        Ok(_) => None,
+        Err(_) => Some(format!("invalid port '{port}'; expected 1 to 65535")),
+    }
+}

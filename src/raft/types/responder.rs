@@ -49,7 +49,7 @@ mod tests {
             let tx = tx.clone();
             CallbackResponder::new(move |result| tx.send(result).unwrap())
         };
-        Responder::<crate::raft::types::TypeConfig, _>::on_complete(make(), 7);
+        Responder::<crate::types::TypeConfig, _>::on_complete(make(), 7);
         drop(make());
         assert_eq!(rx.try_iter().collect::<Vec<Option<u32>>>(), [Some(7), None]);
     }

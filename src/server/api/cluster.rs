@@ -11,14 +11,14 @@ use nezha_api::v1::{
 };
 use tonic::Status;
 
+use crate::gate::call_context::CallContext;
 use crate::membership::changes::{MemberChanges, check_node};
+use crate::memory::{Admitted, Reply};
 use crate::node_state::NodeState;
-use crate::raft::RaftHandle;
-use crate::raft::{MemberAddrs, MemberInfo, NodeId, RaftStatus};
-use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Admitted, Reply};
 use crate::tasks::Tasks;
 use crate::tasks::auto_membership::AutoMembership;
+use nezha_raft::RaftHandle;
+use nezha_raft::{MemberAddrs, MemberInfo, NodeId, RaftStatus};
 
 /// Implements `ClusterService`, used by `kvctl member` and `kvctl leader`, and `JoinService`.
 pub struct ClusterHandler {

@@ -12,12 +12,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::server::api::lease::TTL_DENIED;
-use crate::server::api::{Services, etcd};
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::methods::{KEEP_ALIVE_STREAM, RENEW};
-use crate::server::gate::refusal::auth_status;
-use crate::server::memory::{Purpose, StreamReply};
+use crate::api::lease::TTL_DENIED;
+use crate::api::{Services, etcd};
+use crate::gate::call_context::CallContext;
+use crate::gate::methods::{KEEP_ALIVE_STREAM, RENEW};
+use crate::gate::refusal::auth_status;
+use crate::memory::{Purpose, StreamReply};
 use crate::tasks::lease_expiry::RENEWALS_MAX;
 
 type Batch = Vec<LeaseKeepAliveResponse>;

@@ -9,7 +9,7 @@ use nezha_api::errors::{self, Reason};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::server::memory::Client;
+use crate::memory::Client;
 use crate::tasks::lease_expiry::LeaseOwner;
 
 /// A connection leaves 1/n of the leases that are available to it to other connections.
@@ -122,7 +122,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::server::memory::Accountant;
+    use crate::memory::Accountant;
 
     const LONG_TTL: i64 = 3600;
 

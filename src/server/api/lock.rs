@@ -30,11 +30,11 @@ use super::Services;
 use super::etcd;
 use super::txn::unconditional_txn;
 use super::watch::{EventMemory, read_error};
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::key_ranges::lock_range;
-use crate::server::gate::methods::{LEASE_GRANT, TXN};
-use crate::server::memory::response_writer::ResponseWriter;
-use crate::server::memory::{Admitted, Reply};
+use crate::gate::call_context::CallContext;
+use crate::gate::key_ranges::lock_range;
+use crate::gate::methods::{LEASE_GRANT, TXN};
+use crate::memory::response_writer::ResponseWriter;
+use crate::memory::{Admitted, Reply};
 use crate::watch::{KeyRange, Update, Watch, Watcher};
 
 /// TTL of the lease that a caller without one receives, in seconds, as in etcd.

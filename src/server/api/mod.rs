@@ -23,12 +23,12 @@ use bytes::Bytes;
 use nezha_api::client::Dialer;
 
 use crate::config::{Config, PortTls};
+use crate::gate::Gate;
+use crate::gate::auth::Authorizer;
+use crate::gate::call_context::CallContext;
 use crate::logging::audit::AuditLog;
+use crate::memory::{Accountant, ClientId, Purpose};
 use crate::node_state::NodeState;
-use crate::server::gate::Gate;
-use crate::server::gate::auth::Authorizer;
-use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Accountant, ClientId, Purpose};
 use crate::tasks::{OwnHash, Tasks};
 use auth::AuthHandler;
 use backup::BackupHandler;
@@ -46,22 +46,23 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The services of the client port.
 pub struct Services {
-    pub node: Arc<NodeState>,
+    pub(crate) node: Arc<NodeState>,
+    /// Admits each call.
     pub gate: Arc<Gate>,
-    pub kv: Arc<KvHandler>,
-    pub txn: Arc<TxnHandler>,
-    pub leases: LeaseHandler,
-    pub watches: Arc<WatchHandler>,
-    pub auth: AuthHandler,
-    pub backups: BackupHandler,
+    pub(crate) kv: Arc<KvHandler>,
+    pub(crate) txn: Arc<TxnHandler>,
+    pub(crate) leases: LeaseHandler,
+    pub(crate) watches: Arc<WatchHandler>,
+    pub(crate) auth: AuthHandler,
+    pub(crate) backups: BackupHandler,
     /// Limits the new waiters that look for their predecessor: one at a time for each connection and lock.
     /// Each reads all keys of the lock, so thousands of them would otherwise occupy all cores.
     new_waiters: KeyedMutex<(ClientId, Bytes)>,
-    pub cluster: ClusterHandler,
+    pub(crate) cluster: ClusterHandler,
     /// Status and maintenance of this member.
-    pub maintenance: MaintenanceHandler,
-    pub etcd_cluster: EtcdCluster,
-    pub etcd_maintenance: EtcdMaintenance,
+    pub(crate) maintenance: MaintenanceHandler,
+    pub(crate) etcd_cluster: EtcdCluster,
+    pub(crate) etcd_maintenance: EtcdMaintenance,
     accountant: Arc<Accountant>,
     /// Each call that another member has forwarded holds a receiver until its response was sent.
     pub forwarded_calls: tokio::sync::watch::Sender<()>,
@@ -129,7 +130,6 @@ impl Services {
                 node.clone(),
                 gate.clone(),
                 store.clone(),
-                raft.clone(),
             )),
             auth: AuthHandler::new(kv.clone(), authorizer, node.clone(), store.clone()),
             backups: BackupHandler::new(kv.clone(), tasks.gc.write_controller().clone()),

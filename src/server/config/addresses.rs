@@ -1,5 +1,7 @@
 //! Syntax of names, addresses and lists of them.
 
+use nezha_raft::addr_problem;
+
 use super::error::ConfigError;
 
 /// Precedes the path of a Unix socket in a listen address.
@@ -183,22 +185,4 @@ pub fn name_problem(name: &str) -> Option<String> {
     name.chars()
         .all(|c| c.is_ascii_digit())
         .then(|| "a name of digits only could be mistaken for an id".to_owned())
-}
-
-/// Returns what is wrong with the address `host:port`. Port 0 (chosen by the system) is valid only for
-/// listening.
-pub fn addr_problem(addr: &str, port_zero: bool) -> Option<String> {
-    let Some((host, port)) = addr.rsplit_once(':') else {
-        return Some("expected HOST:PORT".to_owned());
-    };
-    let bracketed = host.starts_with('[') && host.ends_with(']');
-    let is_bad = |c: char| c.is_whitespace() || c.is_control() || "/,=".contains(c);
-    if host.is_empty() || host.len() > 255 || (host.contains(':') && !bracketed) || host.contains(is_bad) {
-        return Some("expected HOST:PORT (an IPv6 address in brackets)".to_owned());
-    }
-    match port.parse::<u16>() {
-        Ok(0) if !port_zero => Some("port 0 is valid only for listening".to_owned()),
-        Ok(_) => None,
-        Err(_) => Some(format!("invalid port '{port}'; expected 1 to 65535")),
-    }
 }

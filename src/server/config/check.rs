@@ -3,10 +3,10 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use nezha_raft::addr_problem;
+
 use super::MIB;
-use super::addresses::{
-    PortAddr, TlsMode, addr_problem, items, parse_initial_cluster, parse_join, parse_urls,
-};
+use super::addresses::{PortAddr, TlsMode, items, parse_initial_cluster, parse_join, parse_urls};
 use super::error::ConfigError;
 use super::membership::{Bootstrap, InitialClusterState, SizeSource, split_ordinal};
 use super::memory::memory_bytes;

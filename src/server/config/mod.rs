@@ -20,7 +20,7 @@ mod tls;
 #[cfg(test)]
 mod config_test;
 
-pub use addresses::{InitialMember, PortAddr, TlsMode, UNIX_PREFIX, addr_problem, name_problem};
+pub use addresses::{InitialMember, PortAddr, TlsMode, UNIX_PREFIX, name_problem};
 pub use auth::AuthOptions;
 pub use etcd::EtcdCommand;
 pub use history::{HISTORY_BYTES_MIN, HistoryConfig, HistoryMode, Retention};

@@ -12,8 +12,8 @@ use tonic::Request;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use crate::server::memory::admission::PermitSlot;
-use crate::server::memory::{Account, Permit};
+use crate::memory::admission::PermitSlot;
+use crate::memory::{Account, Permit};
 
 /// Header of the response to a forwarded call: the revision of the leader after the call.
 pub const LEADER_REVISION: &str = "nezha-revision";

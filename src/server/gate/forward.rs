@@ -22,11 +22,9 @@ use super::leader_connection::{LARGE_MESSAGE_BYTES, LeaderConnection};
 use super::methods::{Access, ETCD_CLUSTER_SERVICE};
 use super::read_point::LEADER_WAIT;
 use super::write_stream;
+use crate::memory::admission::{AdmittedBody, BodyKind, FORWARDED_WINDOW_BYTES, MessageLimit, PermitSlot};
+use crate::memory::{Account, Admitted, Cause, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 use crate::node_state::NodeState;
-use crate::server::memory::admission::{
-    AdmittedBody, BodyKind, FORWARDED_WINDOW_BYTES, MessageLimit, PermitSlot,
-};
-use crate::server::memory::{Account, Admitted, Cause, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 
 /// The responses of the leader are counted, because a slow client keeps them in the memory of this member.
 const RESPONSE_LIMIT: MessageLimit = MessageLimit {

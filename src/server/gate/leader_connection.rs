@@ -10,8 +10,8 @@ use tonic::Status;
 use tonic::transport::Endpoint;
 
 use super::write_stream::{self, WriteStream};
-use crate::raft::PeerIdentity;
-use crate::server::memory::admission::RESPONSE_WINDOW_BYTES;
+use crate::memory::admission::RESPONSE_WINDOW_BYTES;
+use nezha_raft::PeerIdentity;
 
 /// Timeout of connecting to the leader.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);

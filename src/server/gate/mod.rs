@@ -28,9 +28,9 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::memory::{Admitted, Reply};
 use crate::metrics::PROPOSALS_FAILED;
 use crate::node_state::NodeState;
-use crate::server::memory::{Admitted, Reply};
 use any_method::{AnyMethod, AnyRequest, RequestMessage};
 use auth::{Authorization, Authorizer};
 use call_context::CallContext;

@@ -10,7 +10,7 @@ use tonic::Status;
 use super::call_context::CallContext;
 use super::refusal::refusal_status;
 use crate::node_state::NodeState;
-use crate::raft::ReadError;
+use nezha_raft::ReadError;
 
 /// Maximum time for which a call of the etcd API waits until its member has started, and again until there is
 /// a leader. etcd waits too, so its clients do not repeat writes. Longer than a normal election, and shorter

@@ -14,9 +14,9 @@ use tonic::codegen::http::{self, HeaderMap, HeaderName, HeaderValue, Uri, Versio
 use tonic::metadata::{GRPC_CONTENT_TYPE, MetadataMap};
 use tonic::{Extensions, Request, Response, Status};
 
-use crate::raft::call_stream::CallStream;
-use crate::server::memory::Permit;
-use crate::server::memory::admission::PREFIX_BYTES;
+use crate::memory::Permit;
+use crate::memory::admission::PREFIX_BYTES;
+use nezha_raft::call_stream::CallStream;
 
 /// The gRPC path of the stream.
 pub const PATH: &str = "/nezha.peer.v1.ForwardService/Writes";

@@ -13,10 +13,10 @@ use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
+use crate::api::etcd;
+use crate::api::maintenance::{Affects, HealthCheck, MaintenanceHandler};
+use crate::memory::response_body::OpenCall;
 use crate::node_state::CORRUPT_ALARM;
-use crate::server::api::etcd;
-use crate::server::api::maintenance::{Affects, HealthCheck, MaintenanceHandler};
-use crate::server::memory::response_body::OpenCall;
 
 /// Why all checks fail until [`HttpEndpoints::open`] is called.
 const STARTING: &str = "opening files and discovering the other members";
@@ -231,7 +231,7 @@ mod tests {
     use http_body_util::BodyExt;
 
     use super::*;
-    use crate::server::memory::{Accountant, Purpose};
+    use crate::memory::{Accountant, Purpose};
 
     /// Regression: probes failed while other requests were in progress.
     #[tokio::test]

@@ -81,6 +81,13 @@ static FILTER: Mutex<Option<(reload::Handle<EnvFilter, Registry>, String)>> = Mu
 /// Parses the value of `--log-level`. Regular expressions are not supported, because they could exhaust
 /// memory.
 fn parse(level: &str) -> Result<EnvFilter, ParseError> {
+    // In 0.2.0, the crates nezha_raft and nezha_server were modules of the crate nezha.
+    let mut level = level
+        .replace("nezha::raft", "nezha_raft")
+        .replace("nezha::server", "nezha_server");
+    for module in ["logging", "membership", "node_state", "space", "tasks", "watch"] {
+        level = level.replace(&format!("nezha::{module}"), &format!("nezha_server::{module}"));
+    }
     EnvFilter::builder().with_regex(false).parse(level)
 }
 
@@ -93,6 +100,7 @@ pub fn start(config: &Config) -> Result<(), ParseError> {
     let repeats = Repeats::default();
     let lines = fmt::layer().with_writer(writer.lines.clone());
     *WRITER.lock() = Some(writer);
+    nezha_store::BEFORE_EXIT.get_or_init(|| flush);
     let lines = match config.log_format {
         LogFormat::Text => lines.with_ansi(stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
@@ -149,12 +157,6 @@ pub fn level() -> String {
     current.unwrap_or_default()
 }
 
-/// Ends the process without running destructors, after writing the queued log lines (at most [`FLUSH_WAIT`]).
-pub fn flush_and_exit(code: i32) -> ! {
-    flush();
-    nezha_store::exit_process(code)
-}
-
 /// Writes a line without time and level.
 pub fn print(text: &str) {
     let mut writer = WRITER.lock();
@@ -179,6 +181,14 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
+
+    #[test]
+    fn the_module_names_of_the_last_release_still_select_their_lines() {
+        let parsed = |level| parse(level).unwrap().to_string();
+        assert_eq!(parsed("nezha::raft::log=debug"), "nezha_raft::log=debug");
+        assert_eq!(parsed("nezha::tasks::gc=debug"), "nezha_server::tasks::gc=debug");
+        assert_eq!(parsed("nezha::node=debug"), "nezha::node=debug");
+    }
 
     /// Blocks until the test ends, as a full pipe without a reader does.
     struct Stuck(Receiver<()>);

@@ -7,9 +7,10 @@ use nezha_api::peer::Promotion;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::config::{addr_problem, name_problem};
+use crate::config::name_problem;
 use crate::node_state::NodeState;
-use crate::raft::{AdminError, MemberAddrs, MemberInfo, NodeId, RaftHandle};
+use nezha_raft::addr_problem;
+use nezha_raft::{AdminError, MemberAddrs, MemberInfo, NodeId, RaftHandle};
 
 /// Maximum number of unstarted members. All members try to connect to each of them.
 const UNSTARTED_MAX: usize = 8;

@@ -7,7 +7,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use crate::raft::{MemberInfo, RaftHandle};
+use nezha_raft::{MemberInfo, RaftHandle};
 
 /// A connection to one member.
 pub type MemberClient = MaintenanceServiceClient<InterceptedService<Channel, Signer>>;

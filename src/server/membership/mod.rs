@@ -1,8 +1,7 @@
 //! Decides which nodes are members: forms and joins a cluster, and changes its members.
 
 pub mod bootstrap;
-pub mod changes;
+pub(crate) mod changes;
 pub mod cluster_size;
 pub mod kubernetes;
-pub mod member_client;
-pub mod restore;
+pub(crate) mod member_client;

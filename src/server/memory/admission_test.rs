@@ -10,7 +10,7 @@ use nezha_api::errors::{ApiError, Reason};
 use tokio::time::timeout;
 
 use super::*;
-use crate::server::memory::Accountant;
+use crate::memory::Accountant;
 
 const BUDGET: u64 = 64 << 20;
 const WAIT: Duration = Duration::from_secs(5);

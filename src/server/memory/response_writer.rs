@@ -174,7 +174,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::server::memory::Count;
+    use crate::memory::Count;
 
     #[tokio::test]
     async fn the_chunks_of_a_stalled_response_are_counted() {

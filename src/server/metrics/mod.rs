@@ -4,25 +4,18 @@
 //! Metrics that exist in etcd have its names, so that its dashboards and alerts work; the others start with
 //! `nezha_`. They are global: a process has only one node, except in simulations, which do not read them.
 
-pub mod calls;
+pub(crate) mod calls;
 
 use std::sync::LazyLock;
 
+use nezha_raft::metric;
+use nezha_raft::metrics::APPLY_SECONDS;
+pub use nezha_raft::metrics::{LOG_SYNC_SECONDS, PUT_BYTES, seconds};
 use prometheus::proto::MetricFamily;
 use prometheus::{
-    Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, exponential_buckets,
-    histogram_opts, register_histogram, register_histogram_vec, register_int_counter,
-    register_int_counter_vec, register_int_gauge, register_int_gauge_vec,
+    HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, histogram_opts, register_histogram_vec,
+    register_int_counter, register_int_counter_vec, register_int_gauge, register_int_gauge_vec,
 };
-
-/// Defines a metric in the default registry.
-macro_rules! metric {
-    ($(#[$doc:meta])* $name:ident: $type:ty = $register:ident!($($arg:expr),+ $(,)?)) => {
-        $(#[$doc])*
-        pub static $name: LazyLock<$type> =
-            LazyLock::new(|| $register!($($arg),+).expect("the name is valid and unique"));
-    };
-}
 
 /// Returns all metrics. Those of etcd exist before their first event, which a rate would otherwise miss.
 pub fn gather() -> Vec<MetricFamily> {
@@ -43,34 +36,6 @@ pub fn gather() -> Vec<MetricFamily> {
     prometheus::gather()
 }
 
-/// Upper bounds from 0.1 ms to 13 s.
-pub fn seconds() -> Vec<f64> {
-    exponential_buckets(1e-4, 2.0, 18).expect("the bounds are valid")
-}
-
-metric! {
-    /// Duration of a write and sync of the log, including the callbacks.
-    LOG_SYNC_SECONDS: Histogram = register_histogram!(histogram_opts!(
-        "etcd_disk_wal_fsync_duration_seconds",
-        "Duration of writing and syncing one group of log entries.",
-        seconds()
-    ))
-}
-metric! {
-    /// Bytes of keys and values in the entries that this member has appended.
-    PUT_BYTES: IntCounter = register_int_counter!(
-        "nezha_put_bytes_total",
-        "Bytes of keys and values that this member has appended to its log."
-    )
-}
-metric! {
-    /// Duration of applying a batch of entries to the index.
-    APPLY_SECONDS: Histogram = register_histogram!(histogram_opts!(
-        "etcd_disk_backend_commit_duration_seconds",
-        "Duration of applying one batch of log entries to the index.",
-        seconds()
-    ))
-}
 metric! {
     /// Changes of the leader that this member has seen.
     LEADER_CHANGES: IntCounter = register_int_counter!(
@@ -105,25 +70,6 @@ metric! {
     PROPOSALS_FAILED: IntCounter = register_int_counter!(
         "etcd_server_proposals_failed_total",
         "Number of writes that found no leader, that Raft has dropped, or whose outcome is unknown."
-    )
-}
-metric! {
-    /// Round trip of a heartbeat, by member id.
-    PEER_ROUND_TRIP_SECONDS: HistogramVec = register_histogram_vec!(
-        histogram_opts!(
-            "etcd_network_peer_round_trip_time_seconds",
-            "Round-trip time of a heartbeat to another member.",
-            seconds()
-        ),
-        &["To"]
-    )
-}
-metric! {
-    /// Failed requests to other members, by member id.
-    PEER_SEND_FAILURES: IntCounterVec = register_int_counter_vec!(
-        "etcd_network_peer_sent_failures_total",
-        "Number of failed requests to another member.",
-        &["To"]
     )
 }
 metric! {

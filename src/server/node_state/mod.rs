@@ -16,7 +16,8 @@ use tonic::Status;
 
 use crate::config::Config;
 use crate::metrics::LEADER_CHANGES;
-use crate::raft::{MemberAddrs, NodeId, RaftHandle, RaftStatus, ReadError};
+use crate::watch::Hub;
+use nezha_raft::{MemberAddrs, NodeId, RaftHandle, RaftStatus, ReadError};
 use nezha_store::data_dir::Identity;
 use nezha_store::index::IndexError;
 use nezha_store::{Store, StoreError};
@@ -46,6 +47,8 @@ pub struct NodeState {
     pub raft: RaftHandle,
     /// Log, values and index.
     pub store: Arc<Store>,
+    /// Receives the changes from apply.
+    pub watch_hub: Arc<Hub>,
     cluster_id: u64,
     leader: ArcSwap<LeaderInfo>,
     /// Whether this node has had no leader for [`LEADERLESS_TIMEOUTS`].
@@ -96,7 +99,13 @@ fn other_leader(me: NodeId, leader: Option<(NodeId, MemberAddrs)>) -> Option<Lea
 
 impl NodeState {
     /// Creates the state of the node with `raft` and `store`.
-    pub fn new(config: &Config, identity: &Identity, raft: RaftHandle, store: Arc<Store>) -> Self {
+    pub fn new(
+        config: &Config,
+        identity: &Identity,
+        raft: RaftHandle,
+        store: Arc<Store>,
+        watch_hub: Arc<Hub>,
+    ) -> Self {
         Self {
             name: config.name.clone(),
             cluster_id: identity.cluster_id,
@@ -104,6 +113,7 @@ impl NodeState {
             leader: ArcSwap::from_pointee(LeaderInfo::from(&raft.metrics())),
             raft,
             store,
+            watch_hub,
             is_leaderless: watch::Sender::new(false),
             election_timeout: config.election_timeout,
             stopping: AtomicBool::new(false),

@@ -1,4 +1,4 @@
-//! Interfaces for threads, network and process exit, which a simulation replaces.
+//! Interfaces for threads and network, which a simulation replaces.
 //!
 //! The default uses the operating system. A simulation runs everything on one thread, and decides when work
 //! runs, what the network does and what the end of a process means.
@@ -16,12 +16,4 @@ pub struct Platform {
     pub executor: Executor,
     /// Connects and listens.
     pub transport: Transport,
-}
-
-/// Writes the queued log lines and ends the process. In a simulation, returns and ends the node soon.
-pub fn exit(executor: &Executor, code: i32) {
-    if !executor.is_simulated() {
-        crate::logging::flush();
-    }
-    executor.exit(code);
 }

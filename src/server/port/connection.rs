@@ -20,9 +20,9 @@ use tonic::codegen::{BoxFuture, Service};
 use super::connection_limit::Activity;
 use super::limits::PortLimits;
 use super::socket::{Socket, SocketState};
-use crate::raft::call_stream::PortStop;
-use crate::server::memory::response_body::{OpenCall, ResponseBody};
-use crate::server::memory::{Account, Count};
+use crate::memory::response_body::{OpenCall, ResponseBody};
+use crate::memory::{Account, Count};
+use nezha_raft::call_stream::PortStop;
 
 /// Maximum size of the headers of a request.
 pub const HEADER_BYTES_MAX: u32 = 16 << 10;
@@ -33,36 +33,20 @@ const HTTP1_HEADER_WAIT: Duration = Duration::from_secs(75);
 /// An HTTP/1.1 call that waits this long, such as a watch or a lock, is the last one of its connection.
 const HTTP1_LONG_CALL: Duration = Duration::from_secs(5);
 
-/// Serves the requests of a port. It is always ready.
-pub trait PortService:
-    Service<
-        Request<Body>,
-        Response = Response<Body>,
-        Error = Infallible,
-        Future = BoxFuture<Response<Body>, Infallible>,
-    > + Clone
-    + Send
-    + Sync
-    + 'static
-{
-}
+/// Serves the requests of a port. A trait object, so that HTTP is compiled once for all ports.
+pub type PortService = Arc<dyn Fn(Request<Body>) -> BoxFuture<Response<Body>, Infallible> + Send + Sync>;
 
-impl<S> PortService for S where
-    S: Service<
-            Request<Body>,
-            Response = Response<Body>,
-            Error = Infallible,
-            Future = BoxFuture<Response<Body>, Infallible>,
-        > + Clone
-        + Send
-        + Sync
-        + 'static
+/// Wraps a service that is always ready.
+pub fn port_service<S>(service: S) -> PortService
+where
+    S: Service<Request<Body>, Future = BoxFuture<Response<Body>, Infallible>> + Clone + Send + Sync + 'static,
 {
+    Arc::new(move |request| service.clone().call(request))
 }
 
 /// A connection whose first bytes have arrived.
-pub struct ServedConnection<S> {
-    pub service: S,
+pub struct ServedConnection {
+    pub service: PortService,
     pub limits: PortLimits,
     pub account: Account,
     pub activity: Arc<Activity>,
@@ -70,7 +54,7 @@ pub struct ServedConnection<S> {
     pub stop: watch::Receiver<bool>,
 }
 
-impl<S: PortService> ServedConnection<S> {
+impl ServedConnection {
     /// Adds the call to the extensions of its request. The call of a member has the [`Activity`] and the
     /// [`PortStop`] instead.
     pub fn prepare(&self, extensions: &mut Extensions, call: Option<OpenCall>) {
@@ -94,7 +78,7 @@ impl<S: PortService> ServedConnection<S> {
             let call = Some(OpenCall::new(&self.account, request.headers()));
             let mut request = request.map(Body::new);
             self.prepare(request.extensions_mut(), call.clone());
-            let response = self.service.clone().call(request);
+            let response = (self.service)(request);
             response.map_ok(|response| ResponseBody::wrap(response, call))
         });
         let mut connection = pin!(

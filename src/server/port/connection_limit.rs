@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::memory::{Client, Count};
 use crate::metrics::CLIENT_CUTOFFS;
-use crate::server::memory::{Client, Count};
 
 /// A connection without open calls is idle if its last call has arrived this long ago. A younger
 /// connection is new: it may be a probe or a member that has not sent its call yet.
@@ -168,7 +168,7 @@ impl Connections {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::memory::Account;
+    use crate::memory::Account;
 
     /// Adds a connection from 10.0.0.`host`, and returns the numbers of the open ones.
     async fn add(connections: &mut Connections, host: u8, act: impl FnOnce(&Activity)) -> Vec<u64> {

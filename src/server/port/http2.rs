@@ -20,14 +20,14 @@ use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 
-use super::connection::{CLOSE_WAIT, HEADER_BYTES_MAX, PortService, ServedConnection};
+use super::connection::{CLOSE_WAIT, HEADER_BYTES_MAX, ServedConnection};
 use super::limits::PEER_PORT;
 use super::peer_port::UNCHECKED_PATHS;
 use super::request_body::RequestBody;
 use super::socket::{Socket, SocketState};
 use super::write_buffer::WriteBuffer;
-use crate::server::memory::response_body::{Chunk, OpenCall, ResponseBody};
-use crate::server::memory::{Count, Permit, Purpose};
+use crate::memory::response_body::{Chunk, OpenCall, ResponseBody};
+use crate::memory::{Count, Permit, Purpose};
 
 /// Interval of pings. Clients that do not respond are lost, see [`nezha_transport::ProgressTimeout`].
 const PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -54,8 +54,8 @@ const GOAWAY: u8 = 0x7;
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// Serves `socket` until the client closes it, the port has stopped, or the client is cut off.
-pub async fn serve<S: PortService>(
-    served: ServedConnection<S>,
+pub async fn serve(
+    served: ServedConnection,
     socket: &mut Socket,
     state: Arc<SocketState>,
 ) -> Result<(), Failure> {
@@ -123,10 +123,10 @@ fn goaway(last_stream: u32, why: &str) -> Vec<u8> {
     frame
 }
 
-struct Server<'a, 's, S> {
+struct Server<'a, 's> {
     connection: Connection<&'a WriteBuffer<&'s mut Socket>, Chunk>,
     buffer: &'a WriteBuffer<&'s mut Socket>,
-    served: ServedConnection<S>,
+    served: ServedConnection,
     state: Arc<SocketState>,
     has_yielded: bool,
     /// Id of the last accepted call.
@@ -135,7 +135,7 @@ struct Server<'a, 's, S> {
     blocked_since: Option<(i64, Permit)>,
 }
 
-impl<S: PortService> Server<'_, '_, S> {
+impl Server<'_, '_> {
     /// Reads, accepts calls, and writes. Ready when the connection has ended.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Failure>> {
         // tokio runs a task right after the one that has woken it, so each response would cause its own
@@ -199,10 +199,7 @@ impl<S: PortService> Server<'_, '_, S> {
         let call = (!is_of_member).then(|| OpenCall::new(&self.served.account, &parts.headers));
         let (body, drain) = RequestBody::new(stream, call.as_ref().map(OpenCall::account));
         self.served.prepare(&mut parts.extensions, call.clone());
-        let response = self
-            .served
-            .service
-            .call(Request::from_parts(parts, Body::new(body)));
+        let response = (self.served.service)(Request::from_parts(parts, Body::new(body)));
         // The router has rejected a call with a false sender. `count_ended_calls` counts its response.
         if is_of_member && !self.served.activity.is_member.load(Ordering::Relaxed) {
             self.served.account.add(Count::Calls, 1);

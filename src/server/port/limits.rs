@@ -2,8 +2,8 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::server::memory::SHARE_BYTES_MIN;
-use crate::server::memory::admission::{FORWARDED_WINDOW_BYTES, WINDOW_BYTES};
+use crate::memory::SHARE_BYTES_MIN;
+use crate::memory::admission::{FORWARDED_WINDOW_BYTES, WINDOW_BYTES};
 
 /// File descriptors that are reserved for log segments, index and calls to other members.
 const FILES_RESERVED: u64 = 1024;

@@ -11,7 +11,7 @@ use nezha_transport::{REJECTION_GRACE, TlsAcceptor, client_name};
 use prometheus::IntGauge;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use super::connection::{CLOSE_WAIT, PortService, ServedConnection};
@@ -19,9 +19,9 @@ use super::connection_limit::{Activity, Connections};
 use super::limits::PortLimits;
 use super::{http2, socket};
 use crate::config::TlsMode;
+use crate::memory::{Accountant, CONNECTION_BYTES, Purpose};
 use crate::metrics::{CONNECTIONS, TLS_HANDSHAKE_FAILURES};
 use crate::platform::{Io, Listener};
-use crate::server::memory::{Accountant, CONNECTION_BYTES, Purpose};
 
 /// Maximum time until a client has sent the start of HTTP/1.1 or HTTP/2, including the TLS handshake.
 const PREFACE_WAIT: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ const LINGER_BYTES_MAX: usize = 16 << 20;
 
 /// The server of a port.
 #[derive(Clone)]
-pub struct PortServer<S> {
+pub struct PortServer {
     /// Its limits.
     pub limits: PortLimits,
     /// `None`: without TLS.
@@ -44,13 +44,18 @@ pub struct PortServer<S> {
     /// Counts the memory of its connections.
     pub accountant: Arc<Accountant>,
     /// Serves its requests.
-    pub service: S,
+    pub service: PortService,
 }
 
-impl<S: PortService> PortServer<S> {
-    /// Serves the connections of `listeners` until `stop` is true. Then rejects new connections, and returns
-    /// when all calls have completed. An error of a connection closes only this connection.
-    pub async fn serve(self, listeners: Vec<(Listener, TlsMode)>, stop: watch::Receiver<bool>) {
+impl PortServer {
+    /// Starts a task that serves the connections of `listeners` until `stop` is true. It then rejects new
+    /// connections, and ends when all calls have completed. An error of a connection closes only this
+    /// connection.
+    pub fn spawn(self, listeners: Vec<(Listener, TlsMode)>, stop: watch::Receiver<bool>) -> JoinHandle<()> {
+        tokio::spawn(self.serve(listeners, stop))
+    }
+
+    async fn serve(self, listeners: Vec<(Listener, TlsMode)>, stop: watch::Receiver<bool>) {
         let mut incoming = stream::SelectAll::new();
         for (listener, mode) in listeners {
             let next =

@@ -16,8 +16,8 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::config::addr_problem;
-use crate::raft::{PeerServer, call_stream};
+use nezha_raft::addr_problem;
+use nezha_raft::{PeerServer, call_stream};
 
 /// The methods that a node calls before this member has recorded its start.
 pub const UNCHECKED_PATHS: [&str; 2] = [
@@ -163,7 +163,7 @@ impl PeerPort {
 
     /// Checks that a request is from a member of this cluster. Errors: see [`PeerIdentity::check`].
     ///
-    /// [`PeerIdentity::check`]: crate::raft::PeerIdentity::check
+    /// [`PeerIdentity::check`]: nezha_raft::PeerIdentity::check
     pub fn check_sender(&self, metadata: &MetadataMap) -> Result<(), Status> {
         self.server()?.identity().check(metadata).map(drop)
     }
@@ -289,7 +289,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::raft::PeerIdentity;
+    use nezha_raft::PeerIdentity;
 
     /// Sends 100 KB of empty messages as `sender`: member id and incarnation. Returns the error, and the
     /// number of bytes that the port has read.

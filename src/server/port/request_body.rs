@@ -14,7 +14,7 @@ use http_body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::server::memory::{Account, Counted, Permit, Purpose};
+use crate::memory::{Account, Counted, Permit, Purpose};
 
 /// The side of the handler.
 pub struct RequestBody(Arc<Mutex<Input>>);

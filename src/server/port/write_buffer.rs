@@ -11,7 +11,7 @@ use bytes::{Buf, BytesMut};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::server::memory::{Account, Count, Counted, Permit, Purpose};
+use crate::memory::{Account, Count, Counted, Permit, Purpose};
 
 /// Capacity of the buffer, in bytes. It fits three frames of the default size with their headers.
 const BUFFER_BYTES: usize = 50 << 10;

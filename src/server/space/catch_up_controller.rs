@@ -2,7 +2,7 @@
 
 use nezha_vlog::LogId;
 
-use crate::space::rate_limiter::UNBOUNDED;
+use nezha_gc::rate_limiter::UNBOUNDED;
 
 /// Minimum rate at which a lagging member catches up while clients write, in bytes per second. Without a
 /// limit, the latency of clients is several times higher. Half this rate did not lower it further, but left

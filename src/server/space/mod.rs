@@ -2,7 +2,6 @@
 //! rates.
 
 pub mod catch_up_controller;
-pub mod rate_limiter;
 pub mod write_admission;
 
 pub use write_admission::{Space, WriteController, WriteStallCause, WriteStalls};

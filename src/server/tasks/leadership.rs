@@ -15,8 +15,8 @@ use tonic::Status;
 
 use crate::membership::member_client;
 use crate::node_state::NodeState;
-use crate::raft::MemberInfo;
 use crate::space::WriteController;
+use nezha_raft::MemberInfo;
 
 /// Interval between checks of this node.
 const INTERVAL: Duration = Duration::from_millis(250);

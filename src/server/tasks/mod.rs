@@ -1,13 +1,13 @@
 //! The background loops of a node, one file or folder each. [`Tasks::start`] has the list.
 
-pub mod auto_membership;
+pub(crate) mod auto_membership;
 pub mod certificate_expiry;
 mod compactor;
 pub mod gc;
 mod leadership;
-pub mod lease_expiry;
+pub(crate) mod lease_expiry;
 mod replica_check;
-pub mod scrub;
+pub(crate) mod scrub;
 mod upgrade;
 
 use std::sync::Arc;

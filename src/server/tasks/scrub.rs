@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use crate::membership::member_client;
 use crate::node_state::NodeState;
-use crate::raft::{MemberInfo, NodeId};
+use nezha_raft::{MemberInfo, NodeId};
 use nezha_store::LastScrub;
 use nezha_store::gc::scrub;
 

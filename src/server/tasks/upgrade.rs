@@ -8,7 +8,7 @@ use futures::future::join_all;
 use nezha_api::log::RaiseFeatureLevel;
 use nezha_api::log::request::Request;
 
-use crate::raft::{NodeId, RaftHandle, ServerState};
+use nezha_raft::{NodeId, RaftHandle, ServerState};
 use nezha_store::Store;
 use nezha_store::command;
 use nezha_store::index::feature_level;

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
+use nezha_raft::Applier;
 use nezha_vlog::Entry;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use tokio::sync::{Notify, watch};
@@ -150,14 +151,10 @@ impl Hub {
             is_skipping_changes: watch::Sender::new(false),
         }
     }
+}
 
-    /// Calls [`Store::apply`], and publishes the changes. Calls of this and of [`Hub::publish_snapshot`] must
-    /// not overlap.
-    pub fn apply(
-        &self,
-        entries: Vec<Entry>,
-        context: ApplyContext<'_>,
-    ) -> Result<Vec<ApplyResult>, IndexError> {
+impl Applier for Hub {
+    fn apply(&self, entries: Vec<Entry>, context: ApplyContext<'_>) -> Result<Vec<ApplyResult>, IndexError> {
         let store = &self.store;
         let origin = Origin::of(&store.super_version());
         let has_watchers = {
@@ -177,13 +174,15 @@ impl Hub {
         Ok(results)
     }
 
-    /// Publishes the revisions of an installed snapshot. All watches read them from the history.
-    pub fn publish_snapshot(&self) {
+    /// All watches read these revisions from the history.
+    fn publish_snapshot(&self) {
         let super_version = self.store.super_version();
         let revision = super_version.index().revision();
         self.publish(Vec::new(), &Origin::of(&super_version), revision);
     }
+}
 
+impl Hub {
     /// Publishes the revisions up to `revision`. Unless `changes` has all of them, every watch searches the
     /// history.
     pub(super) fn publish(&self, changes: Vec<Change>, origin: &Origin, revision: u64) {

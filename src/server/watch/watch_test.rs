@@ -24,6 +24,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::test_seeds::{PrintSeedOnPanic, seeds};
+use nezha_raft::Applier;
 use nezha_store::data_dir::DataDir;
 use nezha_store::gc::rewrite;
 use nezha_store::index::MapEngine;
@@ -545,4 +546,17 @@ async fn watches_share_the_encoding_of_an_event() {
         encodings.push(reader.next_piece().await.unwrap().remove(0));
     }
     assert_eq!(encodings[0].parts[0].as_ptr(), encodings[1].parts[0].as_ptr());
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn bugs_of_watches_are_caught() {
+    use crate::test_seeds::is_caught;
+    for bug in ["progress-overtakes-event", "watch-misses-start"] {
+        is_caught(bug, "watch::watch_test::watches_receive_the_events_of_the_model");
+    }
+    is_caught(
+        "slow-watch-loses-event",
+        "watch::watch_test::a_revision_that_exceeds_the_cache_and_a_page_arrives_in_one_update",
+    );
 }

@@ -15,7 +15,7 @@ use super::hub::{Hub, Notification, WatcherId};
 use super::selection::{Selection, Watch};
 use crate::metrics::{WATCH_STREAMS, WATCHES};
 
-planted!(mod "../../jepsen/planted/watch.rs");
+planted!(mod "../../../jepsen/planted/watch.rs");
 
 /// Revision 1 is the empty store, and has no events.
 const FIRST_EVENT_REVISION: u64 = 2;

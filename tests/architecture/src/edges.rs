@@ -9,6 +9,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "nezha",
         &[
+            "nezha-server",
+            "nezha-raft",
             "nezha-store",
             "nezha-gc",
             "nezha-vlog",
@@ -18,6 +20,23 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "nezha-manual",
             "nezha-transport",
         ],
+    ),
+    (
+        "nezha-server",
+        &[
+            "nezha-raft",
+            "nezha-store",
+            "nezha-gc",
+            "nezha-vlog",
+            "nezha-api",
+            "nezha-backup",
+            "nezha-etcd-snapshot",
+            "nezha-transport",
+        ],
+    ),
+    (
+        "nezha-raft",
+        &["nezha-store", "nezha-gc", "nezha-vlog", "nezha-api"],
     ),
     ("nezha-store", &["nezha-gc", "nezha-vlog", "nezha-api"]),
     ("nezha-gc", &["nezha-vlog"]),
@@ -65,7 +84,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Dependencies that are allowed only as development dependencies.
-const ALLOWED_DEV_DEPENDENCIES: &[(&str, &str)] = &[("nezha", "nezha-jepsen")];
+const ALLOWED_DEV_DEPENDENCIES: &[(&str, &str)] = &[
+    ("nezha", "nezha-jepsen"),
+    ("kvctl", "nezha-jepsen"),
+    ("nezha-baselines", "nezha-jepsen"),
+];
 
 /// Crates that a workspace crate must not depend on, directly or indirectly.
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
@@ -201,11 +224,11 @@ fn a_planted_wrong_development_edge_is_refused() {
 
 /// A crate without one would be optimised in tests, and have no debug assertions and so no planted bugs.
 #[test]
-fn every_crate_has_a_row_in_the_dev_profile() {
+fn every_crate_has_a_row_in_the_test_profile() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../Cargo.toml");
     let text = std::fs::read_to_string(path).expect("the manifest of the workspace exists");
     let manifest: toml::Table = toml::from_str(&text).expect("it parses");
-    let rows = &manifest["profile"]["dev"]["package"];
+    let rows = &manifest["profile"]["test"]["package"];
     for member in Graph::of(&metadata()).members {
         let assertions = rows.get(&member).and_then(|row| row.get("debug-assertions"));
         assert_eq!(

@@ -2,7 +2,7 @@
 //!
 //! Method: each folder has a graph whose nodes are its files and subfolders. A node that defines a type and
 //! the nodes with inherent `impl` blocks of it are the *halves* of that type. They count as one node, except
-//! directly in `src/`.
+//! directly in `src/kvd/` and `src/server/`, whose folders are layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,7 +88,8 @@ fn cycles(tree: &Tree, root: &'static str) -> Vec<String> {
             if let Some((file, item)) = modules.definition(name, path)
                 && let Some((folder, from, to)) = nodes(tree, &module.file, file)
             {
-                let is_half = folder != "src/" && module.implemented.contains(path);
+                let is_half = !["src/", "src/kvd/", "src/server/"].contains(&&*folder)
+                    && module.implemented.contains(path);
                 let folder = folders.entry(folder).or_default();
                 if is_half {
                     folder.halves.link(&from, &to);
@@ -108,7 +109,9 @@ fn cycles(tree: &Tree, root: &'static str) -> Vec<String> {
 #[test]
 fn src_has_no_import_cycles() {
     let tree = tree::repository();
-    let found = ["src/", "src/store/"].map(|root| cycles(&tree, root)).concat();
+    let found = ["src/kvd/", "src/server/", "src/raft/", "src/store/"]
+        .map(|root| cycles(&tree, root))
+        .concat();
     assert!(found.is_empty(), "{} cycles:\n{}", found.len(), found.join("\n"));
 }
 

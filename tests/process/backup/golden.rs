@@ -15,7 +15,10 @@ use crate::auth::session::{DENIED, INVALID_TOKEN, NO_USER, OK, PASSWORD, Session
 use crate::harness::block_on;
 use crate::harness::cluster::{Cluster, Node};
 
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/backup/testdata/v1");
+const GOLDEN: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../tests/process/backup/testdata/v1"
+);
 pub(super) const ROUNDS: u64 = 4;
 /// The history of the golden files is older than the default retention.
 const KEEP_HISTORY: [&str; 2] = ["--restore-keep-revision", "--auto-compaction-retention=0"];

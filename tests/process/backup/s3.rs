@@ -13,7 +13,7 @@ use crate::harness::block_on;
 use crate::harness::cluster::Cluster;
 use crate::harness::process::Process;
 
-const WEED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/seaweedfs/bin/weed");
+const WEED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/seaweedfs/bin/weed");
 /// Each service has two consecutive ports: HTTP and gRPC.
 const SERVICES: [&str; 4] = ["s3", "filer", "master", "volume"];
 

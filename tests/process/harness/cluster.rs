@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use nezha_api::client::Dialer;
 use nezha_api::v1::{Role, StatusResponse};
+use nezha_jepsen::cluster::loopback::{claim_subnet, loopback_host};
 use nezha_jepsen::cluster::{Network, tls};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::addresses::{loopback_host, next_cluster};
 use super::client::Conn;
 use super::process::{Process, kvd, program, run, tail};
 use super::{block_on, eventually, retry};
@@ -152,22 +152,22 @@ const LOG_LINES_MAX: usize = 5_000;
 /// logs is printed.
 pub struct Cluster {
     pub nodes: Vec<Node>,
-    number: u32,
+    subnet: u16,
     root: TempDir,
 }
 
 impl Cluster {
     /// Creates `count` initial members n1, n2, ... with separate loopback addresses, without starting them.
     pub fn new(count: usize) -> Cluster {
-        let number = next_cluster();
-        let hosts: Vec<String> = (0..count).map(|i| loopback_host(number, i)).collect();
-        Cluster::on_hosts(number, &hosts)
+        let subnet = claim_subnet();
+        let hosts: Vec<String> = (0..count).map(|i| loopback_host(subnet, i)).collect();
+        Cluster::on_hosts(subnet, &hosts)
     }
 
     /// Creates initial members n1, n2, ... in the namespaces of `network`. The test must be in this network
     /// too.
     pub fn on_network(network: &Network) -> Cluster {
-        let mut cluster = Cluster::on_hosts(next_cluster(), &network.hosts());
+        let mut cluster = Cluster::on_hosts(claim_subnet(), &network.hosts());
         for (i, node) in cluster.nodes.iter_mut().enumerate() {
             let namespace = network.namespace(i);
             node.wrap = ["ip", "netns", "exec", &namespace].map(String::from).into();
@@ -176,7 +176,7 @@ impl Cluster {
     }
 
     /// Creates initial members on the given hosts. All clusters use TLS with client certificates.
-    fn on_hosts(number: u32, hosts: &[String]) -> Cluster {
+    fn on_hosts(subnet: u16, hosts: &[String]) -> Cluster {
         enable_tls();
         let root = tempfile::Builder::new()
             .prefix("cluster-")
@@ -193,7 +193,7 @@ impl Cluster {
             .enumerate()
             .map(|(i, host)| describe(root.path(), i, host, origin.clone()))
             .collect();
-        Cluster { nodes, number, root }
+        Cluster { nodes, subnet, root }
     }
 
     /// Sets an election timeout that is long enough to keep the leader until it is killed.
@@ -243,7 +243,7 @@ impl Cluster {
     /// the options of the first member.
     pub fn describe_joiner(&mut self) -> usize {
         let at = self.nodes.len();
-        let host = loopback_host(self.number, at);
+        let host = loopback_host(self.subnet, at);
         let through: Vec<String> = self.nodes.iter().take(3).map(|n| n.peer.clone()).collect();
         let origin = vec!["--join".to_string(), through.join(",")];
         let mut joiner = describe(self.root.path(), at, &host, origin);

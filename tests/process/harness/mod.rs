@@ -1,7 +1,6 @@
 //! Shared parts of the process tests: clusters of real `kvd` processes, clients, and load with a ledger.
 //! `nezha_jepsen::cluster` provides the processes, network namespaces, disk images and traces.
 
-pub mod addresses;
 pub mod churn;
 pub mod client;
 pub mod cluster;

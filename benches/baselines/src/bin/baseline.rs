@@ -43,5 +43,5 @@ fn main() {
         baseline.parts(config.index_cache_bytes)
     });
     // As in kvd: exit without running destructors, because none may write any more.
-    nezha::flush_and_exit(code);
+    nezha_store::exit_process(code);
 }

@@ -8,7 +8,7 @@ const EXAMPLES: &str = "\
 Examples:
   kvctl log-level
   kvctl --endpoints 10.0.0.1:7379 log-level debug
-  kvctl log-level info,nezha::raft=debug
+  kvctl log-level info,nezha_raft=debug
   kvctl log-level default            the level of kvd --log-level
 
 Shows or changes the log level of each endpoint, until its process ends. `kvd --log-level` sets it \

@@ -1,8 +1,8 @@
 //! A real kvd process.
 
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU8, Ordering};
 
+use nezha_jepsen::cluster::loopback::{claim_subnet, loopback_host};
 use tempfile::TempDir;
 
 use super::{Server, programs};
@@ -18,9 +18,7 @@ pub struct Kvd {
 impl Kvd {
     /// Chooses the addresses of a node, without starting it.
     pub fn stopped() -> Kvd {
-        static NODES: AtomicU8 = AtomicU8::new(1);
-        let node = NODES.fetch_add(1, Ordering::Relaxed);
-        let host = format!("127.240.{}.{node}", std::process::id() % 250);
+        let host = loopback_host(claim_subnet(), 0);
         Kvd {
             endpoint: format!("{host}:7379"),
             peer: format!("{host}:7380"),

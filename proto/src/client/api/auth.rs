@@ -76,10 +76,14 @@ impl Client {
         /// Grants a permission to a role; see [`prefix_range`](crate::client::prefix_range).
         Write role_grant_permission(role: &str, permission: etcd::Permission)
             -> etcd::AuthRoleGrantPermissionResponse =
-            ROLE_GRANT_PERMISSION(etcd::AuthRoleGrantPermissionRequest { name: role.into(), perm: Some(permission) });
+            ROLE_GRANT_PERMISSION(etcd::AuthRoleGrantPermissionRequest {
+                name: role.into(), perm: Some(permission)
+            });
         /// Revokes the permission with exactly this range from a role.
         Write role_revoke_permission(role: &str, key: Bytes, range_end: Bytes)
             -> etcd::AuthRoleRevokePermissionResponse =
-            ROLE_REVOKE_PERMISSION(etcd::AuthRoleRevokePermissionRequest { role: role.into(), key, range_end });
+            ROLE_REVOKE_PERMISSION(etcd::AuthRoleRevokePermissionRequest {
+                role: role.into(), key, range_end
+            });
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::OfflineError;
-use crate::raft::{MemberAddrs, OfflineStore};
+use nezha_raft::{MemberAddrs, OfflineStore};
 use nezha_store::data_dir::{DataDir, Identity};
 
 /// Result of [`recover`].

@@ -18,13 +18,13 @@ use tokio::sync::oneshot;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::raft::network::PeerIdentity;
-use crate::raft::raft_test::MemberAddrs;
-use crate::raft::snapshot::chunker::Snapshot;
-use crate::raft::snapshot::receiver::SnapshotParts;
-use crate::raft::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
-use crate::raft::state_machine::StateMachine;
-use crate::raft::types::Vote;
+use crate::network::PeerIdentity;
+use crate::raft_test::MemberAddrs;
+use crate::snapshot::chunker::Snapshot;
+use crate::snapshot::receiver::SnapshotParts;
+use crate::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
+use crate::state_machine::StateMachine;
+use crate::types::Vote;
 use nezha_store::Executor;
 use nezha_store::Store;
 use nezha_store::data_dir::{DataDir, Identity};
@@ -225,8 +225,8 @@ fn unimplemented<T>() -> Result<Response<T>, Status> {
 
 #[tonic::async_trait]
 impl PeerService for SnapshotOnlyService {
-    type ReadIndexesStream = crate::raft::call_stream::Responses;
-    type CurrentVotesStream = crate::raft::call_stream::Responses;
+    type ReadIndexesStream = crate::call_stream::Responses;
+    type CurrentVotesStream = crate::call_stream::Responses;
     type AppendStreamStream = stream::Pending<Result<peer::AppendResponse, Status>>;
     type InstallSnapshotStream = SnapshotResponses;
 

@@ -16,11 +16,11 @@ use prost::Message;
 use tonic::Status;
 
 use super::kv::KvHandler;
+use crate::gate::auth::Authorizer;
+use crate::gate::call_context::CallContext;
+use crate::gate::refusal::{auth_status, refusal_status};
+use crate::memory::{Admitted, Purpose, Reply};
 use crate::node_state::NodeState;
-use crate::server::gate::auth::Authorizer;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::refusal::{auth_status, refusal_status};
-use crate::server::memory::{Admitted, Purpose, Reply};
 use passwords::Passwords;
 
 /// Implements `Auth` and `AuthService`.

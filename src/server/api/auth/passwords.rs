@@ -26,10 +26,10 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
 
-use crate::server::api::keyed_mutex::KeyedMutex;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::refusal::auth_status;
-use crate::server::memory::ClientId;
+use crate::api::keyed_mutex::KeyedMutex;
+use crate::gate::call_context::CallContext;
+use crate::gate::refusal::auth_status;
+use crate::memory::ClientId;
 
 /// Cost of new hashes, as in etcd: about 60 ms. Each step doubles the time.
 const COST: u32 = 10;

@@ -23,13 +23,13 @@ use tonic::body::Body;
 
 use super::etcd_file::{EtcdFile, to_io_error};
 use super::transfer::{IDLE_TIMEOUT, Transfers};
+use crate::api::etcd::convert;
+use crate::gate::call_context::CallContext;
+use crate::gate::refusal::refusal_status;
+use crate::memory::response_writer::grpc_body;
+use crate::memory::{Account, Permit, Purpose};
 use crate::node_state::NodeState;
-use crate::raft::ChunkWriter;
-use crate::server::api::etcd::convert;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::refusal::refusal_status;
-use crate::server::memory::response_writer::grpc_body;
-use crate::server::memory::{Account, Permit, Purpose};
+use nezha_raft::ChunkWriter;
 
 /// Length of the blob of a response.
 const BLOB_BYTES: usize = 256 << 10;

@@ -19,12 +19,12 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::kv::KvHandler;
+use crate::gate::call_context::CallContext;
+use crate::gate::refusal::refusal_status;
+use crate::memory::{Admitted, Purpose, Reply};
 use crate::node_state::NodeState;
-use crate::raft::encode_entries;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::refusal::refusal_status;
-use crate::server::memory::{Admitted, Purpose, Reply};
 use crate::space::WriteController;
+use nezha_raft::encode_entries;
 use transfer::{CHUNK_BYTES, Transfers};
 
 /// Maximum length of the name of a chain.

@@ -20,8 +20,8 @@ use tokio::time::{sleep, sleep_until, timeout};
 use tonic::Status;
 
 use crate::node_state::NodeState;
-use crate::raft::ChunkWriter;
 use crate::space::WriteController;
+use nezha_raft::ChunkWriter;
 
 /// Length of a response. Each one costs a round trip.
 pub(super) const CHUNK_BYTES: usize = 2 << 20;

@@ -11,14 +11,14 @@ use nezha_api::etcd::{
 use nezha_api::peer::Promotion;
 use tonic::Status;
 
-use crate::config::addr_problem;
+use crate::api::cluster::check_remove;
+use crate::gate::call_context::CallContext;
 use crate::membership::changes::{MemberChanges, check_peer_addr};
+use crate::memory::{Admitted, Reply};
 use crate::node_state::NodeState;
-use crate::raft::{MemberInfo, NodeId, RaftHandle};
-use crate::server::api::cluster::check_remove;
-use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Admitted, Reply};
 use crate::tasks::Tasks;
+use nezha_raft::addr_problem;
+use nezha_raft::{MemberInfo, NodeId, RaftHandle};
 
 /// Implements `Cluster`.
 pub struct EtcdCluster {

@@ -7,7 +7,7 @@ use tonic::body::Body;
 use tonic::codegen::http::Response;
 use tonic::{Code, Status};
 
-use crate::server::memory::response_writer::trailers;
+use crate::memory::response_writer::trailers;
 
 /// Converts the error in the response to a gRPC call.
 pub fn convert_error(response: Response<Body>) -> Response<Body> {

@@ -14,14 +14,14 @@ use tonic::Code;
 
 use super::VERSION;
 use super::errors::error;
+use crate::api::kv::KvHandler;
+use crate::api::maintenance::MaintenanceHandler;
+use crate::gate::call_context::CallContext;
+use crate::gate::refusal::refusal_status;
+use crate::memory::{Admitted, Reply};
 use crate::node_state::NodeState;
-use crate::raft::RaftHandle;
-use crate::raft::{AdminError, ServerState};
-use crate::server::api::kv::KvHandler;
-use crate::server::api::maintenance::MaintenanceHandler;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::refusal::refusal_status;
-use crate::server::memory::{Admitted, Reply};
+use nezha_raft::RaftHandle;
+use nezha_raft::{AdminError, ServerState};
 use nezha_store::Store;
 use nezha_store::command;
 

@@ -6,9 +6,9 @@ use nezha_store::{CHILDREN_BYTES_MAX, list_children};
 use prost::Message;
 
 use super::{KvHandler, validate};
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::key_ranges::children_range;
-use crate::server::memory::{Admitted, Purpose, Reply};
+use crate::gate::call_context::CallContext;
+use crate::gate::key_ranges::children_range;
+use crate::memory::{Admitted, Purpose, Reply};
 
 impl KvHandler {
     /// Returns one page of children. Errors: OVERLOADED if there is no memory for it.

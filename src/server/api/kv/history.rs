@@ -13,9 +13,9 @@ use tonic::Status;
 
 use super::read::{KeyRead, metadata};
 use super::{KvHandler, validate};
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::refusal::refusal_status;
-use crate::server::memory::{Admitted, Purpose, Reply, UNCOUNTED_BYTES_MAX};
+use crate::gate::call_context::CallContext;
+use crate::gate::refusal::refusal_status;
+use crate::memory::{Admitted, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 use nezha_store::history::{HistoryReader, KeyVersion};
 use nezha_store::index::{IndexError, IndexView};
 use nezha_store::txn::check_revision;

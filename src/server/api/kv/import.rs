@@ -13,9 +13,9 @@ use nezha_vlog::format::BODY_LEN_MAX;
 use tonic::Status;
 
 use super::{KvHandler, validate};
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::refusal::refusal_status;
-use crate::server::memory::Reply;
+use crate::gate::call_context::CallContext;
+use crate::gate::refusal::refusal_status;
+use crate::memory::Reply;
 use crate::tasks::lease_expiry::TTL_MAX;
 
 /// Maximum number of keys, and of leases, in one step.

@@ -24,12 +24,12 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::config::Config;
+use crate::gate::call_context::CallContext;
+use crate::gate::refusal::refusal_status;
+use crate::memory::Slots;
 use crate::node_state::NodeState;
-use crate::raft::RaftHandle;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::refusal::refusal_status;
-use crate::server::memory::Slots;
 use crate::space::{WriteController, WriteStallCause};
+use nezha_raft::RaftHandle;
 use nezha_store::Store;
 use nezha_store::txn::Refusal;
 use nezha_store::{PendingWrite, WriteKind};

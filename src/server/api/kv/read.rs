@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{KvHandler, validate};
-use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Account, Admitted, Permit, Purpose, READERS_MAX, Reply, UNCOUNTED_BYTES_MAX};
+use crate::gate::call_context::CallContext;
+use crate::memory::{Account, Admitted, Permit, Purpose, READERS_MAX, Reply, UNCOUNTED_BYTES_MAX};
 use nezha_store::SuperVersion;
 use nezha_store::index::IndexEntry;
 

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use nezha_api::v1::ScanRequest;
 
 use super::*;
-use crate::server::api::kv::import::validate_revision;
-use crate::server::gate::key_ranges::scan_range as range;
+use crate::api::kv::import::validate_revision;
+use crate::gate::key_ranges::scan_range as range;
 
 fn reason(status: &Status) -> Option<Reason> {
     ApiError::from_status(status).reason

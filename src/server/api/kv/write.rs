@@ -11,11 +11,11 @@ use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::{KvHandler, validate};
+use crate::gate::call_context::CallContext;
+use crate::gate::refusal::refusal_status;
+use crate::memory::{PROPOSED_BYTES_MAX, RANGE_WRITES_MAX, Reply};
 use crate::metrics::{PROPOSALS_FAILED, PROPOSALS_PENDING};
-use crate::raft::WriteError;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::refusal::refusal_status;
-use crate::server::memory::{PROPOSED_BYTES_MAX, RANGE_WRITES_MAX, Reply};
+use nezha_raft::WriteError;
 use nezha_store::ApplyResult;
 use nezha_store::command;
 use nezha_store::command::WriteResult;
@@ -105,6 +105,7 @@ impl KvHandler {
             Ok(window) => window,
             Err(status) => return done(Err(status)),
         };
+        planted!("event-before-commit" => self.node.watch_hub.publish_early(&command));
         let (raft, arrived) = (self.raft.clone(), call.arrived);
         // Also keeps the account of a forwarded call open, so that canceled calls count toward its limits.
         let permits = (call, disk_space, window);

@@ -3,8 +3,8 @@
 use nezha_api::v1::{ClientConnection, ClientsRequest, ClientsResponse};
 
 use super::MaintenanceHandler;
-use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Admitted, Count, Purpose, Reply};
+use crate::gate::call_context::CallContext;
+use crate::memory::{Admitted, Count, Purpose, Reply};
 
 /// Memory of a connection in the response, in bytes.
 const CONNECTION_BYTES: u64 = 256;

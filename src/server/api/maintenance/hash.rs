@@ -10,10 +10,10 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::gate::call_context::CallContext;
+use crate::gate::key_ranges::scan_range;
+use crate::gate::refusal::refusal_status;
 use crate::node_state::NodeState;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::key_ranges::scan_range;
-use crate::server::gate::refusal::refusal_status;
 use nezha_store::Store;
 use nezha_store::{HashError, HashOptions};
 

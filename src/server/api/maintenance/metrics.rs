@@ -5,8 +5,8 @@ use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec, Opts, TextEncoder};
 
 use super::MaintenanceHandler;
-use crate::raft::ServerState;
 use crate::tasks::gc;
+use nezha_raft::ServerState;
 use nezha_store::StoreError;
 
 /// Names of the levels of gc, in the order of [`gc::Status::levels`].

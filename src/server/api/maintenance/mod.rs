@@ -22,20 +22,20 @@ use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
+use crate::api::kv::KvHandler;
+use crate::gate::Gate;
+use crate::gate::call_context::CallContext;
+use crate::gate::methods::CHECK_LEADER;
 use crate::logging;
+use crate::memory::{Account, Accountant, Admitted, Reply};
 use crate::node_state::NodeState;
-use crate::raft::RaftHandle;
-use crate::raft::{AdminError, RaftStatus, ServerState};
-use crate::server::api::kv::KvHandler;
-use crate::server::gate::Gate;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::methods::CHECK_LEADER;
-use crate::server::memory::{Account, Accountant, Admitted, Reply};
 use crate::space::{Space, WriteStalls};
 use crate::tasks::certificate_expiry::Certificates;
 use crate::tasks::gc::GcWorker;
 use crate::tasks::scrub::Scrubber;
 use crate::tasks::{Tasks, gc};
+use nezha_raft::RaftHandle;
+use nezha_raft::{AdminError, RaftStatus, ServerState};
 use nezha_store::KEY_BYTES_MAX;
 use nezha_store::Store;
 

@@ -4,7 +4,7 @@ use nezha_api::errors;
 use tonic::Status;
 
 use super::MaintenanceHandler;
-use crate::server::gate::call_context::CallContext;
+use crate::gate::call_context::CallContext;
 
 impl MaintenanceHandler {
     /// Returns when the garbage of this member is deleted. Only a deadline that the client has set applies.

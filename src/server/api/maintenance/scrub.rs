@@ -3,8 +3,8 @@
 use nezha_api::v1::{CorruptFile, ScrubRequest, ScrubResponse};
 
 use super::MaintenanceHandler;
-use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Admitted, Reply};
+use crate::gate::call_context::CallContext;
+use crate::memory::{Admitted, Reply};
 
 impl MaintenanceHandler {
     pub async fn scrub(&self, _: ScrubRequest, _: CallContext) -> Reply<ScrubResponse> {

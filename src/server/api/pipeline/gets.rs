@@ -8,9 +8,9 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::responses::{OperationSlot, QueuedResponse, ResponseSender};
-use crate::server::api::kv::{KeyRead, KvHandler, TryRead};
-use crate::server::gate::call_context::CallContext;
-use crate::server::memory::Admitted;
+use crate::api::kv::{KeyRead, KvHandler, TryRead};
+use crate::gate::call_context::CallContext;
+use crate::memory::Admitted;
 
 /// Maximum number of gets that share a read index.
 const ROUND_MAX: usize = 256;

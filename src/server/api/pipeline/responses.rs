@@ -9,10 +9,10 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
+use crate::api::kv::KvHandler;
+use crate::gate::auth::Authorization;
+use crate::memory::{Account, Admitted, Permit, Purpose, Reply};
 use crate::metrics::calls::CallMetrics;
-use crate::server::api::kv::KvHandler;
-use crate::server::gate::auth::Authorization;
-use crate::server::memory::{Account, Admitted, Permit, Purpose, Reply};
 
 /// Maximum value size on a pipeline: larger values would delay the operations after them.
 pub const VALUE_BYTES_MAX: u64 = 1 << 20;

@@ -23,11 +23,11 @@ use tonic::Status;
 
 use super::kv::KvHandler;
 use crate::config::Config;
+use crate::gate::call_context::CallContext;
+use crate::gate::methods::{Access, TXN};
+use crate::gate::refusal::refusal_status;
+use crate::memory::{Admitted, Permit, Purpose, Reply};
 use crate::node_state::NodeState;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::methods::{Access, TXN};
-use crate::server::gate::refusal::refusal_status;
-use crate::server::memory::{Admitted, Permit, Purpose, Reply};
 use nezha_store::Store;
 use nezha_store::txn;
 use nezha_store::txn::{CommandResult, CountCache, PrepareError, PreparedTxn, RangeError, Refusal};

@@ -16,9 +16,9 @@ use tonic::body::Body;
 use super::response::ResponseSize;
 use super::streamed::{ResponseType, reject_first_retry};
 use super::{ATTEMPTS_MAX, Failure, TxnHandler, unconditional_txn, validate};
-use crate::server::api::etcd;
-use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Account, Admitted, Permit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
+use crate::api::etcd;
+use crate::gate::call_context::CallContext;
+use crate::memory::{Account, Admitted, Permit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 
 /// First reservation for the keys of a read, in bytes. It grows while they are read.
 const FIRST_BYTES: u64 = 16 << 10;

@@ -12,8 +12,8 @@ use tonic::Status;
 
 use super::read::WHOLE_BYTES_MAX;
 use super::{Failure, TxnHandler};
-use crate::server::gate::call_context::CallContext;
-use crate::server::memory::{Admitted, Permit, Purpose, Reply};
+use crate::gate::call_context::CallContext;
+use crate::memory::{Admitted, Permit, Purpose, Reply};
 use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, TxnResult, pair_bytes};
 use nezha_store::{SuperVersion, ValueReader};
 

@@ -19,10 +19,10 @@ use tonic::body::Body;
 
 use super::TxnHandler;
 use super::response::inner_header;
-use crate::server::api::etcd;
-use crate::server::gate::call_context::CallContext;
-use crate::server::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
-use crate::server::memory::{Permit, Purpose};
+use crate::api::etcd;
+use crate::gate::call_context::CallContext;
+use crate::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
+use crate::memory::{Permit, Purpose};
 use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, RangeResult, pair_bytes};
 use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
 

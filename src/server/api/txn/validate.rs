@@ -12,7 +12,7 @@ use nezha_api::etcd::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use nezha_store::txn::LEVELS_MAX;
 use tonic::Status;
 
-use crate::server::api::kv;
+use crate::api::kv;
 
 /// Maximum number of comparisons and operations in total: three lists with the highest limit that kvd
 /// accepts. Bounds the time for which a transaction blocks all others.

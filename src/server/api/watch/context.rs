@@ -10,9 +10,9 @@ use tokio::time::sleep;
 use tonic::Status;
 
 use crate::config::Config;
+use crate::gate::Gate;
+use crate::memory::{Account, Permit, Purpose};
 use crate::node_state::NodeState;
-use crate::server::gate::Gate;
-use crate::server::memory::{Account, Permit, Purpose};
 
 /// Events from the cache count for a stream if it needs longer to send them, because the cache may drop them.
 const SLOW_AFTER: Duration = Duration::from_secs(1);

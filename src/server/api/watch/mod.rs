@@ -1,4 +1,4 @@
-//! Serves the watch streams of both APIs on this member. `src/watch/` provides their events.
+//! Serves the watch streams of both APIs on this member. `src/server/watch/` provides their events.
 
 mod context;
 mod stream;
@@ -14,13 +14,12 @@ use tonic::{Status, Streaming};
 
 use super::etcd;
 use crate::config::Config;
+use crate::gate::Gate;
+use crate::gate::call_context::CallContext;
+use crate::gate::methods::WATCH;
+use crate::memory::response_writer::ResponseWriter;
+use crate::memory::{Permit, Purpose};
 use crate::node_state::NodeState;
-use crate::raft::RaftHandle;
-use crate::server::gate::Gate;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::methods::WATCH;
-use crate::server::memory::response_writer::ResponseWriter;
-use crate::server::memory::{Permit, Purpose};
 use crate::watch::Watcher;
 use context::StreamContext;
 use nezha_store::Store;
@@ -35,7 +34,6 @@ const WATCHER_BYTES: u64 = 4 << 10;
 /// Serves watches.
 pub struct WatchHandler {
     store: Arc<Store>,
-    raft: RaftHandle,
     node: Arc<NodeState>,
     gate: Arc<Gate>,
     context: StreamContext,
@@ -43,19 +41,12 @@ pub struct WatchHandler {
 
 impl WatchHandler {
     /// Creates the handler.
-    pub fn new(
-        config: &Config,
-        node: Arc<NodeState>,
-        gate: Arc<Gate>,
-        store: Arc<Store>,
-        raft: RaftHandle,
-    ) -> Self {
+    pub fn new(config: &Config, node: Arc<NodeState>, gate: Arc<Gate>, store: Arc<Store>) -> Self {
         Self {
             context: StreamContext::new(config, node.clone(), gate.clone()),
             node,
             gate,
             store,
-            raft,
         }
     }
 
@@ -105,7 +96,7 @@ impl WatchHandler {
             .acquire(Purpose::Stream, WATCHER_BYTES + extra_bytes as u64, call.deadline)
             .await?;
         let group = call.account.id.number;
-        Ok((Watcher::new(self.raft.watch_hub().clone(), group).await, permit))
+        Ok((Watcher::new(self.node.watch_hub.clone(), group).await, permit))
     }
 
     /// Waits until a call must end, and returns its error: as [`NodeState::interrupted`], or this member is

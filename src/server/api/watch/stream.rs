@@ -15,14 +15,14 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use tonic::{Code, Status};
 
 use super::context::{EventMemory, StreamContext};
+use crate::api::etcd;
+use crate::gate::auth::Authorization;
+use crate::gate::call_context::CallContext;
+use crate::gate::key_ranges::watch_range;
+use crate::gate::methods::WATCH;
+use crate::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
+use crate::memory::{Account, Count, Counted, Permit, Purpose, UNCOUNTED_BYTES_MAX};
 use crate::node_state::{NodeState, REVISION_WAIT};
-use crate::server::api::etcd;
-use crate::server::gate::auth::Authorization;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::key_ranges::watch_range;
-use crate::server::gate::methods::WATCH;
-use crate::server::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
-use crate::server::memory::{Account, Count, Counted, Permit, Purpose, UNCOUNTED_BYTES_MAX};
 use crate::watch::{EncodedEvent, EventReader, KeyRange, ReadError, Update, Watch, WatchId, Watcher};
 
 /// Id in responses that belong to no single watch.

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use crate::logging::audit::{AuditLog, Class};
-use crate::server::memory::Client;
+use crate::memory::Client;
 
 /// Maximum number of ranges in the line of a successful call, and in other lines.
 const RANGES_MAX: usize = 1024;

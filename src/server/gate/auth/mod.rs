@@ -22,8 +22,8 @@ use super::methods::{Access, GC_STATUS};
 use super::refusal::auth_status;
 use crate::config::AuthOptions;
 use crate::logging::audit::AuditLog;
+use crate::memory::Account;
 use crate::node_state::NodeState;
-use crate::server::memory::Account;
 use audit::AuditRecord;
 use tokens::Tokens;
 

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::*;
-use crate::server::memory::{Account, Permit};
+use crate::memory::{Account, Permit};
 
 /// A gRPC message whose field 2 is the number 7.
 const MESSAGE: &[u8] = &[0, 0, 0, 0, 2, 0x10, 7];

@@ -23,8 +23,8 @@ use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
-use crate::server::gate::methods::{Row, Size};
-use crate::server::memory::response_body::OpenCall;
+use crate::gate::methods::{Row, Size};
+use crate::memory::response_body::OpenCall;
 
 pub use errors::{error_response, http_status};
 use errors::{json_response, response, stream_error_body};

@@ -13,12 +13,12 @@ use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, 
 use tonic::{Code, Status};
 
 use super::parse::parse;
-use crate::server::api::etcd::errors::{convert, error};
-use crate::server::gate::call_context::{TIMEOUT, admission_deadline};
-use crate::server::gate::methods::Size;
-use crate::server::memory::admission::{PREFIX_BYTES, Upload};
-use crate::server::memory::response_body::OpenCall;
-use crate::server::memory::{Account, Count, Purpose};
+use crate::api::etcd::errors::{convert, error};
+use crate::gate::call_context::{TIMEOUT, admission_deadline};
+use crate::gate::methods::Size;
+use crate::memory::admission::{PREFIX_BYTES, Upload};
+use crate::memory::response_body::OpenCall;
+use crate::memory::{Account, Count, Purpose};
 
 /// Maximum length of the request to calls without values. Keys may be longer in JSON than in gRPC.
 const SMALL_BODY_BYTES: u64 = 256 << 10;

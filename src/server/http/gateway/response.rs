@@ -11,9 +11,9 @@ use tonic::{Code, Status};
 
 use super::errors::stream_error_body;
 use super::json::{CHUNK_BYTES, JsonEncoder, Progress, concat};
-use crate::server::api::etcd::errors::convert;
-use crate::server::memory::admission::PREFIX_BYTES;
-use crate::server::memory::{Account, Permit, Purpose, UNCOUNTED_BYTES_MAX};
+use crate::api::etcd::errors::convert;
+use crate::memory::admission::PREFIX_BYTES;
+use crate::memory::{Account, Permit, Purpose, UNCOUNTED_BYTES_MAX};
 
 /// Size up to which a message of a stream is one HTTP chunk, because some clients parse each chunk
 /// separately. It fits etcd's largest value twice, in base64.

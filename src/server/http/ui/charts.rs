@@ -10,8 +10,8 @@ use prometheus::Histogram;
 use prometheus::core::Metric;
 
 use super::widgets::{duration, number};
+use crate::gate::methods::{DELETE, DELETE_RANGE, ETCD_PUT, GET, PUT, RANGE, Row, SCAN, TXN};
 use crate::metrics::{LOG_SYNC_SECONDS, calls, seconds};
-use crate::server::gate::methods::{DELETE, DELETE_RANGE, ETCD_PUT, GET, PUT, RANGE, Row, SCAN, TXN};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 const WINDOW: Duration = Duration::from_secs(300);

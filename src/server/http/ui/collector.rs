@@ -16,10 +16,10 @@ use tokio::time::{sleep, timeout};
 use super::charts::Charts;
 use super::widgets::note;
 use super::{levels, sections};
+use crate::api::{Services, cluster};
+use crate::gate::call_context::CallContext;
 use crate::membership::member_client::{self, MemberClient};
-use crate::raft::MemberInfo;
-use crate::server::api::{Services, cluster};
-use crate::server::gate::call_context::CallContext;
+use nezha_raft::MemberInfo;
 
 /// Timeout for one member. Its check of reads and writes may take two seconds.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -27,11 +27,11 @@ use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, h
 
 use super::endpoints::{text, typed};
 use super::gateway::http_status;
+use crate::api::Services;
 use crate::config::{Config, TlsMode};
-use crate::server::api::Services;
-use crate::server::gate::call_context::{Arrival, CallContext, Origin};
-use crate::server::memory::Purpose;
-use crate::server::memory::response_body::OpenCall;
+use crate::gate::call_context::{Arrival, CallContext, Origin};
+use crate::memory::Purpose;
+use crate::memory::response_body::OpenCall;
 use collector::{Collector, Sections};
 use prefixes::{PREFIX_BYTES_MAX, Prefixes};
 use viewers::{Viewer, Viewers};

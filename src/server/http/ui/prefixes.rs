@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use super::widgets::{bar, duration, note, number, size};
-use crate::server::api::kv::KvHandler;
-use crate::server::gate::call_context::CallContext;
+use crate::api::kv::KvHandler;
+use crate::gate::call_context::CallContext;
 
 pub(super) const PREFIX_BYTES_MAX: usize = 256;
 const ROWS_MAX: usize = 8;

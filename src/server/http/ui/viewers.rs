@@ -19,10 +19,11 @@ use nezha_store::txn::AuthError;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::server::api::Services;
-use crate::server::gate::call_context::CallContext;
-use crate::server::gate::methods::{AUTHENTICATE, CLIENTS, GC_STATUS, LIST_CHILDREN, Method, STATUS};
-use crate::server::gate::refusal::auth_status;
+use crate::api::Services;
+use crate::gate::any_method::RequestMessage;
+use crate::gate::call_context::CallContext;
+use crate::gate::methods::{AUTHENTICATE, CLIENTS, GC_STATUS, LIST_CHILDREN, Method, STATUS};
+use crate::gate::refusal::auth_status;
 
 /// Time after which a connection passes the gate again.
 const SESSION_LIFETIME: Duration = Duration::from_secs(300);
@@ -142,11 +143,11 @@ impl Viewers {
         Ok(())
     }
 
-    async fn passes<Q: std::fmt::Debug>(&self, method: &Method<Q>, request: Q, call: &CallContext) -> bool {
+    async fn passes<Q: RequestMessage>(&self, method: &Method<Q>, request: Q, call: &CallContext) -> bool {
         let admitted = self
             .services
             .gate
-            .admit(method, &request, &mut call.clone())
+            .admit(method.with(&request), &mut call.clone())
             .await;
         admitted.is_ok_and(|mut authorization| authorization.finish(Ok(())).is_ok())
     }

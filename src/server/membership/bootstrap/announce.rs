@@ -18,7 +18,7 @@ use tonic::Request;
 use super::BootstrapError;
 use super::discovery::{RETRY_DELAY, WAIT_LOG_INTERVAL, identify, peer};
 use crate::config::Config;
-use crate::raft::{MemberAddrs, NodeId, PeerIdentity, RaftHandle, RaftStatus, ServerState};
+use nezha_raft::{MemberAddrs, NodeId, PeerIdentity, RaftHandle, RaftStatus, ServerState};
 use nezha_store::data_dir::{OlderCopy, PeerRecords, Peers, RecordError, StartRecord};
 
 /// Interval at which this member calls the members that have not recorded its start, or with which it has

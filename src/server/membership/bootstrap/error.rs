@@ -2,7 +2,7 @@
 
 use thiserror::Error;
 
-use crate::raft::NodeId;
+use nezha_raft::NodeId;
 use nezha_store::data_dir::DataDirError;
 
 /// Error that prevents a node from joining or rejoining its cluster. The messages contain the next step.

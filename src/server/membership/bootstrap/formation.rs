@@ -18,7 +18,7 @@ use super::discovery::{Peer, WAIT_LOG_INTERVAL, configured_peers, identify};
 use super::{BootstrapError, announce};
 use crate::config::{Config, InitialClusterState, InitialMember};
 use crate::membership::kubernetes;
-use crate::raft::NodeId;
+use nezha_raft::NodeId;
 use nezha_store::data_dir::Identity;
 
 /// Time for which all initial members must be up and empty. Members that have lost contact with them call in

@@ -22,7 +22,7 @@ use nezha_api::v1::Member;
 use tokio::time::{Instant, sleep};
 
 use crate::config::{Bootstrap, Config, InitialMember};
-use crate::raft::{MemberAddrs, NodeId};
+use nezha_raft::{MemberAddrs, NodeId};
 use nezha_store::data_dir::{DataDir, Identity, Peers};
 
 pub use discovery::identify;

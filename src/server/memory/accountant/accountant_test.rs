@@ -7,7 +7,7 @@ use nezha_api::errors::{ApiError, Reason};
 use tokio::time::sleep;
 
 use super::*;
-use crate::server::memory::Cause;
+use crate::memory::Cause;
 
 const MIB: u64 = 1 << 20;
 const BUDGET: u64 = 64 * MIB;

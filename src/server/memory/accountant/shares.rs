@@ -8,12 +8,10 @@ use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
 use super::{Accountant, CONNECTION_BYTES, SHARE_BYTES_MIN, State, Waiter};
+use crate::memory::client::{Client, Count};
+use crate::memory::fair_share::{Cause, Demand, Shortage, flooding, max_min_share, users_above_share};
+use crate::memory::ledger::Purpose;
 use crate::metrics::CLIENT_CUTOFFS;
-use crate::server::memory::client::{Client, Count};
-use crate::server::memory::fair_share::{
-    Cause, Demand, Shortage, flooding, max_min_share, users_above_share,
-};
-use crate::server::memory::ledger::Purpose;
 
 /// Time for which a computed share is used again, because computing it visits all connections.
 const SHARE_LIFETIME: Duration = Duration::from_millis(50);

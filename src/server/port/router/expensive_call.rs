@@ -13,9 +13,9 @@ use futures::future::BoxFuture;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Notify, Semaphore};
 
-use crate::server::api::keyed_mutex::KeyedMutex;
-use crate::server::memory::admission::PermitSlot;
-use crate::server::memory::{Client, ClientId};
+use crate::api::keyed_mutex::KeyedMutex;
+use crate::memory::admission::PermitSlot;
+use crate::memory::{Client, ClientId};
 
 /// A call returns to the async workers if all its polls together have taken less.
 const CHEAP_TIME_MAX: Duration = Duration::from_millis(1);
@@ -101,8 +101,8 @@ mod tests {
     use tonic::body::Body;
 
     use super::*;
-    use crate::server::memory::Account;
-    use crate::server::memory::admission::{AdmittedBody, BodyKind, MessageLimit};
+    use crate::memory::Account;
+    use crate::memory::admission::{AdmittedBody, BodyKind, MessageLimit};
 
     /// Regression: a client without a user deposed the leader with 220 KB of compressed transactions.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

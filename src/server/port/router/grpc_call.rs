@@ -24,17 +24,15 @@ use tonic::{Code, Status, Streaming};
 use tower::service_fn;
 
 use super::expensive_call;
+use crate::api::pipeline;
+use crate::api::txn::TxnReply;
+use crate::gate::any_method::RequestMessage;
+use crate::gate::call_context::{Arrival, CallContext, ENCODING, Origin, admission_deadline, is_etcd};
+use crate::gate::methods::Size;
+use crate::memory::admission::{AdmittedBody, BodyKind, MessageLimit, PermitSlot};
+use crate::memory::response_writer::grpc_body;
+use crate::memory::{Account, Admitted, Permit};
 use crate::metrics::calls::CallMetrics;
-use crate::server::api::pipeline;
-use crate::server::api::txn::TxnReply;
-use crate::server::gate::any_method::RequestMessage;
-use crate::server::gate::call_context::{
-    Arrival, CallContext, ENCODING, Origin, admission_deadline, is_etcd,
-};
-use crate::server::gate::methods::Size;
-use crate::server::memory::admission::{AdmittedBody, BodyKind, MessageLimit, PermitSlot};
-use crate::server::memory::response_writer::grpc_body;
-use crate::server::memory::{Account, Admitted, Permit};
 use nezha_store::KEY_BYTES_MAX;
 
 /// Maximum difference between the sizes of a message and its value: key, precondition, field headers. It also

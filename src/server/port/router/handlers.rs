@@ -17,21 +17,21 @@ use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
 use super::grpc_call::{GrpcCall, ResponseFuture, UnaryResponse, request_limit, zero_copy_response};
-use crate::server::api::Services;
-use crate::server::api::etcd;
-use crate::server::api::health::HealthHandler;
-use crate::server::api::keep_alive;
-use crate::server::api::lock::LockCall;
-use crate::server::api::pipeline;
-use crate::server::api::txn::{TxnReply, admit_list_bytes, admit_lists};
-use crate::server::gate::any_method::{AnyMethod, RequestMessage};
-use crate::server::gate::auth::Authorization;
-use crate::server::gate::call_context::{CallContext, Origin};
-use crate::server::gate::methods::{self, Access, Method, Row};
-use crate::server::gate::{Gate, ReplyFuture, erase_reply};
-use crate::server::memory::admission::{BodyKind, MessageLimit};
-use crate::server::memory::response_writer::trailers;
-use crate::server::memory::{Purpose, Reply};
+use crate::api::Services;
+use crate::api::etcd;
+use crate::api::health::HealthHandler;
+use crate::api::keep_alive;
+use crate::api::lock::LockCall;
+use crate::api::pipeline;
+use crate::api::txn::{TxnReply, admit_list_bytes, admit_lists};
+use crate::gate::any_method::{AnyMethod, RequestMessage};
+use crate::gate::auth::Authorization;
+use crate::gate::call_context::{CallContext, Origin};
+use crate::gate::methods::{self, Access, Method, Row};
+use crate::gate::{Gate, ReplyFuture, erase_reply};
+use crate::memory::admission::{BodyKind, MessageLimit};
+use crate::memory::response_writer::trailers;
+use crate::memory::{Purpose, Reply};
 
 /// Memory of a reflection stream, in bytes. tonic queues two file descriptors of up to about 32 KiB, and
 /// keeps a buffer for two more.

@@ -19,16 +19,16 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response, Version, header};
 use tonic::{Code, Status};
 
+use crate::api::Services;
+use crate::api::etcd;
+use crate::gate::call_context::{ENCODING, Origin, admission_deadline, is_etcd};
+use crate::gate::read_point::LEADER_WAIT;
+use crate::http::endpoints::HttpEndpoints;
+use crate::http::gateway::{self, Gateway};
+use crate::http::ui::StatusPage;
+use crate::memory::Purpose;
+use crate::memory::response_body::{CALL_BYTES, OpenCall};
 use crate::metrics::calls::CallMetrics;
-use crate::server::api::Services;
-use crate::server::api::etcd;
-use crate::server::gate::call_context::{ENCODING, Origin, admission_deadline, is_etcd};
-use crate::server::gate::read_point::LEADER_WAIT;
-use crate::server::http::endpoints::HttpEndpoints;
-use crate::server::http::gateway::{self, Gateway};
-use crate::server::http::ui::StatusPage;
-use crate::server::memory::Purpose;
-use crate::server::memory::response_body::{CALL_BYTES, OpenCall};
 use grpc_call::{GrpcCall, ResponseFuture};
 use handlers::{Handler, handlers};
 

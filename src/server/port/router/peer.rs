@@ -19,15 +19,15 @@ use tonic::{Code, Status, Streaming};
 use tower::service_fn;
 
 use super::{ResponseFuture, Router, is_grpc, reject};
-use crate::raft::call_stream;
-use crate::server::gate::call_context::{CLIENT, CUT_OFF, LEADER_REVISION, Origin, REQUEST_BYTES};
-use crate::server::gate::methods::{RAFT_SERVICE, is_for_new_nodes};
-use crate::server::gate::write_stream;
-use crate::server::memory::admission::{FORWARDED_WINDOW_BYTES, UnadmittedBytes};
-use crate::server::memory::response_body::OpenCall;
-use crate::server::memory::{Account, Accountant, ClientId};
-use crate::server::port::connection_limit::Activity;
-use crate::server::port::peer_port::PeerPort;
+use crate::gate::call_context::{CLIENT, CUT_OFF, LEADER_REVISION, Origin, REQUEST_BYTES};
+use crate::gate::methods::{RAFT_SERVICE, is_for_new_nodes};
+use crate::gate::write_stream;
+use crate::memory::admission::{FORWARDED_WINDOW_BYTES, UnadmittedBytes};
+use crate::memory::response_body::OpenCall;
+use crate::memory::{Account, Accountant, ClientId};
+use crate::port::connection_limit::Activity;
+use crate::port::peer_port::PeerPort;
+use nezha_raft::call_stream;
 
 /// Routes the calls of the peer port: Raft messages, and calls of clients that other members forward.
 #[derive(Clone)]

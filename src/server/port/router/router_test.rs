@@ -7,8 +7,8 @@ use tonic::codegen::http::StatusCode;
 
 use super::grpc_call::request_limit;
 use super::*;
-use crate::server::gate::methods::Size;
-use crate::server::memory::{Account, Reply};
+use crate::gate::methods::Size;
+use crate::memory::{Account, Reply};
 
 /// Regression: the response was 405, so that clients did not try again.
 #[tokio::test]

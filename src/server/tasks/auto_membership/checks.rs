@@ -2,7 +2,7 @@
 
 use nezha_api::peer::Promotion;
 
-use crate::raft::{MemberAddrs, MemberInfo};
+use nezha_raft::{MemberAddrs, MemberInfo};
 
 /// Whether joins and replacements wait for `member`: it is a voter, or will become one without an operator.
 pub(super) fn is_or_becomes_voter(member: &MemberInfo) -> bool {

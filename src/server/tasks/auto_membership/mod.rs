@@ -34,10 +34,10 @@ use crate::membership::changes::{MemberChanges, check_node};
 use crate::membership::cluster_size::ClusterSize;
 use crate::membership::member_client;
 use crate::node_state::NodeState;
-use crate::raft::{MemberAddrs, MemberInfo, RaftHandle, ServerState};
 use checks::{check_address, check_majority, check_no_learner, check_role, is_or_becomes_voter};
+use nezha_raft::{MemberAddrs, MemberInfo, RaftHandle, ServerState};
 
-planted!(mod "../../../jepsen/planted/membership.rs");
+planted!(mod "../../../../jepsen/planted/membership.rs");
 
 /// Interval at which the leader looks for learners to promote and for surplus members.
 const INTERVAL: Duration = Duration::from_millis(500);

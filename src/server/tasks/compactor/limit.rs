@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::config::{HISTORY_BYTES_MIN, HistoryConfig};
-use crate::raft::MemberDisk;
 use crate::space::Space;
+use nezha_raft::MemberDisk;
 use nezha_store::index::AppliedState;
 
 /// Time for which a disk must be short of space before the limit falls. Other files often fill a disk only

@@ -12,9 +12,9 @@ use nezha_api::log::request::Request;
 use tokio::time::Instant;
 
 use crate::config::HistoryConfig;
-use crate::raft::{RaftHandle, ServerState, WriteError};
 use crate::space::{Space, WriteController};
 use limit::{LimitController, lowest_limit};
+use nezha_raft::{RaftHandle, ServerState, WriteError};
 use nezha_store::{Store, command};
 use schedule::Schedule;
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::space::rate_limiter::{RateLimiter, UNBOUNDED};
+use nezha_gc::rate_limiter::{RateLimiter, UNBOUNDED};
 
 /// Longest single sleep, so that a new rate or a pause takes effect soon.
 const SLEEP_MAX: Duration = Duration::from_millis(20);

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use crate::space::rate_limiter::UNBOUNDED;
+use nezha_gc::rate_limiter::UNBOUNDED;
 
 /// Interval between two calls of [`RateController::next`].
 pub(super) const TICK: Duration = Duration::from_millis(100);

@@ -6,8 +6,8 @@ use nezha_api::v1::HistoryStatus;
 use nezha_gc::plan::{Debt, SegmentStat, debt};
 
 use super::worker::{GcWorker, Progress};
-use crate::space::rate_limiter::UNBOUNDED;
 use crate::space::write_admission::{Space, WriteStalls};
+use nezha_gc::rate_limiter::UNBOUNDED;
 use nezha_store::history::HistoryReader;
 use nezha_store::{PinnedBy, StoreError, StoreStats};
 

@@ -22,9 +22,9 @@ use tokio::time::Instant;
 
 use super::blocking_rate_limiter::BlockingRateLimiter;
 use super::reclaim::Passes;
-use crate::raft::{AdminError, Purgeable, RaftHandle};
-use crate::space::rate_limiter::UNBOUNDED;
 use crate::space::write_admission::WriteController;
+use nezha_gc::rate_limiter::UNBOUNDED;
+use nezha_raft::{AdminError, Purgeable, RaftHandle};
 use nezha_store::gc::{GcStep, RewriteStats, rewrite};
 use nezha_store::{Store, StoreError};
 
@@ -166,7 +166,7 @@ impl GcWorker {
         self.wake.notify_one();
     }
 
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         loop {
             let _ = tokio::time::timeout(PLAN_INTERVAL, self.wake.notified()).await;
             loop {

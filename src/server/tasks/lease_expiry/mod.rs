@@ -25,14 +25,14 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::raft::{RaftHandle, ReadError};
+use nezha_raft::{RaftHandle, ReadError};
 use nezha_store::system::Lease;
 use nezha_store::txn::Refusal;
 use nezha_store::{Store, command};
 pub use timers::LeaseOwner;
 use timers::{Timers, seconds_to_duration};
 
-planted!(mod "../../../jepsen/planted/lease.rs");
+planted!(mod "../../../../jepsen/planted/lease.rs");
 
 /// Shortest TTL in seconds: shorter ones would end during an election.
 pub const TTL_MIN: i64 = 2;
