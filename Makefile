@@ -1,13 +1,18 @@
-# The most important targets: `make run` starts a local three-node cluster, and `make test` runs all tests.
+# The most important targets: `make run` starts a local three-node cluster, and `make test` tests the product.
 #
 # Cargo.toml describes the profiles. Every build selects the whole
 # workspace, so that the features of a dependency never change and cargo compiles it only once.
+
+ifneq ($(shell uname -s),Linux)
+$(error Nezha builds and runs only on Linux, and this is $(shell uname -s); use a Linux virtual machine or container)
+endif
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 
 CARGO_SELECT := --workspace --locked
+BUILD_DIST := NEZHA_PROFILE=dist deploy/setup/build.sh dist
 DATA_DIR ?= $(CURDIR)/target/local-cluster
 CLIENT_PORT ?= 7379
 PEER_PORT ?= 7479
@@ -21,16 +26,18 @@ BENCH_OUTPUT ?= $(BENCH_DIR)/$@.jsonl
 # Image that `make up` builds and deploy/compose.yaml runs.
 export NEZHA_IMAGE ?= nezha:dev
 
-# Sections that `make test` runs, separated by commas. tests/run.py --help lists them.
+# Sections or jobs that a target of tests runs, separated by commas. tests/run.py --help lists them.
 ONLY ?=
 # With STRICT=1, a test that this machine cannot run is a failure.
 STRICT ?=
-TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(STRICT),--strict)
+# With PICK=n, only n sections run, which NEZHA_SEED draws.
+PICK ?=
+TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(PICK),--pick "$(PICK)") $(if $(STRICT),--strict)
 
 # The programs that deploy/setup/deps.sh has installed for a user without root.
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
-.PHONY: help run up down restore check test test-all verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench paper scale report \
+.PHONY: help run up down restore check test test-systems test-all verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench paper scale report \
     deps-build deps-package deps-lint deps-test deps-bench deps-paper
 
 help:
@@ -40,8 +47,9 @@ help:
 	@echo "make restore      like make up, with the data of the backup NEZHA_BACKUP (KVD_RESTORE_AT, KVD_RESTORE_REVISION)"
 	@echo "make package      build a Debian package, an archive and the image into target/package"
 	@echo "make check        run lints and unit tests; needs neither root nor Docker"
-	@echo "make test         run all tests that this machine allows, long ones in part; ONLY=process,unit selects sections"
-	@echo "make test-all     the same, with the long tests completely (about four hours on two cores)"
+	@echo "make test         test the product as far as this machine allows, long tests in part; ONLY=process,unit selects sections"
+	@echo "make test-systems test with Kubernetes, PostgreSQL, Prometheus, a browser, etcd's own tests and the package"
+	@echo "make test-all     run both completely on the shipped programs, as jobs (hours; continues after an interruption)"
 	@echo "make verify       check formatting, lints, licences and crate dependencies; changes no source file"
 	@echo "make fix          format the code, apply the fixes of clippy, and generate the option references"
 	@echo "make jepsen       inject faults into clusters for HOURS=n (1) and check the responses to clients (needs root)"
@@ -54,7 +62,7 @@ help:
 	@echo "make scale        measure gets and puts with up to 50 million keys on one node, and plot them (about an hour, resumable)"
 	@echo "make report       create the reports again from the existing results of the benchmarks"
 
-run: deps-build build
+run: build
 	deploy/run-local.sh "$(DATA_DIR)" "$(CLIENT_PORT)" "$(PEER_PORT)"
 
 up:
@@ -73,46 +81,50 @@ check: deps-lint
 test: deps-test
 	$(TEST)
 
+test-systems: deps-test
+	$(TEST) --systems
+
 test-all: deps-test
 	$(TEST) --all
 
 verify: deps-lint
 	tests/run.py --only verify
+	cargo test --locked --package nezha-architecture
 
 fix: deps-lint
 	cargo fmt --all
-	cargo clippy $(CARGO_SELECT) --all-targets --fix --allow-dirty --allow-staged
-	cargo build $(CARGO_SELECT) --bin kvd --bin kvctl
+	cargo clippy $(CARGO_SELECT) --profile test --all-targets --fix --allow-dirty --allow-staged
+	cargo build $(CARGO_SELECT) --profile test --bin kvd --bin kvctl
 	deploy/package/options.sh write target/debug
 
-# The release build of kvd and kvctl, in target/release.
-build:
-	cargo build --release $(CARGO_SELECT) --bin kvd --bin kvctl
+# The optimized kvd and kvctl, in target/release.
+build: deps-build
+	deploy/setup/build.sh release kvd kvctl
 
 package: deps-package
-	NEZHA_VERSION=$$(deploy/package/version.sh) cargo build --profile dist $(CARGO_SELECT) --bin kvd --bin kvctl
+	NEZHA_VERSION=$$(deploy/package/version.sh) $(BUILD_DIST) kvd kvctl
 	deploy/package/build.sh target/dist target/package
 
-# Installs and tests the files of a release. `make test` does the same with target/release.
+# Installs and tests the files of a release. `make test-systems` does the same with target/release.
 package-test: package
 	python3 -B deploy/test/package_test.py target/package
 
 # The fault harness, kvctl, and a kvd with planted bugs, in target/debug.
-tools:
-	cargo build $(CARGO_SELECT) --bin kvd --bin kvctl --bin nezha-jepsen
+tools: deps-build
+	cargo build $(CARGO_SELECT) --profile test --bin kvd --bin kvctl --bin nezha-jepsen
 
 # Repeats runs of five minutes until HOURS have passed or a run fails. Each run has a folder with a report in
 # target/jepsen.
 HOURS ?= 1
-jepsen: deps-build deps-test build tools
+jepsen: deps-test build tools
 	jepsen/repeat.sh "$(HOURS)"
 
-jepsen-bugs: deps-build deps-test tools
+jepsen-bugs: deps-test tools
 	target/debug/nezha-jepsen bugs --dir target/jepsen-bugs
 
 SEEDS ?= 10000
 sim: deps-build
-	cargo build --release $(CARGO_SELECT) --bin nezha-sim
+	deploy/setup/build.sh release nezha-sim
 	target/release/nezha-sim --seeds "$(SEEDS)"
 
 sim-bugs: deps-build
@@ -127,7 +139,7 @@ fuzz: deps-build
 
 # Continues an interrupted run. To start again, remove BENCH_OUTPUT.
 bench paper scale: deps-bench
-	cargo build --profile dist $(CARGO_SELECT) --bin kvd --bin kvctl --bin ycsb --bin baseline
+	$(BUILD_DIST) kvd kvctl ycsb baseline
 	benches/suite/run.py $@ --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
 	deploy/setup/python.sh benches/suite/run.py report "$(BENCH_OUTPUT)"
 
@@ -139,19 +151,20 @@ report: deps-bench
 	done
 
 deps-build:
-	deploy/setup/deps.sh build cache
+	deploy/setup/deps.sh build
+	deploy/setup/build.sh
 
 deps-package:
-	deploy/setup/deps.sh build cache package
+	deploy/setup/deps.sh build package
 
-deps-lint:
-	deploy/setup/deps.sh build cache protoc
+deps-lint: deps-build
+	deploy/setup/deps.sh protoc
 
-deps-test:
-	deploy/setup/deps.sh build cache protoc test
+deps-test: deps-lint
+	deploy/setup/deps.sh test
 
 deps-bench:
-	deploy/setup/deps.sh build cache protoc bench
+	deploy/setup/deps.sh build protoc bench
 
 deps-paper: deps-bench
 	deploy/setup/deps.sh h2load

@@ -11,7 +11,9 @@ if ! [ -e /etc/debian_version ] || [ -z "$release" ]; then
     exit 1
 fi
 base=nezha-base:$release
-if ! docker image inspect "$base" >/dev/null 2>&1; then
+# The tests remove the image after each run.
+archive=${XDG_CACHE_HOME:-$HOME/.cache}/nezha/base-$release.tar
+create_archive() {
     if [ "$(id -u)" -ne 0 ]; then
         echo "base.sh: debootstrap needs root" >&2
         exit 1
@@ -29,6 +31,12 @@ if ! docker image inspect "$base" >/dev/null 2>&1; then
         exit 1
     fi
     rm "$root.log"
-    tar -C "$root" -c . | docker import --message "debootstrap $release" - "$base" >/dev/null
+    mkdir -p "${archive%/*}"
+    tar -C "$root" --exclude '*.deb' -cf "$archive.$$" . && mv "$archive.$$" "$archive"
+}
+if ! docker image inspect "$base" >/dev/null 2>&1; then
+    # An older archive lacks the security updates.
+    [ -n "$(find "$archive" -mtime -7 2>/dev/null)" ] || create_archive
+    docker import --message "debootstrap $release" "$archive" "$base" >/dev/null
 fi
 echo "$base"

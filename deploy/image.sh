@@ -5,8 +5,8 @@
 # BASE       Base image of the build stage. A Rust image compiles kvd and kvctl. `debian` copies binaries that
 #            were built on this machine into an image of the same Debian release. Default: the one in
 #            Dockerfile if it exists locally or in a reachable registry, else debian.
-# BINARIES   With `debian`: the directory of kvd and kvctl. Default: target/release, which `make build`
-#            fills. `make package` passes those of the package.
+# BINARIES   With `debian`: the directory of kvd and kvctl. Default: the script builds them as they
+#            ship. Tests pass target/release.
 # VERSION    With a Rust image: the version to compile in, see Dockerfile. Copied binaries already contain
 #            their version.
 set -euo pipefail
@@ -29,13 +29,12 @@ rm -rf target/image
 mkdir -p target/image
 version=${VERSION:-}
 if [ "$base" = debian ]; then
-    binaries=${BINARIES:-target/release}
-    for each in kvd kvctl; do
-        if ! [ -x "$binaries/$each" ]; then
-            echo "$binaries/$each not found: run 'make build' first" >&2
-            exit 1
-        fi
-    done
+    binaries=${BINARIES:-target/dist}
+    if [ -z "${BINARIES:-}" ]; then
+        deploy/setup/deps.sh build
+        NEZHA_PROFILE=dist deploy/setup/build.sh dist kvd kvctl
+    fi
+    deploy/setup/rocksdb.sh copy "$binaries/kvd" target/image/lib
     cp "$binaries/kvd" "$binaries/kvctl" /etc/ssl/certs/ca-certificates.crt target/image/
     deploy/package/licenses.py target/image/licenses
     version=$(target/image/kvd --version | cut -d' ' -f2)

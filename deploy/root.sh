@@ -13,14 +13,16 @@ certificates=/etc/ssl/certs/ca-certificates.crt
 docs=$root/usr/share/doc
 if [ "$#" -gt 2 ]; then
     binaries=$3
+    deploy/setup/rocksdb.sh copy "$binaries/kvd" "$root/usr/local/lib/nezha"
 elif command -v cargo >/dev/null; then
     deploy/setup/deps.sh build
-    cargo build --profile dist --workspace --locked --bin kvd --bin kvctl
+    NEZHA_PROFILE=dist deploy/setup/build.sh dist kvd kvctl
     binaries=target/dist
     deploy/package/licenses.py "$docs/nezha"
 else
     binaries=target/image certificates=target/image/ca-certificates.crt
     install -D -m 0644 -t "$docs/nezha" target/image/licenses/*
+    if [ -d target/image/lib ]; then install -D -t "$root/usr/local/lib/nezha" target/image/lib/*; fi
 fi
 
 mkdir -p "$root/usr/local/bin" "$root/etc"
@@ -36,7 +38,7 @@ if grep "not found" <<<"$loaded" >&2; then
 fi
 # Lines of libraries: `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x...)`. Line of the loader:
 # `/lib64/ld-linux-x86-64.so.2 (0x...)`.
-for library in $(awk '$2 == "=>" { print $3 } $1 ~ /^\// && NF == 2 { print $1 }' <<<"$loaded" | sort -u); do
+for library in $(awk '$2 == "=>" { print $3 } $1 ~ /^\// && NF == 2 { print $1 }' <<<"$loaded" | grep -v /lib/nezha/ | sort -u); do
     install -D -m 0755 "$(readlink -f "$library")" "$root/$library"
 done
 # Under this name, kvd takes the flags of etcd.

@@ -34,6 +34,7 @@ collect_files() {
         mv "$share/bash-completion/completions/$program"{.bash,}
         rm "$share/$program-options.md"
     done
+    deploy/setup/rocksdb.sh copy "$binaries/kvd" "$root/usr/lib/nezha"
     gzip -9 --no-name "$share"/man/man1/*
     deploy/package/licenses.py "$share/doc/nezha"
     cp -r --no-preserve=mode --parents ./*.md docs {benches,proto}/README.md "$share/doc/nezha/"
@@ -51,7 +52,7 @@ collect_files() {
 build_archive() {
     local name=nezha-$version-linux-$architecture
     tar --create --gzip --file "$output/$name.tar.gz" --sort=name --owner=0 --group=0 --mtime="@$SOURCE_DATE_EPOCH" \
-        --transform "s,^,$name/," -C "$root" etc lib -C "$root/usr" bin share
+        --transform "s,^,$name/," -C "$root" etc lib -C "$root/usr" $(ls "$root/usr")
 }
 
 build_debian_package() (

@@ -1,14 +1,14 @@
 #!/bin/bash
-# Installs what is missing: Debian packages with apt, sccache and Patroni with pip, and Kubernetes, actionlint and
-# SeaweedFS with micromamba. Each tool takes its mirror from the settings of this machine. Needs no network if
-# nothing is missing.
+# Installs the programs that are missing, and says why: Debian packages with apt, Patroni with pip, and others from
+# conda-forge. Each tool takes its mirror from the settings of this machine. Needs neither apt nor a network if
+# nothing is missing, and starts no service.
 #
-# A user other than root installs packages with sudo. Without sudo, deploy/setup/install-for-user.sh unpacks
-# those that work in any directory. The groups `cache` and `test` install as much as they can, and never fail:
-# tests/run.py reports the tests that cannot run.
+# A user other than root is asked before sudo is used. Without sudo, deploy/setup/install-for-user.sh unpacks
+# the packages that work in any directory. The group `test` installs as much as it can, and never
+# fails: tests/run.py reports the tests that cannot run.
 set -euo pipefail
 
-USAGE="usage: deps.sh build|cache|protoc|package|test|postgresql|kubernetes|seaweedfs|bench|h2load..."
+GROUP="build|protoc|package|test|postgresql|kubernetes|seaweedfs|prometheus|go|chromium|actionlint|bench|h2load"
 PATRONI_VERSION=4.1.5
 KUBERNETES_VERSION=1.34.3
 SEAWEEDFS_VERSION=4.18
@@ -24,16 +24,24 @@ wanted=() missing=()
 has() { command -v "$1"; }
 exists() { compgen -G "$1"; }
 is_root() { [ "$(id -u)" -eq 0 ]; }
+conda_program() { has micromamba || has mamba || has conda; }
 
 need() { # package, command that succeeds if it is installed
     wanted+=("$1")
     if ! "${@:2}" >/dev/null 2>&1; then missing+=("$1"); fi
 }
 
-# Asks for a password only on a terminal, and only a user who is allowed to use sudo.
+# On a terminal, asks once for the permission to use sudo. Without one, uses sudo only if it needs no password.
 can_become_root() {
-    is_root || sudo --non-interactive true 2>/dev/null ||
-        { has sudo >/dev/null && [ -t 0 ] && [[ " $(id -Gn) " = *" sudo "* ]] && sudo --validate; }
+    if is_root; then return 0; fi
+    if ! [ -t 0 ]; then
+        sudo --non-interactive true 2>/dev/null
+    elif has sudo >/dev/null; then
+        [ -n "${may_sudo:-}" ] || read -rp "Install missing packages with sudo apt-get? [y/N] " may_sudo
+        [[ "${may_sudo:=n}" = [yY]* ]] && sudo --validate
+    else
+        return 1
+    fi
 }
 
 as_root() {
@@ -47,76 +55,62 @@ apt_install() { # package...
         echo "create_main_cluster = false" | as_root install -D -m 644 /dev/stdin "$setting"
     fi
     # An unreachable source of other packages is no failure.
-    as_root apt-get update -qq || true
-    as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@" || code=$?
+    [ -n "${is_updated:-}" ] || as_root apt-get update -qq || true
+    is_updated=1
+    as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@" >/dev/null || code=$?
     as_root rm -f "$setting"
     return "$code"
 }
 
 # Installs the missing packages of the preceding calls of `need`. With a name, they also work if they are only
-# unpacked.
-install_packages() { # [name]
+# unpacked. With `unpack`, even root only unpacks them, because Debian would start their service.
+install_packages() { # reason, [name, [unpack]]
     local all=("${wanted[@]}") packages=("${missing[@]}")
     wanted=() missing=()
-    if [ "${#packages[@]}" -eq 0 ]; then
-        return 0
-    elif can_become_root; then
-        echo "installing: ${packages[*]}"
+    if [ "${#packages[@]}" -eq 0 ]; then return 0; fi
+    echo "missing $1: ${packages[*]}"
+    if ! has apt-get >/dev/null; then
+        echo "these are the names of Debian's packages: install the equivalent ones of your distribution" >&2
+        return 1
+    elif [ "$#" -lt 3 ] && can_become_root; then
+        echo "installing them with apt-get"
         apt_install "${packages[@]}"
-    elif [ "$#" -gt 0 ]; then
-        echo "installing for this user, in $cache/debian: ${all[*]}"
-        "$scripts/install-for-user.sh" "$1" "${all[@]}"
+    elif [ "$#" -gt 1 ]; then
+        echo "unpacking them into $cache/debian"
+        "$scripts/install-for-user.sh" "$2" "${all[@]}"
     else
         echo "cannot install packages without root: run 'apt-get install ${packages[*]}' as root" >&2
         return 1
     fi
 }
 
+has_libclang() {
+    [ -n "${LIBCLANG_PATH:-}" ] || exists "/usr/lib*/libclang.so*" || exists "/usr/lib*/llvm*/lib*/libclang.so*" ||
+        exists "$cache/debian/build/usr/lib/llvm-*/lib/libclang.so"
+}
+
 install_build() {
     need gcc has cc
     need g++ has c++
-    # .cargo/cxx.sh uses clang++, which compiles RocksDB in half of g++'s time.
-    need clang has clang++
-    # bindgen (librocksdb-sys) needs libclang at build time.
-    need libclang-dev in_system_or_cache build "usr/lib/llvm-*/lib/libclang.so"
-    install_packages build || return
-    # For tests/run.py, and to install sccache and the Python packages of the tests.
-    need python3-pip python3 -m pip --version
-    install_packages python
+    need libclang-dev has_libclang
+    # clang++ compiles RocksDB in half of g++'s time.
+    if has apt-get >/dev/null && ! conda_program >/dev/null; then need clang has clang++; fi
+    install_packages "for the C libraries and for the bindings of RocksDB" build
 }
 
-in_system_or_cache() { exists "/$2" || exists "$cache/debian/$1/$2"; } # name of the installation, path
-
-# The crate etcd-client compiles its .proto files with protoc. The tests and the program ycsb use it, and
-# clippy checks them.
 install_protoc() {
+    local header=usr/include/google/protobuf/descriptor.proto
     need protobuf-compiler has protoc
-    need libprotobuf-dev in_system_or_cache protoc usr/include/google/protobuf/descriptor.proto
-    install_packages protoc
+    need libprotobuf-dev test -e "/$header" -o -e "$cache/debian/protoc/$header"
+    need python3-pip python3 -m pip --version
+    install_packages "for the runner of the tests, and to compile etcd's client" protoc
 }
-
-# .cargo/cxx.sh caches the objects of RocksDB with ccache, and .cargo/rustc.sh caches compiled dependencies
-# with sccache. Debian's sccache is too old for the current rustc, so it comes from PyPI.
-install_cache() (
-    need ccache has ccache
-    install_packages ccache
-    # Prevents concurrent installations and server starts.
-    mkdir -p "$cache" && exec 9>"$cache/lock" && flock 9 || return
-    if ! [ -x "$cache/sccache/bin/sccache" ]; then
-        echo "installing: sccache"
-        python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore --retries 1 --timeout 10 \
-            --no-deps --upgrade --target "$cache/sccache" sccache==0.16.0 9>&- || return
-    fi
-    # Starts the server here if none is running, because it compiles with the priority of the process that
-    # starts it.
-    SCCACHE_SERVER_UDS=$cache/sccache.socket "$cache/sccache/bin/sccache" --zero-stats >/dev/null 2>&1 9>&-
-)
 
 # For `make package`. deploy/base.sh creates the base image with debootstrap.
 install_package() {
     need dpkg-dev has dpkg-shlibdeps
     if is_root; then need debootstrap has debootstrap; fi
-    install_packages
+    install_packages "for the package and the image"
 }
 
 # For the reports of benchmarks and fault tests.
@@ -124,13 +118,13 @@ install_bench() {
     # One Python must have both.
     need python3-jinja2 "$scripts/python.sh" -c "import jinja2, matplotlib"
     need python3-matplotlib "$scripts/python.sh" -c "import jinja2, matplotlib"
-    install_packages
+    install_packages "for the plots of reports"
 }
 
 # The client of the full scan in `make paper`.
 install_h2load() {
     need nghttp2-client has h2load
-    install_packages
+    install_packages "for the scans of the benchmark"
 }
 
 # For docs/using/postgresql.md and tests/postgresql/. Patroni comes from PyPI: Debian 12 has only version 3.0.
@@ -138,7 +132,7 @@ install_postgresql() {
     local patroni=$target/patroni
     need postgresql exists "/usr/lib/postgresql/*/bin/postgres"
     need python3-venv /usr/bin/python3 -c "import ensurepip"
-    install_packages || return
+    install_packages "for the tests of PostgreSQL" || return
     if ! [ -e "$patroni/installed-$PATRONI_VERSION" ]; then
         echo "installing: Patroni $PATRONI_VERSION"
         /usr/bin/python3 -m venv --clear "$patroni" &&
@@ -150,15 +144,15 @@ install_postgresql() {
 
 # Installs packages from conda-forge. The caller runs in a subshell, and defines `fail`.
 conda_install() { # folder, description, package...
-    local folder=$1 packages=("${@:3}")
+    local folder=$1 packages=("${@:3}") conda
     # Prevents concurrent installations.
     mkdir -p "$cache" && exec 9>"$folder.lock" && flock 9 || fail "cannot lock $folder.lock"
     # The file `installed` lists the packages of a complete installation.
     if [ "$(cat "$folder/installed" 2>/dev/null)" != "${packages[*]}" ]; then
-        has micromamba >/dev/null || fail "micromamba not found"
-        echo "installing: $2 in $folder"
+        conda=$(conda_program) || fail "neither micromamba, mamba nor conda found"
+        echo "installing $2 from conda-forge into $folder"
         rm -rf "$folder" "$folder.download"
-        CONDA_PKGS_DIRS=$folder.download micromamba create --yes --quiet --prefix "$folder" \
+        CONDA_PKGS_DIRS=$folder.download "$conda" create --yes --quiet --prefix "$folder" \
             --override-channels --channel conda-forge "${packages[@]}" ||
             fail "download failed: check the connection to conda-forge and the free disk space, and try again"
         rm -rf "$folder.download"
@@ -166,19 +160,19 @@ conda_install() { # folder, description, package...
     fi
 }
 
-# Installs a program that Debian lacks, and links it as target/PACKAGE.
-install_program() ( # package, version
+# Installs a package that Debian lacks, and links it as target/PACKAGE.
+install_conda() ( # package, version, [build]
     folder=$cache/$1-$2 program="$1 $2"
     fail() {
         echo "cannot install $program: $1" >&2
         exit 1
     }
-    conda_install "$folder" "$program" "$1=$2"
+    conda_install "$folder" "$program" "$1=$2${3:+=$3}"
     mkdir -p "$target" && ln -sfT "$folder" "$target/$1"
 )
 
 # The S3 server of tests/process/backup/s3.rs.
-install_seaweedfs() { install_program seaweedfs "$SEAWEEDFS_VERSION"; }
+install_seaweedfs() { install_conda seaweedfs "$SEAWEEDFS_VERSION"; }
 
 # For docs/using/control-plane.md, tests/kubernetes/ and tests/kubernetes/bench.py. Links target/kubernetes to
 # $KUBERNETES_DIR, or to an installation in the cache. Debian has no package of the API server.
@@ -205,12 +199,11 @@ install_kubernetes() (
     if is_root; then
         # For docs/operating/kubernetes.md, and for the real node of tests/kubernetes/node/.
         need jq has jq
-        need containerd has containerd
         need containernetworking-plugins exists /usr/lib/cni/bridge
         need iproute2 has ip
         need iptables has iptables
     fi
-    install_packages
+    install_packages "for the tests of Kubernetes"
 )
 
 # Continues after each failure, because its caller ignores the exit code.
@@ -219,20 +212,9 @@ install_test() {
     need openssl has openssl
     need strace has strace
     need curl has curl
-    need prometheus has promtool
     need etcd-client has etcdctl
-    install_packages test
-    # tests/etcd/ compiles programs with etcd's Go client, and etcd's own tests.
-    need golang-go has go
-    need golang-etcd-server-dev exists /usr/share/gocode/src/go.etcd.io/etcd/tests/e2e
-    install_packages
-    # tests/browser/ opens the status page.
-    need chromium has chromium
-    install_packages
+    install_packages "for the process tests and the comparison with etcd" test
     install_bench
-    install_kubernetes
-    install_seaweedfs
-    install_program actionlint "$ACTIONLINT_VERSION"
     # Only root can run the tests that use the remaining packages.
     is_root || return 0
     need iproute2 has ip
@@ -240,26 +222,43 @@ install_test() {
     need e2fsprogs has mkfs.ext4
     need mount has losetup
     need procps exists /bin/kill
-    install_packages
-    install_postgresql
-    need docker.io has docker
+    install_packages "to cut networks and to mount disks"
+    has docker >/dev/null || return 0
     if ! docker compose version >/dev/null 2>&1; then need docker-compose has docker-compose; fi
-    install_packages
-    install_package
+    need debootstrap has debootstrap
+    install_packages "for the cluster in containers"
 }
+
+install_prometheus() {
+    need prometheus has promtool
+    install_packages "to test the alert rules" prometheus unpack
+}
+
+install_go() {
+    need golang-go has go
+    need golang-etcd-server-dev exists /usr/share/gocode/src/go.etcd.io/etcd/tests/e2e
+    install_packages "for etcd's Go client and etcd's own tests"
+}
+
+install_chromium() {
+    need chromium has chromium
+    install_packages "to open the status page"
+}
+
+install_actionlint() { install_conda actionlint "$ACTIONLINT_VERSION"; }
 
 if ! has cargo >/dev/null; then
     echo "cargo not found: install Rust 1.95 or newer (https://rustup.rs) and try again" >&2
     exit 1
 fi
+if [ "${1:-}" = conda ]; then
+    install_conda "${@:2}"
+    exit
+fi
 for group in "${@:-}"; do
-    case "$group" in
-    build | protoc | package | postgresql | kubernetes | seaweedfs | bench | h2load) "install_$group" ;;
-    cache) install_cache || echo "continuing without a compiler cache: each profile compiles all dependencies" >&2 ;;
-    test) install_test || true ;;
-    *)
-        echo "$USAGE" >&2
+    if ! [[ "$group" =~ ^($GROUP)$ ]]; then
+        echo "usage: deps.sh $GROUP..., or deps.sh conda PACKAGE VERSION [BUILD]" >&2
         exit 2
-        ;;
-    esac
+    fi
+    if [ "$group" = test ]; then install_test || true; else "install_$group"; fi
 done

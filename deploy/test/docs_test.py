@@ -89,6 +89,7 @@ ENV = {
     "NEZHA_IMAGE": IMAGE,
     "NEZHA_BACKUP": "",
     "BASE": "debian",
+    "BINARIES": "target/release",
 }
 
 

@@ -202,6 +202,7 @@ class Attendant:
         # release. The program runs as root to write into `directory`.
         self.process = subprocess.Popen(
             ["docker", "run", "--rm", "--interactive", "--name", self.name, "--network", cluster.network("clients"),
+             "--env", "LD_LIBRARY_PATH=/usr/local/lib/nezha",
              "--no-healthcheck", "--user", "0", "--volume", f"{program}:/nezha-jepsen:ro",
              "--volume", f"{directory}:/found", "--entrypoint", "/nezha-jepsen", image,
              "attend", "--members", members, "--history", "/found/history.jsonl"],

@@ -1,0 +1,59 @@
+#!/bin/bash
+# Provides RocksDB in ~/.cache/nezha, for all profiles and clones.
+#
+#   rocksdb.sh configure            makes cargo link conda-forge's library, or else the bundled one
+#   rocksdb.sh bundled PROFILE      compiles the crate's bundled source once, and prints the folder of the library
+#   rocksdb.sh copy PROGRAM FOLDER  copies conda-forge's libraries if PROGRAM loads them; for the images of tests
+set -euo pipefail
+scripts=$(cd "$(dirname "$0")" && pwd)
+root=${scripts%/deploy/setup}
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/nezha
+# The crate's version ends with that of RocksDB.
+version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p}' "$root/Cargo.lock")
+
+bundled() { # profile
+    local folder=$cache/rocksdb-$version-bundled output
+    if ! [ -e "$folder/librocksdb.a" ]; then
+        echo "compiling RocksDB $version into $folder; this is needed once, and is half of the first build" >&2
+        if command -v clang++ >/dev/null; then export CXX=$scripts/cxx.sh; fi
+        output=$(cd "$root" && ROCKSDB_COMPILE=1 cargo build --locked --profile "$1" --package librocksdb-sys \
+            --message-format json-render-diagnostics | sed -n 's|.*"out_dir":"\([^"]*/librocksdb-sys-[^"]*\)".*|\1|p')
+        install -D -m 0644 "$output/librocksdb.a" "$folder/$$.tmp"
+        mv "$folder/$$.tmp" "$folder/librocksdb.a"
+        rm -f "$output"/*.o "$output"/*.pch
+    fi
+    echo "$folder"
+}
+
+configure() {
+    local folder=$cache/rocksdb-$version/lib settings
+    # RUSTFLAGS would replace the flag with the search path of the library.
+    if [ -z "${RUSTFLAGS+set}" ] && "$scripts/deps.sh" conda rocksdb "$version" "*_default"; then
+        settings="build.rustflags = ['-Clink-arg=-Wl,-rpath,\$ORIGIN/../lib/nezha:$folder']"
+    else
+        # The bindings are then compiled only once.
+        rm -f "$root/target/rocksdb.toml"
+        folder=$(bundled dev) settings="env.ROCKSDB_STATIC = '1'"
+    fi
+    mkdir -p "$root/target"
+    printf "env.ROCKSDB_LIB_DIR = '%s'\n%s\n" "$folder" "$settings" >"$root/target/rocksdb.toml.$$"
+    mv "$root/target/rocksdb.toml.$$" "$root/target/rocksdb.toml"
+}
+
+# The program finds the libraries if FOLDER is ../lib/nezha, seen from its own folder.
+copy() { # program, folder
+    local loaded
+    loaded=$(ldd "$1")
+    if [[ "$loaded" = *librocksdb* ]]; then
+        sed -nE 's,.* => (.*/(lib/nezha/|nezha/rocksdb-).*) \(0x.*,\1,p' <<<"$loaded" | xargs -d '\n' install -D -t "$2"
+    fi
+}
+
+shopt -s inherit_errexit
+case "${1:-} $#" in
+"configure 1" | "bundled 2" | "copy 3") "$@" ;;
+*)
+    sed -n 's/^#   /usage: /p' "$0" >&2
+    exit 2
+    ;;
+esac
