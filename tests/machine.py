@@ -82,7 +82,7 @@ SYSTEMD = Need(
     """dpkg-shlibdeps --version
     deploy/package/machines.sh probe""",
 )
-ACTIONLINT = Need("micromamba, which installs actionlint", "target/actionlint/bin/actionlint -version")
+ACTIONLINT = Need("conda, which installs actionlint", "target/actionlint/bin/actionlint -version")
 RUSTFMT = Need("rustfmt (rustup component add rustfmt)", "cargo fmt --version")
 CLIPPY = Need("clippy (rustup component add clippy)", "cargo clippy --version")
 GIT = Need("git, and a clone instead of an archive", "git ls-files --error-unmatch Makefile")
@@ -99,10 +99,10 @@ POSTGRESQL = Need(
     "tests/postgresql/isolate.sh true; ls target/patroni/installed-*",
 )
 KUBERNETES = Need(
-    "micromamba, which installs Kubernetes, or KUBERNETES_DIR (docs/internals/testing.md)",
+    "conda, which installs Kubernetes, or KUBERNETES_DIR (docs/internals/testing.md)",
     "target/kubernetes/bin/kube-apiserver --version",
 )
-SEAWEEDFS = Need("micromamba, which installs SeaweedFS", "target/seaweedfs/bin/weed version")
+SEAWEEDFS = Need("conda, which installs SeaweedFS", "target/seaweedfs/bin/weed version")
 NODE = Need(
     "containerd, SeaweedFS, iptables and 12 GiB of memory",
     """containerd --version

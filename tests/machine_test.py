@@ -14,40 +14,52 @@ from unittest import mock
 import machine
 import run as runner
 from machine import ROOT
+from sections import Section, Task
 
 sys.path.append(str(ROOT / "deploy/test"))
 import docs_test
 
 
-def run_sections(*arguments):
-    """Runs a section with a part that cannot run, and a section that cannot run at all. Returns exit code and output."""
-    met, unmet = machine.Need("a shell", "true"), machine.Need("a tape drive", "echo no tape; false")
+def run_tasks(tasks, *arguments):
+    """Runs a section with these tasks, in a folder that `$LOGS` names. Returns exit code and output."""
+    output, section = io.StringIO(), {"tape": Section("", lambda job: tasks)}
+    with tempfile.TemporaryDirectory() as logs, contextlib.redirect_stdout(output), mock.patch.dict(os.environ, LOGS=logs):
+        with mock.patch.multiple(runner, LOGS=pathlib.Path(logs), SECTIONS=section, PRODUCT=section, removing_images=contextlib.nullcontext):
+            codes = []
+            for each in arguments or [[]]:
+                with mock.patch("sys.argv", ["run.py", *each]):
+                    codes.append(runner.main())
+    return codes, output.getvalue()
 
-    def steps(section, options):
-        section.run("true" if section.can_run("reading", met) else "false")
-        section.run("false" if section.can_run("rewinding", met, unmet) else "true")
 
-    output = io.StringIO()
-    with tempfile.TemporaryDirectory() as logs, mock.patch.object(runner, "LOGS", pathlib.Path(logs)):
-        lane = [runner.Section("disk", "", steps), runner.Section("tape", "", lambda section, _: section.run("false"), [unmet])]
-        with mock.patch.multiple(runner, LANES=[lane], BUILDS=[]), mock.patch("sys.argv", ["test.py", *arguments]):
-            try:
-                with contextlib.redirect_stdout(output):
-                    runner.main()
-            except SystemExit as end:
-                return end.code, output.getvalue()
+TAPE = [Task("true", after=()), Task("false", [machine.Need("a tape drive", "echo no tape; false")], after=())]
 
 
 class MachineTest(unittest.TestCase):
-    def test_parts_that_cannot_run_are_listed(self):
-        code, output = run_sections()
-        self.assertEqual(code, 0, output)
-        self.assertRegex(output, r"(?s)disk +rewinding: needs a tape drive\n +tape +all tests: needs a tape drive\n.*: no tape")
+    def test_tasks_that_cannot_run_are_listed(self):
+        codes, output = run_tasks(TAPE)
+        self.assertEqual(codes, [0], output)
+        self.assertIn("not run: 1 of tape, which need a tape drive: no tape", output)
+
+    def test_a_failed_task_fails_the_run_and_stops_the_tasks_after_it(self):
+        codes, output = run_tasks([Task("false", after=()), Task("true", after=["false"])])
+        self.assertEqual(codes, [1])
+        self.assertIn("0 passed, 1 failed, 1 skipped", output)
+
+    def test_tasks_with_a_common_lock_do_not_overlap(self):
+        tasks = [Task('mkdir "$LOGS/held" && sleep 0.2 && rmdir "$LOGS/held"', name=name, after=(), locks=["x"]) for name in "ab"]
+        self.assertEqual(run_tasks(tasks)[0], [0])
+
+    def test_all_repeats_a_job_until_it_has_passed(self):
+        # Passes only at its second run.
+        task = Task('echo >>"$LOGS/runs"; [ "$(wc -l <"$LOGS/runs")" = 2 ]', after=())
+        with mock.patch.object(runner, "output_of", lambda command: "abc" if "rev-parse" in command else ""):
+            self.assertEqual(run_tasks([task], *[["--all"]] * 3)[0], [1, 0, 0])
 
     def test_ci_fails_if_a_part_cannot_run(self):
-        self.assertNotEqual(run_sections("--strict")[0], 0)
-        ci = subprocess.check_output([ROOT / ".ci/run"], env=os.environ | {"MAKEFLAGS": "-n"}, text=True)
-        self.assertIn("--strict", ci)
+        self.assertNotEqual(run_tasks(TAPE, ["--strict"])[0], [0])
+        self.assertRegex((ROOT / ".ci/run").read_text(), r"make test STRICT=1\nmake test-systems STRICT=1")
+        self.assertIn("--strict", subprocess.check_output(["make", "-n", "test", "STRICT=1"], cwd=ROOT, text=True))
 
     def test_rust_modules_have_the_needs_of_the_modules_that_they_use(self):
         needs = machine.needs_of_rust_modules(ROOT / "tests/process")

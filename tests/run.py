@@ -1,516 +1,285 @@
 #!/usr/bin/env -S python3 -B
-"""Runs the checks and tests of this project, and prints how many seconds each section took to compile and to test.
-It runs all tests that this machine allows, and ends with a list of the others and what each of them needs.
+"""Runs the checks and tests of this project. It runs all tests that this machine allows, and ends with a list of the others.
 
-The script first builds everything. It then runs three lanes of sections in parallel: clusters of real processes, the
-commands of the documentation, and, at low priority, sections that only need CPU time. It prints the output of a section
-when the section ends, and keeps it in target/test/SECTION.log.
+Builds, scripts and single Rust tests share one queue. The longest task starts first: tests/seconds.txt has the durations, and
+each run writes its own to target/test/seconds.txt. The output of each section is in target/test/SECTION.log.
+
+With --all, the sections are jobs that run one after the other. A later run skips the jobs that have passed on the same commit.
 """
 
 import argparse
 import collections
+import concurrent.futures
+import contextlib
+import hashlib
 import json
 import os
-import pathlib
 import random
 import re
+import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import traceback
 
-import machine
 from machine import ROOT
+from sections import BUILDS, LOGS, PRODUCT, SECTIONS, SEED, SYSTEMS, Job
 
-LOGS = ROOT / "target/test"
-# Number of lines of a failed section that the summary repeats.
-FAILURE_LINES = 20
-# The release build, which the process tests start.
-PROGRAMS = ROOT / "target/release"
-# The fault harness, the simulation, and a kvd with planted bugs.
-TOOLS = ROOT / "target/debug"
-# Draws the long tests that a run without --all includes.
-SEED = int(os.environ.get("NEZHA_SEED", random.getrandbits(32)))
+CORES = len(os.sched_getaffinity(0))
+# The slots of the tasks that run at the same time: tests often wait. All share one disk.
+SLOTS = min(2 * CORES, 12)
+# Number of tasks that run at low priority, in addition.
+LOW_PRIORITY_MAX = CORES + 1
+# Seconds after which a test is killed.
+TIMEOUT = 45 * 60
+# A task is printed, and recorded in seconds.txt, if it takes this many seconds.
+LONG = 10
+# Number of lines of a failed task that the summary repeats.
+FAILURE_LINES = 40
 # These variables of the user's shell, and those that make passes on, could lead a test to the user's own
 # cluster or data.
 USER_SETTINGS = re.compile(r"(KVD|KVCTL|ETCD|ETCDCTL|PATRONI|COMPOSE|AWS)_.*|NEZHA_BACKUP.*|VOLUMES|KUBECONFIG|MAKEFLAGS")
 
-
-# Set by Ctrl-C. No further command starts.
-STOPPING = threading.Event()
-
-
-# Held while a section builds images: `containers` temporarily replaces target/release/kvd, and `docs` and
-# `package` copy it.
-IMAGES = threading.Lock()
+# `verdict` is "passed", "FAILED" or "not run". `unmet` has the requirements that this machine does not meet.
+Result = collections.namedtuple("Result", "section name verdict seconds cpu_seconds output unmet", defaults=(0, 0, "", ()))
 
 
-# The part of a section that stands for all its tests.
-WHOLE = "all tests"
+class Queue:
+    """Runs the tasks of some jobs, and the builds that they need."""
 
+    def __init__(self, jobs):
+        self.waiting = [(job.section, task) for job in jobs for task in SECTIONS[job.section].tasks(job)]
+        builds = {name for job in jobs for name in SECTIONS[job.section].builds}
+        builds.update(name for _, task in self.waiting for name in task.after)
+        self.waiting += [("build", task) for task in BUILDS if task.name in builds]
+        self.sections = {job.section for job in jobs}
+        self.running, self.results, self.groups = {}, {}, set()
+        self.began, self.is_stopping = time.monotonic(), False
+        lines = (ROOT / "tests/seconds.txt").read_text().splitlines()
+        self.seconds = {name: int(seconds) for seconds, _, name in (line.split(maxsplit=2) for line in lines)}
+        # Other tasks wait for these.
+        self.seconds |= {name: TIMEOUT - at for at, name in enumerate(["programs", "tests", "images", "simulator", "packages"])}
+        for section in self.sections | {"build"}:
+            (LOGS / f"{section}.log").write_text("")
 
-class Failed(Exception):
-    pass
+    def run(self):
+        """Returns the results of all tasks."""
+        with concurrent.futures.ThreadPoolExecutor(SLOTS + LOW_PRIORITY_MAX) as threads:
+            try:
+                while self.waiting or self.running:
+                    while startable := self.next_task():
+                        self.waiting.remove(startable)
+                        self.running[threads.submit(self.execute, *startable)] = startable[1]
+                    ended, _ = concurrent.futures.wait(self.running, 60, concurrent.futures.FIRST_COMPLETED)
+                    if self.running and not ended:
+                        self.say("still running: " + ", ".join(task.name for task in self.running.values()))
+                    for future in ended:
+                        del self.running[future]
+                        self.record(*future.result())
+            except KeyboardInterrupt:
+                self.is_stopping = True
+                for group in list(self.groups):
+                    kill(group, signal.SIGINT)
+                raise
+        return list(self.results.values())
 
+    def next_task(self):
+        """Returns the longest task that can start now. A task that waits for slots is not overtaken."""
+        running = self.running.values()
+        locks = {lock for task in running for lock in task.locks}
+        free, is_reserved = SLOTS - sum(task.slots for task in running), False
+        self.waiting.sort(key=lambda each: -self.seconds.get(each[1].name, 0))
+        for section, task in self.waiting:
+            if locks.intersection(task.locks) or any(name not in self.results for name in task.after):
+                continue
+            if task.slots == 0 and sum(other.slots == 0 for other in running) < LOW_PRIORITY_MAX:
+                return section, task
+            if task.slots > 0 and not is_reserved and min(task.slots, SLOTS) <= free:
+                return section, task
+            is_reserved |= task.slots > 0
 
-class Section:
-    """A named group of checks: its steps, its requirements, the sections that it depends on, and its result."""
-
-    def __init__(self, name, about, steps, needs=(), idle=False, after=()):
-        self.name, self.about, self.steps, self.needs, self.idle, self.after = name, about, steps, needs, idle, after
-        # The parts that this machine cannot run, each with the requirements that it does not meet.
-        self.left_out = {}
-        self.log = LOGS / f"{name}.log"
-        self.seconds = {"compiling": 0.0, "testing": 0.0}
-        self.passed = None
-        self.ended = threading.Event()
-
-    def can_run(self, part, *needs):
-        """Returns whether this machine meets the requirements of a part. If not, records the part for the final list."""
-        unmet = [need for need in needs if need.problem()]
-        if unmet:
-            self.left_out[part] = unmet
-        return not unmet
-
-    def run(self, *words, spent="testing", cwd=ROOT, out=None, **env):
-        """Runs a command, appends its output to the section's log, and raises Failed if its exit code is not 0."""
-        if STOPPING.is_set():
-            raise Failed("interrupted")
-        words = [str(word) for word in (["nice", "-n", "10"] if self.idle else []) + list(words)]
-        began = time.monotonic()
-        with open(self.log, "a") as log:
-            print("$", " ".join(words), file=log, flush=True)
-            code = subprocess.run(
-                words, cwd=cwd, env={**os.environ, **env}, stdin=subprocess.DEVNULL, stdout=out or log, stderr=log
-            ).returncode
-        self.seconds[spent] += time.monotonic() - began
-        if code != 0:
-            raise Failed(f"exit code {code} of {' '.join(words)}")
-
-    def log_omitted(self, tests):
-        with open(self.log, "a") as log:
-            for test in sorted(tests):
-                print(f"NEZHA_SEED={SEED} omits {test}; `make test-all` runs it", file=log)
-
-    def compile(self, *words, **more):
-        self.run(*words, spent="compiling", **more)
-
-    def cargo(self, command, *words, **more):
-        """Runs cargo for the whole workspace. Another selection changes features, and cargo compiles dependencies again."""
-        self.compile("cargo", command, "--workspace", "--locked", *words, **more)
-
-    def play(self, options):
-        self.log.write_text("")
+    def execute(self, section, task):
+        """Returns the result of a task, and the tasks that it has found."""
+        unmet = [need for need in task.needs if need.problem()]
+        if unmet or self.is_stopping or any(self.results[name].verdict != "passed" for name in task.after):
+            return Result(section, task.name, "not run", unmet=unmet), []
+        began, found = time.monotonic(), []
+        command = ["nice", "-n", "0" if task.slots else "10", "bash", "-o", "pipefail", "-c", task.command]
+        with tempfile.TemporaryFile("w+", errors="replace") as log:
+            # In a session of its own, the kernel could ignore the priority (autogroup).
+            process = subprocess.Popen(command, cwd=task.cwd, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0)
+            self.groups.add(process.pid)
+            watchdog = threading.Timer(TIMEOUT, kill, [process.pid])
+            # A build takes as long as the machine needs.
+            if section != "build":
+                watchdog.start()
+            _, status, usage = os.wait4(process.pid, 0)
+            process.returncode = code = os.waitstatus_to_exitcode(status)
+            watchdog.cancel()
+            if not self.is_stopping:
+                kill(process.pid)
+            self.groups.remove(process.pid)
+            log.seek(0)
+            output = f"$ {task.command}\n{log.read()}" + (f"exit code {code}\n" if code else "")
         try:
-            if self.can_run(WHOLE, *self.needs):
-                self.steps(self, options)
-            self.passed = True
-        except Exception as failure:
-            self.passed = False
-            with open(self.log, "a") as log:
-                if not isinstance(failure, Failed):
-                    traceback.print_exc(file=log)
-                print(f"FAILED: {failure}", file=log)
-        finally:
-            self.ended.set()
+            found = code == 0 and task.check(output) or []
+        except Exception:
+            code, output = 1, output + traceback.format_exc()
+        verdict = "FAILED" if code else "passed"
+        return Result(section, task.name, verdict, time.monotonic() - began, usage.ru_utime + usage.ru_stime, output), found
 
-    def result(self):
-        if self.passed is None or WHOLE in self.left_out:
-            return "not run"
-        if not self.passed:
-            return "FAILED"
-        return "passed in part" if self.left_out else "passed"
+    def record(self, result, found):
+        self.results[result.name] = result
+        self.waiting += [(section, task) for section, task in found if section in self.sections]
+        with open(LOGS / f"{result.section}.log", "a") as log:
+            log.write(result.output)
+        if result.verdict == "FAILED" or result.seconds >= LONG:
+            self.say(f"{result.verdict} in {result.seconds:.0f} s: {result.name}")
 
-    def output(self):
-        return self.log.read_text(errors="replace")
+    def say(self, text):
+        total = len(self.results) + len(self.running) + len(self.waiting)
+        print(f"[{time.monotonic() - self.began:4.0f} s, {len(self.results)}/{total}] {text}", flush=True)
 
 
-# The long process tests of backups and repairs. Without --all, the seed draws one test of each pattern.
-LONG_TESTS = [
-    r"disk_space::defrag::(?!a_physical)",
-    r"backup::crash_steps::",
-    r"backup::(stalled::|s3::|continuous::(the_chain|only_files|a_purged)|restore::(three_members|the_option))",
-    r"integrity::repair::(a_member_|a_lost_value|a_leader|a_new_leader|corrupt_garbage)",
-]
+def kill(group, number=signal.SIGKILL):
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(group, number)
 
 
-def not_drawn(section, names):
-    """Returns the long tests that this run omits, and writes them and the seed to the section's log."""
-    rng, omitted = random.Random(SEED), []
-    for pattern in [] if "NEZHA_TEST_ALL" in os.environ else LONG_TESTS:
-        group = [name for name in names if re.match(pattern, name)]
-        omitted += rng.sample(group, len(group))[1:]
-    section.log_omitted(omitted)
-    return omitted
+def output_of(command):
+    return subprocess.run(command, shell=True, cwd=ROOT, capture_output=True, text=True, errors="replace").stdout
 
 
-class TestPrograms:
-    """The test programs that cargo has built, by package and target."""
-
-    def __init__(self):
-        self.found = {}
-
-    def read(self, messages):
-        for line in messages.read_text().splitlines():
-            message = json.loads(line)
-            if message.get("executable") and message["profile"]["test"]:
-                package = pathlib.Path(message["manifest_path"]).parent
-                self.found[package.relative_to(ROOT).as_posix(), message["target"]["name"]] = message
-
-    def run(self, section, package, target, *words, **env):
-        """Runs a test program, without the modules whose requirements this machine does not meet."""
-        message = self.found[package, target]
-        program = message["executable"]
-        needs = machine.needs_of_rust_modules(pathlib.Path(message["target"]["src_path"]).parent)
-        listed = subprocess.run([program, "--list"], check=True, capture_output=True, text=True).stdout
-        modules = collections.defaultdict(list)
-        for name, module in re.findall(r"^((?:\w+::)*?(\w+)::(?:tests::)?\w+): test$", listed, re.MULTILINE):
-            modules[module].append(name)
-        allowed = []
-        for module, names in modules.items():
-            if not section.can_run(f"{target}::{module} ({len(names)} tests)", *needs.get(module, ())):
-                words += tuple(f"--skip={name}" for name in names)
-            else:
-                allowed += names
-        words += tuple(f"--skip={name}" for name in not_drawn(section, allowed))
-        section.run(program, "--exact", *words, cwd=ROOT / package, NEZHA_BIN_DIR=str(PROGRAMS), **env)
+@contextlib.contextmanager
+def removing_images():
+    """Removes the Docker images of the tests afterwards, and the base image if they have created it."""
+    list_images = "docker images --format '{{.Repository}}:{{.Tag}}'"
+    before = output_of(list_images).split()
+    try:
+        yield
+    finally:
+        images = output_of(list_images).split()
+        own = [tag for tag in images if re.match(r"nezha:(test|docs|package-test)|nezha-machine:", tag)]
+        bases = [tag for tag in images if tag.startswith("nezha-base:") and tag not in before]
+        if own or bases:
+            output_of(f"docker rmi {' '.join(own)}; docker image prune --force --filter label=nezha.stage; docker rmi {' '.join(bases)}")
 
 
-TESTS = TestPrograms()
-# Test programs that start the release build of kvd and kvctl.
-MECHANISMS = ("jepsen", "mechanisms")
-PROCESS = [("cli", "commands"), ("benches/baselines", "cluster"), MECHANISMS, (".", "process")]
-ARCHITECTURE = ("tests/architecture", "nezha_architecture")
-# Test programs that `unit` does not run, because other sections run them.
-ELSEWHERE = [*PROCESS, ARCHITECTURE, ("jepsen/sim", "replay")]
-# Folders with Python tests that start no server.
-PYTHON_TESTS = ["benches/suite", "jepsen/report", "tests"]
-# Requirements of sections.
-HARNESS = [machine.NAMESPACES, machine.MOUNTS, machine.TRACING, machine.CGROUPS]
-CONTAINERS = [machine.DOCKER, machine.MOUNTS]
-MONITORING = [machine.PROMETHEUS, machine.TRACING, machine.OPENSSL]
-PATRONI = [machine.POSTGRESQL, machine.NAMESPACES]
-CONTROL_PLANE = [machine.KUBERNETES, machine.OPENSSL]
-PODS = [*CONTROL_PLANE, machine.NODE, machine.ISOLATION, machine.NAMESPACES, machine.CGROUPS]
+def summarize(results):
+    if any(result.verdict == "FAILED" for result in results):
+        return "FAILED"
+    verdicts = {result.verdict for result in results}
+    return "passed in part" if len(verdicts) > 1 else verdicts.pop() if verdicts else "not run"
 
 
-def has_planted_bugs(program):
-    return b"NEZHA_PLANTED_BUG" in program.read_bytes()
+def run_jobs(jobs):
+    """Runs jobs in one queue. Prints why tasks have failed, the seconds of each section, and the tests that could not run."""
+    installs = " ".join(SECTIONS[job.section].installs for job in jobs).split()
+    for group in dict.fromkeys(installs):
+        # The probes report what is still missing.
+        subprocess.run([ROOT / "deploy/setup/deps.sh", group])
+    with removing_images():
+        results = Queue(jobs).run()
+    results.sort(key=lambda result: -result.seconds)
+    lines = [f"{result.seconds:4.0f} {result.cpu_seconds:4.0f} {result.name}\n" for result in results if result.seconds >= LONG]
+    (LOGS / "seconds.txt").write_text("".join(lines))
+    # CI may keep only the end of the output.
+    for result in results:
+        if result.verdict == "FAILED":
+            print(f"\n=== FAILED: {result.name} ({LOGS}/{result.section}.log)", *result.output.splitlines()[-FAILURE_LINES:], sep="\n")
+    print(f"\n{'section':<12}{'tasks':>6}{'seconds':>9}{'CPU':>6}")
+    for section in SECTIONS:
+        if own := [result for result in results if result.section == section]:
+            seconds, cpu_seconds = sum(result.seconds for result in own), sum(result.cpu_seconds for result in own)
+            print(f"{section:<12}{len(own):>6}{seconds:>9.0f}{cpu_seconds:>6.0f}  {summarize(own)}")
+    for need, count in collections.Counter((need, result.section) for result in results for need in result.unmet).items():
+        print(f"not run: {count} of {need[1]}, which need {need[0].what}: {need[0].problem()}")
+    return results
 
 
-def programs(section, options):
-    section.cargo("build", "--release", "--bin=kvd", "--bin=kvctl")
-    # Clippy checks only the dev profile.
-    if re.search("^warning:", section.output(), re.MULTILINE):
-        raise Failed("the release build has warnings")
-    if has_planted_bugs(PROGRAMS / "kvd"):
-        raise Failed("target/release/kvd has planted bugs")
+def run_all(jobs):
+    """Runs the jobs that have not passed on this commit one after the other, and prints a table of all."""
+    commit = output_of("git rev-parse --short=12 HEAD").strip()
+    if changes := output_of("git diff HEAD; git ls-files -z --others --exclude-standard | xargs -0r cksum"):
+        commit += "+" + hashlib.sha256(changes.encode()).hexdigest()[:8]
+    file, results = LOGS / "jobs.json", []
+    commits = json.loads(file.read_text()) if file.exists() else {}
+    # Without git, nothing identifies the sources.
+    known = commits.setdefault(commit, {}) if commit else {}
+    try:
+        for job in jobs:
+            if known.get(str(job), [None])[0] == "passed":
+                continue
+            print(f"\n=== {job}: {SECTIONS[job.section].about}", flush=True)
+            began, os.environ["NEZHA_SHARD"] = time.monotonic(), f"{job.shard}/{job.shards}"
+            results += (own := run_jobs([job]))
+            known[str(job)] = summarize(own), (time.monotonic() - began) / 60
+            file.with_suffix(".tmp").write_text(json.dumps(commits, indent=1))
+            file.with_suffix(".tmp").replace(file)
+            if job.section == "build" and summarize(own) == "FAILED":
+                break
+    finally:
+        print(f"\n{'job':<14}{'minutes':>8}  on commit {commit}")
+        for job in jobs_of(SECTIONS, is_complete=True):
+            verdict, minutes = known.get(str(job), ("not run", None))
+            print(f"{job!s:<14}{'' if minutes is None else f'{minutes:.0f}':>8}  {verdict}")
+    return results
 
 
-def tests(section, options):
-    messages = LOGS / "tests.json"
-    with open(messages, "w") as out:
-        section.cargo("test", "--no-run", "--message-format=json-render-diagnostics", out=out)
-    TESTS.read(messages)
-    # Otherwise the same check of the release build would prove nothing.
-    if not has_planted_bugs(TOOLS / "kvd"):
-        raise Failed("the check for planted bugs finds none in target/debug/kvd")
-
-
-def verify(section, options):
-    if section.can_run("formatting", machine.RUSTFMT):
-        section.run("cargo", "fmt", "--all", "--check")
-    if section.can_run("lints", machine.CLIPPY):
-        section.cargo("clippy", "--all-targets", "--", "--deny=warnings")
-    if section.can_run("tests/architecture", machine.GIT):
-        if TESTS.found:
-            TESTS.run(section, *ARCHITECTURE)
-        else:
-            section.compile("cargo", "test", "--locked", "--package=nezha-architecture")
-    # These programs skip their tests of plots without the libraries.
-    section.can_run("plots of reports", machine.PLOTS)
-    for each in sorted(file for folder in PYTHON_TESTS for file in ROOT.glob(f"{folder}/*_test.py")):
-        section.run("deploy/setup/python.sh", each)
-
-
-def unit(section, options):
-    section.run("deploy/package/options.sh", "check", TOOLS)
-    for program in sorted(set(TESTS.found) - set(ELSEWHERE)):
-        TESTS.run(section, *program)
-    if options.all:
-        section.run("tests/fuzz/run.sh", 10)
-
-
-def simulation(section, options):
-    section.cargo("build", "--release", "--bin=nezha-sim")
-    TESTS.run(section, "jepsen/sim", "replay")
-    section.run(PROGRAMS / "nezha-sim", "--seeds", 1500 if options.all else 25)
-    if options.all:
-        section.run(PROGRAMS / "nezha-sim", "--seeds", 100, "--schedule", "ordinary-day")
-
-
-def process(section, options):
-    for program in PROCESS:
-        if program != MECHANISMS or section.can_run("jepsen/tests/mechanisms.rs", *HARNESS):
-            TESTS.run(section, *program, "--test-threads=3")
-
-
-def faults(section, options):
-    part = ["--seconds", 300]
-    if not options.all:
-        part = ["--seconds", 75, "--pick", 5, "--also", "older-copy,remove-live,log-output"]
-    # The control run of the section `bugs` has no history.
-    part += ["--kvd-option=--history=on", "--kvd-option=--history-bytes-max=16MiB"]
-    section.run(TOOLS / "nezha-jepsen", "run", "--quiet", "--tls", "--kvd", PROGRAMS / "kvd", "--dir", "target/jepsen", *part)
-
-
-def bugs(section, options):
-    part = [] if options.all else ["--pick", 1]
-    section.run(TOOLS / "nezha-jepsen", "bugs", "--dir", "target/jepsen-bugs", *part)
-
-
-def containers(section, options):
-    with IMAGES:
-        section.compile("deploy/test/build.sh")
-    section.run("deploy/test/cluster_test.py", *([] if options.all else ["--pick", 3]))
-
-
-def package(section, options):
-    if section.can_run("GitHub workflows", machine.ACTIONLINT):
-        section.run("target/actionlint/bin/actionlint", *ROOT.glob(".github/workflows/*"))
-    if section.can_run("installation", machine.DOCKER, machine.SYSTEMD):
-        with IMAGES:
-            section.compile("deploy/package/build.sh", PROGRAMS, LOGS / "package", "nezha:package-test", DPKG_DEB_COMPRESSOR_TYPE="none")
-        section.run("python3", "-B", "deploy/test/package_test.py", LOGS / "package")
-
-
-def monitoring(section, options):
-    section.run("deploy/monitoring/test.py")
-
-
-def browser(section, options):
-    section.run("python3", "-B", "tests/browser/status_page.py", PROGRAMS, LOGS / "browser")
-
-
-def etcd(section, options):
-    def script(name, needs, *words):
-        if section.can_run(f"tests/etcd/{name}", *needs):
-            section.run("python3", "-B", f"tests/etcd/{name}", *words)
-
-    script("compare_test.py", [machine.ETCD])
-    script("compare.py", [machine.ETCD], "--calls", 30_000 if options.all else 1500)
-    script("etcdctl.py", [machine.ETCD, machine.ETCDCTL])
-    script("etcdctl_watches.py", [machine.ETCD])
-    script("gateway_client.py", [machine.ETCD3GW])
-    script("go_client.py", [machine.ETCD, machine.GO])
-    script("suites.py", [machine.ETCD, machine.GO, machine.ISOLATION], *(["--all"] if options.all else []))
-
-
-# The tests of replacing etcd: command, requirements, and the approximate seconds without --all.
-MIGRATION_TESTS = [
-    ("tests/etcd/operations/conversions.py", [machine.ETCD, machine.ETCDCTL], 15),
-    ("tests/etcd/operations/snapshot.py", [machine.ETCD], 15),
-    ("tests/etcd/operations/flags.py", [machine.ETCD], 15),
-    ("tests/etcd/operations/members.py comparison", [machine.ETCD], 25),
-    ("tests/etcd/operations/members.py habit_replace habit_kubeadm", [machine.ETCD, machine.ETCDCTL], 25),
-    ("tests/etcd/operations/members.py update unstarted", [machine.ETCD], 25),
-    ("tests/etcd/operations/members.py promotion auto_membership", [machine.ETCD], 25),
-    ("tests/etcd/operations/members.py mixed", [machine.ETCD], 25),
-    ("tests/etcd/operations/members.py mixed_tls", [machine.ETCD], 25),
-    ("tests/etcd/operations/round_trip.py clients", [machine.ETCD, machine.GO, machine.ISOLATION], 50),
-    ("tests/etcd/operations/round_trip.py patroni", [machine.ETCD, *PATRONI], 80),
-    ("tests/etcd/operations/kvctl_import.py changes files users", [machine.ETCD], 15),
-    ("tests/etcd/operations/kvctl_import.py full_lease", [machine.ETCD], 30),
-    ("tests/etcd/operations/kvctl_import.py faults", [machine.ETCD], 30),
-]
-# Without --all, the seed draws one test, and further ones while all take at most this many seconds.
-MIGRATION_SECONDS = 45
-
-
-def migration(section, options):
-    section.run("python3", "-B", "tests/releases/check.py")
-    left = MIGRATION_SECONDS
-    for command, needs, seconds in random.Random(SEED).sample(MIGRATION_TESTS, len(MIGRATION_TESTS)):
-        if not section.can_run(command, *needs):
-            continue
-        if options.all or left == MIGRATION_SECONDS or seconds <= left:
-            left -= seconds
-            section.run("env", f"NEZHA_SEED={SEED}", "python3", "-B", *command.split())
-        else:
-            section.log_omitted([command])
-
-
-def client(section, options):
-    for language, needs in {"rust": [], "python": [machine.ETCD3GW], "go": [machine.GO]}.items():
-        if section.can_run(f"examples in {language}", *needs):
-            section.run("python3", "-B", "tests/client/examples.py", language)
-    # At low priority, the long build of --all would block its lane until the process tests have ended.
-    section.compile(*(["tests/client/crates.py", "--all"] if options.all else ["nice", "tests/client/crates.py"]))
-
-
-def postgresql(section, options):
-    section.run("python3", "-B", "tests/postgresql/failover.py", *(["--all"] if options.all else []))
-    section.run("deploy/test/docs_test.py", "postgresql")
-
-
-def kubernetes(section, options):
-    section.run("python3", "-B", "deploy/test/manifests_test.py")
-    section.run("tests/kubernetes/run.py", *(["--all"] if options.all else []))
-    if section.can_run("commands of docs/using/control-plane.md", machine.ISOLATION, machine.ETCD):
-        section.run("deploy/test/docs_test.py", "kubernetes")
-
-
-def pods(section, options):
-    section.run("tests/kubernetes/pods/run.py", *(["--all"] if options.all else []))
-    section.run("deploy/test/docs_test.py", "pods")
-
-
-def docs(section, options):
-    for page in ("security", "recovery"):
-        if section.can_run(f"commands of docs/operating/{page}.md", machine.ISOLATION):
-            section.run("deploy/test/docs_test.py", page)
-    with IMAGES:
-        section.run("deploy/test/docs_test.py", "local")
-        if section.can_run("commands that use containers", machine.DOCKER):
-            section.run("deploy/test/docs_test.py", "containers")
-
-
-BUILDS = [
-    Section("programs", "release build of kvd and kvctl", programs),
-    # At low priority, because the release build takes longer.
-    Section("tests", "build of all test programs, the fault harness, and a kvd with planted bugs", tests, idle=True),
-]
-# Lanes run in parallel. The sections of a lane run one after another.
-LANES = [
-    [
-        Section("process", "real processes: kills, network partitions, power cuts, full disks", process, after=BUILDS),
-        Section("faults", "random faults on a real cluster, and a check of its responses", faults, HARNESS, after=BUILDS),
-        Section("bugs", "planted bugs that the fault harness must find", bugs, HARNESS, after=BUILDS),
-        Section("containers", "the image, and faults on three nodes in Docker Compose", containers, CONTAINERS, after=BUILDS),
-    ],
-    [
-        Section("etcd", "the etcd API, compared with a real etcd", etcd, after=BUILDS[:1]),
-        Section("migration", "data of all releases; moves from etcd and back; etcd's tools", migration, after=BUILDS[:1]),
-        Section("monitoring", "each alert rule fires; metrics and dashboard", monitoring, MONITORING, after=BUILDS),
-        Section("client", "the examples of the clients; `cargo package` of the Rust client", client, after=BUILDS),
-        Section("browser", "the status page in Chromium while members fail", browser, [machine.CHROMIUM], after=BUILDS[:1]),
-        Section("postgresql", "PostgreSQL with Patroni fails over on Nezha", postgresql, PATRONI, after=BUILDS[:1]),
-        Section("kubernetes", "a Kubernetes control plane stores its state in Nezha", kubernetes, CONTROL_PLANE, after=BUILDS[:1]),
-        Section("pods", "Nezha runs as pods on a real Kubernetes node", pods, PODS, after=BUILDS[:1]),
-        Section("package", "the Debian package on three machines with systemd; workflows", package, after=BUILDS[:1]),
-        Section("docs", "all commands in the documentation", docs, after=BUILDS[:1]),
-    ],
-    [
-        Section("unit", "unit and crash tests of every crate", unit, idle=True, after=BUILDS[1:]),
-        Section("verify", "formatting, lints, dependencies, licences", verify, idle=True),
-        Section("simulation", "whole clusters on simulated disks and networks", simulation, idle=True, after=BUILDS),
-    ],
-]
+def jobs_of(sections, is_complete):
+    shards = {section: SECTIONS[section].shards if is_complete else 1 for section in sections}
+    return [Job(section, is_complete, shard, count) for section, count in shards.items() for shard in range(count)]
 
 
 def parse():
-    names = [section.name for lane in LANES for section in lane]
-    about = "\n".join(f"  {section.name:<12}{section.about}" for lane in LANES for section in lane)
-    parser = argparse.ArgumentParser(
-        description=__doc__, epilog=f"sections:\n{about}", formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--all", action="store_true", help="run long checks completely, instead of a random part")
-    parser.add_argument("--only", default=",".join(names), help="sections to run, separated by commas (default: all)")
+    groups = {"sections of the product": PRODUCT, "sections of --systems": SYSTEMS}
+    about = [f"{title}:\n" + "".join(f"  {name:<12}{each.about}\n" for name, each in group.items()) for title, group in groups.items()]
+    parser = argparse.ArgumentParser(description=__doc__, epilog="\n".join(about), formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--systems", action="store_true", help="run the tests that need large systems of others")
+    parser.add_argument("--all", action="store_true", help="run all sections, and long tests completely, on the programs as they ship")
+    parser.add_argument("--only", help="sections or jobs to run, separated by commas; `build` only builds")
+    parser.add_argument("--pick", type=int, metavar="N", help="run only N sections, which NEZHA_SEED draws")
+    parser.add_argument("--list", action="store_true", help="print the names of the jobs, and run nothing")
     parser.add_argument("--strict", action="store_true", help="fail if this machine cannot run a test")
     options = parser.parse_args()
-    options.only = options.only.split(",")
-    unknown = set(options.only) - set(names)
-    if unknown:
-        parser.error(f"unknown section {', '.join(unknown)}; choose from {', '.join(names)}")
-    return options
-
-
-def side_by_side(lanes, options, began):
-    """Runs the lanes in parallel. Skips sections whose builds have failed."""
-    printing = threading.Lock()
-
-    def say(text):
-        with printing:
-            print(text, flush=True)
-
-    def run(lane):
-        for section in lane:
-            for other in section.after:
-                other.ended.wait()
-            if not STOPPING.is_set() and all(other.passed for other in section.after):
-                say(f"[{time.monotonic() - began:5.0f} s] {section.name} started: {section.about}")
-                section.play(options)
-                say(f"\n=== {section.name}\n{section.output()}=== {section.name} {section.result()}\n")
-            section.ended.set()
-
-    threads = [threading.Thread(target=run, args=[lane]) for lane in lanes]
-    for thread in threads:
-        thread.start()
-    try:
-        for thread in threads:
-            thread.join()
-    except KeyboardInterrupt:
-        STOPPING.set()
-        for thread in threads:
-            thread.join()
-
-
-def conclude(sections, began):
-    """Prints why sections have failed, the seconds of each section, and the number of passed and failed tests."""
-    # CI may keep only the end of the output.
-    for section in sections:
-        if section.passed is False:
-            print(f"=== end of {section.log}", *section.output().splitlines()[-FAILURE_LINES:], "", sep="\n")
-    print(f"{'section':<12}{'compiling':>10}{'testing':>10}  seconds")
-    counts = [0, 0]
-    for section in sections:
-        compiling, testing = (f"{seconds:.0f}" if seconds else "" for seconds in section.seconds.values())
-        print(f"{section.name:<12}{compiling:>10}{testing:>10}  {section.result()}")
-        if section.passed is None:
-            continue
-        for found in re.findall(r"^test result:.* (\d+) passed; (\d+) failed", section.output(), re.MULTILINE):
-            counts = [count + int(more) for count, more in zip(counts, found)]
-    print(f"total{time.monotonic() - began:27.0f}\n\n{counts[0]} passed, {counts[1]} failed")
-
-
-def list_left_out(sections):
-    """Prints the tests that this machine cannot run, what each one needs, and why the probes failed."""
-    print("\nThis machine cannot run these tests:")
-    unmet = {}
-    for section in sections:
-        for part, needs in section.left_out.items():
-            print(f"  {section.name:<12}{part}: needs {'; '.join(need.what for need in needs)}")
-            unmet |= dict.fromkeys(needs)
-    print("\nResults of the probes in tests/machine.py:")
-    for need in unmet:
-        print(f"  {need.what}: {need.problem()}")
+    jobs = jobs_of(SECTIONS if options.all or options.only else SYSTEMS if options.systems else PRODUCT, options.all)
+    if options.only:
+        names = options.only.split(",")
+        if unknown := set(names) - {*SECTIONS, *map(str, jobs)}:
+            parser.error(f"unknown section {', '.join(unknown)}; choose from {', '.join(map(str, jobs))}")
+        jobs = [job for job in jobs if job.section in names or str(job) in names]
+    return options, random.Random(SEED).sample(jobs, min(options.pick, len(jobs))) if options.pick else jobs
 
 
 def main():
-    options = parse()
-    lanes = [[section for section in lane if section.name in options.only] for lane in LANES]
-    builds = [[build] for build in BUILDS if any(build in section.after for lane in lanes for section in lane)]
+    options, jobs = parse()
+    if options.list:
+        return print(*jobs, sep="\n")
     for name in list(filter(USER_SETTINGS.fullmatch, os.environ)):
         del os.environ[name]
     # After `su`, PATH lacks the programs for root.
     os.environ["PATH"] += ":/usr/sbin:/sbin"
     if options.all:
-        os.environ["NEZHA_TEST_ALL"] = "1"
+        os.environ |= {"NEZHA_TEST_ALL": "1", "NEZHA_PROFILE": "dist"}
     if "CI" in os.environ:
         # Incremental compilation only costs time in CI, which builds once.
         os.environ.setdefault("CARGO_INCREMENTAL", "0")
     LOGS.mkdir(parents=True, exist_ok=True)
-    began = time.monotonic()
-    sections = [section for lane in builds + lanes for section in lane]
-    side_by_side(builds + lanes, options, began)
-    conclude(sections, began)
-    if any(section.left_out for section in sections):
-        list_left_out(sections)
-        if options.strict:
-            sys.exit("FAILED: with --strict, all tests must run")
-    sys.exit(0 if all(section.passed for section in sections) else 1)
+    print(f"NEZHA_SEED={SEED}; sections: {', '.join(map(str, jobs))}", flush=True)
+    # The tasks have their own process groups, so only this process receives these signals.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    try:
+        verdicts = collections.Counter(result.verdict for result in (run_all if options.all else run_jobs)(jobs))
+    except KeyboardInterrupt:
+        return "interrupted"
+    print(f"\n{verdicts['passed']} passed, {verdicts['FAILED']} failed, {verdicts['not run']} skipped")
+    if options.strict and verdicts["not run"]:
+        return "FAILED: with --strict, all tests must run"
+    return int(verdicts["FAILED"] > 0)
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -1,28 +1,67 @@
+# A commit runs the sections of `make test` and `make test-systems` side by side. Each night, and for a release, the jobs of
+# `make test-all` run instead, with new seeds.
 name: Test
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
   workflow_call:
 
 permissions:
   contents: read
 
+env:
+  TARGET: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && 'test-all' || 'test' }}
+
 jobs:
-  test:
+  build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 90
+    outputs:
+      jobs: ${{ steps.list.outputs.jobs }}
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
-      - name: Free disk space for the builds
-        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      - run: .github/make.sh test STRICT=1
+      - uses: actions/cache@v4
+        with:
+          path: target
+          key: ${{ env.TARGET }}-${{ hashFiles('Cargo.lock') }}-${{ github.run_id }}
+          restore-keys: ${{ env.TARGET }}-${{ hashFiles('Cargo.lock') }}-
+      - run: .github/make.sh "$TARGET" ONLY=build && sudo rm -rf target/test
+      - id: list
+        run: |
+          if [ "$TARGET" = test ]; then jobs=$(tests/run.py --list; tests/run.py --list --systems); else jobs=$(tests/run.py --list --all); fi
+          echo "jobs=$(jq -cRn '[inputs] - ["build"]' <<<"$jobs")" >>"$GITHUB_OUTPUT"
+
+  test:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        job: ${{ fromJSON(needs.build.outputs.jobs) }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Make the sources older than their build, so that cargo does not repeat it
+        run: find . -path ./.git -prune -o -exec touch --date=2000-01-01 {} +
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/cache/restore@v4
+        with:
+          path: target
+          key: ${{ env.TARGET }}-${{ hashFiles('Cargo.lock') }}-${{ github.run_id }}
+      - run: .github/make.sh "$TARGET" ONLY="$JOB" STRICT=1
+        env:
+          JOB: ${{ matrix.job }}
       - if: failure()
         uses: actions/upload-artifact@v6
         with:
-          name: logs
+          name: logs-${{ matrix.job }}
           path: target/test/*.log

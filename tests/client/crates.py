@@ -43,11 +43,11 @@ def main():
     # In a used directory, cargo could compile nezha-api with an older archive of nezha-transport.
     with tempfile.TemporaryDirectory(dir=ROOT / "target") as target:
         selection = [f"--target-dir={target}", *(f"--package={name}" for name in CRATES)]
-        cargo("package", "--allow-dirty", *selection, *([] if options.all else ["--no-verify"]), RUSTC_WRAPPER="")
+        cargo("package", "--allow-dirty", *selection, *([] if options.all else ["--no-verify"]))
         for package in public.values():
             check(package, target)
         if options.all:
-            cargo("doc", "--no-deps", *selection, RUSTC_WRAPPER="", RUSTDOCFLAGS="--deny=warnings")
+            cargo("doc", "--no-deps", *selection, RUSTDOCFLAGS="--deny=warnings")
 
 
 if __name__ == "__main__":

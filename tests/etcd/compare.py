@@ -102,7 +102,7 @@ def parse():
     add("--table", action="store_true", help="print the allowed differences as a Markdown table, and exit")
     options = parser.parse_args()
     if not (options.table or options.against_itself or options.kvd.exists()):
-        parser.error(f"{options.kvd} not found; build it with: cargo build --release --bin=kvd")
+        parser.error(f"{options.kvd} not found; build it with: make build")
     return options
 
 

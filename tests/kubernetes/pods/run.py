@@ -71,7 +71,9 @@ def choose(seed):
     choice.add_argument("--only", metavar="NAME,...", help="run these cases")
     options = parser.parse_args()
     if not options.only:
-        return list(CASES) if options.all else [random.Random(seed).choice(list(CASES))]
+        # `make test-all` divides the cases between its jobs.
+        shard, shards = map(int, os.environ.get("NEZHA_SHARD", "0/1").split("/"))
+        return list(CASES)[shard::shards] if options.all else [random.Random(seed).choice(list(CASES))]
     if unknown := set(options.only.split(",")) - set(CASES):
         parser.error(f"unknown case {', '.join(sorted(unknown))}; --help lists the cases")
     return options.only.split(",")

@@ -1,0 +1,296 @@
+"""The sections of `make test` and `make test-systems`, and the tasks of each one. tests/run.py runs them."""
+
+import dataclasses
+import json
+import os
+import pathlib
+import random
+import re
+import subprocess
+import typing
+
+import machine
+from machine import ROOT
+
+# The optimized programs, which the tests start.
+PROGRAMS = ROOT / "target/release"
+# The fault harness, and a kvd with planted bugs.
+TOOLS = ROOT / "target/debug"
+LOGS = ROOT / "target/test"
+# Draws the long tests that a run without --all includes.
+SEED = int(os.environ.get("NEZHA_SEED", random.getrandbits(32)))
+# Every build selects the whole workspace. Another selection changes features, and compiles dependencies again.
+WORKSPACE = "--workspace --locked"
+
+
+@dataclasses.dataclass
+class Task:
+    """A command of the shell that must succeed."""
+
+    command: str
+    needs: typing.Sequence[machine.Need] = ()
+    # Its name in the output and in seconds.txt. Default: the command.
+    name: str = ""
+    # The builds that must pass first.
+    after: typing.Sequence[str] = ("programs",)
+    # Tasks with a common lock do not run at the same time.
+    locks: typing.Sequence[str] = ()
+    # Its share of the machine. 0: it needs only CPU time, and runs at low priority.
+    slots: int = 1
+    cwd: pathlib.Path = ROOT
+    # Receives the output, and raises an exception if it is wrong. May return further tasks, by section.
+    check: typing.Callable = lambda output: None
+
+    def __post_init__(self):
+        self.name = self.name or self.command
+
+
+class Job(typing.NamedTuple):
+    """A section, or with --all one of its shards."""
+
+    section: str
+    is_complete: bool = False
+    shard: int = 0
+    shards: int = 1
+
+    def choose(self, complete, part=""):
+        return complete if self.is_complete else part
+
+    def __str__(self):
+        return f"{self.section}-{self.shard + 1}" if self.shards > 1 else self.section
+
+
+def has_planted_bugs(program):
+    return b"NEZHA_PLANTED_BUG" in program.read_bytes()
+
+
+def check_programs(output):
+    # Clippy checks only the profile test.
+    assert not re.search("^warning:", output, re.MULTILINE), "the optimized build has warnings"
+    assert not has_planted_bugs(PROGRAMS / "kvd"), "target/release/kvd has planted bugs"
+
+
+def check_tests(output):
+    # Otherwise the same check of the optimized build would prove nothing.
+    assert has_planted_bugs(TOOLS / "kvd"), "the check for planted bugs finds none in target/debug/kvd"
+    return rust_tests()
+
+
+def build(name, command, after=(), **more):
+    return Task(command, name=name, after=after, locks=["cargo"], slots=0, **more)
+
+
+BUILDS = [
+    build("programs", "deploy/setup/build.sh release kvd kvctl", check=check_programs),
+    build("tests", f"cargo test {WORKSPACE} --no-run --message-format=json-render-diagnostics >{LOGS}/tests.json", check=check_tests),
+    build("simulator", "NEZHA_PROFILE=dev deploy/setup/build.sh release nezha-sim"),
+]
+BOTH = ("programs", "tests")
+HARNESS = [machine.NAMESPACES, machine.MOUNTS, machine.TRACING, machine.CGROUPS]
+PATRONI = [machine.POSTGRESQL, machine.NAMESPACES]
+CONTROL_PLANE = [machine.KUBERNETES, machine.OPENSSL]
+
+# The sections of the test programs that start other programs. All others belong to `unit`.
+RUST_SECTIONS = dict.fromkeys(["process", "commands", "cluster", "mechanisms"], "process") | {"replay": "simulation"}
+RUST_NEEDS = {"mechanisms": HARNESS, "nezha_architecture": [machine.GIT]}
+NEIGHBOUR = "limits::bad_neighbour::a_bad_neighbour_hurts_no_other_client"
+# These tests miss their deadlines next to three other busy tests, and therefore take several slots.
+HEAVY_TESTS = r".*::(reads_and_writes_that_return_large_ranges_share_one_budget|followers_catch_up_during_gc)$"
+# The long process tests of disk space, backups and repairs. Without --all, the seed draws one test of each pattern.
+LONG_TESTS = [
+    r"disk_space::defrag::(?!a_physical)",
+    r"disk_space::space::(gc_frees_space_on|log_for_a_dead_member|overwrites_stay|writes_are_rejected_with)",
+    r"backup::crash_steps::",
+    r"backup::(stalled::|continuous::(the_chain|only_files|a_purged)|restore::(three_members|the_option))",
+    r"integrity::repair::(a_member_|a_lost_value|a_leader|a_new_leader|corrupt_garbage)",
+]
+
+
+def rust_tests():
+    """Returns a task for each test that cargo has built, with its section."""
+    found = []
+    for message in map(json.loads, (LOGS / "tests.json").read_text().splitlines()):
+        if not (program := message.get("executable")) or not message["profile"]["test"]:
+            continue
+        target, package = message["target"]["name"], pathlib.Path(message["manifest_path"]).parent
+        modules = machine.needs_of_rust_modules(pathlib.Path(message["target"]["src_path"]).resolve().parent)
+        listed, ignored = (subprocess.check_output([program, "--list", *more], text=True) for more in ([], ["--ignored"]))
+        tests = [name for name in re.findall(r"(?m)^(\S+): test$", listed) if f"{name}: test" not in ignored.splitlines()]
+        for pattern in [] if "NEZHA_TEST_ALL" in os.environ else LONG_TESTS:
+            group = [name for name in tests if re.match(pattern, name)]
+            omitted = random.Random(SEED).sample(group, len(group))[1:]
+            tests = [name for name in tests if name not in omitted]
+        for name in tests:
+            module = name.replace("::tests::", "::").rpartition("::")[0].rpartition("::")[2]
+            needs = RUST_NEEDS.get(target) or list(modules.get(module, ()))
+            section = "neighbour" if name == NEIGHBOUR else "s3" if machine.SEAWEEDFS in needs else RUST_SECTIONS.get(target, "unit")
+            after = {"unit": (), "simulation": ("simulator",)}.get(section, ("programs",))
+            command = f"NEZHA_BIN_DIR={PROGRAMS} {program} --exact {name}"
+            slots = 3 if re.match(HEAVY_TESTS, name) else int("programs" in after)
+            found.append((section, Task(command, needs, f"{target} {name}", after, slots=slots, cwd=package)))
+    return found
+
+
+def python(script, *needs, **more):
+    return Task(f"python3 -B {script}".strip(), needs, script.strip(), **more)
+
+
+def docs_test(group, *needs, **more):
+    return python(f"deploy/test/docs_test.py {group}", *needs, **more)
+
+
+def verify(job):
+    yield Task("cargo fmt --all --check", [machine.RUSTFMT], after=(), slots=0)
+    yield build("clippy", f"cargo clippy {WORKSPACE} --profile test --all-targets -- --deny=warnings", needs=[machine.CLIPPY])
+    # Without the libraries, these programs skip their tests of plots.
+    yield Task("true", [machine.PLOTS], "plots of reports", after=(), slots=0)
+    for folder in ("benches/suite", "jepsen/report", "tests"):
+        for file in sorted(ROOT.glob(f"{folder}/*_test.py")):
+            yield Task(f"deploy/setup/python.sh {file.relative_to(ROOT)}", after=(), slots=0)
+
+
+def unit(job):
+    yield Task("deploy/package/options.sh check target/debug", after=["tests"], slots=0)
+    if job.is_complete:
+        yield build("fuzz", "tests/fuzz/run.sh 10")
+
+
+def simulation(job):
+    yield Task(f"target/release/nezha-sim --seeds {job.choose(1500 // job.shards, 12)}", after=["simulator"], slots=0)
+    if job.is_complete:
+        yield Task(f"target/release/nezha-sim --seeds {100 // job.shards} --schedule ordinary-day", after=["simulator"], slots=0)
+
+
+def faults(job):
+    part = job.choose("--seconds 300", "--seconds 75 --pick 5 --also older-copy,remove-live,log-output")
+    # The control run of the section `bugs` has no history.
+    history = "--kvd-option=--history=on --kvd-option=--history-bytes-max=16MiB"
+    command = f"target/debug/nezha-jepsen run --quiet --tls --kvd {PROGRAMS}/kvd --dir target/jepsen {part} {history}"
+    yield Task(command, HARNESS, "nezha-jepsen run", BOTH, slots=2)
+
+
+def bugs(job):
+    names = f"sed '1,/^Planted bugs/d' | awk 'NR % {job.shards} == {job.shard} {{ print $1 }}' | paste -sd,"
+    part = job.choose(f'--only "$(target/debug/nezha-jepsen list | {names})"', "--pick 1")
+    yield Task(f"target/debug/nezha-jepsen bugs --dir target/jepsen-bugs {part}", HARNESS, "nezha-jepsen bugs", ["tests"], slots=2)
+
+
+def containers(job):
+    needs = [machine.DOCKER, machine.MOUNTS]
+    yield Task("deploy/test/build.sh", needs, "images", locks=["cargo", "docker"])
+    yield python(f"deploy/test/cluster_test.py {job.choose('', '--pick 3')}", *needs, after=["images", "tests"], slots=2)
+
+
+def etcd(job):
+    yield python("tests/etcd/compare_test.py", machine.ETCD)
+    yield python(f"tests/etcd/compare.py --calls {job.choose(30_000, 1500)}", machine.ETCD)
+    yield python("tests/etcd/etcdctl.py", machine.ETCD, machine.ETCDCTL)
+    yield python("tests/etcd/etcdctl_watches.py", machine.ETCD)
+    yield python("tests/etcd/gateway_client.py", machine.ETCD3GW)
+
+
+def migration(job):
+    yield python("tests/releases/check.py")
+    scripts = ["conversions.py", "snapshot.py", "flags.py"]
+    scripts += [f"kvctl_import.py {cases}" for cases in ("changes files users", "full_lease", "faults")]
+    members = ("comparison", "habit_replace habit_kubeadm", "update unstarted", "promotion auto_membership", "mixed", "mixed_tls")
+    scripts += [f"members.py {cases}" for cases in members]
+    for script in job.choose(scripts, random.Random(SEED).sample(scripts, 2)):
+        command = f"NEZHA_SEED={SEED} python3 -B tests/etcd/operations/{script}"
+        yield Task(command, [machine.ETCD, machine.ETCDCTL], script)
+
+
+def client(job):
+    yield python("tests/client/examples.py rust", after=BOTH)
+    yield python("tests/client/examples.py python", machine.ETCD3GW)
+    yield python(f"tests/client/crates.py {job.choose('--all')}", after=(), slots=0)
+
+
+def docs(job):
+    yield docs_test("security", machine.ISOLATION)
+    yield docs_test("recovery", machine.ISOLATION)
+    # It calls `make run`.
+    yield docs_test("local", locks=["cargo"])
+    yield docs_test("containers", machine.DOCKER, locks=["docker"])
+
+
+def suites(job):
+    needs = [machine.ETCD, machine.GO]
+    yield python("tests/etcd/go_client.py", *needs)
+    yield python("tests/client/examples.py go", *needs)
+    yield python(f"tests/etcd/suites.py {job.choose('--all')}", *needs, machine.ISOLATION, slots=4)
+    yield python("tests/etcd/operations/round_trip.py clients", *needs, machine.ISOLATION, slots=2)
+
+
+def monitoring(job):
+    yield python("deploy/monitoring/test.py", machine.PROMETHEUS, machine.TRACING, machine.OPENSSL, after=BOTH, slots=2)
+
+
+def browser(job):
+    yield python("tests/browser/status_page.py target/release target/test/browser", machine.CHROMIUM, slots=2)
+
+
+def postgresql(job):
+    yield python(f"tests/postgresql/failover.py {job.choose('--all')}", *PATRONI, slots=2)
+    yield python("tests/etcd/operations/round_trip.py patroni", machine.ETCD, *PATRONI, slots=2)
+    yield docs_test("postgresql", *PATRONI, slots=2)
+
+
+def kubernetes(job):
+    yield python("deploy/test/manifests_test.py", *CONTROL_PLANE)
+    yield python(f"tests/kubernetes/run.py {job.choose('--all')}", *CONTROL_PLANE, slots=3)
+    yield docs_test("kubernetes", *CONTROL_PLANE, machine.ISOLATION, machine.ETCD, slots=3)
+
+
+def pods(job):
+    needs = [*CONTROL_PLANE, machine.NODE, machine.ISOLATION, machine.NAMESPACES, machine.CGROUPS]
+    yield python(f"tests/kubernetes/pods/run.py {job.choose('--all')}", *needs, locks=["node"], slots=3)
+    if job.shard == 0:
+        yield docs_test("pods", *needs, locks=["node"], slots=3)
+
+
+def package(job):
+    needs = [machine.DOCKER, machine.SYSTEMD]
+    yield Task("target/actionlint/bin/actionlint .github/workflows/*", [machine.ACTIONLINT], "actionlint", ())
+    command = "DPKG_DEB_COMPRESSOR_TYPE=none deploy/package/build.sh target/release target/test/package nezha:package-test"
+    yield Task(command, needs, "packages", locks=["docker"])
+    yield python("deploy/test/package_test.py target/test/package", *needs, after=["packages"], slots=2)
+
+
+class Section(typing.NamedTuple):
+    about: str
+    tasks: typing.Callable = lambda job: []
+    # Groups of deploy/setup/deps.sh.
+    installs: str = ""
+    # Builds that the section needs for its tests in Rust.
+    builds: typing.Sequence[str] = ()
+    # Number of its jobs with --all, so that each one takes less than 45 minutes.
+    shards: int = 1
+
+
+BUILD = {"build": Section("only the builds", builds=[each.name for each in BUILDS])}
+PRODUCT = {
+    "verify": Section("formatting, lints, and the tests of the Python scripts", verify),
+    "unit": Section("unit and crash tests of every crate; architecture and licences", unit),
+    "process": Section("real processes: kills, network partitions, power cuts, full disks", builds=BOTH),
+    "neighbour": Section("one client misbehaves, and must not hurt the others", builds=BOTH, shards=4),
+    "simulation": Section("whole clusters on simulated disks and networks", simulation, builds=["tests"], shards=4),
+    "faults": Section("random faults on a real cluster, and a check of its responses", faults),
+    "bugs": Section("planted bugs that the fault harness must find", bugs, shards=3),
+    "etcd": Section("the etcd API, compared with a real etcd", etcd),
+    "migration": Section("data of all releases; moves from etcd and back; etcd's tools", migration),
+    "client": Section("the examples of the clients; `cargo package` of the Rust client", client),
+    "docs": Section("the commands in the documentation", docs),
+    "containers": Section("the image, and faults on three nodes in Docker Compose", containers),
+}
+SYSTEMS = {
+    "suites": Section("etcd's Go client, and the tests that others wrote for etcd", suites, "go"),
+    "s3": Section("backups into SeaweedFS", installs="seaweedfs", builds=BOTH),
+    "monitoring": Section("each alert rule fires in Prometheus; metrics and dashboard", monitoring, "prometheus"),
+    "browser": Section("the status page in Chromium while members fail", browser, "chromium"),
+    "postgresql": Section("PostgreSQL with Patroni fails over on Nezha", postgresql, "postgresql"),
+    "kubernetes": Section("a Kubernetes control plane stores its state in Nezha", kubernetes, "kubernetes"),
+    "pods": Section("Nezha runs as pods on a real Kubernetes node", pods, "kubernetes seaweedfs", shards=2),
+    "package": Section("the Debian package on three machines with systemd; workflows", package, "package actionlint"),
+}
+SECTIONS = BUILD | PRODUCT | SYSTEMS
