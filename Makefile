@@ -30,7 +30,7 @@ export NEZHA_IMAGE ?= nezha:dev
 ONLY ?=
 # With STRICT=1, a test that this machine cannot run is a failure.
 STRICT ?=
-# With PICK=n, only n sections run, which NEZHA_SEED draws.
+# With PICK=n, only n sections run, selected at random by NEZHA_SEED.
 PICK ?=
 TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(PICK),--pick "$(PICK)") $(if $(STRICT),--strict)
 

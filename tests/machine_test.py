@@ -24,7 +24,7 @@ def run_tasks(tasks, *arguments):
     """Runs a section with these tasks, in a folder that `$LOGS` names. Returns exit code and output."""
     output, section = io.StringIO(), {"tape": Section("", lambda job: tasks)}
     with tempfile.TemporaryDirectory() as logs, contextlib.redirect_stdout(output), mock.patch.dict(os.environ, LOGS=logs):
-        with mock.patch.multiple(runner, LOGS=pathlib.Path(logs), SECTIONS=section, PRODUCT=section, removing_images=contextlib.nullcontext):
+        with mock.patch.multiple(runner, LOGS=pathlib.Path(logs), SECTIONS=section, PRODUCT=section):
             codes = []
             for each in arguments or [[]]:
                 with mock.patch("sys.argv", ["run.py", *each]):
@@ -39,7 +39,7 @@ class MachineTest(unittest.TestCase):
     def test_tasks_that_cannot_run_are_listed(self):
         codes, output = run_tasks(TAPE)
         self.assertEqual(codes, [0], output)
-        self.assertIn("not run: 1 of tape, which need a tape drive: no tape", output)
+        self.assertIn("Not run, for lack of a tape drive (no tape):\n  false\n", output)
 
     def test_a_failed_task_fails_the_run_and_stops_the_tasks_after_it(self):
         codes, output = run_tasks([Task("false", after=()), Task("true", after=["false"])])

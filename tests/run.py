@@ -24,7 +24,7 @@ import threading
 import time
 import traceback
 
-from machine import ROOT
+from machine import DOCKER, ROOT
 from sections import BUILDS, LOGS, PRODUCT, SECTIONS, SEED, SYSTEMS, Job
 
 CORES = len(os.sched_getaffinity(0))
@@ -61,8 +61,9 @@ class Queue:
         self.seconds = {name: int(seconds) for seconds, _, name in (line.split(maxsplit=2) for line in lines)}
         # Other tasks wait for these.
         self.seconds |= {name: TIMEOUT - at for at, name in enumerate(["programs", "tests", "images", "simulator", "packages"])}
-        for section in self.sections | {"build"}:
-            (LOGS / f"{section}.log").write_text("")
+        self.logs = {"build": LOGS / "build.log"} | {job.section: LOGS / f"{job}.log" for job in jobs}
+        for log in self.logs.values():
+            log.write_text("")
 
     def run(self):
         """Returns the results of all tasks."""
@@ -74,14 +75,18 @@ class Queue:
                         self.running[threads.submit(self.execute, *startable)] = startable[1]
                     ended, _ = concurrent.futures.wait(self.running, 60, concurrent.futures.FIRST_COMPLETED)
                     if self.running and not ended:
-                        self.say("still running: " + ", ".join(task.name for task in self.running.values()))
+                        self.print_progress("still running: " + ", ".join(task.name for task in self.running.values()))
                     for future in ended:
                         del self.running[future]
                         self.record(*future.result())
             except KeyboardInterrupt:
                 self.is_stopping = True
-                for group in list(self.groups):
-                    kill(group, signal.SIGINT)
+                self.print_progress("stopping the tasks; they have a minute to clean up")
+                for number in (signal.SIGINT, signal.SIGKILL):
+                    for group in list(self.groups):
+                        kill(group, number)
+                    with contextlib.suppress(KeyboardInterrupt):
+                        concurrent.futures.wait(self.running, 60)
                 raise
         return list(self.results.values())
 
@@ -122,7 +127,7 @@ class Queue:
                 kill(process.pid)
             self.groups.remove(process.pid)
             log.seek(0)
-            output = f"$ {task.command}\n{log.read()}" + (f"exit code {code}\n" if code else "")
+            output = f"$ {task.command}\n{log.read()}" + (f"exit code {code} after {time.monotonic() - began:.0f} s; the limit is {TIMEOUT} s\n" if code else "")
         try:
             found = code == 0 and task.check(output) or []
         except Exception:
@@ -133,12 +138,12 @@ class Queue:
     def record(self, result, found):
         self.results[result.name] = result
         self.waiting += [(section, task) for section, task in found if section in self.sections]
-        with open(LOGS / f"{result.section}.log", "a") as log:
+        with open(self.logs[result.section], "a") as log:
             log.write(result.output)
         if result.verdict == "FAILED" or result.seconds >= LONG:
-            self.say(f"{result.verdict} in {result.seconds:.0f} s: {result.name}")
+            self.print_progress(f"{result.verdict} in {result.seconds:.0f} s: {result.name}")
 
-    def say(self, text):
+    def print_progress(self, text):
         total = len(self.results) + len(self.running) + len(self.waiting)
         print(f"[{time.monotonic() - self.began:4.0f} s, {len(self.results)}/{total}] {text}", flush=True)
 
@@ -161,7 +166,7 @@ def removing_images():
         yield
     finally:
         images = output_of(list_images).split()
-        own = [tag for tag in images if re.match(r"nezha:(test|docs|package-test)|nezha-machine:", tag)]
+        own = [tag for tag in images if re.fullmatch(r"nezha:(test|test-next|docs|package-test)(-etcd)?|nezha-machine:latest", tag)]
         bases = [tag for tag in images if tag.startswith("nezha-base:") and tag not in before]
         if own or bases:
             output_of(f"docker rmi {' '.join(own)}; docker image prune --force --filter label=nezha.stage; docker rmi {' '.join(bases)}")
@@ -180,22 +185,24 @@ def run_jobs(jobs):
     for group in dict.fromkeys(installs):
         # The probes report what is still missing.
         subprocess.run([ROOT / "deploy/setup/deps.sh", group])
-    with removing_images():
-        results = Queue(jobs).run()
+    queue = Queue(jobs)
+    with removing_images() if any(DOCKER in task.needs for _, task in queue.waiting) else contextlib.nullcontext():
+        results = queue.run()
     results.sort(key=lambda result: -result.seconds)
     lines = [f"{result.seconds:4.0f} {result.cpu_seconds:4.0f} {result.name}\n" for result in results if result.seconds >= LONG]
     (LOGS / "seconds.txt").write_text("".join(lines))
     # CI may keep only the end of the output.
     for result in results:
         if result.verdict == "FAILED":
-            print(f"\n=== FAILED: {result.name} ({LOGS}/{result.section}.log)", *result.output.splitlines()[-FAILURE_LINES:], sep="\n")
+            print(f"\n=== FAILED: {result.name} (section {result.section}, logs in {LOGS})", *result.output.splitlines()[-FAILURE_LINES:], sep="\n")
     print(f"\n{'section':<12}{'tasks':>6}{'seconds':>9}{'CPU':>6}")
     for section in SECTIONS:
         if own := [result for result in results if result.section == section]:
             seconds, cpu_seconds = sum(result.seconds for result in own), sum(result.cpu_seconds for result in own)
             print(f"{section:<12}{len(own):>6}{seconds:>9.0f}{cpu_seconds:>6.0f}  {summarize(own)}")
-    for need, count in collections.Counter((need, result.section) for result in results for need in result.unmet).items():
-        print(f"not run: {count} of {need[1]}, which need {need[0].what}: {need[0].problem()}")
+    for need in dict.fromkeys(need for result in results for need in result.unmet):
+        names = sorted(result.name for result in results if need in result.unmet)
+        print(f"\nNot run, for lack of {need.what} ({need.problem()}):", *names, sep="\n  ")
     return results
 
 
@@ -237,7 +244,7 @@ def parse():
     groups = {"sections of the product": PRODUCT, "sections of --systems": SYSTEMS}
     about = [f"{title}:\n" + "".join(f"  {name:<12}{each.about}\n" for name, each in group.items()) for title, group in groups.items()]
     parser = argparse.ArgumentParser(description=__doc__, epilog="\n".join(about), formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--systems", action="store_true", help="run the tests that need large systems of others")
+    parser.add_argument("--systems", action="store_true", help="run the tests that need large third-party systems")
     parser.add_argument("--all", action="store_true", help="run all sections, and long tests completely, on the programs as they ship")
     parser.add_argument("--only", help="sections or jobs to run, separated by commas; `build` only builds")
     parser.add_argument("--pick", type=int, metavar="N", help="run only N sections, which NEZHA_SEED draws")

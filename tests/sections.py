@@ -76,16 +76,16 @@ def check_tests(output):
     return rust_tests()
 
 
-def build(name, command, after=(), **more):
+def cargo_task(name, command, after=(), **more):
     return Task(command, name=name, after=after, locks=["cargo"], slots=0, **more)
 
 
 BUILDS = [
-    build("programs", "deploy/setup/build.sh release kvd kvctl", check=check_programs),
-    build("tests", f"cargo test {WORKSPACE} --no-run --message-format=json-render-diagnostics >{LOGS}/tests.json", check=check_tests),
-    build("simulator", "NEZHA_PROFILE=dev deploy/setup/build.sh release nezha-sim"),
+    cargo_task("programs", "deploy/setup/build.sh release kvd kvctl", check=check_programs),
+    cargo_task("tests", f"cargo test {WORKSPACE} --no-run --message-format=json-render-diagnostics >{LOGS}/tests.json", check=check_tests),
+    cargo_task("simulator", "NEZHA_PROFILE=dev deploy/setup/build.sh release nezha-sim"),
 ]
-BOTH = ("programs", "tests")
+PROGRAMS_AND_TESTS = ("programs", "tests")
 HARNESS = [machine.NAMESPACES, machine.MOUNTS, machine.TRACING, machine.CGROUPS]
 PATRONI = [machine.POSTGRESQL, machine.NAMESPACES]
 CONTROL_PLANE = [machine.KUBERNETES, machine.OPENSSL]
@@ -120,6 +120,8 @@ def rust_tests():
             group = [name for name in tests if re.match(pattern, name)]
             omitted = random.Random(SEED).sample(group, len(group))[1:]
             tests = [name for name in tests if name not in omitted]
+            with open(LOGS / "build.log", "a") as log:
+                log.writelines(f"NEZHA_SEED={SEED} omits {name}; `make test-all` runs it\n" for name in omitted)
         for name in tests:
             module = name.replace("::tests::", "::").rpartition("::")[0].rpartition("::")[2]
             needs = RUST_NEEDS.get(target) or list(modules.get(module, ()))
@@ -141,7 +143,7 @@ def docs_test(group, *needs, **more):
 
 def verify(job):
     yield Task("cargo fmt --all --check", [machine.RUSTFMT], after=(), slots=0)
-    yield build("clippy", f"cargo clippy {WORKSPACE} --profile test --all-targets -- --deny=warnings", needs=[machine.CLIPPY])
+    yield cargo_task("clippy", f"cargo clippy {WORKSPACE} --profile test --all-targets -- --deny=warnings", needs=[machine.CLIPPY])
     # Without the libraries, these programs skip their tests of plots.
     yield Task("true", [machine.PLOTS], "plots of reports", after=(), slots=0)
     for folder in ("benches/suite", "jepsen/report", "tests"):
@@ -152,7 +154,7 @@ def verify(job):
 def unit(job):
     yield Task("deploy/package/options.sh check target/debug", after=["tests"], slots=0)
     if job.is_complete:
-        yield build("fuzz", "tests/fuzz/run.sh 10")
+        yield cargo_task("fuzz", "tests/fuzz/run.sh 10")
 
 
 def simulation(job):
@@ -166,7 +168,7 @@ def faults(job):
     # The control run of the section `bugs` has no history.
     history = "--kvd-option=--history=on --kvd-option=--history-bytes-max=16MiB"
     command = f"target/debug/nezha-jepsen run --quiet --tls --kvd {PROGRAMS}/kvd --dir target/jepsen {part} {history}"
-    yield Task(command, HARNESS, "nezha-jepsen run", BOTH, slots=2)
+    yield Task(command, HARNESS, "nezha-jepsen run", PROGRAMS_AND_TESTS, slots=2)
 
 
 def bugs(job):
@@ -201,7 +203,7 @@ def migration(job):
 
 
 def client(job):
-    yield python("tests/client/examples.py rust", after=BOTH)
+    yield python("tests/client/examples.py rust", after=PROGRAMS_AND_TESTS)
     yield python("tests/client/examples.py python", machine.ETCD3GW)
     yield python(f"tests/client/crates.py {job.choose('--all')}", after=(), slots=0)
 
@@ -223,7 +225,7 @@ def suites(job):
 
 
 def monitoring(job):
-    yield python("deploy/monitoring/test.py", machine.PROMETHEUS, machine.TRACING, machine.OPENSSL, after=BOTH, slots=2)
+    yield python("deploy/monitoring/test.py", machine.PROMETHEUS, machine.TRACING, machine.OPENSSL, after=PROGRAMS_AND_TESTS, slots=2)
 
 
 def browser(job):
@@ -268,13 +270,13 @@ class Section(typing.NamedTuple):
     shards: int = 1
 
 
-BUILD = {"build": Section("only the builds", builds=[each.name for each in BUILDS])}
+ONLY_BUILDS = {"build": Section("only the builds", builds=[each.name for each in BUILDS])}
 PRODUCT = {
     "verify": Section("formatting, lints, and the tests of the Python scripts", verify),
     "unit": Section("unit and crash tests of every crate; architecture and licences", unit),
-    "process": Section("real processes: kills, network partitions, power cuts, full disks", builds=BOTH),
-    "neighbour": Section("one client misbehaves, and must not hurt the others", builds=BOTH, shards=4),
-    "simulation": Section("whole clusters on simulated disks and networks", simulation, builds=["tests"], shards=4),
+    "process": Section("real processes: kills, network partitions, power cuts, full disks", builds=PROGRAMS_AND_TESTS),
+    "neighbour": Section("one client misbehaves, and must not hurt the others", builds=PROGRAMS_AND_TESTS, shards=4),
+    "simulation": Section("whole clusters on simulated disks and networks", simulation, builds=["tests"], shards=10),
     "faults": Section("random faults on a real cluster, and a check of its responses", faults),
     "bugs": Section("planted bugs that the fault harness must find", bugs, shards=3),
     "etcd": Section("the etcd API, compared with a real etcd", etcd),
@@ -285,7 +287,7 @@ PRODUCT = {
 }
 SYSTEMS = {
     "suites": Section("etcd's Go client, and the tests that others wrote for etcd", suites, "go"),
-    "s3": Section("backups into SeaweedFS", installs="seaweedfs", builds=BOTH),
+    "s3": Section("backups into SeaweedFS", installs="seaweedfs", builds=PROGRAMS_AND_TESTS),
     "monitoring": Section("each alert rule fires in Prometheus; metrics and dashboard", monitoring, "prometheus"),
     "browser": Section("the status page in Chromium while members fail", browser, "chromium"),
     "postgresql": Section("PostgreSQL with Patroni fails over on Nezha", postgresql, "postgresql"),
@@ -293,4 +295,4 @@ SYSTEMS = {
     "pods": Section("Nezha runs as pods on a real Kubernetes node", pods, "kubernetes seaweedfs", shards=2),
     "package": Section("the Debian package on three machines with systemd; workflows", package, "package actionlint"),
 }
-SECTIONS = BUILD | PRODUCT | SYSTEMS
+SECTIONS = ONLY_BUILDS | PRODUCT | SYSTEMS

@@ -8,7 +8,7 @@
 # fails: tests/run.py reports the tests that cannot run.
 set -euo pipefail
 
-GROUP="build|protoc|package|test|postgresql|kubernetes|seaweedfs|prometheus|go|chromium|actionlint|bench|h2load"
+GROUP="build|clang|protoc|package|test|postgresql|kubernetes|seaweedfs|prometheus|go|chromium|actionlint|bench|h2load"
 PATRONI_VERSION=4.1.5
 KUBERNETES_VERSION=1.34.3
 SEAWEEDFS_VERSION=4.18
@@ -31,7 +31,7 @@ need() { # package, command that succeeds if it is installed
     if ! "${@:2}" >/dev/null 2>&1; then missing+=("$1"); fi
 }
 
-# On a terminal, asks once for the permission to use sudo. Without one, uses sudo only if it needs no password.
+# On a terminal, asks for the permission to use sudo. Without one, uses sudo only if it needs no password.
 can_become_root() {
     if is_root; then return 0; fi
     if ! [ -t 0 ]; then
@@ -84,26 +84,33 @@ install_packages() { # reason, [name, [unpack]]
     fi
 }
 
+# bindgen needs the library and its headers.
 has_libclang() {
-    [ -n "${LIBCLANG_PATH:-}" ] || exists "/usr/lib*/libclang.so*" || exists "/usr/lib*/llvm*/lib*/libclang.so*" ||
-        exists "$cache/debian/build/usr/lib/llvm-*/lib/libclang.so"
+    [ -n "${LIBCLANG_PATH:-}" ] || exists "$cache/debian/build/usr/lib/llvm-*/lib/libclang.so" || {
+        { exists "/usr/lib*/libclang.so*" || exists "/usr/lib*/llvm*/lib*/libclang.so*"; } &&
+            exists "/usr/lib*/clang/*/include/stdbool.h"
+    }
 }
 
 install_build() {
     need gcc has cc
     need g++ has c++
     need libclang-dev has_libclang
-    # clang++ compiles RocksDB in half of g++'s time.
-    if has apt-get >/dev/null && ! conda_program >/dev/null; then need clang has clang++; fi
     install_packages "for the C libraries and for the bindings of RocksDB" build
+}
+
+install_clang() {
+    need clang has clang++
+    install_packages "to compile RocksDB in half of the time that g++ needs" clang
 }
 
 install_protoc() {
     local header=usr/include/google/protobuf/descriptor.proto
     need protobuf-compiler has protoc
     need libprotobuf-dev test -e "/$header" -o -e "$cache/debian/protoc/$header"
+    install_packages "to compile etcd's Rust client" protoc
     need python3-pip python3 -m pip --version
-    install_packages "for the runner of the tests, and to compile etcd's client" protoc
+    install_packages "for the scripts of the tests" python
 }
 
 # For `make package`. deploy/base.sh creates the base image with debootstrap.
@@ -164,7 +171,7 @@ conda_install() { # folder, description, package...
 install_conda() ( # package, version, [build]
     folder=$cache/$1-$2 program="$1 $2"
     fail() {
-        echo "cannot install $program: $1" >&2
+        echo "$program is not available from conda-forge: $1" >&2
         exit 1
     }
     conda_install "$folder" "$program" "$1=$2${3:+=$3}"

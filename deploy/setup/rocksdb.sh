@@ -10,10 +10,16 @@ root=${scripts%/deploy/setup}
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/nezha
 # The crate's version ends with that of RocksDB.
 version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p}' "$root/Cargo.lock")
+# Other features of the crate, or another C++ library, need another build.
+key=$({ grep '^rocksdb =' "$root/Cargo.toml"; c++ --version 2>&1 || true; } | cksum | cut -d' ' -f1)
+bundled_folder=$cache/rocksdb-$version-bundled-$key
 
 bundled() { # profile
-    local folder=$cache/rocksdb-$version-bundled output
+    local folder=$bundled_folder output
     if ! [ -e "$folder/librocksdb.a" ]; then
+        # Packages contain this library, so it must not depend on flags such as target-cpu.
+        export RUSTFLAGS= CXXFLAGS=
+        "$scripts/deps.sh" clang >&2 || true
         echo "compiling RocksDB $version into $folder; this is needed once, and is half of the first build" >&2
         if command -v clang++ >/dev/null; then export CXX=$scripts/cxx.sh; fi
         output=$(cd "$root" && ROCKSDB_COMPILE=1 cargo build --locked --profile "$1" --package librocksdb-sys \
@@ -27,12 +33,11 @@ bundled() { # profile
 
 configure() {
     local folder=$cache/rocksdb-$version/lib settings
-    # RUSTFLAGS would replace the flag with the search path of the library.
-    if [ -z "${RUSTFLAGS+set}" ] && "$scripts/deps.sh" conda rocksdb "$version" "*_default"; then
-        settings="build.rustflags = ['-Clink-arg=-Wl,-rpath,\$ORIGIN/../lib/nezha:$folder']"
+    # These variables would replace the flag with the search path of the library.
+    if [ -z "${RUSTFLAGS+set}${CARGO_ENCODED_RUSTFLAGS+set}" ] && { [ -d "$folder" ] || ! [ -d "$bundled_folder" ]; } &&
+        "$scripts/deps.sh" conda rocksdb "$version" "*_default"; then
+        settings="target.'cfg(unix)'.rustflags = ['-Clink-arg=-Wl,-rpath,\$ORIGIN/../lib/nezha:$folder']"
     else
-        # The bindings are then compiled only once.
-        rm -f "$root/target/rocksdb.toml"
         folder=$(bundled dev) settings="env.ROCKSDB_STATIC = '1'"
     fi
     mkdir -p "$root/target"

@@ -120,14 +120,10 @@ impl Drop for Cluster {
     }
 }
 
-/// Returns the path of `kvctl`: `cargo build --workspace` puts it into the directory of the tested binary.
+/// Returns the path of `kvctl`: `make tools` puts it into the directory of the tested binary.
 fn kvctl() -> PathBuf {
     let path = Path::new(env!("CARGO_BIN_EXE_baseline")).with_file_name("kvctl");
-    assert!(
-        path.exists(),
-        "{} is missing: run `cargo build --workspace`",
-        path.display()
-    );
+    assert!(path.exists(), "{} is missing: run `make tools`", path.display());
     path
 }
 

@@ -13,6 +13,14 @@ use super::member_channel::MemberChannel;
 use crate::codec::{AnyCodec, AnyMessage, Decode};
 use crate::{LARGE_REQUEST_BYTES, MESSAGE_BYTES_MAX};
 
+/// Only the server limits the responses of these methods. A limit here could hide that a transaction took
+/// effect, and a range or a lease may have a million keys.
+const UNLIMITED_PATHS: [&str; 3] = [
+    "/nezha.v1.TxnService/",
+    "/nezha.v1.LeaseService/",
+    "/etcdserverpb.",
+];
+
 /// The path of a method with requests `Q` and responses `A`. `build.rs` defines one for each method.
 pub(crate) struct Method<Q, A>(&'static str, PhantomData<fn(Q) -> A>);
 
@@ -50,9 +58,15 @@ impl UnaryRequest {
         if let Some(timeout) = timeout.filter(|_| self.message.encoded_len() <= LARGE_REQUEST_BYTES) {
             request.set_timeout(timeout);
         }
-        // The server limits the size of responses. A second limit here could hide that a write took effect.
+        let is_unlimited = UNLIMITED_PATHS.iter().any(|prefix| self.path.starts_with(prefix));
+        // The log entry in a backup is larger than its request.
+        let bytes_max = if is_unlimited {
+            usize::MAX
+        } else {
+            2 * MESSAGE_BYTES_MAX
+        };
         let mut grpc = Grpc::new(channel.clone())
-            .max_decoding_message_size(usize::MAX)
+            .max_decoding_message_size(bytes_max)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let (path, codec) = (PathAndQuery::from_static(self.path), AnyCodec(self.decode));
         Box::pin(async move {

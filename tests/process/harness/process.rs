@@ -27,7 +27,7 @@ pub fn program(name: &str) -> PathBuf {
     };
     assert!(
         path.exists(),
-        "{} is missing: run `cargo build --workspace`, or set NEZHA_BIN_DIR",
+        "{} is missing: run `make tools`, or set NEZHA_BIN_DIR",
         path.display()
     );
     path

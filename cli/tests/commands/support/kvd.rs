@@ -57,7 +57,7 @@ impl Kvd {
         command.arg("--election-timeout=5s");
         self.process = Some(command.spawn().unwrap_or_else(|error| {
             panic!(
-                "{}: {error}; run `cargo build --workspace`, or set NEZHA_BIN_DIR",
+                "{}: {error}; run `make tools`, or set NEZHA_BIN_DIR",
                 program.display()
             )
         }));
