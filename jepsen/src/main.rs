@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 use nezha_checker::Verdict;
-use nezha_checker::history::read;
+use nezha_checker::history::jsonl;
 use nezha_jepsen::nemesis::FaultKind;
 use nezha_jepsen::run::{self, AttendOptions, Options, bugs};
 use nezha_jepsen::workload;
@@ -71,8 +71,6 @@ Commands are lines on stdin. The response to each is a line of JSON on stdout:
 The program ends at the end of stdin. Exit code 3: a command failed.";
 
 const CHECK: &str = "\
-Formats: histories of this harness, Jepsen's EDN, and the logs of etcd and of a key-value store from \
-Porcupine's tests.
 Exit codes: 0 all linearizable, 1 one is not linearizable, 2 one is undecided, 3 one could not be read.";
 
 const BUGS: &str = "\
@@ -163,7 +161,7 @@ fn check_all(args: &CheckArgs) -> u8 {
 }
 
 fn check_one(file: &Path, json: bool) -> u8 {
-    let history = match read::read(file) {
+    let history = match jsonl::read(file) {
         Ok(history) => history,
         Err(error) => {
             nezha_api::errln!("{}: {error}", file.display());

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use nezha_checker::{Options, history::read};
+use nezha_checker::{Options, history::jsonl};
 use nezha_jepsen::report::{self, Failover, LogFile, Requirement, Run};
 use serde_json::Value;
 
@@ -28,7 +28,7 @@ fn run_directory_has_verdict_history_and_logs() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let log = dir.path().join("member.txt");
     fs::write(&log, "a log").unwrap();
-    let history = read::read(&recorded("history.jsonl")).unwrap();
+    let history = jsonl::read(&recorded("history.jsonl")).unwrap();
     let checked = nezha_checker::check(&history, &Options::default());
     let pair = |name: &str, value: &str| vec![(name.to_owned(), value.to_owned())];
     let requirement = |what: &str, happened| Requirement {
@@ -73,8 +73,7 @@ fn run_directory_has_verdict_history_and_logs() {
         json(&recorded("verdict.json")),
         "new verdict.json:\n{verdict:#}"
     );
-    assert_eq!(read::read(&folder.join("history.jsonl")).unwrap(), history);
-    assert!(read::read(&folder.join("history.edn")).is_ok());
+    assert_eq!(jsonl::read(&folder.join("history.jsonl")).unwrap(), history);
     assert_eq!(fs::read_to_string(folder.join("logs/n1.log")).unwrap(), "a log");
     let schedule = fs::read_to_string(folder.join("schedule.txt")).unwrap();
     assert!(

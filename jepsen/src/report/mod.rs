@@ -3,7 +3,6 @@
 //! ```text
 //! verdict.json    for machines: see `verdict.rs`
 //! history.jsonl   every operation, watch and fault; `nezha-jepsen check` reads it
-//! history.edn     the same in Jepsen's format, for other checkers
 //! schedule.txt    the planned and the injected faults
 //! logs/           of the members
 //! index.html      for people, made from verdict.json and history.jsonl by jepsen/report/faults.py, which
@@ -12,14 +11,13 @@
 
 mod verdict;
 
-use std::fs::{self, File};
-use std::io::{BufWriter, Write};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context;
 
-use nezha_checker::history::{Fault, History, edn, jsonl};
+use nezha_checker::history::{Fault, History, jsonl};
 
 pub use verdict::RunOutcome;
 
@@ -107,7 +105,6 @@ pub fn write(dir: &Path, run: &Run<'_>) -> anyhow::Result<()> {
     put(dir, "verdict.json", format!("{:#}\n", verdict::json(run)))?;
     put(dir, "schedule.txt", schedule(run))?;
     write_history(&dir.join("history.jsonl"), run.seed, &run.options, run.history)
-        .and_then(|()| write_edn(&dir.join("history.edn"), run.history))
         .with_context(|| format!("write the history in {}", dir.display()))?;
     for log in &run.logs {
         fs::copy(&log.path, dir.join("logs").join(&log.name))
@@ -144,12 +141,6 @@ pub(crate) fn write_history(
         writer.fault(fault)?;
     }
     writer.flush()
-}
-
-fn write_edn(path: &Path, history: &History) -> std::io::Result<()> {
-    let mut out = BufWriter::with_capacity(1 << 18, File::create(path)?);
-    edn::write(history, &mut out)?;
-    out.flush()
 }
 
 fn schedule(run: &Run<'_>) -> String {

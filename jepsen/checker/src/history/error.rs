@@ -1,9 +1,9 @@
-//! Errors of the readers of histories.
+//! Errors of the reader of histories.
 
 use std::io;
 use std::path::PathBuf;
 
-/// Error of a reader.
+/// Error of the reader.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The file cannot be read.
@@ -13,12 +13,6 @@ pub enum ReadError {
         path: PathBuf,
         /// The error.
         source: io::Error,
-    },
-    /// The format is unknown.
-    #[error("unknown history format: expected a {expected}, EDN, or a Jepsen log")]
-    UnknownFormat {
-        /// Name of the format of this harness.
-        expected: &'static str,
     },
     /// The version of the format is not supported.
     #[error("format {format:?} version {version} is not supported; supported: {supported}")]

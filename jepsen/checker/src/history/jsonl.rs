@@ -112,10 +112,13 @@ impl Writer {
     }
 }
 
-/// Whether `text` has this format, in any version.
-pub fn detect(text: &str) -> bool {
-    let first = text.lines().next().unwrap_or_default();
-    first.trim_start().starts_with('{') && first.contains("\"format\"")
+/// Reads the history at `path`, with the errors of [`parse`].
+pub fn read(path: &Path) -> Result<History, ReadError> {
+    let text = std::fs::read_to_string(path).map_err(|source| ReadError::File {
+        path: path.to_owned(),
+        source,
+    })?;
+    parse(&text).map(|(_, history)| history)
 }
 
 /// Reads a history from the text of its file.
@@ -150,7 +153,8 @@ fn header(line: &str) -> Result<Header, ReadError> {
         format: String,
         version: u64,
     }
-    let name: Name = serde_json::from_str(line).map_err(|error| ReadError::line(1, &error))?;
+    let name: Name = serde_json::from_str(line)
+        .map_err(|error| ReadError::line(1, &format!("expected the header of a {FORMAT}: {error}")))?;
     if name.format != FORMAT || name.version != VERSION {
         return Err(ReadError::Version {
             format: name.format,

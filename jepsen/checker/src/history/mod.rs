@@ -1,16 +1,11 @@
 //! History of a run: client operations with their results, watches, and injected faults.
 //!
-//! Workloads record it, readers convert other formats into it, checkers and reports use it. Times are
-//! nanoseconds since the start of the run, on one monotonic clock.
+//! Workloads record it, and checkers and reports use it. Times are nanoseconds since the start of the run, on
+//! one monotonic clock.
 
 mod call;
-pub mod edn;
-mod edn_text;
 mod error;
-mod events;
 pub mod jsonl;
-pub mod logs;
-pub mod read;
 mod watch;
 
 pub use error::ReadError;

@@ -6,7 +6,7 @@ use nezha_checker::{Options, Verdict, check};
 use crate::simulate::{Shape, simulate};
 
 /// Returns shapes whose histories are difficult to check for different reasons.
-pub fn shapes() -> Vec<Shape> {
+fn shapes() -> Vec<Shape> {
     let usual = Shape::default();
     let with = |change: fn(&mut Shape)| {
         let mut shape = usual.clone();

@@ -1,9 +1,8 @@
-//! Goal: the verdicts equal those of another checker. Method: recorded histories of other stores, in their
-//! original format and after an export to EDN.
+//! Goal: the verdicts equal those of another checker. Method: recorded histories of other stores.
 
 use std::path::{Path, PathBuf};
 
-use nezha_checker::history::{edn, read};
+use nezha_checker::history::jsonl;
 use nezha_checker::{self as check, Options, Verdict};
 
 fn recorded() -> Vec<(PathBuf, Verdict)> {
@@ -26,7 +25,7 @@ fn recorded() -> Vec<(PathBuf, Verdict)> {
 #[test]
 fn verdicts_equal_the_recorded_ones() {
     for (path, verdict) in recorded() {
-        let history = read::read(&path).unwrap();
+        let history = jsonl::read(&path).unwrap();
         assert!(history.operations.len() > 20, "{} is incomplete", path.display());
         let report = check::check(&history, &Options::default());
         assert_eq!(report.verdict(), verdict, "{}: {report}", path.display());
@@ -36,26 +35,5 @@ fn verdicts_equal_the_recorded_ones() {
             "{}: {report}",
             path.display()
         );
-    }
-}
-
-/// The export turns a rejected condition into a failure, which Knossos does not check. This can only hide
-/// violations, so only linearizable histories must keep their verdict.
-#[test]
-fn exports_keep_verdicts() {
-    for (path, verdict) in recorded() {
-        let history = read::read(&path).unwrap();
-        let mut exported = Vec::new();
-        edn::write(&history, &mut exported).unwrap();
-        let exported = String::from_utf8(exported).unwrap();
-        let again = read::parse(&exported).unwrap();
-        assert_eq!(again.operations.len(), history.operations.len());
-        let report = check::check(&again, &Options::default());
-        if verdict == Verdict::Linearizable {
-            assert_eq!(report.verdict(), verdict, "{}: {report}", path.display());
-        }
-        let mut twice = Vec::new();
-        edn::write(&again, &mut twice).unwrap();
-        assert_eq!(String::from_utf8(twice).unwrap(), exported, "{}", path.display());
     }
 }
