@@ -25,7 +25,7 @@ import time
 import traceback
 
 from machine import DOCKER, ROOT
-from sections import BUILDS, LOGS, PRODUCT, SECTIONS, SEED, SYSTEMS, Job
+from sections import BUILDS, LOGS, ONLY_COMPLETE, PRODUCT, SECTIONS, SEED, SYSTEMS, Job
 
 CORES = len(os.sched_getaffinity(0))
 # The slots of the tasks that run at the same time: tests often wait. All share one disk.
@@ -241,7 +241,7 @@ def jobs_of(sections, is_complete):
 
 
 def parse():
-    groups = {"sections of the product": PRODUCT, "sections of --systems": SYSTEMS}
+    groups = {"sections of the product": PRODUCT, "sections of --systems": SYSTEMS, "only with --all": ONLY_COMPLETE}
     about = [f"{title}:\n" + "".join(f"  {name:<12}{each.about}\n" for name, each in group.items()) for title, group in groups.items()]
     parser = argparse.ArgumentParser(description=__doc__, epilog="\n".join(about), formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--systems", action="store_true", help="run the tests that need large third-party systems")

@@ -202,6 +202,11 @@ def migration(job):
         yield Task(command, [machine.ETCD, machine.ETCDCTL], script)
 
 
+def upgrade(job):
+    yield Task("tests/releases/build.sh", [machine.RELEASE], "release", after=(), locks=["cargo"], slots=0)
+    yield python("tests/releases/mixed.py", after=[*PROGRAMS_AND_TESTS, "release"], slots=2)
+
+
 def client(job):
     yield python("tests/client/examples.py rust", after=PROGRAMS_AND_TESTS)
     yield python("tests/client/examples.py python", machine.ETCD3GW)
@@ -295,4 +300,5 @@ SYSTEMS = {
     "pods": Section("Nezha runs as pods on a real Kubernetes node", pods, "kubernetes seaweedfs", shards=2),
     "package": Section("the Debian package on three machines with systemd; workflows", package, "package actionlint"),
 }
-SECTIONS = ONLY_BUILDS | PRODUCT | SYSTEMS
+ONLY_COMPLETE = {"upgrade": Section("a cluster of the last release and this build, under load", upgrade)}
+SECTIONS = ONLY_BUILDS | PRODUCT | SYSTEMS | ONLY_COMPLETE

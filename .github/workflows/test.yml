@@ -50,6 +50,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # The job upgrade builds the last release.
+          fetch-depth: 0
       - name: Make the sources older than their build, so that cargo does not repeat it
         run: find . -path ./.git -prune -o -exec touch --date=2000-01-01 {} +
       - uses: mamba-org/setup-micromamba@v2

@@ -1,0 +1,113 @@
+#!/usr/bin/env python3
+"""Checks that members and clients of the last release work with those of this build.
+
+Under the workloads of the fault harness, two of three members are upgraded and go back, and then all are upgraded. In the mixed
+cluster each version leads, sends a snapshot to the other one, and is killed. The history is checked after each step.
+"""
+
+import json
+import os
+import pathlib
+import random
+import signal
+import subprocess
+
+from check import PROGRAMS, ROOT, clusters, run, scratch_folder
+
+SEED = int(os.environ.get("NEZHA_SEED", random.getrandbits(32)))
+# Number of revisions that the clients write between two changes of the cluster.
+REVISIONS = 500
+
+
+class MixedCluster(clusters.Nezha):
+    """Three members under load. `versions` has the folder of the programs of each member."""
+
+    # Small segments, so that gc runs on the files of both versions.
+    options = ["--log-segment-bytes=1MiB"]
+
+    def __init__(self, release, directory):
+        super().__init__("", directory)
+        self.release, self.versions = release, [release for _ in self.nodes]
+        self.members = ",".join(f"n{node + 1}={self.endpoint(node)}" for node in self.nodes)
+
+    def command(self, node):
+        return [self.versions[node] / "kvd", *super().command(node)[1:]]
+
+    def kvctl(self, *words, version=PROGRAMS, nodes=None):
+        return run(version / "kvctl", f"--endpoints={','.join(self.endpoints(nodes))}", "--timeout=60s", *words)
+
+    def wait_writes(self, node):
+        def revision():
+            return int(self.statuses([node])[node]["header"]["revision"])
+
+        goal = revision() + REVISIONS
+        clusters.wait_for(f"revision {goal} on n{node + 1}", lambda: revision() >= goal)
+
+    def rejoin(self, node):
+        self.execute(node)
+        self.wait_ready()
+        self.wait_writes(node)
+
+    def install(self, version, nodes):
+        """Restarts members with another version, one at a time."""
+        for node in nodes:
+            self.signal(node, signal.SIGTERM)
+            assert self.processes[node].returncode == 0, self.log_tails()
+            self.versions[node] = version
+            self.rejoin(node)
+
+    def lead(self, leader, follower):
+        """Lets `leader` replicate to `follower` through the log and through a snapshot, and then kills it."""
+        self.kvctl("leader", "transfer", f"n{leader + 1}")
+        self.wait_writes(follower)
+        self.signal(follower, signal.SIGKILL)
+        self.wait_writes(leader)
+        self.kvctl("purge", nodes=[node for node in self.nodes if node != follower])
+        log = self.directory / f"n{follower + 1}.log"
+        snapshots = log.read_text().count("installed a snapshot")
+        self.rejoin(follower)
+        assert log.read_text().count("installed a snapshot") > snapshots, f"n{follower + 1} has received no snapshot"
+        assert self.leader() == leader, f"n{leader + 1} has lost leadership"
+        self.signal(leader, signal.SIGKILL)
+        self.wait_writes(follower)
+        self.rejoin(leader)
+
+    def check(self, clients, step):
+        """Checks all responses so far, and compares the replicas with the kvctl of each version."""
+        print(f"check {self.members}", file=clients.stdin, flush=True)
+        found = json.loads(clients.stdout.readline())
+        assert not found["findings"] and not found["undecided"], f"{step}: {found}"
+        for version in (self.release, PROGRAMS):
+            self.kvctl("check", "replicas", version=version)
+        clusters.say(f"{step}: {found['operations']} operations are linearizable, and the replicas are equal")
+
+    def has_highest_level(self):
+        statuses = json.loads(self.kvctl("status", "-w", "json"))["nodes"]
+        return all(status["feature_level"] == status["feature_level_max"] for status in statuses)
+
+
+def main():
+    release = pathlib.Path(subprocess.check_output([ROOT / "tests/releases/build.sh"], text=True).strip())
+    print(f"NEZHA_SEED={SEED}", flush=True)
+    with scratch_folder() as root, MixedCluster(release, root / "cluster") as cluster:
+        attend = [ROOT / "target/debug/nezha-jepsen", "attend", f"--members={cluster.members}", "--workload=mixed", f"--seed={SEED}"]
+        with subprocess.Popen([*attend, "--rate=300"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as clients:
+            cluster.wait_writes(0)
+            # One member stays on the release, so that the cluster keeps its feature level.
+            cluster.install(PROGRAMS, [0, 1])
+            cluster.lead(0, follower=2)
+            cluster.check(clients, "this build leads")
+            cluster.lead(2, follower=1)
+            cluster.check(clients, "the release leads")
+            for node in cluster.nodes:
+                cluster.kvctl("gc", "run", "--wait", nodes=[node])
+            cluster.install(release, [0, 1])
+            cluster.check(clients, "back on the release")
+            cluster.install(PROGRAMS, cluster.nodes)
+            clusters.wait_for("the feature level of this build", cluster.has_highest_level)
+            cluster.wait_writes(0)
+            cluster.check(clients, "upgraded")
+
+
+if __name__ == "__main__":
+    clusters.run_script(main)
