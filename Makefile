@@ -30,7 +30,7 @@ export NEZHA_IMAGE ?= nezha:dev
 ONLY ?=
 # With STRICT=1, a test that this machine cannot run is a failure.
 STRICT ?=
-# With PICK=n, only n sections run, selected at random by NEZHA_SEED.
+# With PICK=n, only n sections run, selected at random by NEZHA_PICK_SEED.
 PICK ?=
 TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(PICK),--pick "$(PICK)") $(if $(STRICT),--strict)
 
@@ -47,9 +47,9 @@ help:
 	@echo "make restore      like make up, with the data of the backup NEZHA_BACKUP (KVD_RESTORE_AT, KVD_RESTORE_REVISION)"
 	@echo "make package      build a Debian package, an archive and the image into target/package"
 	@echo "make check        run lints and unit tests; needs neither root nor Docker"
-	@echo "make test         test the product as far as this machine allows, long tests in part; ONLY=process,unit selects sections"
+	@echo "make test         test the product as far as this machine allows, with some of the long tests; ONLY=process,unit selects sections"
 	@echo "make test-systems test with Kubernetes, PostgreSQL, Prometheus, a browser, etcd's own tests and the package"
-	@echo "make test-all     run both completely on the shipped programs, as jobs (hours; continues after an interruption)"
+	@echo "make test-all     run all tests with the programs as they ship (takes hours; continues after an interruption)"
 	@echo "make verify       check formatting, lints, licences and crate dependencies; changes no source file"
 	@echo "make fix          format the code, apply the fixes of clippy, and generate the option references"
 	@echo "make jepsen       inject faults into clusters for HOURS=n (1) and check the responses to clients (needs root)"
@@ -85,6 +85,7 @@ test-systems: deps-test
 	$(TEST) --systems
 
 test-all: deps-test
+	NEZHA_PROFILE=dist deploy/setup/build.sh
 	$(TEST) --all
 
 verify: deps-lint
@@ -110,7 +111,7 @@ package-test: package
 	python3 -B deploy/test/package_test.py target/package
 
 # The fault harness, kvctl, and a kvd with planted bugs, in target/debug.
-tools: deps-build
+tools: deps-lint
 	cargo build $(CARGO_SELECT) --profile test --bin kvd --bin kvctl --bin nezha-jepsen
 
 # Repeats runs of five minutes until HOURS have passed or a run fails. Each run has a folder with a report in
@@ -150,18 +151,15 @@ report: deps-bench
 	    if [ -e "$$results" ]; then deploy/setup/python.sh benches/suite/run.py report "$$results"; fi; \
 	done
 
-deps-build:
-	deploy/setup/deps.sh build
+# One call installs all groups, so that it asks for sudo once, and before the long build.
+deps-lint: DEPS := protoc
+deps-test: DEPS := protoc test
+deps-build deps-lint deps-test:
+	deploy/setup/deps.sh build $(DEPS)
 	deploy/setup/build.sh
 
 deps-package:
 	deploy/setup/deps.sh build package
-
-deps-lint: deps-build
-	deploy/setup/deps.sh protoc
-
-deps-test: deps-lint
-	deploy/setup/deps.sh test
 
 deps-bench:
 	deploy/setup/deps.sh build protoc bench

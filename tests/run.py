@@ -28,7 +28,7 @@ from machine import DOCKER, ROOT
 from sections import BUILDS, LOGS, ONLY_COMPLETE, PRODUCT, SECTIONS, SEED, SYSTEMS, Job
 
 CORES = len(os.sched_getaffinity(0))
-# The slots of the tasks that run at the same time: tests often wait. All share one disk.
+# Number of slots for running tasks: two for each core, because tests often wait, and at most 12 for the one disk.
 SLOTS = min(2 * CORES, 12)
 # Number of tasks that run at low priority, in addition.
 LOW_PRIORITY_MAX = CORES + 1
@@ -114,7 +114,7 @@ class Queue:
         command = ["nice", "-n", "0" if task.slots else "10", "bash", "-o", "pipefail", "-c", task.command]
         with tempfile.TemporaryFile("w+", errors="replace") as log:
             # In a session of its own, the kernel could ignore the priority (autogroup).
-            process = subprocess.Popen(command, cwd=task.cwd, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0)
+            process = subprocess.Popen(command, cwd=task.cwd, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=os.setpgrp)
             self.groups.add(process.pid)
             watchdog = threading.Timer(TIMEOUT, kill, [process.pid])
             # A build takes as long as the machine needs.
@@ -123,9 +123,10 @@ class Queue:
             _, status, usage = os.wait4(process.pid, 0)
             process.returncode = code = os.waitstatus_to_exitcode(status)
             watchdog.cancel()
+            # After an interrupt, the children of a task may still clean up.
             if not self.is_stopping:
                 kill(process.pid)
-            self.groups.remove(process.pid)
+                self.groups.remove(process.pid)
             log.seek(0)
             output = f"$ {task.command}\n{log.read()}" + (f"exit code {code} after {time.monotonic() - began:.0f} s; the limit is {TIMEOUT} s\n" if code else "")
         try:
@@ -190,7 +191,7 @@ def run_jobs(jobs):
         results = queue.run()
     results.sort(key=lambda result: -result.seconds)
     lines = [f"{result.seconds:4.0f} {result.cpu_seconds:4.0f} {result.name}\n" for result in results if result.seconds >= LONG]
-    (LOGS / "seconds.txt").write_text("".join(lines))
+    (LOGS / (f"seconds-{jobs[0]}.txt" if jobs[0].is_complete else "seconds.txt")).write_text("".join(lines))
     # CI may keep only the end of the output.
     for result in results:
         if result.verdict == "FAILED":
@@ -206,7 +207,7 @@ def run_jobs(jobs):
     return results
 
 
-def run_all(jobs):
+def run_all(jobs, is_strict):
     """Runs the jobs that have not passed on this commit one after the other, and prints a table of all."""
     commit = output_of("git rev-parse --short=12 HEAD").strip()
     if changes := output_of("git diff HEAD; git ls-files -z --others --exclude-standard | xargs -0r cksum"):
@@ -217,7 +218,7 @@ def run_all(jobs):
     known = commits.setdefault(commit, {}) if commit else {}
     try:
         for job in jobs:
-            if known.get(str(job), [None])[0] == "passed":
+            if known.get(str(job), [None])[0] in ["passed", "passed" if is_strict else "passed in part"]:
                 continue
             print(f"\n=== {job}: {SECTIONS[job.section].about}", flush=True)
             began, os.environ["NEZHA_SHARD"] = time.monotonic(), f"{job.shard}/{job.shards}"
@@ -247,7 +248,7 @@ def parse():
     parser.add_argument("--systems", action="store_true", help="run the tests that need large third-party systems")
     parser.add_argument("--all", action="store_true", help="run all sections, and long tests completely, on the programs as they ship")
     parser.add_argument("--only", help="sections or jobs to run, separated by commas; `build` only builds")
-    parser.add_argument("--pick", type=int, metavar="N", help="run only N sections, which NEZHA_SEED draws")
+    parser.add_argument("--pick", type=int, choices=range(1, len(SECTIONS)), metavar="N", help="run only N sections, which NEZHA_PICK_SEED draws")
     parser.add_argument("--list", action="store_true", help="print the names of the jobs, and run nothing")
     parser.add_argument("--strict", action="store_true", help="fail if this machine cannot run a test")
     options = parser.parse_args()
@@ -274,12 +275,12 @@ def main():
         # Incremental compilation only costs time in CI, which builds once.
         os.environ.setdefault("CARGO_INCREMENTAL", "0")
     LOGS.mkdir(parents=True, exist_ok=True)
-    print(f"NEZHA_SEED={SEED}; sections: {', '.join(map(str, jobs))}", flush=True)
+    print(f"NEZHA_PICK_SEED={SEED}; sections: {', '.join(map(str, jobs))}", flush=True)
     # The tasks have their own process groups, so only this process receives these signals.
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     try:
-        verdicts = collections.Counter(result.verdict for result in (run_all if options.all else run_jobs)(jobs))
+        verdicts = collections.Counter(result.verdict for result in (run_all(jobs, options.strict) if options.all else run_jobs(jobs)))
     except KeyboardInterrupt:
         return "interrupted"
     print(f"\n{verdicts['passed']} passed, {verdicts['FAILED']} failed, {verdicts['not run']} skipped")

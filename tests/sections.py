@@ -17,8 +17,8 @@ PROGRAMS = ROOT / "target/release"
 # The fault harness, and a kvd with planted bugs.
 TOOLS = ROOT / "target/debug"
 LOGS = ROOT / "target/test"
-# Draws the long tests that a run without --all includes.
-SEED = int(os.environ.get("NEZHA_SEED", random.getrandbits(32)))
+# Draws the long tests that a run without --all includes. The random tests print their own seeds.
+SEED = int(os.environ.get("NEZHA_PICK_SEED") or random.getrandbits(32))
 # Every build selects the whole workspace. Another selection changes features, and compiles dependencies again.
 WORKSPACE = "--workspace --locked"
 
@@ -91,7 +91,7 @@ PATRONI = [machine.POSTGRESQL, machine.NAMESPACES]
 CONTROL_PLANE = [machine.KUBERNETES, machine.OPENSSL]
 
 # The sections of the test programs that start other programs. All others belong to `unit`.
-RUST_SECTIONS = dict.fromkeys(["process", "commands", "cluster", "mechanisms"], "process") | {"replay": "simulation"}
+RUST_SECTIONS = dict.fromkeys(["process", "commands", "cluster", "mechanisms"], "process") | {"replay": "replay"}
 RUST_NEEDS = {"mechanisms": HARNESS, "nezha_architecture": [machine.GIT]}
 NEIGHBOUR = "limits::bad_neighbour::a_bad_neighbour_hurts_no_other_client"
 # These tests miss their deadlines next to three other busy tests, and therefore take several slots.
@@ -121,12 +121,12 @@ def rust_tests():
             omitted = random.Random(SEED).sample(group, len(group))[1:]
             tests = [name for name in tests if name not in omitted]
             with open(LOGS / "build.log", "a") as log:
-                log.writelines(f"NEZHA_SEED={SEED} omits {name}; `make test-all` runs it\n" for name in omitted)
+                log.writelines(f"NEZHA_PICK_SEED={SEED} omits {name}; `make test-all` runs it\n" for name in omitted)
         for name in tests:
             module = name.replace("::tests::", "::").rpartition("::")[0].rpartition("::")[2]
             needs = RUST_NEEDS.get(target) or list(modules.get(module, ()))
             section = "neighbour" if name == NEIGHBOUR else "s3" if machine.SEAWEEDFS in needs else RUST_SECTIONS.get(target, "unit")
-            after = {"unit": (), "simulation": ("simulator",)}.get(section, ("programs",))
+            after = {"unit": (), "replay": ("simulator",)}.get(section, ("programs",))
             command = f"NEZHA_BIN_DIR={PROGRAMS} {program} --exact {name}"
             slots = 3 if re.match(HEAVY_TESTS, name) else int("programs" in after)
             found.append((section, Task(command, needs, f"{target} {name}", after, slots=slots, cwd=package)))
@@ -198,7 +198,7 @@ def migration(job):
     members = ("comparison", "habit_replace habit_kubeadm", "update unstarted", "promotion auto_membership", "mixed", "mixed_tls")
     scripts += [f"members.py {cases}" for cases in members]
     for script in job.choose(scripts, random.Random(SEED).sample(scripts, 2)):
-        command = f"NEZHA_SEED={SEED} python3 -B tests/etcd/operations/{script}"
+        command = f"NEZHA_SEED={os.environ.get('NEZHA_SEED', SEED)} python3 -B tests/etcd/operations/{script}"
         yield Task(command, [machine.ETCD, machine.ETCDCTL], script)
 
 
@@ -281,7 +281,8 @@ PRODUCT = {
     "unit": Section("unit and crash tests of every crate; architecture and licences", unit),
     "process": Section("real processes: kills, network partitions, power cuts, full disks", builds=PROGRAMS_AND_TESTS),
     "neighbour": Section("one client misbehaves, and must not hurt the others", builds=PROGRAMS_AND_TESTS, shards=4),
-    "simulation": Section("whole clusters on simulated disks and networks", simulation, builds=["tests"], shards=10),
+    "simulation": Section("whole clusters on simulated disks and networks", simulation, shards=10),
+    "replay": Section("the simulation repeats a seed exactly; the seeds of fixed bugs", builds=["tests", "simulator"]),
     "faults": Section("random faults on a real cluster, and a check of its responses", faults),
     "bugs": Section("planted bugs that the fault harness must find", bugs, shards=3),
     "etcd": Section("the etcd API, compared with a real etcd", etcd),
@@ -300,5 +301,5 @@ SYSTEMS = {
     "pods": Section("Nezha runs as pods on a real Kubernetes node", pods, "kubernetes seaweedfs", shards=2),
     "package": Section("the Debian package on three machines with systemd; workflows", package, "package actionlint"),
 }
-ONLY_COMPLETE = {"upgrade": Section("a cluster of the last release and this build, under load", upgrade)}
+ONLY_COMPLETE = {"upgrade": Section("a cluster of the last release and this build, under load", upgrade, "clang")}
 SECTIONS = ONLY_BUILDS | PRODUCT | SYSTEMS | ONLY_COMPLETE

@@ -59,6 +59,7 @@ jobs:
         with:
           path: target
           key: ${{ env.TARGET }}-${{ hashFiles('Cargo.lock') }}-${{ github.run_id }}
+          fail-on-cache-miss: true
       - run: .github/make.sh "$TARGET" ONLY="$JOB" STRICT=1
         env:
           JOB: ${{ matrix.job }}

@@ -2,10 +2,8 @@
 # Gets Debian packages from the mirror in the settings of apt. Needs no root, and does not change the system.
 #
 #   debian.sh mirror                                       prints the address of the mirror
-#   debian.sh unpack DIRECTORY PACKAGE...                  unpacks packages of this release, with all their
-#                                               dependencies
-#   debian.sh unpack-from RELEASE DIRECTORY PACKAGE...     unpacks packages of another release, without their
-#   dependencies
+#   debian.sh unpack DIRECTORY PACKAGE...                  unpacks packages of this release, with all dependencies
+#   debian.sh unpack-from RELEASE DIRECTORY PACKAGE...     unpacks packages of another release, without dependencies
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -37,7 +37,7 @@ can_become_root() {
     if ! [ -t 0 ]; then
         sudo --non-interactive true 2>/dev/null
     elif has sudo >/dev/null; then
-        [ -n "${may_sudo:-}" ] || read -rp "Install missing packages with sudo apt-get? [y/N] " may_sudo
+        [ -n "${may_sudo:-}" ] || read -rp "Install missing packages with sudo apt-get? Otherwise they are unpacked into $cache. [y/N] " may_sudo
         [[ "${may_sudo:=n}" = [yY]* ]] && sudo --validate
     else
         return 1
@@ -58,7 +58,7 @@ apt_install() { # package...
     [ -n "${is_updated:-}" ] || as_root apt-get update -qq || true
     is_updated=1
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@" >/dev/null || code=$?
-    as_root rm -f "$setting"
+    if [ -e "$setting" ]; then as_root rm "$setting"; fi
     return "$code"
 }
 
@@ -68,7 +68,7 @@ install_packages() { # reason, [name, [unpack]]
     local all=("${wanted[@]}") packages=("${missing[@]}")
     wanted=() missing=()
     if [ "${#packages[@]}" -eq 0 ]; then return 0; fi
-    echo "missing $1: ${packages[*]}"
+    echo "missing packages: ${packages[*]} ($1)"
     if ! has apt-get >/dev/null; then
         echo "these are the names of Debian's packages: install the equivalent ones of your distribution" >&2
         return 1
@@ -96,12 +96,12 @@ install_build() {
     need gcc has cc
     need g++ has c++
     need libclang-dev has_libclang
-    install_packages "for the C libraries and for the bindings of RocksDB" build
+    install_packages "for the C libraries and the bindings of RocksDB; LIBCLANG_PATH can name another libclang" build
 }
 
 install_clang() {
     need clang has clang++
-    install_packages "to compile RocksDB in half of the time that g++ needs" clang
+    install_packages "optional; compiles RocksDB twice as fast as g++" clang
 }
 
 install_protoc() {
@@ -160,8 +160,10 @@ conda_install() { # folder, description, package...
         echo "installing $2 from conda-forge into $folder"
         rm -rf "$folder" "$folder.download"
         CONDA_PKGS_DIRS=$folder.download "$conda" create --yes --quiet --prefix "$folder" \
-            --override-channels --channel conda-forge "${packages[@]}" ||
+            --override-channels --channel conda-forge "${packages[@]}" || {
+            rm -rf "$folder" "$folder.download"
             fail "download failed: check the connection to conda-forge and the free disk space, and try again"
+        }
         rm -rf "$folder.download"
         echo "${packages[*]}" >"$folder/installed"
     fi
@@ -171,7 +173,7 @@ conda_install() { # folder, description, package...
 install_conda() ( # package, version, [build]
     folder=$cache/$1-$2 program="$1 $2"
     fail() {
-        echo "$program is not available from conda-forge: $1" >&2
+        echo "not using conda-forge's $program: $1" >&2
         exit 1
     }
     conda_install "$folder" "$program" "$1=$2${3:+=$3}"
@@ -215,12 +217,13 @@ install_kubernetes() (
 
 # Continues after each failure, because its caller ignores the exit code.
 install_test() {
-    need git has git
-    need openssl has openssl
-    need strace has strace
-    need curl has curl
+    local package
+    for package in git openssl strace curl; do
+        need "$package" has "$package"
+        install_packages "for the process tests" "$package"
+    done
     need etcd-client has etcdctl
-    install_packages "for the process tests and the comparison with etcd" test
+    install_packages "for the comparison with etcd" etcd-client
     install_bench
     # Only root can run the tests that use the remaining packages.
     is_root || return 0

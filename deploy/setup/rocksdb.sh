@@ -20,7 +20,7 @@ bundled() { # profile
         # Packages contain this library, so it must not depend on flags such as target-cpu.
         export RUSTFLAGS= CXXFLAGS=
         "$scripts/deps.sh" clang >&2 || true
-        echo "compiling RocksDB $version into $folder; this is needed once, and is half of the first build" >&2
+        echo "compiling RocksDB $version into $folder; this is needed once, and takes half of the time of the first build" >&2
         if command -v clang++ >/dev/null; then export CXX=$scripts/cxx.sh; fi
         output=$(cd "$root" && ROCKSDB_COMPILE=1 cargo build --locked --profile "$1" --package librocksdb-sys \
             --message-format json-render-diagnostics | sed -n 's|.*"out_dir":"\([^"]*/librocksdb-sys-[^"]*\)".*|\1|p')
@@ -31,11 +31,24 @@ bundled() { # profile
     echo "$folder"
 }
 
+# Installs conda-forge's library, unless an earlier build has compiled the bundled one. Succeeds if a program can load it.
+has_ready_library() { # folder
+    local probe=$root/target/rocksdb-probe.$$ code=0
+    if [ -n "${RUSTFLAGS+set}${CARGO_ENCODED_RUSTFLAGS+set}" ]; then
+        echo "not using conda-forge's rocksdb: RUSTFLAGS would replace the flag with its search path" >&2
+        return 1
+    fi
+    { [ -e "$1/../installed" ] || ! [ -d "$bundled_folder" ]; } && "$scripts/deps.sh" conda rocksdb "$version" "*_default" || return 1
+    c++ -x c++ - -o "$probe" -L"$1" "-Wl,--no-as-needed,-rpath,$1" -lrocksdb <<<"int main() {}" && "$probe" || code=1
+    rm -f "$probe"
+    return "$code"
+}
+
 configure() {
     local folder=$cache/rocksdb-$version/lib settings
-    # These variables would replace the flag with the search path of the library.
-    if [ -z "${RUSTFLAGS+set}${CARGO_ENCODED_RUSTFLAGS+set}" ] && { [ -d "$folder" ] || ! [ -d "$bundled_folder" ]; } &&
-        "$scripts/deps.sh" conda rocksdb "$version" "*_default"; then
+    # An interrupted download must not start the compiler.
+    trap 'exit 130' INT
+    if has_ready_library "$folder"; then
         settings="target.'cfg(unix)'.rustflags = ['-Clink-arg=-Wl,-rpath,\$ORIGIN/../lib/nezha:$folder']"
     else
         folder=$(bundled dev) settings="env.ROCKSDB_STATIC = '1'"

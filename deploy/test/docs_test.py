@@ -234,17 +234,18 @@ def main():
     for file in GROUPS[group]:
         clean_up(group)
         began = time.monotonic()
-        # docs/operating/failures.md needs a running cluster. The other files start their own.
-        if file == "docs/operating/failures.md":
-            run("make", "up", cwd=ROOT, env=ENV, timeout=300)
         try:
+            # docs/operating/failures.md needs a running cluster. The other files start their own.
+            if file == "docs/operating/failures.md":
+                run("make", "up", cwd=ROOT, env=ENV, timeout=300)
             commands = run_blocks(file, blocks(text_of(file)), ISOLATED.get(file))
             require(commands > 5, f"{file}: found only {commands} lines of commands")
             print(f"{file}: ran {commands} lines of commands in {time.monotonic() - began:.0f} s", flush=True)
         except Failed as error:
             failed = True
             print(f"FAILED: {error}", file=sys.stderr, flush=True)
-        clean_up(group)
+        finally:
+            clean_up(group)
     return int(failed)
 
 

@@ -82,7 +82,7 @@ class MixedCluster(clusters.Nezha):
         clusters.say(f"{step}: {found['operations']} operations are linearizable, and the replicas are equal")
 
     def has_highest_level(self):
-        statuses = json.loads(self.kvctl("status", "-w", "json"))["nodes"]
+        statuses = json.loads(self.kvctl("status", "-w", "json"))["members"]
         return all(status["feature_level"] == status["feature_level_max"] for status in statuses)
 
 

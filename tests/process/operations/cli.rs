@@ -41,6 +41,10 @@ fn output_that_cannot_be_written_is_no_panic() {
             for full in ["stdout", "stderr"] {
                 let device = || std::fs::File::options().write(true).open("/dev/full").unwrap();
                 let mut command = command(&program(name));
+                // Without a member, kvctl repeats its call until the timeout.
+                if *name == "kvctl" && (stopped || args.contains(&"127.0.0.1:1")) {
+                    command.arg("--timeout=200ms");
+                }
                 command.args(args).stdout(Stdio::null()).stderr(Stdio::piped());
                 match full {
                     "stdout" => command.stdout(device()),
