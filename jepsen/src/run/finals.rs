@@ -19,7 +19,10 @@ use nezha_checker::history::{History, Outcome};
 
 /// Timeout of a read.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Attempts of each read. All faults are repaired by then.
+/// Time from the start of the final reads in which failures do not count. A connection that lost packets in a
+/// partition may stay silent until a ping times out, and its follower has no leader until then.
+const RECOVERY: Duration = Duration::from_secs(10);
+/// Attempts of each read after [`RECOVERY`].
 const ATTEMPTS: u32 = 5;
 /// Pause between two attempts: an election may be running.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -70,10 +73,11 @@ pub async fn read(
     for part in split(keys, PARALLEL) {
         readers.push((part, client(shared.clone(), "")?));
     }
+    let recovered = Instant::now() + RECOVERY;
     let mut findings = Vec::new();
     for (name, scanner) in &mut scanners {
         for workload in workloads {
-            let failed = read_all(scanner, workload.as_ref()).await.err();
+            let failed = read_all(scanner, workload.as_ref(), recovered).await.err();
             findings.extend(failed.map(|what| format!("{name}: {what}")));
         }
     }
@@ -81,7 +85,7 @@ pub async fn read(
         .map(|(keys, mut client)| async move {
             let mut unread = Vec::new();
             for key in keys {
-                if !succeeds(async || client.read(&key).await).await {
+                if !succeeds(recovered, async || client.read(&key).await).await {
                     unread.push(key);
                 }
             }
@@ -100,15 +104,15 @@ pub async fn read(
 /// Reads all keys of a workload.
 ///
 /// Errors: a description of what has failed.
-async fn read_all(client: &mut Client, workload: &dyn Workload) -> Result<(), String> {
+async fn read_all(client: &mut Client, workload: &dyn Workload, recovered: Instant) -> Result<(), String> {
     let (start, end) = key_range(workload.name());
     let (is_read, what) = match workload.final_read() {
         FinalRead::Scan => (
-            succeeds(async || client.scan(&start, &end, false, 0).await).await,
+            succeeds(recovered, async || client.scan(&start, &end, false, 0).await).await,
             "scan",
         ),
         FinalRead::Txn(keys) => (
-            succeeds(async || txn::run(client, keys.clone()).await).await,
+            succeeds(recovered, async || txn::run(client, keys.clone()).await).await,
             "transaction",
         ),
         FinalRead::Expired(limit) => {
@@ -133,12 +137,14 @@ async fn read_all(client: &mut Client, workload: &dyn Workload) -> Result<(), St
     }
 }
 
-/// Repeats a read until it succeeds.
-async fn succeeds(mut read: impl AsyncFnMut() -> Outcome) -> bool {
-    for _ in 0..ATTEMPTS {
+/// Repeats a read until it succeeds, or until it has failed [`ATTEMPTS`] times after `recovered`.
+async fn succeeds(recovered: Instant, mut read: impl AsyncFnMut() -> Outcome) -> bool {
+    let mut failures = 0;
+    while failures < ATTEMPTS {
         if matches!(read().await, Outcome::Ok { .. }) {
             return true;
         }
+        failures += u32::from(Instant::now() >= recovered);
         tokio::time::sleep(PAUSE).await;
     }
     false
@@ -159,4 +165,26 @@ fn split(keys: Vec<String>, parts: usize) -> Vec<Vec<String>> {
         split[number % parts].push(key);
     }
     split
+}
+
+/// Regression test: the simulation reported a follower whose connection needed five seconds to recover.
+#[cfg(test)]
+#[tokio::test(start_paused = true)]
+async fn a_member_has_a_limited_time_to_recover() {
+    for (outage, expected) in [(5, true), (15, false)] {
+        let start = Instant::now();
+        let read = async || {
+            if start.elapsed().as_secs() < outage {
+                return Outcome::Fail {
+                    why: "no leader".into(),
+                };
+            }
+            let response = nezha_checker::history::Response::Read {
+                found: None,
+                at: None,
+            };
+            Outcome::Ok { response }
+        };
+        assert_eq!(succeeds(start + RECOVERY, read).await, expected, "{outage} s");
+    }
 }
