@@ -1,5 +1,7 @@
 //! Seeds of the random tests. Each test prints its seed; `NEZHA_SEED` replays it.
 
+use aws_lc_rs::cipher::{AES_256, EncryptingKey, EncryptionContext, UnboundCipherKey};
+use aws_lc_rs::digest::{SHA256, digest};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -24,19 +26,14 @@ pub fn rng(seed: u64, purpose: u64) -> StdRng {
 
 /// Returns `len` bytes that depend only on the seed and the key.
 pub fn value_of(seed: u64, key: &[u8], len: usize) -> Vec<u8> {
-    let purpose = key.iter().fold(0xcbf2_9ce4_8422_2325u64, |h, b| {
-        (h ^ u64::from(*b)).wrapping_mul(0x100_0000_01b3)
-    });
-    // Xorshift: in the unoptimised tests, the generator of rand fills only 17 MB per second, a tenth of this.
-    let mut state = rng(seed, purpose).random::<u64>() | 1;
-    let mut value = Vec::with_capacity(len.next_multiple_of(8));
-    while value.len() < len {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        value.extend_from_slice(&state.to_le_bytes());
-    }
-    value.truncate(len);
+    // This code is not optimized, but the assembly of AES is: it fills gigabytes per second.
+    let digest = digest(&SHA256, &[&seed.to_le_bytes(), key].concat());
+    let key = UnboundCipherKey::new(&AES_256, digest.as_ref()).expect("the digest has 256 bits");
+    let mut value = vec![0; len];
+    let counter = EncryptionContext::Iv128([0; 16].into());
+    EncryptingKey::ctr(key)
+        .and_then(|key| key.less_safe_encrypt(&mut value, counter))
+        .expect("counter mode accepts each length");
     value
 }
 
