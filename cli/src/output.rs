@@ -1,6 +1,7 @@
 //! Tables and JSON on stdout, and progress bars on stderr.
 
 use std::io::{self, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::Table;
 use comfy_table::presets::{NOTHING, UTF8_FULL_CONDENSED};
@@ -19,13 +20,28 @@ use crate::error::CliError;
 /// Maximum bytes of a value on a terminal.
 const TERMINAL_VALUE_BYTES: usize = 200;
 
-/// Writes to stdout and flushes.
+/// Whether [`print`] has found that stdout has no reader.
+static IS_CLOSED: AtomicBool = AtomicBool::new(false);
+
+/// Writes to stdout and flushes. Drops the output if stdout is closed, so that the command still returns its
+/// exit code.
 pub fn print(bytes: &[u8]) -> Result<(), CliError> {
     let mut stdout = io::stdout().lock();
-    stdout
-        .write_all(bytes)
-        .and_then(|()| stdout.flush())
-        .map_err(CliError::io("write to stdout"))
+    match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+            IS_CLOSED.store(true, Ordering::Relaxed);
+            Ok(())
+        }
+        written => written.map_err(CliError::io("write to stdout")),
+    }
+}
+
+/// Ends a command that prints continuously, if stdout is closed. Its exit code is then 0.
+pub fn check_open() -> Result<(), CliError> {
+    if IS_CLOSED.load(Ordering::Relaxed) {
+        return Err(CliError::io("write to stdout")(io::ErrorKind::BrokenPipe.into()));
+    }
+    Ok(())
 }
 
 /// Writes one line to stdout.

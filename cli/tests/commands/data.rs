@@ -238,3 +238,23 @@ fn closed_stdout_is_not_an_error() {
         (Some(0), b"".as_slice())
     );
 }
+
+/// Regression test: a closed stdout changed the exit code of each failure to 0.
+#[test]
+fn closed_stdout_keeps_the_exit_code_and_ends_a_watch() {
+    let server = Kvd::start();
+    server.insert(&[("a", "v")]);
+    let failing_txn = "value(\"a\") = \"other\"\n\nget a\n\nget a\n";
+    for (args, input, code) in [
+        (&["-w", "json", "get", "missing"][..], "", 1),
+        (&["-w", "json", "put", "a", "w", "--if-absent"], "", 1),
+        (&["txn"], failing_txn, 1),
+        (&["watch", "a", "--from-revision", "2"], "", 0),
+    ] {
+        let mut command = command(&[&["--endpoints", &server.endpoint], args].concat(), &[]);
+        let mut child = command.stdout(std::io::pipe().unwrap().1).spawn().unwrap();
+        std::io::Write::write_all(&mut child.stdin.take().unwrap(), input.as_bytes()).unwrap();
+        let output = child.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{args:?}: {output:?}");
+    }
+}

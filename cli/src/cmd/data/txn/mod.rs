@@ -85,7 +85,11 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
     let succeeded = response.succeeded;
     match context.plain_format() {
         format @ (Format::Json | Format::Jsonl) => print_json(format, &to_json(context.encoding, response))?,
-        Format::Simple | Format::Table => print_text(context, response)?,
+        Format::Simple | Format::Table => match print_text(context, response) {
+            // The exit code must still show a failed comparison.
+            Err(error) if error.is_broken_pipe() => {}
+            printed => printed?,
+        },
     }
     if succeeded {
         Ok(())
