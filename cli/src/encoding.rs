@@ -81,6 +81,15 @@ impl Encoding {
     }
 }
 
+/// Encodes a value for a terminal: unchanged if it is printable text with lines and tabs, otherwise escaped.
+pub fn for_terminal(bytes: &[u8]) -> String {
+    let is_printable = |line: &str| line.split('\t').all(|part| printable(part.as_bytes()).is_some());
+    match str::from_utf8(bytes) {
+        Ok(text) if text.lines().all(is_printable) => text.to_owned(),
+        _ => escape(bytes),
+    }
+}
+
 /// Returns the text if it is UTF-8 without control characters.
 fn printable(bytes: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
@@ -211,5 +220,14 @@ mod tests {
             let error = encoding.decode(text).unwrap_err();
             assert!(error.contains(encoding.name()), "{error}");
         }
+    }
+
+    /// Regression test: each client could send control sequences to the terminal of an operator.
+    #[test]
+    fn a_terminal_receives_lines_and_no_control_sequences() {
+        assert_eq!(for_terminal(b"a\tb\r\nc\n"), "a\tb\r\nc\n");
+        assert_eq!(for_terminal(b"a\n\x1b[2J"), r"a\n\x1b[2J");
+        assert_eq!(for_terminal(b"true\rfalse"), r"true\rfalse");
+        assert_eq!(for_terminal("\u{9b}".as_bytes()), r"\xc2\x9b");
     }
 }

@@ -9,9 +9,11 @@ use serde::Serialize;
 
 use crate::args::{Consistency, Format};
 use crate::context::Context;
-use crate::encoding::Encoding;
+use crate::encoding::{Encoding, for_terminal};
 use crate::error::CliError;
-use crate::output::{HeaderJson, KeyJson, ValueJson, format_bytes, format_table, print, print_json};
+use crate::output::{
+    HeaderJson, KeyJson, ValueJson, format_bytes, format_table, print, print_json, print_line,
+};
 use crate::past::PastArgs;
 
 const EXAMPLES: &str = "\
@@ -24,7 +26,8 @@ Examples:
   kvctl get greeting -w json
   kvctl --encoding hex get 00ff
 
-Prints the bytes of the value, with a newline only on a terminal. Exits with 1 if the key does not exist.
+Prints the bytes of the value. On a terminal, adds a newline, and escapes a value with control characters.
+Exits with 1 if the key does not exist.
 JSON keys: found, key, key_encoding, value, value_encoding, create_revision, mod_revision, version,
 lease (if the key has one), cluster_id, node_id, leader_id, term, revision.";
 
@@ -123,11 +126,11 @@ fn print_value(
     if args.with_key {
         print(format!("{}\n", context.encoding.encode(key)).as_bytes())?;
     }
-    print(&found.value)?;
     if context.stdout_is_terminal {
-        print(b"\n")?;
+        print_line(&for_terminal(&found.value))
+    } else {
+        print(&found.value)
     }
-    Ok(())
 }
 
 /// Writes a temporary file and renames it, so that an interrupted command leaves no partial file. Only the
