@@ -35,7 +35,7 @@ pub struct RestoreOptions {
 /// Refuses a relative time, which would move with each restart of an interrupted restore.
 fn parse_fixed_time(text: &str) -> Result<u64, &'static str> {
     let time = parse_time(text).ok().filter(|_| !text.contains("ago"));
-    time.ok_or("expected a time in UTC, such as 2026-12-24T18:30:00Z")
+    time.ok_or("expected a time such as 2026-12-24T18:30:00Z or 2026-12-24T19:30:00+01:00")
 }
 
 impl RestoreOptions {
