@@ -144,7 +144,9 @@ impl Client {
     {
         let options = &self.inner.options;
         let pool = &self.inner.pool;
-        let deadline = options.end_of(options.timeout + transfer_time(request_bytes));
+        // Attempts start until `deadline`. Only one that has a connection may use the time for the transfer.
+        let mut deadline = options.end_of(options.timeout);
+        let transfer_deadline = options.end_of(options.timeout + transfer_time(request_bytes));
         let attempt_time_min = (options.timeout / 10).clamp(Duration::from_millis(1), ATTEMPT_TIME_MIN);
         let mut failures: Vec<EndpointFailure> = Vec::new();
         let mut tried: Vec<Arc<Endpoint>> = Vec::new();
@@ -178,7 +180,7 @@ impl Client {
                 }
                 Ok((connection, generation)) => {
                     let sent_at = Instant::now();
-                    let remaining = deadline.saturating_duration_since(sent_at);
+                    let remaining = transfer_deadline.saturating_duration_since(sent_at);
                     if remaining < attempt_time_min {
                         continue;
                     }
@@ -190,7 +192,12 @@ impl Client {
                     };
                     attempts += 1;
                     let response = send(connection.clone(), timeout);
-                    match connection.wait(timeout, options.deadline, response).await {
+                    let result = connection.wait(timeout, options.deadline, response).await;
+                    if sent_at.elapsed() > options.timeout {
+                        // A slow transfer must leave time for another attempt.
+                        deadline = transfer_deadline.min(Instant::now() + options.timeout);
+                    }
+                    match result {
                         Some(Ok(response)) => {
                             endpoint.clear_penalty();
                             connection.channel.pin_cluster();

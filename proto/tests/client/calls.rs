@@ -178,6 +178,18 @@ async fn a_large_value_extends_the_timeout_and_not_the_deadline() {
     );
 }
 
+/// Regression test: a put of 2 MiB to a closed port was silent for two minutes.
+#[tokio::test(start_paused = true)]
+async fn a_large_value_has_no_more_time_to_connect() {
+    let (client, start) = (client(&[&closed_endpoint().await]), Instant::now());
+    let error = client
+        .put("k", vec![0; 2 << 20], Condition::None)
+        .await
+        .unwrap_err();
+    assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
+    assert!(start.elapsed() <= options().timeout * 2, "{:?}", start.elapsed());
+}
+
 #[tokio::test]
 async fn write_is_not_retried_shortly_before_the_deadline() {
     let server = Server::with_put(respond(|_, _| {
