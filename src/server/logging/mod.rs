@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
-use tracing_subscriber::filter::ParseError;
+use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
@@ -80,7 +80,7 @@ static FILTER: Mutex<Option<(reload::Handle<EnvFilter, Registry>, String)>> = Mu
 
 /// Parses the value of `--log-level`. Regular expressions are not supported, because they could exhaust
 /// memory.
-fn parse(level: &str) -> Result<EnvFilter, ParseError> {
+fn parse(level: &str) -> Result<EnvFilter, String> {
     // In 0.2.0, the crates nezha_raft and nezha_server were modules of the crate nezha.
     let mut level = level
         .replace("nezha::raft", "nezha_raft")
@@ -88,13 +88,28 @@ fn parse(level: &str) -> Result<EnvFilter, ParseError> {
     for module in ["logging", "membership", "node_state", "space", "tasks", "watch"] {
         level = level.replace(&format!("nezha::{module}"), &format!("nezha_server::{module}"));
     }
-    EnvFilter::builder().with_regex(false).parse(level)
+    // The library takes an unknown word for a target, and logs no other target unless a default level is set.
+    let defaults = Vec::from_iter(
+        level
+            .split(',')
+            .filter(|part| !part.is_empty() && !part.contains('=')),
+    );
+    if let Some(word) = defaults.iter().find(|word| word.parse::<LevelFilter>().is_err()) {
+        return Err(format!(
+            "unknown level {word:?}; use error, warn, info, debug, trace, off, or TARGET=LEVEL"
+        ));
+    }
+    if defaults.is_empty() {
+        level += ",warn";
+    }
+    let filter = EnvFilter::builder().with_regex(false).parse(level);
+    filter.map_err(|error| error.to_string())
 }
 
 /// Starts logging to stderr. Call it only once.
 ///
 /// Errors: the log level of `config` is invalid.
-pub fn start(config: &Config) -> Result<(), ParseError> {
+pub fn start(config: &Config) -> Result<(), String> {
     let filter = parse(&config.log_level)?;
     let writer = LineWriter::start(stderr(), LINES_MAX);
     let repeats = Repeats::default();
@@ -130,8 +145,7 @@ pub fn set_level(level: &str) -> Result<(), String> {
     match &*FILTER.lock() {
         Some((filter, configured)) => {
             let level = if level == "default" { configured } else { level };
-            let parsed = parse(level).map_err(|error| error.to_string())?;
-            filter.reload(parsed).map_err(|error| error.to_string())
+            filter.reload(parse(level)?).map_err(|error| error.to_string())
         }
         None => Err("this process has no log output".to_owned()),
     }
@@ -185,9 +199,22 @@ mod tests {
     #[test]
     fn the_module_names_of_the_last_release_still_select_their_lines() {
         let parsed = |level| parse(level).unwrap().to_string();
-        assert_eq!(parsed("nezha::raft::log=debug"), "nezha_raft::log=debug");
-        assert_eq!(parsed("nezha::tasks::gc=debug"), "nezha_server::tasks::gc=debug");
-        assert_eq!(parsed("nezha::node=debug"), "nezha::node=debug");
+        assert_eq!(parsed("nezha::raft::log=debug"), "nezha_raft::log=debug,warn");
+        assert_eq!(
+            parsed("nezha::tasks::gc=debug"),
+            "nezha_server::tasks::gc=debug,warn"
+        );
+        assert_eq!(parsed("nezha::node=debug"), "nezha::node=debug,warn");
+    }
+
+    /// Regression: the level `warning` silenced the log.
+    #[test]
+    fn a_misspelled_level_is_refused_and_a_misspelled_target_keeps_the_warnings() {
+        for level in ["warning", "info,nezha", "nezha=loud"] {
+            assert!(parse(level).is_err(), "{level}");
+        }
+        assert_eq!(parse("nehza=debug").unwrap().to_string(), "nehza=debug,warn");
+        assert_eq!(parse("error").unwrap().to_string(), "error");
     }
 
     /// Blocks until the test ends, as a full pipe without a reader does.
