@@ -4,6 +4,7 @@
 //! endpoints.
 //!
 //! `tests/fuzz/` includes this file, so it imports nothing from this crate.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 /// Length of the header of a frame.
 const FRAME_HEADER_BYTES: usize = 9;
@@ -45,54 +46,54 @@ impl AuthorityFilter {
     /// Changes the next received bytes. Their number stays the same.
     pub fn apply(&mut self, mut data: &mut [u8]) {
         while !data.is_empty() {
-            let count = if self.skipped > 0 {
-                let count = self.skipped.min(data.len());
-                self.skipped -= count;
-                count
+            if self.skipped > 0 {
+                take(&mut data, &mut self.skipped);
             } else if self.fields > 0 {
-                let count = self.fields.min(data.len());
-                self.decoder.apply(&mut data[..count]);
-                self.fields -= count;
+                self.decoder.apply(take(&mut data, &mut self.fields));
                 if self.fields == 0 {
                     self.skipped = self.padding;
                 }
-                count
             } else {
-                self.header.push(data[0]);
-                if self.header.len() >= FRAME_HEADER_BYTES {
-                    self.start_frame();
-                }
-                1
-            };
-            data = &mut data[count..];
+                self.header.extend_from_slice(take(&mut data, &mut 1));
+                self.start_frame();
+            }
         }
     }
 
-    /// Reads the header of a frame. If the frame has padding, its length is the next byte.
+    /// Reads the header of a frame, if it is complete. If the frame has padding, its length is the next byte.
     fn start_frame(&mut self) {
-        let bytes = self.header[..3]
-            .iter()
-            .fold(0, |bytes, byte| bytes << 8 | usize::from(*byte));
-        let (kind, flags) = (self.header[3], self.header[4]);
+        let Some((&[high, middle, low, kind, flags, ..], padding)) =
+            self.header.split_first_chunk::<FRAME_HEADER_BYTES>()
+        else {
+            return;
+        };
         let has = |flag| kind == HEADERS && flags & flag != 0;
-        if has(PADDED) && self.header.len() == FRAME_HEADER_BYTES {
+        if has(PADDED) && padding.is_empty() {
             return;
         }
-        self.padding = self
-            .header
-            .get(FRAME_HEADER_BYTES)
-            .copied()
-            .map_or(0, usize::from);
+        let bytes = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
+        let bytes = bytes.saturating_sub(padding.len());
+        self.padding = padding.first().copied().map_or(0, usize::from);
         self.skipped = if has(PRIORITY) { PRIORITY_BYTES } else { 0 };
-        let other = usize::from(has(PADDED)) + self.skipped + self.padding;
         if kind == HEADERS || kind == CONTINUATION {
-            self.fields = bytes.saturating_sub(other);
+            self.fields = bytes.saturating_sub(self.skipped).saturating_sub(self.padding);
+        }
+        if kind == HEADERS {
+            // The library drops some frames without decoding them, so the last one may end within a field.
+            self.decoder = FieldDecoder::default();
         }
         if self.fields == 0 {
-            self.skipped = bytes - usize::from(has(PADDED)).min(bytes);
+            self.skipped = bytes;
         }
         self.header.clear();
     }
+}
+
+/// Removes up to `remaining` bytes from the start of `data`, and subtracts their number from `remaining`.
+fn take<'a>(data: &mut &'a mut [u8], remaining: &mut usize) -> &'a mut [u8] {
+    let count = data.len().min(*remaining);
+    *remaining = remaining.saturating_sub(count);
+    data.split_off_mut(..count).unwrap_or_default()
 }
 
 /// What the next byte contains.
@@ -125,19 +126,16 @@ struct FieldDecoder {
 impl FieldDecoder {
     fn apply(&mut self, mut data: &mut [u8]) {
         while !data.is_empty() {
-            let mut count = 1;
             if let Next::Text = self.next {
-                count = self.text.min(data.len());
+                let text = take(&mut data, &mut self.text);
                 if self.is_authority {
-                    data[..count].fill(b'a');
+                    text.fill(b'a');
                 }
-                self.add_to_name(&data[..count]);
-                self.text -= count;
+                self.add_to_name(text);
                 self.end_text();
-            } else {
-                self.apply_byte(&mut data[0]);
+            } else if let Some(byte) = data.split_off_first_mut() {
+                self.apply_byte(byte);
             }
-            data = &mut data[count..];
         }
     }
 
@@ -152,7 +150,11 @@ impl FieldDecoder {
                     _ => (true, 0x0f),
                 };
                 let index = *byte & index_max;
-                self.strings = u8::from(has_value) + u8::from(has_value && index == 0);
+                self.strings = match (has_value, index) {
+                    (false, _) => 0,
+                    (true, 0) => 2,
+                    (true, _) => 1,
+                };
                 self.is_authority = has_value && index == AUTHORITY;
                 self.next = if index == index_max {
                     Next::Index
@@ -178,8 +180,8 @@ impl FieldDecoder {
             }
             Next::MoreLength(shift) => {
                 // The library rejects longer texts.
-                self.text += usize::from(low) << shift.min(21);
-                self.next = Next::MoreLength(shift + 7);
+                self.text = self.text.saturating_add(usize::from(low) << shift.min(21));
+                self.next = Next::MoreLength(shift.saturating_add(7));
                 if is_last {
                     self.end_text();
                 }
@@ -191,8 +193,8 @@ impl FieldDecoder {
     /// Records the first bytes of a literal name, to compare them with `:authority`.
     fn add_to_name(&mut self, bytes: &[u8]) {
         if self.strings == 2 {
-            self.name
-                .extend(bytes.iter().take(AUTHORITY_LITERALS[0].len() - self.name.len()));
+            let free = AUTHORITY_LITERALS[0].len().saturating_sub(self.name.len());
+            self.name.extend(bytes.iter().take(free));
         }
     }
 
@@ -202,7 +204,7 @@ impl FieldDecoder {
         if self.text == 0 {
             self.is_authority = AUTHORITY_LITERALS.contains(&self.name.as_slice());
             self.name.clear();
-            self.strings -= 1;
+            self.strings = self.strings.saturating_sub(1);
             self.next = self.next_string();
         }
     }
@@ -278,6 +280,15 @@ mod tests {
                 assert_eq!(changed, expected, "in parts of {part} bytes");
             }
         }
+    }
+
+    /// Regression test: the rest of the connection counted as one length, whose overflow ended the member.
+    #[test]
+    fn a_frame_that_ends_within_a_field_does_not_affect_the_next_one() {
+        let unfinished = frame(HEADERS, 0x4, b"\x00\x7f\xff");
+        let mut received = [unfinished, frame(HEADERS, 0x4, b"\x83\x41\x01#")].concat();
+        AuthorityFilter::new(0).apply(&mut received);
+        assert!(received.ends_with(b"\x83\x41\x01a"));
     }
 
     #[test]
