@@ -7,12 +7,14 @@ use std::time::Duration;
 use futures::future::join_all;
 use rustix::process::Signal;
 use serde_json::json;
+use tonic::Code;
+use tonic::body::Body;
 
 use super::scenario;
 use super::session::{DENIED, NO_USER, OK, Session, encode, number, verdict};
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::membership::wait_logged;
-use crate::harness::{eventually, retry};
+use crate::harness::{block_on, eventually, retry};
 use crate::integrity::replicas::check_replicas;
 
 async fn assert_equal_replicas(cluster: &Cluster) {
@@ -199,5 +201,27 @@ fn no_write_takes_effect_after_a_revocation() {
             assert_eq!(last_write, number(&revoked["header"]["revision"]));
         }
         assert_equal_replicas(cluster).await;
+    });
+}
+
+/// Regression test: a new member accepted the calls of root from each client until it knew its leader.
+#[test]
+fn a_new_member_refuses_the_calls_of_root_until_it_has_the_users() {
+    let mut cluster = Cluster::serving(1);
+    let at = cluster.describe_joiner();
+    block_on(async {
+        let leader = cluster.nodes[0].conn();
+        // The leader cannot reach the new member at this address.
+        let (node, peer) = (&mut cluster.nodes[at], "127.0.0.1:1");
+        leader.add_member(&node.name, peer, &node.client).await.unwrap();
+        node.extra.push(format!("--advertise-peer={peer}"));
+        node.start();
+        let conn = node.conn();
+        retry("the status", || conn.status()).await;
+        assert_eq!(conn.gc_pause().await.unwrap_err().code(), Code::Unavailable);
+        assert_eq!(conn.gc_status().await.unwrap_err().code(), Code::Unavailable);
+        let request = tonic::codegen::http::Request::get("/ui");
+        let page = Session::anonymous(node).send(request, Body::empty()).await;
+        assert_eq!(page.status(), 503);
     });
 }

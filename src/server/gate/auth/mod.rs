@@ -18,7 +18,7 @@ use tonic::codegen::http::HeaderMap;
 
 use super::any_method::AnyRequest;
 use super::call_context::{CallContext, Origin, token_of, token_text};
-use super::methods::{Access, GC_STATUS};
+use super::methods::Access;
 use super::refusal::auth_status;
 use crate::config::AuthOptions;
 use crate::logging::audit::AuditLog;
@@ -58,6 +58,11 @@ impl Authorizer {
 
     fn auth(&self) -> &Auth {
         self.node.store.auth()
+    }
+
+    /// Whether this member is new and has not caught up, so that the cluster may have users that it lacks.
+    pub fn lacks_users(&self) -> bool {
+        self.started_empty && !self.node.is_ready() && !self.auth().is_enabled()
     }
 
     /// Sets the user of a new connection, so that its first request already uses the memory of this user.
@@ -101,20 +106,14 @@ impl Authorizer {
         .await;
         let mut authorization = self.prepare(request, call);
         let checked = authorization.check();
-        // A new member lacks the users until it has caught up. GC_STATUS shows why it lags.
-        let is_state_unknown = self.started_empty
-            && !self.node.is_ready()
-            && !self.auth().is_enabled()
-            && self.node.leader_info().leader.is_some()
-            && authorization.needs_root()
-            && !authorization.is_leader_write
-            && !std::ptr::eq(request.method.row(), &GC_STATUS.row);
+        // Apply checks the calls that reach the log.
+        let is_undecided = self.lacks_users() && authorization.needs_root() && !authorization.is_leader_write;
         authorization.start_record(request, call);
         authorization.refusal = checked.err();
         match (checked, caught_up) {
             (Err(AuthError::PermissionDenied), Err(status)) => Err(status),
             (Err(error), _) => Err(auth_status(error)),
-            (Ok(()), Err(status)) if is_state_unknown => authorization.finish(Err(status)),
+            (Ok(()), Err(status)) if is_undecided => authorization.finish(Err(status)),
             (Ok(()), _) => Ok(authorization),
         }
     }

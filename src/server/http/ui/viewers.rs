@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use lru::LruCache;
-use nezha_api::errors::{ApiError, Reason};
+use nezha_api::errors::{self, ApiError, Reason};
 use nezha_api::etcd::AuthenticateRequest;
 use nezha_api::v1::{ClientsRequest, GcStatusRequest, ListChildrenRequest, StatusRequest};
 use nezha_store::system::auth::Caller;
@@ -67,8 +67,17 @@ impl Viewers {
         Self { services, sessions }
     }
 
-    /// Returns the viewer of a page with `prefix`. Errors: those of a login, and of the gate for `Status`.
+    /// Returns the viewer of a page with `prefix`. Errors: NOT_READY; those of a login, and of the gate for
+    /// `Status`.
     pub async fn admit(&self, mut call: CallContext, prefix: &str) -> Result<Viewer, Status> {
+        let Services { gate, node, .. } = &*self.services;
+        if gate.authorizer.lacks_users() {
+            node.check_not_stopping()?;
+            return Err(errors::not_ready(
+                &node.name,
+                "it has not received the data of its cluster yet",
+            ));
+        }
         let key = format!("{:?}", (call.account.id, call.token(), prefix));
         let key = digest(&SHA256, key.as_bytes()).as_ref().to_vec();
         let known = self.sessions.lock().get(&key).copied();
@@ -81,7 +90,6 @@ impl Viewers {
             return Ok(viewer);
         }
         self.log_in(&mut call).await?;
-        let gate = &self.services.gate;
         gate.admit(STATUS.with(&StatusRequest::default()), &mut call)
             .await?;
         // The audit log must not record refusals of sections that the viewer has not asked for.
