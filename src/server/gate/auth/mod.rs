@@ -78,7 +78,16 @@ impl Authorizer {
                 .unwrap_or_default(),
             None => certificate_user(&state, account),
         };
-        account.user_id.store(caller.user_id, Ordering::Relaxed);
+        drop(state);
+        self.set_user(account, caller);
+    }
+
+    /// Counts the memory and the connection of `account` for the user of `caller`. A token with a valid
+    /// signature may be from before a change of the password, and must not use the share of this user.
+    fn set_user(&self, account: &Account, caller: Caller) {
+        if account.user() != caller.user_id && self.auth().state().user(caller).is_ok() {
+            account.user_id.store(caller.user_id, Ordering::Relaxed);
+        }
     }
 
     /// Sets the caller of `call`, and checks its permissions. This member may lag, so it catches up before it
@@ -155,9 +164,7 @@ impl Authorizer {
         } else if call.caller == Caller::ANONYMOUS && !call.account.name.is_empty() {
             call.caller = certificate_user(&self.auth().state(), &call.account);
         }
-        if ![Caller::ANONYMOUS, Caller::MEMBER, Caller::INVALID].contains(&call.caller) {
-            call.account.user_id.store(call.caller.user_id, Ordering::Relaxed);
-        }
+        self.set_user(&call.account, call.caller);
         Authorization {
             authorizer: self.clone(),
             account: call.account.clone(),

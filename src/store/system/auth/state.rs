@@ -139,13 +139,7 @@ impl AuthState {
 
     /// Returns the permissions of `caller`. Errors: `UserRequired`, `InvalidToken`.
     pub(super) fn permissions(&self, caller: Caller) -> Result<Arc<Permissions>, AuthError> {
-        if caller == Caller::ANONYMOUS {
-            return Err(AuthError::UserRequired);
-        }
-        let user = &self.users[self.name(caller).ok_or(AuthError::InvalidToken)?];
-        if (1..user.password_revision.max(self.settings.enabled_revision)).contains(&caller.login_revision) {
-            return Err(AuthError::InvalidToken);
-        }
+        let user = self.user(caller)?;
         if let Some(permissions) = self.cache.lock().by_user.get(&user.id) {
             return Ok(permissions.clone());
         }
@@ -153,6 +147,18 @@ impl AuthState {
         let permissions = shared.unwrap_or_else(|| Arc::new(self.merge(&user.roles)));
         self.cache.lock().insert(user, &permissions);
         Ok(permissions)
+    }
+
+    /// Returns the user of `caller`. Errors: `UserRequired`; `InvalidToken` if its login is no longer valid.
+    pub fn user(&self, caller: Caller) -> Result<&User, AuthError> {
+        if caller == Caller::ANONYMOUS {
+            return Err(AuthError::UserRequired);
+        }
+        let user = &self.users[self.name(caller).ok_or(AuthError::InvalidToken)?];
+        if (1..user.password_revision.max(self.settings.enabled_revision)).contains(&caller.login_revision) {
+            return Err(AuthError::InvalidToken);
+        }
+        Ok(user)
     }
 
     fn merge(&self, roles: &[String]) -> Permissions {
