@@ -225,7 +225,7 @@ impl Node {
         let client_server = PortServer {
             limits: client_limits,
             tls: client_tls,
-            ignores_certificate_names: config.etcd.ignores_certificate_names,
+            ignores_certificate_names: config.ignores_certificate_names,
             accountant: accountant.clone(),
             service: port_service(client_router),
         };

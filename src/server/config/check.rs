@@ -17,6 +17,7 @@ impl Config {
     /// Completes a parsed configuration.
     pub(super) fn check(mut self) -> Result<Config, ConfigError> {
         (self.client_tls, self.peer_tls) = self.tls_options.clone().check()?;
+        self.ignores_certificate_names = self.tls_options.client_cert_auth == Some(false);
         self.history = self.history_options.check()?;
         self.bootstrap = self.choose_bootstrap()?;
         self.restore.check(&self.bootstrap)?;

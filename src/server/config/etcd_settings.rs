@@ -17,6 +17,4 @@ pub struct EtcdSettings {
     pub peer_client_cert: Option<(PathBuf, PathBuf)>,
     /// Maximum number of concurrent calls per client connection.
     pub streams_max: Option<u32>,
-    /// Whether the name in a client certificate identifies no user.
-    pub ignores_certificate_names: bool,
 }

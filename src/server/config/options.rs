@@ -246,6 +246,9 @@ pub struct Config {
     /// TLS of the client port.
     #[arg(skip)]
     pub client_tls: PortTls,
+    /// Whether the name in a client certificate identifies no user.
+    #[arg(skip)]
+    pub ignores_certificate_names: bool,
     /// TLS of the peer port and of the connections to other members.
     #[arg(skip)]
     pub peer_tls: PortTls,

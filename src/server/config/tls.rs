@@ -21,9 +21,10 @@ pub(super) struct TlsOptions {
     /// CAs of client certificates; if set, each client needs a certificate
     #[arg(long, value_name = "FILE")]
     trusted_ca_file: Option<PathBuf>,
-    /// Require client certificates, as --trusted-ca-file does
+    /// Require client certificates, as --trusted-ca-file does. With false, the name in a certificate
+    /// identifies no user
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    client_cert_auth: Option<bool>,
+    pub(super) client_cert_auth: Option<bool>,
     /// Revocation list for client certificates
     #[arg(long, value_name = "FILE")]
     client_crl_file: Option<PathBuf>,

@@ -273,3 +273,15 @@ fn an_invalid_token_does_not_count_for_its_user() {
         assert_eq!(connections().await, before);
     });
 }
+
+/// Regression test: only under the name `etcd` did kvd obey this option.
+#[test]
+fn without_client_cert_auth_a_certificate_identifies_no_user() {
+    scenario(Cluster::new(1), async |cluster, _, _| {
+        cluster.kill_all();
+        cluster.nodes[0].extra.push("--client-cert-auth=false".into());
+        cluster.start_all();
+        let root = Session::with_certificate(&cluster.nodes[0], "root");
+        root.check_get("a/key", NO_USER).await;
+    });
+}

@@ -78,12 +78,12 @@ fn translate(mut flags: Flags, env: &Environment) -> Result<Config, ConfigError>
     }
     let mut config = merge_kvd_settings(&mut flags, options, env.clone())?;
     ignore_list_without_own_name(&mut flags, &mut config);
+    let ignores_certificate_names = !flags.is_on("client-cert-auth");
     let etcd = EtcdSettings {
         is_enabled: true,
         ciphers: cipher_policy(&flags)?,
         peer_client_cert: peer_client_cert(&flags)?,
         streams_max: streams_max(&flags)?,
-        ignores_certificate_names: !flags.is_on("client-cert-auth"),
         ignored: flags.ignored,
     };
     let mut config = config.check()?;
@@ -91,6 +91,7 @@ fn translate(mut flags: Flags, env: &Environment) -> Result<Config, ConfigError>
     config.peer_addrs = urls::dual_stack(peer_addrs);
     config.listen_metrics = urls::dual_stack(config.listen_metrics);
     config.advertises_tls = advertises_tls;
+    config.ignores_certificate_names = ignores_certificate_names;
     config.etcd = etcd;
     Ok(config)
 }
