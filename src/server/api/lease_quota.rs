@@ -105,8 +105,9 @@ impl LeaseQuota {
             );
             Err(errors::refused(Reason::LimitExceeded, &text))
         };
+        let address = client.host();
         let (host, name) = match user {
-            None => (counter_of(client.host()), client.host()),
+            None => (counter_of(&address), &*address),
             Some(user) => (user, "this user"),
         };
         let owner = LeaseOwner {

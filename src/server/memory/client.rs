@@ -1,5 +1,6 @@
 //! Identity and activity of one client connection.
 
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -93,6 +94,15 @@ impl Default for Slots {
     }
 }
 
+/// Returns the address by which all limits count a client: its IPv4 address, or its /64 network of IPv6,
+/// because one machine can use all these addresses.
+pub fn host_of(address: SocketAddr) -> IpAddr {
+    match address.ip().to_canonical() {
+        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
+        ip => ip,
+    }
+}
+
 /// A connection of a client.
 #[derive(Debug)]
 pub struct Client {
@@ -154,9 +164,10 @@ impl Client {
         self.user_id.load(Ordering::Relaxed)
     }
 
-    /// Returns the address without its port.
-    pub fn host(&self) -> &str {
-        self.address.rsplit_once(':').unwrap_or_default().0
+    /// Returns the [`host_of`] its address, as text.
+    pub fn host(&self) -> String {
+        let address = self.address.parse();
+        address.map_or_else(|_| String::new(), |address| host_of(address).to_string())
     }
 
     /// Returns the value of a counter.
@@ -196,4 +207,14 @@ impl Drop for Counted {
     fn drop(&mut self) {
         self.client.subtract(self.count, self.amount);
     }
+}
+
+#[cfg(test)]
+#[test]
+fn all_addresses_of_one_machine_are_one_host() {
+    let host = |address: &str| host_of(address.parse().unwrap());
+    assert_eq!(host("[2001:db8::1]:1"), host("[2001:db8::ffff:2]:2"));
+    assert_ne!(host("[2001:db8::1]:1"), host("[2001:db8:0:1::1]:1"));
+    assert_eq!(host("[::ffff:10.0.0.1]:1"), host("10.0.0.1:2"));
+    assert_ne!(host("[::ffff:10.0.0.1]:1"), host("[::ffff:10.0.0.2]:1"));
 }

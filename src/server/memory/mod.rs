@@ -14,7 +14,7 @@ pub mod response_writer;
 
 pub use accountant::{Account, Accountant, CONNECTION_BYTES, Permit, SCAN_THREADS_MAX, SHARE_BYTES_MIN};
 pub use client::{
-    Client, ClientId, Count, Counted, PROPOSED_BYTES_MAX, RANGE_WRITES_MAX, READERS_MAX, Slots,
+    Client, ClientId, Count, Counted, PROPOSED_BYTES_MAX, RANGE_WRITES_MAX, READERS_MAX, Slots, host_of,
 };
 pub use fair_share::Cause;
 pub use ledger::Purpose;

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::memory::{Client, Count};
+use crate::memory::{Client, Count, host_of};
 use crate::metrics::CLIENT_CUTOFFS;
 
 /// A connection without open calls is idle if its last call has arrived this long ago. A younger
@@ -118,7 +118,7 @@ impl Connections {
         for connection in open.values() {
             let user = connection.activity.user();
             *by_user.entry(user).or_default() += if user == 0 { ANONYMOUS_WEIGHT } else { 1 };
-            *by_address.entry(connection.from.ip()).or_default() += 1;
+            *by_address.entry(host_of(connection.from)).or_default() += 1;
         }
         let is_new = |connection: &Connection| now < connection.accepted + IDLE_AFTER;
         // A flood of connections with one call each spares new ones with several calls, and vice versa.
@@ -148,7 +148,7 @@ impl Connections {
             (
                 is_stranger,
                 by_user.get(&activity.user()),
-                by_address[&connection.from.ip()],
+                by_address[&host_of(connection.from)],
                 rank,
             )
         })?;

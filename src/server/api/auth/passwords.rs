@@ -7,7 +7,6 @@
 //! lock of its name immediately, and all logins that follow several guesses share one thread.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,18 +78,6 @@ impl Drop for DelayedRelease {
                 drop(locks);
             });
         }
-    }
-}
-
-/// Returns `host`, or its /64 network if it has IPv6, because one machine can use all these addresses.
-fn network(host: &str) -> String {
-    match host
-        .trim_matches(['[', ']'])
-        .parse()
-        .map(|ip: IpAddr| ip.to_canonical())
-    {
-        Ok(IpAddr::V6(ip)) => format!("{:x}", ip.to_bits() >> 64),
-        _ => host.to_owned(),
     }
 }
 
@@ -168,7 +155,7 @@ impl Passwords {
         hash: Secret,
         call: &CallContext,
     ) -> Result<bool, Status> {
-        let (AuthenticateRequest { name, password }, host) = (login, network(call.account.host()));
+        let (AuthenticateRequest { name, password }, host) = (login, call.account.host());
         // With a short deadline, a client could test whether bcrypt runs, and so whether a user exists.
         let until = Instant::now() + QUEUE_WAIT;
         let short_name = format!("{name:.NAME_BYTES_MAX$}");

@@ -63,7 +63,7 @@ impl AuditRecord {
         }
         let class = match needs {
             // The client has chosen the name.
-            [Need::Login(_)] if error.is_some() => Class::RateLimited(client.host().to_owned()),
+            [Need::Login(_)] if error.is_some() => Class::RateLimited(client.host()),
             [Need::Root] if !is_refused => Class::Admin,
             [] | [Need::Keys(..) | Need::Lease(..), ..] if !is_refused => Class::Write(self.user.clone()),
             _ => {

@@ -69,10 +69,7 @@ async fn run_blocking<T: Send + 'static>(mut call: BoxFuture<'static, T>, client
     loop {
         let slots = (
             QUEUES.connections.lock(client.id).await,
-            QUEUES
-                .clients
-                .lock((client.user(), client.host().to_owned()))
-                .await,
+            QUEUES.clients.lock((client.user(), client.host())).await,
             QUEUES.threads.acquire().await,
         );
         let waker = Waker::from(woken.clone());
