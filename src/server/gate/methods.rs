@@ -288,17 +288,18 @@ pub fn is_for_new_nodes(path: &str) -> bool {
         .any(|row| row.paths.contains(&path))
 }
 
-/// As in etcd, a nested transaction counts as a write.
+/// Unlike in etcd, nested reads do not reach the log: a user who may only read could fill the disk with them.
 fn txn_access(txn: &etcd::TxnRequest) -> Access {
-    if txn.success.iter().chain(&txn.failure).all(is_range) {
+    let only_reads = |operation: &etcd::RequestOp| match &operation.request {
+        Some(TxnOperation::RequestRange(_)) => true,
+        Some(TxnOperation::RequestTxn(nested)) => txn_access(nested) == Local,
+        _ => false,
+    };
+    if txn.success.iter().chain(&txn.failure).all(only_reads) {
         Local
     } else {
         LeaderWrite
     }
-}
-
-fn is_range(operation: &etcd::RequestOp) -> bool {
-    matches!(operation.request, Some(TxnOperation::RequestRange(_)))
 }
 
 /// Whether each branch only reads single keys, or returns no keys. The writes of Kubernetes have this form.

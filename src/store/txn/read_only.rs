@@ -13,7 +13,7 @@ use super::result::{CommandResult, OperationResult, RangeRead, Refusal, TxnResul
 use crate::index::{IndexEntryMeta, IndexError, IndexView, ScanRange};
 use crate::{StoreError, SuperVersion};
 
-/// Runs a transaction that contains only range reads, at one consistent state.
+/// Runs a transaction that contains only range reads and nested transactions of this kind, at one consistent state.
 ///
 /// Blocking: reads the index, until `is_canceled` returns true.
 pub fn read(
@@ -41,11 +41,42 @@ fn read_view(
         Ok(branch) => branch,
         Err(error) => return Ok(Err(error.into_refusal().map_err(StoreError::from)?)),
     };
+    let (state, read) = (
+        view.state(),
+        read_branch(&branch, super_version, counts, memory, is_canceled, view)?,
+    );
+    Ok(read.map(|txn| CommandResult {
+        revision: state.revision,
+        log_index: state.applied.map_or(0, |id| id.index),
+        txn,
+        super_version: Some(super_version.clone()),
+        view: None,
+    }))
+}
+
+fn read_branch(
+    branch: &Branch<'_>,
+    super_version: &Arc<SuperVersion>,
+    counts: &CountCache,
+    memory: &mut RangeMemory,
+    is_canceled: &dyn Fn() -> bool,
+    view: &dyn IndexView,
+) -> Result<Result<TxnResult, Refusal>, RangeError> {
     let state = view.state();
     let mut operations = Vec::with_capacity(branch.steps.len());
     for step in &branch.steps {
-        // The transaction contains no other operations.
-        let Step::Range(range) = step else { continue };
+        let range = match step {
+            Step::Range(range) => range,
+            Step::Txn(nested) => {
+                match read_branch(nested, super_version, counts, memory, is_canceled, view)? {
+                    Ok(result) => operations.push(OperationResult::Txn(result)),
+                    refused => return Ok(refused),
+                }
+                continue;
+            }
+            // The transaction contains no other operations.
+            Step::Put(_) | Step::DeleteRange(_) => continue,
+        };
         let revision = match check_revision(range.revision, state) {
             Ok(revision) => revision,
             Err(refused) => return Ok(Err(refused)),
@@ -73,15 +104,9 @@ fn read_view(
             read: RangeRead::Done(selected),
         });
     }
-    Ok(Ok(CommandResult {
-        revision: state.revision,
-        log_index: state.applied.map_or(0, |id| id.index),
-        txn: TxnResult {
-            succeeded: branch.succeeded,
-            operations,
-        },
-        super_version: Some(super_version.clone()),
-        view: None,
+    Ok(Ok(TxnResult {
+        succeeded: branch.succeeded,
+        operations,
     }))
 }
 

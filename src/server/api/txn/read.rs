@@ -41,25 +41,34 @@ fn is_large(result: &CommandResult, keys: &Permit) -> bool {
     keys.bytes() > WHOLE_BYTES_MAX || ResponseSize::of(&result.txn).total() > WHOLE_BYTES_MAX
 }
 
-/// Returns the reads of a transaction without nested ones.
-fn reads(txn: &TxnRequest) -> impl Iterator<Item = &RangeRequest> {
+/// Returns the reads of a transaction, including nested ones.
+fn reads(txn: &TxnRequest) -> Vec<&RangeRequest> {
     let operations = txn.success.iter().chain(&txn.failure);
-    operations.filter_map(|operation| match &operation.request {
-        Some(TxnOperation::RequestRange(range)) => Some(range),
-        _ => None,
-    })
+    let reads = operations.flat_map(|operation| match &operation.request {
+        Some(TxnOperation::RequestRange(range)) => vec![range],
+        Some(TxnOperation::RequestTxn(nested)) => reads(nested),
+        _ => Vec::new(),
+    });
+    reads.collect()
+}
+
+fn has_nested(txn: &TxnRequest) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    operations.any(|operation| matches!(operation.request, Some(TxnOperation::RequestTxn(_))))
 }
 
 /// Returns a hash of the reads of a transaction.
 fn hash_reads(txn: &TxnRequest) -> u64 {
     let mut hasher = DefaultHasher::new();
-    reads(txn).for_each(|range| range.hash(&mut hasher));
+    reads(txn).hash(&mut hasher);
     hasher.finish()
 }
 
-/// Whether a transaction needs no read index. As in etcd, a transaction without operations is linearizable.
+/// Whether a transaction needs no read index. As in etcd, a transaction without operations or with nested
+/// ones is linearizable.
 pub(super) fn is_stale(txn: &TxnRequest) -> bool {
-    reads(txn).next().is_some() && reads(txn).all(|range| range.serializable)
+    let reads = reads(txn);
+    !reads.is_empty() && !has_nested(txn) && reads.iter().all(|range| range.serializable)
 }
 
 impl TxnHandler {
@@ -142,7 +151,7 @@ impl TxnHandler {
         Ok(Admitted(RangeResponse { header, ..only }, permit))
     }
 
-    /// Runs a transaction that only reads. Streams a large response.
+    /// Runs a transaction that only reads. Streams a large response, unless it has nested transactions.
     pub async fn read_only_txn(
         self: &Arc<Self>,
         request: TxnRequest,
@@ -150,10 +159,10 @@ impl TxnHandler {
     ) -> Result<TxnReply<TxnResponse>, Status> {
         validate::txn(&request, self.max_txn_ops)?;
         self.node.read_point(is_stale(&request), &call).await?;
-        let hash = hash_reads(&request);
+        let (hash, is_nested) = (hash_reads(&request), has_nested(&request));
         reject_first_retry(&call, hash)?;
         let (result, keys) = self.read_keys(request, &call).await?;
-        Ok(if is_large(&result, &keys) {
+        Ok(if !is_nested && is_large(&result, &keys) {
             TxnReply::Streamed(self.stream(result, keys, ResponseType::Txn, hash, call).await?)
         } else {
             TxnReply::Whole(self.txn_response(result, Some(keys), &call).await?)
