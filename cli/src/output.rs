@@ -37,7 +37,7 @@ pub fn print(bytes: &[u8]) -> Result<(), CliError> {
 }
 
 /// Ends a command that prints continuously, if stdout is closed. Its exit code is then 0.
-pub fn check_open() -> Result<(), CliError> {
+pub fn end_if_stdout_closed() -> Result<(), CliError> {
     if IS_CLOSED.load(Ordering::Relaxed) {
         return Err(CliError::io("write to stdout")(io::ErrorKind::BrokenPipe.into()));
     }

@@ -144,7 +144,7 @@ impl Client {
     {
         let options = &self.inner.options;
         let pool = &self.inner.pool;
-        // Attempts start until `deadline`. Only one that has a connection may use the time for the transfer.
+        // Attempts start until `deadline`. An attempt gets the transfer time only after it has connected.
         let mut deadline = options.end_of(options.timeout);
         let transfer_deadline = options.end_of(options.timeout + transfer_time(request_bytes));
         let attempt_time_min = (options.timeout / 10).clamp(Duration::from_millis(1), ATTEMPT_TIME_MIN);

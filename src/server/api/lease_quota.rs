@@ -141,26 +141,27 @@ mod tests {
     #[test]
     fn neither_a_connection_nor_a_host_takes_all_leases() {
         let (quota, mut leases) = (LeaseQuota::new(1600), Vec::new());
-        let counts = ["a:1", "a:2", "a:3", "b:1"].map(|from| grant_all(&quota, &mut leases, from, LONG_TTL));
+        let counts = ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.1:3", "10.0.0.2:1"]
+            .map(|from| grant_all(&quota, &mut leases, from, LONG_TTL));
         assert_eq!(counts, [1400, 100, 8, 67]);
         leases.clear();
-        assert_eq!(grant_all(&quota, &mut leases, "a:4", LONG_TTL), 1400);
+        assert_eq!(grant_all(&quota, &mut leases, "10.0.0.1:4", LONG_TTL), 1400);
     }
 
     #[test]
     fn a_host_that_uses_all_its_reserves_does_not_block_another_host() {
         let (quota, mut leases) = (LeaseQuota::new(1600), Vec::new());
         for port in 1..1000 {
-            grant_all(&quota, &mut leases, &format!("a:{port}"), SESSION_TTL_MAX);
+            grant_all(&quota, &mut leases, &format!("10.0.0.1:{port}"), SESSION_TTL_MAX);
         }
-        assert_eq!(grant_all(&quota, &mut leases, "b:1", LONG_TTL), 25);
+        assert_eq!(grant_all(&quota, &mut leases, "10.0.0.2:1", LONG_TTL), 25);
     }
 
     /// Regression: concurrent grants exceeded the limit if other clients had most of the leases.
     #[test]
     fn grants_in_flight_count() {
         let quota = LeaseQuota::new(1600);
-        let account = Accountant::new("", 0, Duration::ZERO).open("a:1".to_owned(), String::new());
+        let account = Accountant::new("", 0, Duration::ZERO).open("10.0.0.1:1".to_owned(), String::new());
         let pending = Vec::from_iter(std::iter::from_fn(|| {
             quota.admit(&account, None, LONG_TTL, 1500).ok()
         }));
@@ -174,9 +175,9 @@ mod tests {
         for _term in 0..10 {
             let quota = LeaseQuota::new(1600);
             for port in 1..1000 {
-                grant_all(&quota, &mut leases, &format!("a:{port}"), LONG_TTL);
+                grant_all(&quota, &mut leases, &format!("10.0.0.1:{port}"), LONG_TTL);
             }
-            assert_eq!(grant_all(&quota, &mut leases, "a:0", SESSION_TTL_MAX), 8);
+            assert_eq!(grant_all(&quota, &mut leases, "10.0.0.1:0", SESSION_TTL_MAX), 8);
             leases.truncate(leases.len() - 8);
         }
     }

@@ -398,7 +398,7 @@ pub enum Size {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
     /// On the member that has received it, in any state: operators need it to diagnose this member. A new
-    /// member refuses most calls that need root until it has the users: see `auth/mod.rs`.
+    /// member refuses the calls that need root until it has the users: see `auth/mod.rs`.
     Always,
     /// On the member that has received it, unless this member is stopping. A read of keys then waits for
     /// its read index: see `read_point.rs`.

@@ -89,17 +89,17 @@ fn parse(level: &str) -> Result<EnvFilter, String> {
         level = level.replace(&format!("nezha::{module}"), &format!("nezha_server::{module}"));
     }
     // The library takes an unknown word for a target, and logs no other target unless a default level is set.
-    let defaults = Vec::from_iter(
+    let words = Vec::from_iter(
         level
             .split(',')
             .filter(|part| !part.is_empty() && !part.contains('=')),
     );
-    if let Some(word) = defaults.iter().find(|word| word.parse::<LevelFilter>().is_err()) {
+    if let Some(word) = words.iter().find(|word| word.parse::<LevelFilter>().is_err()) {
         return Err(format!(
             "unknown level {word:?}; use error, warn, info, debug, trace, off, or TARGET=LEVEL"
         ));
     }
-    if defaults.is_empty() {
+    if words.is_empty() {
         level += ",warn";
     }
     let filter = EnvFilter::builder().with_regex(false).parse(level);

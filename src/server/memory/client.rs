@@ -113,6 +113,8 @@ pub struct Client {
     pub name: String,
     /// See [`Client::user`].
     pub user_id: AtomicU64,
+    /// Revision of the login of this user; 0 for a certificate.
+    pub login_revision: AtomicU64,
     /// Why the connection must end. Only the accountant sets it.
     pub cut_off: SetOnce<String>,
     /// Has [`UPLOAD_BYTES_MAX`] permits.
@@ -144,6 +146,7 @@ impl Client {
             address,
             name,
             user_id: AtomicU64::new(0),
+            login_revision: AtomicU64::new(0),
             cut_off: SetOnce::new(),
             uploads: Arc::new(Semaphore::new(UPLOAD_BYTES_MAX as usize)),
             proposals: Arc::new(Semaphore::new(PROPOSED_BYTES_MAX as usize)),
@@ -164,7 +167,7 @@ impl Client {
         self.user_id.load(Ordering::Relaxed)
     }
 
-    /// Returns the [`host_of`] its address, as text.
+    /// Returns the address by which limits count this client: see [`host_of`].
     pub fn host(&self) -> String {
         let address = self.address.parse();
         address.map_or_else(|_| String::new(), |address| host_of(address).to_string())

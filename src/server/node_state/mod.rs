@@ -219,7 +219,12 @@ impl NodeState {
 
     /// Whether this node accepts requests and local reads.
     pub fn is_ready(&self) -> bool {
-        self.ready.load(Ordering::Acquire) && !self.stopping.load(Ordering::Acquire)
+        self.was_ready() && !self.stopping.load(Ordering::Acquire)
+    }
+
+    /// Whether this node has caught up since its start. It may be stopping now.
+    pub fn was_ready(&self) -> bool {
+        self.ready.load(Ordering::Acquire)
     }
 
     /// Checks that this node accepts requests. Errors: STOPPING (proposed=false).

@@ -79,7 +79,7 @@ impl AuthorityFilter {
             self.fields = bytes.saturating_sub(self.skipped).saturating_sub(self.padding);
         }
         if kind == HEADERS {
-            // The library drops some frames without decoding them, so the last one may end within a field.
+            // The library drops some frames without decoding them, so a header block may end within a field.
             self.decoder = FieldDecoder::default();
         }
         if self.fields == 0 {

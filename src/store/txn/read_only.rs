@@ -13,7 +13,7 @@ use super::result::{CommandResult, OperationResult, RangeRead, Refusal, TxnResul
 use crate::index::{IndexEntryMeta, IndexError, IndexView, ScanRange};
 use crate::{StoreError, SuperVersion};
 
-/// Runs a transaction that contains only range reads and nested transactions of this kind, at one consistent state.
+/// Runs a transaction that contains only range reads, also in nested transactions, at one consistent state.
 ///
 /// Blocking: reads the index, until `is_canceled` returns true.
 pub fn read(

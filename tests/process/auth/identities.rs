@@ -260,17 +260,23 @@ fn a_zero_byte_does_not_match_the_empty_password() {
 /// Regression test: the holder of an old token could make the member cut off the real user.
 #[test]
 fn an_invalid_token_does_not_count_for_its_user() {
-    scenario(Cluster::new(1), async |cluster, root, _| {
+    scenario(Cluster::new(1), async |cluster, root, alice| {
         let token = root.token_of("alice").await;
+        alice.check_get("a/key", OK).await;
         let connections = async || {
             let listed = root.ok("MaintenanceService/Clients", "{}").await;
             listed.to_string().matches("alice").count()
         };
         root.ok("Auth/UserChangePassword", hashed_user("alice", 4)).await;
-        let before = connections().await;
+        assert_eq!(connections().await, 1);
         let holder = Session::anonymous(&cluster.nodes[0]).with_token(&token);
         holder.check_get("a/key", INVALID_TOKEN).await;
-        assert_eq!(connections().await, before);
+        alice.check_get("a/key", INVALID_TOKEN).await;
+        assert_eq!(
+            connections().await,
+            0,
+            "neither the new connection nor the old one"
+        );
     });
 }
 

@@ -184,7 +184,7 @@ fn each_member_sends_a_range_of_any_size_with_little_memory() {
     });
 }
 
-/// Runs the reads of `txn` in a transaction that counts as a write, so that its response is not streamed.
+/// Runs the reads of `txn` in a transaction with a nested one, so that its response is not streamed.
 async fn not_streamed(client: &mut KvClient<Channel>, mut txn: TxnRequest) -> TxnResponse {
     let nested = txn_of([Operation::RequestTxn(TxnRequest::default())]).success;
     txn.success.extend(nested.clone());

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::context::Context;
 use crate::error::{CliError, Exit};
-use crate::output::{KeyJson, check_open, lease_id, show, show_list};
+use crate::output::{KeyJson, end_if_stdout_closed, lease_id, show, show_list};
 
 /// `kvctl lease ...`
 #[derive(Debug, Subcommand)]
@@ -154,7 +154,7 @@ async fn keep_alive(context: &Context, id: i64, once: bool) -> Result<(), CliErr
         if once {
             return Ok(());
         }
-        check_open()?;
+        end_if_stdout_closed()?;
         context.progress.set(format!(
             "lease {} is no longer renewed, and ends {ttl} s after its last renewal",
             lease.id

@@ -13,7 +13,9 @@ use tokio::process::Command;
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, exit_code_of};
-use crate::output::{KeyJson, ValueJson, check_open, format_value, metadata, print_json, print_line};
+use crate::output::{
+    KeyJson, ValueJson, end_if_stdout_closed, format_value, metadata, print_json, print_line,
+};
 use crate::password::PASSWORD_VARIABLE;
 
 const EXAMPLES: &str = "\
@@ -109,7 +111,7 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<ExitCode, CliErro
         for change in events.into_iter().map(Change::from) {
             let Some(command) = &args.exec else {
                 change.print(context, args.prev_value)?;
-                check_open()?;
+                end_if_stdout_closed()?;
                 continue;
             };
             let status = change.exec(context, command).await?;

@@ -45,6 +45,14 @@ fn certificate_user(state: &AuthState, account: &Account) -> Caller {
     user.map_or(Caller::ANONYMOUS, |user| Caller::without_login(user.id))
 }
 
+/// Returns the last valid caller on a connection.
+fn caller_of(account: &Account) -> Caller {
+    Caller {
+        user_id: account.user(),
+        login_revision: account.login_revision.load(Ordering::Relaxed),
+    }
+}
+
 impl Authorizer {
     pub fn new(node: Arc<NodeState>, options: &AuthOptions, audit_log: Option<AuditLog>) -> Self {
         Self {
@@ -61,16 +69,21 @@ impl Authorizer {
     }
 
     /// Whether this member is new and has not caught up, so that the cluster may have users that it lacks.
-    pub fn lacks_users(&self) -> bool {
-        self.started_empty && !self.node.is_ready() && !self.auth().is_enabled()
+    pub fn are_users_unknown(&self) -> bool {
+        self.started_empty && !self.node.was_ready() && !self.auth().is_enabled()
     }
 
     /// Sets the user of a new connection, so that its first request already uses the memory of this user.
+    /// Removes a user whose login has become invalid.
     pub fn identify_connection(&self, account: &Account, headers: &HeaderMap) {
-        if account.user() != 0 || !self.auth().is_enabled() {
+        if !self.auth().is_enabled() {
             return;
         }
         let state = self.auth().state();
+        if state.user(caller_of(account)).is_ok() {
+            return;
+        }
+        account.user_id.store(0, Ordering::Relaxed);
         let caller = match token_of(headers) {
             Some(token) => self
                 .tokens
@@ -85,7 +98,10 @@ impl Authorizer {
     /// Counts the memory and the connection of `account` for the user of `caller`. A token with a valid
     /// signature may be from before a change of the password, and must not use the share of this user.
     fn set_user(&self, account: &Account, caller: Caller) {
-        if account.user() != caller.user_id && self.auth().state().user(caller).is_ok() {
+        if caller_of(account) != caller && self.auth().state().user(caller).is_ok() {
+            account
+                .login_revision
+                .store(caller.login_revision, Ordering::Relaxed);
             account.user_id.store(caller.user_id, Ordering::Relaxed);
         }
     }
@@ -114,9 +130,10 @@ impl Authorizer {
         })
         .await;
         let mut authorization = self.prepare(request, call);
+        // Before the check, because the users may arrive at any time. Apply checks the calls in the log.
+        let is_undecided =
+            self.are_users_unknown() && authorization.needs_root() && !authorization.is_leader_write;
         let checked = authorization.check();
-        // Apply checks the calls that reach the log.
-        let is_undecided = self.lacks_users() && authorization.needs_root() && !authorization.is_leader_write;
         authorization.start_record(request, call);
         authorization.refusal = checked.err();
         match (checked, caught_up) {

@@ -71,8 +71,7 @@ impl Viewers {
     /// `Status`.
     pub async fn admit(&self, mut call: CallContext, prefix: &str) -> Result<Viewer, Status> {
         let Services { gate, node, .. } = &*self.services;
-        if gate.authorizer.lacks_users() {
-            node.check_not_stopping()?;
+        if gate.authorizer.are_users_unknown() {
             return Err(errors::not_ready(
                 &node.name,
                 "it has not received the data of its cluster yet",

@@ -5,7 +5,7 @@ use super::changes::{Change, Changes, ChangesArgs};
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{check_open, print, print_line, progress_bar};
+use crate::output::{end_if_stdout_closed, print, print_line, progress_bar};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -31,7 +31,7 @@ pub async fn run(context: &Context, args: DiffArgs) -> Result<(), CliError> {
     let bar = progress_bar(context, "diff: {pos} keys compared, {elapsed}", 0);
     let mut is_first = true;
     let show = async |change| {
-        check_open()?;
+        end_if_stdout_closed()?;
         let text = format_change(context, &change, std::mem::take(&mut is_first));
         if context.stdout_is_terminal {
             bar.suspend(|| print(text.as_bytes()))
