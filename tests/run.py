@@ -114,7 +114,7 @@ class Queue:
         command = ["nice", "-n", "0" if task.slots else "10", "bash", "-o", "pipefail", "-c", task.command]
         with tempfile.TemporaryFile("w+", errors="replace") as log:
             # In a session of its own, the kernel could ignore the priority (autogroup).
-            process = subprocess.Popen(command, cwd=task.cwd, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=os.setpgrp)
+            process = subprocess.Popen(command, cwd=task.cwd, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0)
             self.groups.add(process.pid)
             watchdog = threading.Timer(TIMEOUT, kill, [process.pid])
             # A build takes as long as the machine needs.
@@ -242,7 +242,7 @@ def jobs_of(sections, is_complete):
 
 
 def parse():
-    groups = {"sections of the product": PRODUCT, "sections of --systems": SYSTEMS, "only with --all": ONLY_COMPLETE}
+    groups = {"sections of the product": PRODUCT, "sections of --systems": SYSTEMS, "only with --all or --only": ONLY_COMPLETE}
     about = [f"{title}:\n" + "".join(f"  {name:<12}{each.about}\n" for name, each in group.items()) for title, group in groups.items()]
     parser = argparse.ArgumentParser(description=__doc__, epilog="\n".join(about), formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--systems", action="store_true", help="run the tests that need large third-party systems")
@@ -262,6 +262,8 @@ def parse():
 
 
 def main():
+    if sys.version_info < (3, 11):
+        return f"the tests need Python 3.11 or newer, and python3 is {sys.version.split()[0]}"
     options, jobs = parse()
     if options.list:
         return print(*jobs, sep="\n")

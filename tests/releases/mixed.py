@@ -73,11 +73,13 @@ class MixedCluster(clusters.Nezha):
         self.rejoin(leader)
 
     def check(self, clients, step):
-        """Checks all responses so far, and compares the replicas with the kvctl of each version."""
+        """Checks all responses so far, and lets the kvctl of each version write, read and compare the replicas."""
         print(f"check {self.members}", file=clients.stdin, flush=True)
         found = json.loads(clients.stdout.readline())
         assert not found["findings"] and not found["undecided"], f"{step}: {found}"
         for version in (self.release, PROGRAMS):
+            self.kvctl("put", "step", f"{step} {version}", version=version)
+            assert self.kvctl("get", "step", version=version) == f"{step} {version}"
             self.kvctl("check", "replicas", version=version)
         clusters.say(f"{step}: {found['operations']} operations are linearizable, and the replicas are equal")
 
