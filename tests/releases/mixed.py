@@ -101,8 +101,6 @@ def main():
             cluster.check(clients, "this build leads")
             cluster.lead(2, follower=1)
             cluster.check(clients, "the release leads")
-            for node in cluster.nodes:
-                cluster.kvctl("gc", "run", "--wait", nodes=[node])
             cluster.install(release, [0, 1])
             cluster.check(clients, "back on the release")
             cluster.install(PROGRAMS, cluster.nodes)
