@@ -260,23 +260,23 @@ fn a_zero_byte_does_not_match_the_empty_password() {
 /// Regression test: the holder of an old token could make the member cut off the real user.
 #[test]
 fn an_invalid_token_does_not_count_for_its_user() {
-    scenario(Cluster::new(1), async |cluster, root, alice| {
-        let token = root.token_of("alice").await;
-        alice.check_get("a/key", OK).await;
-        let connections = async || {
-            let listed = root.ok("MaintenanceService/Clients", "{}").await;
-            listed.to_string().matches("alice").count()
-        };
+    let cluster = Cluster::new(1).with_options(&["--client-memory-bytes=64MiB"]);
+    scenario(cluster, async |cluster, root, old| {
+        let node = &cluster.nodes[0];
         root.ok("Auth/UserChangePassword", hashed_user("alice", 4)).await;
-        assert_eq!(connections().await, 1);
-        let holder = Session::anonymous(&cluster.nodes[0]).with_token(&token);
-        holder.check_get("a/key", INVALID_TOKEN).await;
-        alice.check_get("a/key", INVALID_TOKEN).await;
-        assert_eq!(
-            connections().await,
-            0,
-            "neither the new connection nor the old one"
-        );
+        let alice = Session::anonymous(node).login("alice").await;
+        let watch = json!({"create_request": {"key": "<a/key>"}});
+        let mut watches = join_all((0..100).map(|_| alice.start("Watch/Watch", &watch))).await;
+        // The member must end some of the connections that fill its memory.
+        let attackers = Vec::from_iter((0..120).map(|_| old.at(node)));
+        let streams = attackers
+            .iter()
+            .flat_map(|each| (0..30).map(|_| each.open("Watch/Watch", "{}")));
+        let _streams =
+            join_all(streams.map(|open| tokio::time::timeout(Duration::from_secs(10), open))).await;
+        wait_logged(node, "client cut off").await;
+        let watch = watches[0].as_mut().unwrap();
+        watch.exchange(json!({"progress_request": {}})).await.unwrap();
     });
 }
 
