@@ -1,6 +1,7 @@
 #!/bin/bash
 # Builds the image, starts three nodes, and waits until each node serves linearizable reads. Then starts
-# the continuous backup, if NEZHA_BACKUP names a target. With --restore, the nodes first restore this backup.
+# the continuous backup, if NEZHA_BACKUP names a target. With --restore, the nodes first restore this backup,
+# and then adopt its target.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -49,5 +50,6 @@ for ((attempt = 1; ; attempt++)); do
     [ "$attempt" -lt 10 ] || fail "some nodes do not serve reads: see 'deploy/compose.sh logs'"
     sleep 1
 done
+if [ "${1:-}" = --restore ]; then deploy/compose.sh run --rm --no-deps backup adopt "$([[ $backup = /* ]] && echo /backup || echo "$backup")"; fi
 if [ -n "$backup" ]; then deploy/compose.sh --profile backup up --detach backup; fi
 deploy/compose.sh run --rm --no-deps kvctl status

@@ -89,6 +89,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".etcdserverpb.AuthUserAddRequest",
             ".etcdserverpb.AuthUserChangePasswordRequest",
             ".nezha.log.v1.Secret",
+            ".nezha.log.v1.TokenKey",
             ".nezha.v1.ImportRequest",
             ".nezha.v1.ImportUser",
         ])

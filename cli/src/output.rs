@@ -1,5 +1,6 @@
 //! Tables and JSON on stdout, and progress bars on stderr.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -55,7 +56,13 @@ pub fn print_json<T: Serialize>(format: Format, value: &T) -> Result<(), CliErro
         Format::Jsonl => serde_json::to_string(value),
         _ => serde_json::to_string_pretty(value),
     };
-    print_line(&text.map_err(|error| CliError::io("write JSON")(error.into()))?)
+    let mut text = text.map_err(|error| CliError::io("write JSON")(error.into()))?;
+    // JSON allows these control characters unescaped, but a terminal may execute them.
+    let is_control = |c: &char| ('\x7f'..='\u{9f}').contains(c);
+    for control in BTreeSet::from_iter(text.chars().filter(is_control)) {
+        text = text.replace(control, &format!("\\u{:04x}", u32::from(control)));
+    }
+    print_line(&text)
 }
 
 /// Writes a list: one document for `json`, one per item for `jsonl`.

@@ -24,6 +24,8 @@ tests:
       - {series: 'nezha_replica_in_minority{instance="n3"}', values: '0x30'}
       - {series: 'nezha_disk_free_bytes{instance="n1"}', values: '200x30'}
       - {series: 'nezha_disk_free_bytes{instance="n2"}', values: '900x30'}
+      - {series: 'nezha_disk_used_ratio{instance="n2"}', values: '0.85x30'}
+      - {series: 'nezha_disk_used_ratio{instance="n3"}', values: '0.86x30'}
       - {series: 'nezha_disk_reserve_bytes{instance="n1"}', values: '100x30'}
       - {series: 'nezha_disk_reserve_bytes{instance="n2"}', values: '100x30'}
       - {series: 'nezha_write_stalls_total{instance="n1",action="rejected"}', values: '0+10x30'}
@@ -83,6 +85,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
             exp_annotations: {summary: "n1 will soon reject writes for lack of disk space"}
+          - exp_labels: {severity: warning, instance: n3}
+            exp_annotations: {summary: "n3 will soon reject writes for lack of disk space"}
       - eval_time: 20m
         alertname: NezhaWritesRejected
         exp_alerts:

@@ -198,6 +198,14 @@ def free_space_of_two_reserves(cluster):
     yield [0]
 
 
+@scenario("NezhaHistoryShortened", 1)
+def no_space_for_the_history(cluster):
+    for _ in range(3):
+        cluster.load(100, 20_000)
+    cluster.restart(f"--disk-reserve-bytes={shutil.disk_usage(cluster.directory).free * 3 // 2}")
+    yield [0]
+
+
 @scenario("NezhaWritesRejected", 1)
 def less_free_space_than_the_reserve(cluster):
     cluster.restart(f"--disk-reserve-bytes={shutil.disk_usage(cluster.directory).free * 3 // 2}")

@@ -152,7 +152,8 @@ def backup_and_restore():
     expect_data()
     # From now on, lost data would stay lost.
     everywhere("sed -i /^restore-from/d /etc/nezha/kvd.toml")
-    admin("systemctl start nezha-backup")
+    admin("kvctl backup adopt /var/backups/nezha; systemctl start nezha-backup")
+    shell("n1", "until journalctl -u nezha-backup | grep -c 'starting a new chain' | grep -qvx 1; do sleep 1; done")
 
 
 def upgrade():

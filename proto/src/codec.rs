@@ -3,6 +3,7 @@
 //!
 //! Unary calls use [`AnyCodec`], so that the code between the network and a handler is compiled once, and not
 //! for each of about 80 methods.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::any::{Any, TypeId};
 use std::marker::PhantomData;
@@ -174,7 +175,8 @@ impl<T: Message, U> Encoder for SizedCodec<T, U> {
 
 /// Returns the size of a protobuf field with `len` bytes of content and a number below 16.
 pub fn field_len(len: usize) -> usize {
-    1 + encoded_len_varint(len as u64) + len
+    len.saturating_add(encoded_len_varint(len as u64))
+        .saturating_add(1)
 }
 
 /// Checks the number of submessages in a request. Errors: INVALID_REQUEST above [`SUBMESSAGES_MAX`].
@@ -188,15 +190,17 @@ pub fn check_submessages(count: usize) -> Result<(), Status> {
 
 /// Counts the submessages in an encoded transaction, up to about [`SUBMESSAGES_MAX`].
 pub fn count_txn_submessages(txn: &[u8]) -> Result<usize, DecodeError> {
-    let (mut count, mut messages) = (0, vec![(txn, OF_TXN)]);
+    let (mut count, mut messages) = (0_usize, vec![(txn, OF_TXN)]);
     while let Some((mut rest, nested)) = messages.pop() {
         while !rest.is_empty() && count <= SUBMESSAGES_MAX {
             let (number, wire_type) = decode_key(&mut rest)?;
             let start = rest;
             skip_field(wire_type, number, &mut rest, DecodeContext::default())?;
-            count += 1;
+            count = count.saturating_add(1);
             if wire_type == WireType::LengthDelimited && nested.contains(&number) {
-                let mut content = &start[..start.len() - rest.len()];
+                let mut content = start
+                    .get(..start.len().saturating_sub(rest.len()))
+                    .unwrap_or_default();
                 decode_varint(&mut content)?;
                 messages.push((content, if nested == OF_TXN { OF_OPERATION } else { OF_TXN }));
             }

@@ -5,7 +5,7 @@ use std::fmt;
 use crate::etcd::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest, AuthenticateResponse,
 };
-use crate::log::Secret;
+use crate::log::{Secret, TokenKey};
 use crate::v1::{ImportRequest, ImportUser};
 
 macro_rules! debug_only {
@@ -25,13 +25,6 @@ debug_only!(AuthenticateResponse: header);
 debug_only!(AuthUserAddRequest: name, options);
 debug_only!(AuthUserChangePasswordRequest: name);
 debug_only!(Secret:);
+debug_only!(TokenKey: is_private, former_members);
 debug_only!(ImportRequest: id, step, revision, key_count, lease_count, enable_auth);
 debug_only!(ImportUser: name, roles);
-
-impl Secret {
-    /// Returns a new key for signing tokens.
-    pub fn random() -> Self {
-        let bytes = rand::random::<[u8; 32]>().to_vec().into();
-        Self { bytes }
-    }
-}

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, ClientError, FailureKind};
 use crate::errors::Reason;
-use crate::v1::{HashRequest, HashResponse};
+use crate::v1::{HashRequest, HashResponse, Member, ResponseHeader};
 
 /// Attempts to hash all members at a common log index.
 const ATTEMPTS_MAX: u32 = 6;
@@ -28,8 +28,46 @@ pub struct Comparer {
     pub hash_client: Client,
     /// Client for other requests.
     pub client: Client,
-    /// Client addresses of the members, in the order of the results.
-    pub endpoints: Vec<String>,
+    /// The members, in the order of the results.
+    pub members: Vec<Addressee>,
+}
+
+/// A member that a tool calls. Its address may be wrong, or belong to several members.
+#[derive(Clone, Debug)]
+pub struct Addressee {
+    /// `None` accepts any cluster.
+    pub cluster_id: Option<u64>,
+    /// Name of the member.
+    pub name: String,
+    /// Its client address.
+    pub endpoint: String,
+}
+
+impl Addressee {
+    /// Returns the `member` of the list that came with `header`.
+    pub fn new(header: &ResponseHeader, member: &Member) -> Self {
+        Self {
+            cluster_id: Some(header.cluster_id),
+            name: member.name.clone(),
+            endpoint: member.client_endpoint.clone(),
+        }
+    }
+
+    /// Checks that a response with `header` and `name` is from this member. Errors: `WrongMember`.
+    pub fn check(&self, header: &ResponseHeader, name: &str) -> Result<(), ClientError> {
+        let found = if self.cluster_id.is_some_and(|id| id != header.cluster_id) {
+            "a member of another cluster"
+        } else if name != self.name {
+            name
+        } else {
+            return Ok(());
+        };
+        Err(ClientError::WrongMember {
+            endpoint: self.endpoint.clone(),
+            expected: self.name.clone(),
+            found: found.to_owned(),
+        })
+    }
 }
 
 /// Result of a comparison.
@@ -71,16 +109,19 @@ impl Comparer {
             wait_ms: INDEX_TIMEOUT.as_millis() as u64,
             ..range.clone()
         };
-        let hash = async |endpoint: &String| {
-            let response = self.hash_client.hash(endpoint, request.clone()).await;
-            response.map(|(_, hash)| hash)
+        let hash = async |member: &Addressee| {
+            let (header, hash) = self.hash_client.hash(&member.endpoint, request.clone()).await?;
+            member.check(&header, &hash.name).map(|()| hash)
         };
-        join_all(self.endpoints.iter().map(hash)).await
+        join_all(self.members.iter().map(hash)).await
     }
 
     /// Returns the highest applied index of all members.
     async fn sample(&self) -> Sample {
-        let requests = self.endpoints.iter().map(|endpoint| self.client.status(endpoint));
+        let requests = self
+            .members
+            .iter()
+            .map(|member| self.client.status(&member.endpoint));
         let statuses = join_all(requests).await;
         let applied = statuses.iter().flatten().map(|(_, status)| status.applied_index);
         Sample {

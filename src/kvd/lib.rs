@@ -11,7 +11,7 @@ mod restore;
 pub use commands::certs::{CertsOptions, write_certificates};
 pub use commands::check_backup::{CheckBackupOptions, check_backup};
 pub use commands::local::{LocalOptions, run_local};
-pub use commands::offline::{DumpFormat, OfflineError, Recovered, check, dump, recover};
+pub use commands::offline::{DumpFormat, OfflineError, RecoverOptions, Recovered, check, dump, recover};
 pub use nezha_server::config::{Config, Options};
 pub use nezha_server::membership::kubernetes::{SecretsOptions, fill_secrets};
 pub use node::exit;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use nezha::{
     CertsOptions, CheckBackupOptions, Config, DumpFormat, LocalOptions, NodeParts, OfflineError, Options,
-    Recovered, SecretsOptions, exit,
+    RecoverOptions, Recovered, SecretsOptions, exit,
 };
 use rustix::fs::Mode;
 
@@ -58,6 +58,7 @@ revision of the store rises and the history is compacted, so that each watching 
 Examples:
   kvd recover /var/lib/nezha
   cp -a backup/n1 restored && kvd recover restored
+  kvd recover /var/lib/nezha --accept-loss
 
 Exit codes: 0 recovered; 12 corrupt data; 13 not the data directory of a member; 14 data directory in use.";
 
@@ -117,9 +118,8 @@ enum KvdCommand {
     Recover {
         #[command(flatten)]
         offline: Offline,
-        /// Keep the revision and the history. Watches of the old cluster may then miss changes
-        #[arg(long)]
-        keep_revision: bool,
+        #[command(flatten)]
+        options: RecoverOptions,
     },
     /// Restore a backup into a temporary directory, and compare it with the state hashes of its cluster
     #[command(
@@ -160,10 +160,7 @@ fn main() {
         Some(KvdCommand::Local(options)) => nezha::run_local(&options),
         Some(KvdCommand::Certs(options)) => exit_code(nezha::write_certificates(&options)),
         Some(KvdCommand::Check(offline)) => check(&offline),
-        Some(KvdCommand::Recover {
-            offline,
-            keep_revision,
-        }) => recover(&offline, keep_revision),
+        Some(KvdCommand::Recover { offline, options }) => recover(&offline, &options),
         Some(KvdCommand::CheckBackup(options)) => nezha::check_backup(&options),
         Some(KvdCommand::Dump(offline)) => dump(&offline),
         Some(KvdCommand::FillSecrets(options)) => exit_code(nezha::fill_secrets(&options)),
@@ -193,8 +190,8 @@ fn check(offline: &Offline) -> i32 {
     if report.is_sound() { 0 } else { exit::DATA_REFUSED }
 }
 
-fn recover(offline: &Offline, keeps_revision: bool) -> i32 {
-    let recovered = match nezha::recover(&offline.dir, keeps_revision) {
+fn recover(offline: &Offline, options: &RecoverOptions) -> i32 {
+    let recovered = match nezha::recover(&offline.dir, options) {
         Ok(recovered) => recovered,
         Err(error) => return refuse(&error),
     };
@@ -209,10 +206,14 @@ fn recover(offline: &Offline, keeps_revision: bool) -> i32 {
         old_cluster_id,
         last_index,
         revision,
+        lost,
         ..
     } = recovered;
+    if let Some(lost) = lost {
+        nezha_api::outln!("Lost: {lost}.");
+    }
     nezha_api::outln!(
-        "{name} is now the only member of the new cluster {cluster_id}, with every write up to log index \
+        "{name} is now the only member of the new cluster {cluster_id}, with the writes up to log index \
          {last_index}.\nIts revision is {revision}.\n\
          Start it with the same options as before. Members of the old cluster {old_cluster_id} cannot join: \
          give each an\n\

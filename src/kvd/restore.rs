@@ -11,7 +11,7 @@ use bytes::Bytes;
 use nezha_api::log::request::Request;
 use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
-use nezha_backup::{BackupError, BackupFile, Catalog, Item, RestorePoint, Target};
+use nezha_backup::{BackupError, BackupFile, Catalog, Item, JUMP_MS, RestorePoint, Target};
 use nezha_store::{StoreError, command, log_position};
 use nezha_vlog::{Entry, Payload};
 use tokio::runtime::Handle;
@@ -140,7 +140,13 @@ impl<'a> BackupReader<'a> {
     /// Checks that the store has the state that the cluster had at the `end` of the file, and starts the next
     /// file.
     fn end_file(&mut self, store: &OfflineStore, end: LogPosition) -> Result<(), RestoreError> {
-        let found = log_position(&store.store.index().state(), end.cluster_id, end.time_ms);
+        // Files of 0.2.0 have no time of the log.
+        let found = LogPosition {
+            time_ms: end.time_ms,
+            log_time_ms: end.log_time_ms,
+            clock_step_ms: end.clock_step_ms,
+            ..log_position(&store.store.index().state(), end.cluster_id, 0)
+        };
         if found != end {
             return Err(self.corrupt(format!("it restores {found:?}, but the cluster had {end:?}")));
         }
@@ -181,6 +187,7 @@ impl<'a> BackupReader<'a> {
             RestorePoint::Revision(revision) => (revision, u64::MAX),
             RestorePoint::Time(time_ms) => (u64::MAX, time_ms),
         };
+        let mut last_clock_ms = 0;
         while let Some(file) = self.files.first() {
             let mut entries = match self.next_item()? {
                 Item::Data { data, .. } => decode_entries(data).map_err(|error| self.corrupt(error))?,
@@ -190,10 +197,26 @@ impl<'a> BackupReader<'a> {
                     continue;
                 }
             };
-            if file.end().time_ms > time_max
-                && let Some(late) = entries.iter().find(|entry| clock_of(entry) > Some(time_max))
-            {
-                last_index = last_index.min(late.log_id.index.saturating_sub(1));
+            if self.files.len() == 1 && time_max != u64::MAX {
+                let new = entries
+                    .iter()
+                    .filter(|entry| entry.log_id.index > store.store.applied_index());
+                for (index, clock_ms) in new.filter_map(|entry| Some((entry.log_id.index, clock_of(entry)?)))
+                {
+                    // A backup of 0.2.0 does not record the jumps within a file.
+                    if std::mem::replace(&mut last_clock_ms, clock_ms) > clock_ms.saturating_add(JUMP_MS) {
+                        let reason = format!(
+                            "the clock has jumped between revisions {} and {}, around this time. Next: \
+                             choose one with --restore-revision",
+                            store.store.index().revision(),
+                            file.end().revision
+                        );
+                        return Err(self.target.invalid(reason).into());
+                    }
+                    if clock_ms > time_max {
+                        last_index = last_index.min(index.saturating_sub(1));
+                    }
+                }
             }
             // The file may overlap the snapshot or the previous file.
             let wanted = store.store.applied_index() + 1..=last_index;

@@ -12,7 +12,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
-use super::log::wait_for_space::{SpaceRetry, retry_until_space};
+use super::log::wait_for_space::{SpaceRetry, fatal, retry_until_space};
 use super::log::write_stages::WriteStages;
 use super::log::writer::to_io;
 use super::snapshot::{Snapshot, SnapshotBuilder, SnapshotData, SnapshotStream};
@@ -23,7 +23,7 @@ use super::types::errors::stop_unsupported;
 use super::types::{LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::metrics::APPLY_SECONDS;
 use nezha_store::index::IndexError;
-use nezha_store::{ApplyContext, ApplyResult, Store};
+use nezha_store::{ApplyContext, ApplyResult, FatalCause, Store};
 
 /// openraft with this state machine.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -250,13 +250,14 @@ async fn apply_with_space(
             }
             Ok(Err(error @ IndexError::Corruption { .. })) => {
                 let (text, marks) = (error.to_string(), store.marks());
+                let _ = store.fatal_cause.set(FatalCause::Corruption);
                 let _ = store
                     .executor()
                     .spawn_blocking(move || marks.record_other(&error.into()))
                     .await;
                 return Err(io::Error::other(text));
             }
-            Ok(outcomes) => return outcomes.map_err(io::Error::other),
+            Ok(outcomes) => return outcomes.map_err(|error| fatal(store, error.into())),
             Err((unapplied, error)) => {
                 wait.pause(error.into()).await?;
                 entries = unapplied;

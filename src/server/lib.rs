@@ -35,7 +35,7 @@ pub use api::etcd::VERSION as ETCD_VERSION;
 pub use gate::methods::{Ports, ROWS};
 pub use http::ui::StatusPage;
 pub use memory::{Accountant, SCAN_THREADS_MAX};
-pub use node_state::NodeState;
+pub use node_state::{NodeState, Phase, StartPhase};
 pub use port::connection::port_service;
 pub use port::limits::{METRICS_PORT, port_limits, raise_open_files_limit};
 pub use port::listener::PortServer;

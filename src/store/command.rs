@@ -17,16 +17,16 @@ use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use nezha_api::etcd::{self, DeleteRangeRequest, RangeRequest};
 use nezha_api::log::operation::Operation;
 use nezha_api::log::request::Request;
-use nezha_api::log::{self, Header, Import, Put, Secret, Txn};
+use nezha_api::log::{self, Header, Import, Put, TokenKey, Txn};
 use nezha_api::v1::ImportRequest;
-use nezha_vlog::{Command, RecordRef};
+use nezha_vlog::{Command, Entry, Payload, RecordRef};
 use prost::Message;
 
 use super::index::IndexError;
 use super::txn::{CommandResult, OperationResult, RangeRead};
 use crate::index::KEY_BYTES_MAX;
 use crate::index::feature_level;
-use crate::system::auth::Caller;
+use crate::system::auth::{Caller, token_key};
 
 /// The request that the compact form of a put stands for.
 static PLAIN_PUT: LazyLock<Request> = LazyLock::new(|| {
@@ -83,7 +83,7 @@ pub fn delete(caller: Caller, key: &Bytes, precondition: Option<u64>) -> Command
 }
 
 /// Returns the command for a step of an import. Its keys and values become value records.
-pub fn import(caller: Caller, mut request: ImportRequest, token_key: Option<Secret>) -> Command {
+pub fn import(caller: Caller, mut request: ImportRequest, token_key: Option<TokenKey>) -> Command {
     let pairs = request.keys.iter_mut();
     let values = Vec::from_iter(pairs.map(|pair| (take(&mut pair.key), take(&mut pair.value))));
     let request = Some(request);
@@ -206,6 +206,28 @@ pub fn decode_request(bytes: &Bytes, log_index: u64) -> Result<(Header, Request)
     Ok((header, request.ok_or_else(unknown)?))
 }
 
+/// Removes a private key of tokens from an entry with values, for a backup. Errors: as [`decode_request`].
+pub fn redact(entry: &mut Entry) -> Result<(), IndexError> {
+    let log_index = entry.log_id.index;
+    if let Payload::Command(command) = &mut entry.payload
+        && needed_level(command.request()) >= feature_level::V0_3
+    {
+        let (header, mut request) = decode_request(&Bytes::copy_from_slice(command.request()), log_index)?;
+        if token_key::redact_request(&mut request) {
+            let values = Vec::from_iter(command.records().map(|record| (record.key, record.value)));
+            *command = encode(caller_of(&header), request, &values).seal(log_index);
+        }
+    }
+    Ok(())
+}
+
+fn caller_of(header: &Header) -> Caller {
+    Caller {
+        user_id: header.user_id,
+        login_revision: header.login_revision,
+    }
+}
+
 /// A request, and the caller whose permissions it needs.
 pub(super) type DecodedCommand = (Caller, Cow<'static, Request>);
 
@@ -223,11 +245,7 @@ pub(super) fn decode(
         return Ok((Caller::ANONYMOUS, Cow::Owned(Request::Txn(delete))));
     }
     let (header, request) = decode_request(request, log_index)?;
-    let caller = Caller {
-        user_id: header.user_id,
-        login_revision: header.login_revision,
-    };
-    Ok((caller, Cow::Owned(request)))
+    Ok((caller_of(&header), Cow::Owned(request)))
 }
 
 #[cfg(test)]

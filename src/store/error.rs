@@ -56,6 +56,15 @@ pub enum StoreError {
     DataDir(#[from] DataDirError),
 }
 
+/// The kind of an error that has stopped Raft.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FatalCause {
+    /// A file is corrupt.
+    Corruption,
+    /// A write has failed for lack of space.
+    NoSpace,
+}
+
 impl StoreError {
     /// Whether a write failed for lack of space, or the disk has less free space than a flush needs.
     pub fn is_no_space(&self) -> bool {

@@ -14,6 +14,7 @@ use crate::error::StoreError;
 use crate::history::HistoryReader;
 use crate::index::{IndexEntry, IndexView, SYSTEM_END, ScanRange};
 use crate::read::super_version::SuperVersion;
+use crate::system::auth::token_key;
 use crate::txn::{Refusal, check_revision};
 
 /// Key range and log index of a hash.
@@ -267,7 +268,7 @@ impl RangeHasher<'_> {
                 return ControlFlow::Break(());
             }
             count += 1;
-            for field in [key, value] {
+            for field in [key, &token_key::redact_row(key, value)] {
                 self.hash.sha.update((field.len() as u64).to_le_bytes());
                 self.hash.sha.update(field);
             }

@@ -26,8 +26,9 @@ mod tests;
 pub mod txn;
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -46,7 +47,7 @@ use crate::system::{Alarms, Backups, ImportState};
 pub use apply::apply_entries;
 pub use apply::{ApplyContext, ApplyResult, Change, Relocation};
 pub use data_dir::disk_budget::{Disk, DiskBudget, PendingWrite, WriteKind};
-pub use error::{StoreError, caused_by_no_space};
+pub use error::{FatalCause, StoreError, caused_by_no_space};
 pub use executor::{BEFORE_EXIT, Executor, JoinError, SimulatedExecutor, Work, exit_process};
 pub use gc::obsolete_files::PinnedBy;
 pub use gc::segment_stats::StoreStats;
@@ -89,6 +90,9 @@ pub struct StoreOptions {
     pub log: nezha_vlog::Options,
     /// Runs blocking work outside of the async workers.
     pub executor: Executor,
+    /// A log segment that has lost its end, with the consent of the operator. The store then opens although
+    /// the index is ahead of the log. The caller has to delete the keys whose values are lost.
+    pub truncated_segment: Option<nezha_vlog::SegmentId>,
 }
 
 impl Default for StoreOptions {
@@ -100,6 +104,7 @@ impl Default for StoreOptions {
             gc_lookup_cost: 20,
             log: nezha_vlog::Options::default(),
             executor: Executor::default(),
+            truncated_segment: None,
         }
     }
 }
@@ -114,6 +119,8 @@ pub struct Store {
     /// Copy of the alarms of the live index, so that async workers can check them for each write.
     alarms: ArcSwap<Alarms>,
     backups: ArcSwap<Backups>,
+    /// When apply has last recorded the progress of a continuous backup.
+    backup_progress_at: Mutex<Option<Instant>>,
     import_state: ArcSwap<ImportState>,
     auth: Auth,
     remote_records: RemoteRecords,
@@ -134,6 +141,8 @@ pub struct Store {
     /// Size of the disk and its free space above the reserve for gc, in bytes; 0 before the first
     /// measurement. They limit the history.
     pub measured_disk: Mutex<(u64, u64)>,
+    /// Why Raft has stopped. openraft keeps only the text of an error.
+    pub fatal_cause: OnceLock<FatalCause>,
     abandoned_stores: AbandonedStores,
     next_store: AtomicU64,
 }
@@ -159,9 +168,11 @@ impl Store {
         };
         let remote_records = RemoteRecords::default();
         let super_version = open_super_version(&data, engine.as_ref(), number, &log, &remote_records)?;
-        check_consistency(&super_version).map_err(|inconsistency| StoreError::Inconsistent {
-            dir: data.path().to_path_buf(),
-            inconsistency,
+        check_consistency(&super_version, options.truncated_segment).map_err(|inconsistency| {
+            StoreError::Inconsistent {
+                dir: data.path().to_path_buf(),
+                inconsistency,
+            }
         })?;
         if let Some(applied) = super_version.index.state().applied
             && log.last_log_id().is_none_or(|last| last.index < applied.index)
@@ -200,6 +211,8 @@ impl Store {
             snapshot_pins: SnapshotPins::default(),
             disk_budget: Arc::default(),
             measured_disk: Mutex::default(),
+            fatal_cause: OnceLock::new(),
+            backup_progress_at: Mutex::default(),
             abandoned_stores: AbandonedStores::default(),
             next_store: AtomicU64::new(number + 1),
         };
@@ -229,6 +242,13 @@ impl Store {
     /// Returns the progress of backups. Never blocks.
     pub fn backups(&self) -> Arc<Backups> {
         self.backups.load_full()
+    }
+
+    /// Returns the log index that each running continuous backup has reached.
+    pub fn backup_log_indices(&self) -> Vec<u64> {
+        let progress_age = self.backup_progress_at.lock().map(|at| at.elapsed());
+        self.backups()
+            .log_indices(self.executor().clock_ms(), progress_age)
     }
 
     /// Returns the users and roles.
@@ -309,11 +329,14 @@ impl Store {
     /// Returns the length of all log, value and index files in bytes. Blocking: one call of the file system
     /// per index file.
     pub fn disk_bytes(&self) -> Result<u64, StoreError> {
-        let super_version = self.super_version();
         let log: u64 = self.log.segments().iter().map(|segment| segment.bytes).sum();
-        let fs = self.data.fs();
-        let dir = self.data.index_dir(super_version.number);
-        let mut bytes = log + super_version.values.bytes();
+        Ok(log + self.super_version().values.bytes() + self.index_bytes()?)
+    }
+
+    /// Returns the length of the files of the index. Blocking.
+    pub fn index_bytes(&self) -> Result<u64, StoreError> {
+        let (fs, dir) = (self.data.fs(), self.data.index_dir(self.super_version().number));
+        let mut bytes = 0;
         for name in fs.list(&dir).map_err(io_error("list", &dir))? {
             // Compaction may have just deleted the file.
             bytes += fs.len(&dir.join(name)).unwrap_or(0);
@@ -407,7 +430,10 @@ fn first_free_value_segment(super_version: &SuperVersion) -> u64 {
     recorded.max(last.map_or(0, |last| last + 1))
 }
 
-fn check_consistency(super_version: &SuperVersion) -> Result<(), Inconsistency> {
+fn check_consistency(
+    super_version: &SuperVersion,
+    truncated: Option<nezha_vlog::SegmentId>,
+) -> Result<(), Inconsistency> {
     let state = super_version.index.state();
     let at_applied = state.applied.and_then(|applied| {
         let range = applied.index..applied.index.saturating_add(1);
@@ -424,10 +450,13 @@ fn check_consistency(super_version: &SuperVersion) -> Result<(), Inconsistency> 
         at_applied,
         has_vote: log.vote().is_some(),
     };
-    index::consistency::check_order(&state, &facts)?;
-    index::consistency::check_segments(super_version.index.live_bytes(), |segment| {
-        super_version.segment_bytes(segment)
-    })
+    match index::consistency::check_order(&state, &facts) {
+        Err(Inconsistency::IndexAhead { .. }) if truncated.is_some() => {}
+        other => other?,
+    }
+    let mut live_bytes = super_version.index.live_bytes();
+    live_bytes.retain(|segment, _| Some(*segment) != truncated);
+    index::consistency::check_segments(live_bytes, |segment| super_version.segment_bytes(segment))
 }
 
 fn open_super_version(

@@ -19,7 +19,7 @@ mod planted_bugs;
 mod api {
     mod alarms;
     mod calls;
-    mod clocks;
+    pub(crate) mod clocks;
     mod etcd;
     pub(crate) mod followers;
     mod forwarding;
@@ -102,6 +102,7 @@ mod operations {
     mod cli;
     mod clients;
     mod etcd_mixin;
+    mod etcd_name;
     mod exit;
     mod local;
     pub(crate) mod monitoring;

@@ -25,7 +25,7 @@ OTHERS = "127.53.0.1"
 FILES = ["IDENTITY", "PEERS", "CURRENT", "log/*.log", "store-*/MARKS", "store-*/values/*", "store-*/index/*.sst"]
 # A transaction that fills a segment of the log, and stores almost nothing.
 FILLER = {"success": [{"request_put": {"key": "filler"}}], "failure": [{"request_put": {"key": "filler", "value": "f" * (1 << 20)}}]}
-# No cluster writes this request until a release has a second feature level.
+# Only the upgrade of a cluster writes this request; mixed.py tests it.
 UNUSED_REQUESTS = {"RaiseFeatureLevel"}
 
 

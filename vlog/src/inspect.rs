@@ -120,7 +120,7 @@ impl InspectReport {
 /// Blocking: reads every file completely.
 pub fn walk(fs: &dyn Fs, dir: &Path, visit: &mut dyn FnMut(Item)) -> Result<InspectReport, Error> {
     let ids = recover::list_segments(fs, dir)?;
-    let recovery = match recover::dry_run(fs, dir) {
+    let recovery = match recover::dry_run(fs, dir, u64::MAX) {
         Err(e) if !e.is_corruption() => return Err(e),
         Err(e @ (Error::UnexpectedFile { .. } | Error::UnknownVersion { .. })) => return Err(e),
         other => other.transpose(),

@@ -28,6 +28,7 @@ impl Fs for Sink {
     fn space(&self, _: &Path) -> io::Result<DiskSpace> {
         Ok(DiskSpace {
             total: u64::MAX,
+            used: 0,
             free: u64::MAX,
         })
     }

@@ -17,6 +17,7 @@ pub mod net;
 pub mod process;
 pub mod tls;
 pub mod trace;
+pub mod wall_clock;
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -32,6 +33,7 @@ pub use net::Network;
 pub use net::rules::Side;
 use process::Process;
 use trace::Tracer;
+use wall_clock::WallClock;
 
 /// Port that members serve clients on.
 pub const CLIENT_PORT: u16 = 7379;
@@ -298,9 +300,14 @@ impl Cluster {
         } else {
             self.log_file(&member.name)
         };
-        let process = self.network.inside_member(i, || {
-            Process::start(Path::new(&line[0]), &line[1..], &self.spec.env, &log)
-        })??;
+        let env = [
+            &self.spec.env[..],
+            &[WallClock::new(&self.spec.dir, i + 1).variable()],
+        ]
+        .concat();
+        let process = self
+            .network
+            .inside_member(i, || Process::start(Path::new(&line[0]), &line[1..], &env, &log))??;
         let member = self.member_mut(i)?;
         if let Some(throttle) = &member.throttle {
             throttle.add(process.pid())?;

@@ -30,6 +30,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
+use crate::cluster::wall_clock::WallClock;
 use crate::cluster::{Cluster, Spec, tls};
 use crate::nemesis::{ApiClient, ExternalCluster, LocalCluster, Schedule};
 use crate::report::{self, LogFile, RunOutcome};
@@ -131,26 +132,26 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
     if options.tls {
         tls::enable(&dir.join("tls"))?;
     }
+    let mut env = options.env().map_err(anyhow::Error::msg)?;
+    // A backup delays purges and gc, which the recipes of planted bugs rely on.
+    let has_bug = env.iter().any(|(name, _)| name == "NEZHA_PLANTED_BUG");
+    if !has_bug {
+        env.push(WallClock::library(dir)?);
+    }
     let mut cluster = Cluster::new(Spec {
         nodes: options.nodes,
         kvd: kvd(options.kvd.as_ref()),
         dir: dir.join("cluster"),
         options: options.member_options(context.seed),
-        env: options.env().map_err(anyhow::Error::msg)?,
+        env,
         disk_mib: options.disk_mib,
     })?;
     cluster.start_all()?;
     cluster
         .wait_serving(START_TIMEOUT)
         .context("cannot start the cluster")?;
-    // A backup delays purges and gc, which the recipes of planted bugs rely on.
-    let has_bug = cluster
-        .spec()
-        .env
-        .iter()
-        .any(|(name, _)| name == "NEZHA_PLANTED_BUG");
     let backup = (!has_bug)
-        .then(|| Backup::start(&cluster, &dir.join("backup")))
+        .then(|| Backup::start(&cluster, &dir.join("backup"), context.seed))
         .transpose()?;
     // A new thread, because it enters the network namespace of the clients, which its child threads inherit.
     std::thread::scope(|scope| {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use nezha_api::replicas::{Comparer, HashComparison, HashResult, compare_hashes};
+use nezha_api::replicas::{Addressee, Comparer, HashComparison, HashResult, compare_hashes};
 use nezha_api::v1::HashRequest;
 use nezha_api::{Client, ClientOptions};
 use tokio::runtime::Handle;
@@ -43,7 +43,11 @@ pub fn compare(runtime: &Handle, members: &[(String, String)]) -> Result<Replica
     let comparer = Comparer {
         hash_client: client.clone(),
         client,
-        endpoints,
+        members: Vec::from_iter(members.iter().cloned().map(|(name, endpoint)| Addressee {
+            cluster_id: None,
+            name,
+            endpoint,
+        })),
     };
     let request = HashRequest {
         system_start: Some(Default::default()),

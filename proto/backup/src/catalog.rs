@@ -1,12 +1,15 @@
-//! Finds the states that the files of a target can restore, and the files that are no longer needed.
+//! Lists the files of a target, and finds those that restore a state.
 
 use std::collections::HashMap;
 
 use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
+use object_store::ObjectMeta;
 
 use crate::error::BackupError;
-use crate::file::{BackupFile, BadFile, EXTENSION, FIRST_NAME, Header};
+use crate::file::{BackupFile, BadFile, EXTENSION, Header};
+use crate::owner::Owners;
+use crate::span::{Span, spans_of};
 use crate::target::Target;
 
 /// The state to restore.
@@ -20,142 +23,143 @@ pub enum RestorePoint {
     Time(u64),
 }
 
-/// Consecutive states that can be restored: a snapshot, and the files of its chain that follow without a gap.
-#[derive(Debug)]
-pub struct Span<'c> {
-    /// At least one, oldest first.
-    pub snapshots: Vec<&'c BackupFile>,
-    /// The log after the first snapshot.
-    logs: Vec<&'c BackupFile>,
-    /// Whether the chain has later log files, but not the next one.
-    pub is_broken: bool,
-}
-
-impl<'c> Span<'c> {
-    /// Returns the oldest state.
-    pub fn start(&self) -> &'c LogPosition {
-        self.snapshots[0].end()
-    }
-
-    /// Returns the file with the newest state.
-    pub fn last(&self) -> &'c BackupFile {
-        self.logs.last().unwrap_or(&self.snapshots[0])
-    }
-
-    /// Returns the length of all files.
-    pub fn bytes(&self) -> u64 {
-        self.snapshots
-            .iter()
-            .chain(&self.logs)
-            .map(|file| file.bytes)
-            .sum()
-    }
-
-    /// Returns `snapshot` and the following log files, up to the first file whose end `is_enough`.
-    pub fn files_from(
-        &self,
-        snapshot: &BackupFile,
-        is_enough: impl Fn(&LogPosition) -> bool,
-    ) -> Vec<BackupFile> {
-        let mut files = vec![snapshot.clone()];
-        let covered = self
-            .logs
-            .partition_point(|log| log.end().index <= snapshot.end().index);
-        for log in &self.logs[covered..] {
-            if files.last().is_some_and(|last| is_enough(last.end())) {
-                break;
-            }
-            files.push((*log).clone());
-        }
-        files
-    }
-}
-
 /// The files of a target. Memory: about 400 bytes for each file.
 #[derive(Debug)]
 pub struct Catalog {
-    target: Target,
+    pub(crate) target: Target,
+    pub(crate) owners: Owners,
+    /// The complete header of the last log file of each chain, or else of its last snapshot.
+    pub(crate) chain_ends: HashMap<String, Header>,
     /// By chain, and then by the log index at which they start. A snapshot precedes the log after it.
-    files: Vec<BackupFile>,
+    pub(crate) files: Vec<BackupFile>,
     bad_files: Vec<BadFile>,
 }
 
 impl Catalog {
-    pub(crate) fn new(target: &Target, mut files: Vec<BackupFile>) -> Catalog {
-        fn order(file: &BackupFile) -> (&str, u64, bool) {
-            let end = file.end().index;
-            (
-                &file.header.chain,
-                file.header.after.unwrap_or(end),
-                !file.is_snapshot(),
-            )
-        }
-        files.sort_by(|a, b| order(a).cmp(&order(b)));
-        let target = target.clone();
-        Catalog {
-            target,
-            files,
+    pub(crate) fn new(target: &Target, files: Vec<BackupFile>) -> Catalog {
+        let mut catalog = Catalog {
+            target: target.clone(),
+            owners: Owners::default(),
+            chain_ends: HashMap::new(),
+            files: Vec::new(),
             bad_files: Vec::new(),
-        }
+        };
+        catalog.add(files);
+        catalog
     }
 
     /// Lists the chains of a folder, without single backups.
     pub async fn of_chains(target: &Target) -> Result<Catalog, BackupError> {
-        let mut files = Vec::new();
-        for chain in target.list_chains().await? {
-            let mut listed = Catalog::new(target, target.list_chain(&chain, FIRST_NAME).await?).files;
-            if spans_of(&listed).iter().any(|span| span.is_broken) {
+        Ok(Catalog::list(target).await?.0)
+    }
+
+    /// Also returns the other files of the folder.
+    async fn list(target: &Target) -> Result<(Catalog, Vec<ObjectMeta>), BackupError> {
+        let (chains, others) = target.list_root().await?;
+        let mut catalog = Catalog::new(target, Vec::new());
+        catalog.owners = target.owners(&chains, &others).await?;
+        for chain in chains {
+            let mut listed = Catalog::new(target, target.list_chain(&chain).await?).files;
+            if spans_of(&listed, &[]).iter().any(|span| span.is_broken) {
                 // The listing of a folder is not atomic: it may have a new file without its predecessor.
                 let end = listed.iter().map(|file| file.end().index).max();
-                listed = target.list_chain(&chain, FIRST_NAME).await?;
+                listed = target.list_chain(&chain).await?;
                 listed.retain(|file| Some(file.end().index) <= end);
             }
-            files.append(&mut listed);
+            if let Some(last) = listed
+                .iter()
+                .max_by_key(|file| (!file.is_snapshot(), file.end().index))
+                && let Some(header) = target.read_intact_header(last).await?
+            {
+                catalog.chain_ends.insert(chain, header);
+            }
+            catalog.add(listed);
         }
-        Ok(Catalog::new(target, files))
+        Ok((catalog, others))
+    }
+
+    fn add(&mut self, mut files: Vec<BackupFile>) {
+        fn order(file: &BackupFile) -> (&str, u64, bool) {
+            let start = file.header.after.unwrap_or(file.end().index);
+            (&file.header.chain, start, !file.is_snapshot())
+        }
+        self.files.append(&mut files);
+        self.files.sort_by(|a, b| order(a).cmp(&order(b)));
     }
 
     /// Lists a target, and reads the header of each single backup.
     ///
     /// Errors: if it has no snapshot, the `Corruption` of such a header, or else `Invalid`.
     pub async fn read(target: &Target) -> Result<Catalog, BackupError> {
-        let (mut files, singles) = match target.as_file().await? {
-            Some(file) => (Vec::new(), vec![file]),
-            None => {
-                let mut singles = target
-                    .store
-                    .list_with_delimiter(Some(&target.root))
-                    .await?
-                    .objects;
-                singles.retain(|meta| meta.location.as_ref().ends_with(EXTENSION));
-                (Catalog::of_chains(target).await?.files, singles)
-            }
+        let file = target.as_file().await?;
+        let is_folder = file.is_none();
+        let (mut catalog, mut singles) = match file {
+            Some(file) => (Catalog::new(target, Vec::new()), vec![file]),
+            None => Catalog::list(target).await?,
         };
-        let mut bad_files = Vec::new();
+        singles.retain(|meta| !is_folder || meta.location.as_ref().ends_with(EXTENSION));
+        let mut files = Vec::new();
         for meta in singles {
             match target
                 .read_header(&BackupFile::new(meta.clone(), Header::default()))
                 .await
             {
-                Err(BackupError::Corruption { file, offset, reason }) => bad_files.push(BadFile {
+                Err(BackupError::Corruption { file, offset, reason }) => catalog.bad_files.push(BadFile {
                     meta,
                     file,
                     offset,
                     reason,
                 }),
+                Err(BackupError::EtcdSnapshot(_)) if is_folder => {}
                 header => files.push(BackupFile::new(meta, header?)),
             }
         }
-        if !files.iter().any(BackupFile::is_snapshot) {
+        catalog.add(files);
+        if !catalog.files.iter().any(BackupFile::is_snapshot) {
             let reason = "no backup found. Next: check the path, or wait for the first snapshot";
-            return Err(bad_files
-                .first()
-                .map_or(target.invalid(reason), |bad| bad.error("")));
+            let bad = catalog.bad_files.first();
+            return Err(bad.map_or(target.invalid(reason), |bad| bad.error("")));
         }
-        Ok(Catalog {
-            bad_files,
-            ..Catalog::new(target, files)
-        })
+        Ok(catalog)
+    }
+
+    /// Checks that the cluster `cluster_id` may write to the target. Errors: `OtherCluster`.
+    pub fn check_owner(&self, cluster_id: u64) -> Result<(), BackupError> {
+        self.target.check_among(&self.owners, cluster_id)
+    }
+
+    /// Returns the header of the last log file of the newest chain.
+    pub fn last_log_header(&self) -> Option<&Header> {
+        let logs = self.chain_ends.values().filter(|header| header.after.is_some());
+        logs.max_by_key(|header| self.order(header))
+    }
+
+    /// Returns the highest [`Header::running_ms`] at the end of a chain.
+    pub fn running_ms(&self) -> u64 {
+        let times = self.chain_ends.values().filter_map(|header| header.running_ms);
+        times.max().unwrap_or(0)
+    }
+
+    /// Returns a key that is higher for a newer state: by its cluster, and then by its log index. The order in
+    /// which the chains were written precedes the index, because a cluster that was started from older copies
+    /// of its disks repeats indices.
+    pub fn order(&self, header: &Header) -> impl Ord + use<> {
+        let end = &header.end;
+        let precedes =
+            |other: &&Header| other.end.cluster_id == end.cluster_id && other.end.index <= end.index;
+        let earlier = || {
+            self.chain_ends
+                .values()
+                .filter(precedes)
+                .filter_map(|other| other.running_ms)
+                .max()
+        };
+        let own = self
+            .chain_ends
+            .get(&header.chain)
+            .and_then(|last| last.running_ms);
+        let rank = self.owners.rank(end.cluster_id);
+        (rank, own.or_else(earlier), end.revision, end.index)
     }
 
     /// Returns an error for each single backup that the catalog omits because its header is invalid.
@@ -174,14 +178,18 @@ impl Catalog {
         &self.files
     }
 
-    fn chains(&self) -> impl Iterator<Item = &[BackupFile]> {
+    pub(crate) fn chains(&self) -> impl Iterator<Item = &[BackupFile]> {
         self.files.chunk_by(|a, b| a.header.chain == b.header.chain)
     }
 
-    /// Returns the spans, by the time of their end.
+    /// Returns the spans, in the [`Catalog::order`] of their ends.
     pub fn spans(&self) -> Vec<Span<'_>> {
-        let mut spans: Vec<Span<'_>> = self.chains().flat_map(spans_of).collect();
-        spans.sort_by_key(|span| span.last().end().time_ms);
+        let jumps = |chain: &str| self.chain_ends.get(chain).map_or(&[][..], |last| &last.jumps);
+        let spans = self
+            .chains()
+            .flat_map(|files| spans_of(files, jumps(&files[0].header.chain)));
+        let mut spans = Vec::from_iter(spans);
+        spans.sort_by_cached_key(|span| self.order(&span.last().header));
         spans
     }
 
@@ -190,19 +198,16 @@ impl Catalog {
         let unusable = self
             .chains()
             .filter(|files| !files.iter().any(BackupFile::is_snapshot));
-        let restorable_ms = self.spans().last()?.last().end().time_ms;
-        unusable
-            .last()?
-            .last()
-            .filter(|file| file.end().time_ms > restorable_ms)
+        let restorable = self.order(&self.spans().last()?.last().header);
+        let newest = unusable
+            .filter_map(<[_]>::last)
+            .max_by_key(|file| self.order(&file.header));
+        newest.filter(|file| self.order(&file.header) > restorable)
     }
 
     fn missing_after(&self, span: &Span<'_>, what: &'static str) -> BackupError {
-        let (file, time) = (
-            self.target.name_of(span.last()),
-            format_time(span.last().end().time_ms),
-        );
-        BackupError::MissingFiles { file, time, what }
+        let (file, revision) = (self.target.name_of(span.last()), span.last().end().revision);
+        BackupError::MissingFiles { file, revision, what }
     }
 
     fn missing_log(&self, span: &Span<'_>) -> Option<BackupError> {
@@ -225,98 +230,101 @@ impl Catalog {
         logs.chain(self.missing_snapshot()).collect()
     }
 
-    /// Returns the snapshot and the log files that a restore of `point` needs, from the newest span that has
-    /// it.
+    /// Returns the snapshot and the log files that a restore of `point` needs.
     ///
-    /// Errors: `Invalid` if no span has the point; `MissingFiles` or `Corruption` if that is the cause.
+    /// Errors: `Invalid` if no state or several states match the point; `MissingFiles` or `Corruption` if
+    /// that is the cause.
     pub fn plan(&self, point: RestorePoint) -> Result<Vec<BackupFile>, BackupError> {
-        let compare = |position: &LogPosition| match point {
-            RestorePoint::End => std::cmp::Ordering::Less,
-            RestorePoint::Revision(revision) => position.revision.cmp(&revision),
-            RestorePoint::Time(time_ms) => position.time_ms.cmp(&time_ms),
+        let spans = self.spans();
+        match point {
+            RestorePoint::End => self.plan_end(&spans),
+            RestorePoint::Revision(revision) => self.plan_revision(&spans, revision),
+            RestorePoint::Time(time_ms) => self.plan_time(&spans, time_ms),
+        }
+    }
+
+    fn plan_end(&self, spans: &[Span<'_>]) -> Result<Vec<BackupFile>, BackupError> {
+        let span = spans.last().ok_or_else(|| self.lacks(None))?;
+        let end = span.last().end();
+        let problem = self.missing_log(span).or(self.missing_snapshot());
+        problem.or(self.bad_file_after(end)).map_or(Ok(()), Err)?;
+        // Without an operator's choice, clock and revisions must agree on the newest cluster.
+        let may_be_newer = |other: &&LogPosition| {
+            other.cluster_id != end.cluster_id
+                && (other.revision > end.revision || other.time_ms > end.time_ms)
         };
+        let other = spans.iter().map(|span| span.last().end()).rfind(may_be_newer);
+        if let Some(other) = other.filter(|_| !self.owners.is_adopted) {
+            return Err(self.target.invalid(format!(
+                "it has revision {} of cluster {:016x} and revision {} of cluster {:016x}, and either may be \
+                 the newest state. Next: choose one with --restore-revision, or name its file",
+                end.revision, end.cluster_id, other.revision, other.cluster_id
+            )));
+        }
+        Ok(span.files_from(span.snapshots[span.snapshots.len() - 1], |_| false))
+    }
+
+    fn plan_revision(&self, spans: &[Span<'_>], revision: u64) -> Result<Vec<BackupFile>, BackupError> {
         let mut earlier = None;
-        for span in self.spans().into_iter().rev() {
-            let Some(snapshot) = span.snapshots.iter().rfind(|file| compare(file.end()).is_le()) else {
-                continue;
-            };
-            let files = span.files_from(snapshot, |end| compare(end).is_ge());
-            if point == RestorePoint::End {
-                return self
-                    .missing_log(&span)
-                    .or(self.missing_snapshot())
-                    .or(self.bad_file_after(span.last().end()))
-                    .map_or(Ok(files), Err);
+        for span in spans.iter().rev() {
+            if let Some(snapshot) = span
+                .snapshots
+                .iter()
+                .rfind(|file| file.end().revision <= revision)
+            {
+                if span.last().end().revision >= revision {
+                    return Ok(span.files_from(snapshot, |end| end.revision >= revision));
+                }
+                earlier.get_or_insert((span, span.last().end()));
             }
-            if files.last().is_some_and(|last| compare(last.end()).is_ge()) {
-                return Ok(files);
+        }
+        Err(self.lacks(earlier))
+    }
+
+    /// Uses the only stretch whose times pass through `time_ms`.
+    fn plan_time(&self, spans: &[Span<'_>], time_ms: u64) -> Result<Vec<BackupFile>, BackupError> {
+        let (mut found, mut earlier) = (Vec::new(), Vec::new());
+        for span in spans {
+            for stretch in span.stretches() {
+                let (start, end) = (stretch[0].end(), stretch[stretch.len() - 1].end());
+                found.extend(span.files_at(&stretch, time_ms).map(|files| (start, end, files)));
+                earlier.extend((end.time_ms < time_ms).then_some((span, end)));
             }
-            earlier.get_or_insert(span);
         }
-        let mut nearest = "all its states are newer".to_owned();
-        if let Some(span) = earlier {
-            self.missing_log(&span).map_or(Ok(()), Err)?;
-            let (revision, time) = (span.last().end().revision, format_time(span.last().end().time_ms));
-            nearest = format!("the newest state before it is revision {revision} at {time}");
+        let Some((start, end, files)) = found.last() else {
+            return Err(self.lacks(earlier.into_iter().max_by_key(|(_, end)| end.time_ms)));
+        };
+        // A single backup may lie within a chain.
+        let overlaps = |(first, last, _): &(&LogPosition, &LogPosition, _)| {
+            first.cluster_id == start.cluster_id && first.index <= end.index && start.index <= last.index
+        };
+        if found.iter().all(overlaps) {
+            return Ok(files.clone());
         }
+        let revisions = found
+            .iter()
+            .filter_map(|(.., files)| Some(files.last()?.end().revision.to_string()));
         Err(self.target.invalid(format!(
-            "the backup lacks the requested state; {nearest}. Next: choose one from `kvctl backup list`"
+            "the clock has jumped, and has passed this time shortly before each of the revisions {}. Next: \
+             choose one with --restore-revision; `kvctl backup list` shows the jumps",
+            Vec::from_iter(revisions).join(" and ")
         )))
     }
 
-    /// Returns the files that no state from `since_ms` on needs, snapshots first: an interrupted deletion
-    /// then breaks no span. `chain` is the one that is being written.
-    pub fn obsolete_files(&self, since_ms: u64, chain: &str) -> Vec<&BackupFile> {
-        // A new cluster may be empty by mistake, so the last state of each cluster stays.
-        let last_files = self.spans().into_iter().map(|span| &span.last().header);
-        let newest: HashMap<_, _> = last_files
-            .map(|last| (last.end.cluster_id, &*last.chain))
-            .collect();
-        let mut obsolete = Vec::new();
-        for files in self.chains() {
-            let name = files[0].header.chain.as_str();
-            let is_old = |file: &BackupFile| file.end().time_ms < since_ms;
-            let is_newest = newest.get(&files[0].end().cluster_id) == Some(&name);
-            if name != chain && !is_newest && files.iter().all(is_old) {
-                obsolete.extend(files);
-            } else if let Some(kept) = files.iter().rfind(|file| file.is_snapshot() && is_old(file)) {
-                // A restarted backup continues at the last log file, which may precede the snapshot.
-                let last_log = files.iter().rfind(|file| !file.is_snapshot()).unwrap_or(kept);
-                let first_index = kept.end().index.min(last_log.end().index);
-                obsolete.extend(files.iter().filter(|file| file.end().index < first_index));
+    /// Returns the error for a missing state. `earlier` is the newest state before it, with its span.
+    fn lacks(&self, earlier: Option<(&Span<'_>, &LogPosition)>) -> BackupError {
+        let mut nearest = "all its states are newer".to_owned();
+        if let Some((span, end)) = earlier {
+            let (revision, time) = (end.revision, format_time(end.time_ms));
+            nearest = format!("the newest state before it is revision {revision} at {time}");
+            if end.index < span.last().end().index {
+                nearest += ", and then the clock has jumped";
+            } else if let Some(error) = self.missing_log(span) {
+                return error;
             }
         }
-        obsolete.sort_by_key(|file| !file.is_snapshot());
-        obsolete
+        self.target.invalid(format!(
+            "the backup lacks the requested state; {nearest}. Next: choose one from `kvctl backup list`"
+        ))
     }
-}
-
-/// Returns the spans of one chain.
-fn spans_of(files: &[BackupFile]) -> Vec<Span<'_>> {
-    let mut spans: Vec<Span<'_>> = Vec::new();
-    // The log file with the highest end so far. A snapshot may lie within it.
-    let mut last_log: Option<&BackupFile> = None;
-    for file in files {
-        let index = file.end().index;
-        let reached = spans.last().map(|span| span.last().end().index);
-        match (file.header.after, spans.last_mut()) {
-            (None, Some(span)) if Some(index) <= reached => span.snapshots.push(file),
-            (None, _) => spans.push(Span {
-                snapshots: vec![file],
-                logs: Vec::from_iter(last_log.filter(|log| log.end().index > index)),
-                is_broken: false,
-            }),
-            (after, _) if after > reached && !planted!("backup-gap-hidden") => {}
-            (_, Some(span)) if Some(index) > reached => span.logs.push(file),
-            _ => {}
-        }
-        if !file.is_snapshot() && last_log.is_none_or(|log| log.end().index < index) {
-            last_log = Some(file);
-        }
-    }
-    let last_after = files.iter().filter_map(|file| file.header.after).max();
-    for span in &mut spans {
-        span.is_broken = last_after > Some(span.last().end().index);
-    }
-    spans
 }

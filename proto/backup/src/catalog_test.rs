@@ -1,38 +1,50 @@
 use nezha_api::v1::LogPosition;
 
 use crate::RestorePoint::{End, Revision, Time};
-use crate::{BackupFile, Catalog, Header, RestorePoint, Target, chain_name};
+use crate::{BackupFile, Catalog, Header, RestorePoint, Target, TargetLock, chain_name};
 
-/// Parses files such as `a5`, a snapshot of chain a, and `a5-9`, a log file. Index, revision and time are
-/// equal. Chain z belongs to another cluster.
+/// Parses files such as `a5`, a snapshot of chain a, and `a5-9`, a log file. Index, revision, running time and
+/// time in seconds are equal, unless another time follows, as in `a5-9@20`. The suffix `!` marks a jump.
+/// Chain z belongs to a later cluster.
 fn catalog(files: &str) -> Catalog {
+    let mut jumps = Vec::new();
     let file = |text: &str| {
-        let (chain, numbers) = text.split_at(1);
+        let (name, time) = text.split_once('@').unwrap_or((text, ""));
+        let (chain, numbers) = name.split_at(1);
         let mut numbers = numbers.rsplit('-').map(|number| number.parse().unwrap());
         let index = numbers.next().unwrap();
+        jumps.extend(time.ends_with('!').then_some(index));
         let end = LogPosition {
             cluster_id: u64::from(chain == "z"),
             index,
             revision: index,
-            time_ms: index,
+            time_ms: time.trim_end_matches('!').parse().unwrap_or(index) * 1000,
             ..LogPosition::default()
         };
-        let (chain, after) = (chain.to_owned(), numbers.next());
         BackupFile {
-            path: format!("backups/{text}").into(),
+            path: format!("backups/{name}").into(),
             bytes: 1,
             header: Header {
-                chain,
-                after,
+                chain: chain.to_owned(),
+                after: numbers.next(),
                 end,
+                running_ms: Some(index),
+                jumps: jumps.clone(),
                 ..Header::default()
             },
         }
     };
-    Catalog::new(
+    let files = Vec::from_iter(files.split(' ').map(file));
+    let mut catalog = Catalog::new(
         &Target::new("/backups").unwrap(),
-        files.rsplit(' ').map(file).collect(),
-    )
+        files.iter().rev().cloned().collect(),
+    );
+    let logs = files.into_iter().filter(|file| !file.is_snapshot());
+    catalog.chain_ends = logs
+        .map(|file| (file.header.chain.clone(), file.header))
+        .collect();
+    catalog.owners.clusters = vec![0, 1];
+    catalog
 }
 
 fn names<'f>(files: impl IntoIterator<Item = &'f BackupFile>) -> String {
@@ -49,17 +61,17 @@ fn a_plan_starts_at_the_newest_snapshot_before_its_point() {
     let files = "a1-3 a3-6 a5 a6-9 a9-12 a10 a12-15 b20 b20-25";
     assert_eq!(plan(files, Revision(5)), "a5");
     assert_eq!(plan(files, Revision(9)), "a5 a3-6 a6-9");
-    assert_eq!(plan(files, Time(13)), "a10 a9-12 a12-15");
+    assert_eq!(plan(files, Time(13_000)), "a10 a9-12 a12-15");
     assert_eq!(plan(files, End), "b20 b20-25");
-    assert!(plan(files, Time(4)).contains("all its states are newer"));
-    assert!(plan(files, Time(17)).contains("before it is revision 15"));
-    assert!(plan(files, Time(26)).contains("before it is revision 25"));
+    assert!(plan(files, Time(4_000)).contains("all its states are newer"));
+    assert!(plan(files, Time(17_000)).contains("before it is revision 15"));
+    assert!(plan(files, Time(26_000)).contains("before it is revision 25"));
 }
 
 #[test]
 fn a_single_backup_does_not_hide_a_chain() {
     assert_eq!(plan("a1 a1-9 b5", End), "a1 a1-9");
-    assert_eq!(plan("a1 a1-9 b5", Time(6)), "a1 a1-9");
+    assert_eq!(plan("a1 a1-9 b5", Time(6_000)), "a1 a1-9");
 }
 
 #[test]
@@ -79,7 +91,7 @@ fn missing_log_files_break_a_span() {
         "the log has not reached a6 yet"
     );
     assert!(plan("a1 a1-4 a6-9", End).contains("missing after /backups/a1-4"));
-    assert_eq!(plan("a1 a1-4 a6-9", Time(4)), "a1 a1-4");
+    assert_eq!(plan("a1 a1-4 a6-9", Time(4_000)), "a1 a1-4");
 }
 
 #[test]
@@ -110,6 +122,82 @@ fn retention_keeps_the_last_log_file() {
         names(catalog("a1 a1-3 a3-4 a6").obsolete_files(99, "a")),
         "a1 a1-3"
     );
+}
+
+/// Regression: the time decided which backup is the newest.
+#[test]
+fn the_log_orders_backups() {
+    assert_eq!(plan("a1@900 b5", End), "b5");
+    assert_eq!(plan("a1@900 a1-4@904 b5 b5-8", End), "b5 b5-8");
+    let mut rolled_back = catalog("a1 a1-9 b5 b5-8");
+    rolled_back.chain_ends.get_mut("b").unwrap().running_ms = Some(20);
+    assert_eq!(names(&rolled_back.plan(End).unwrap()), "b5 b5-8");
+}
+
+#[test]
+fn a_clock_does_not_choose_between_clusters() {
+    let mut catalog = catalog("a9 z5@900");
+    assert!(
+        catalog
+            .plan(End)
+            .unwrap_err()
+            .to_string()
+            .contains("revision 9 of cluster")
+    );
+    catalog.owners.is_adopted = true;
+    assert_eq!(names(&catalog.plan(End).unwrap()), "z5");
+}
+
+#[test]
+fn a_time_needs_exactly_one_stretch() {
+    // The clock is ahead for some seconds.
+    let files = "a1@100 a1-2@104 a2-3@900! a3@900 a3-4@904 a4-5@116! a5-6@120";
+    assert_eq!(plan(files, Time(102_000)), "a1 a1-2");
+    assert_eq!(plan(files, Time(118_000)), "a3 a3-4 a4-5 a5-6");
+    assert!(
+        plan(files, Time(110_000)).contains("revision 2 at 1970-01-01T00:01:44.000Z, and then the clock")
+    );
+    assert!(plan(files, Time(500_000)).contains("lacks the requested state"));
+    // A backup of 0.2.0, whose clock goes back.
+    let files = "a1@100 a1-2@110 a2-3@120 a3-4@101 a4@101 a4-5@105";
+    assert!(plan(files, Time(103_000)).contains("revisions 2 and 5"));
+    assert_eq!(plan(files, Time(115_000)), "a1 a1-2 a2-3");
+}
+
+/// Regression: a snapshot with an early time made all files before it obsolete.
+#[test]
+fn retention_ignores_times() {
+    let mut catalog = catalog("a10@500 a10-11@504 a11@1 a11-12@1 a12@900 a12-13@900");
+    assert_eq!(names(catalog.obsolete_files(10, "a")), "");
+    // A file of 0.2.0 has no age, and stays until a later snapshot expires.
+    catalog.files[0].header.running_ms = None;
+    assert_eq!(names(catalog.obsolete_files(11, "a")), "");
+    assert_eq!(names(catalog.obsolete_files(12, "a")), "a10");
+}
+
+#[tokio::test]
+async fn no_link_in_a_target_is_followed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (folder, outside) = (dir.path().join("target"), dir.path().join("outside"));
+    let header = Header {
+        chain: chain_name(&LogPosition::default()),
+        ..Header::default()
+    };
+    let unfinished = outside.join(header.path_in_chain().split_once('/').unwrap().1.to_owned() + "#1");
+    std::fs::create_dir(&folder)
+        .and(std::fs::create_dir(&outside))
+        .unwrap();
+    std::fs::write(&unfinished, "important").unwrap();
+    std::os::unix::fs::symlink(&outside, folder.join(&header.chain)).unwrap();
+    std::os::unix::fs::symlink(&unfinished, folder.join("LOCK")).unwrap();
+    let target = Target::new(folder.to_str().unwrap()).unwrap();
+    assert!(TargetLock::new(target.clone()).acquire(|| ()).await.is_err());
+    std::fs::remove_file(folder.join("LOCK")).unwrap();
+    std::fs::hard_link(&unfinished, folder.join("LOCK")).unwrap();
+    TargetLock::new(target.clone()).acquire(|| ()).await.unwrap();
+    assert!(target.create(&header.path_in_chain(), &header, 0).await.is_err());
+    assert!(Catalog::of_chains(&target).await.is_err());
+    assert_eq!(std::fs::read(&unfinished).unwrap(), b"important");
 }
 
 #[tokio::test]

@@ -24,28 +24,62 @@ pub enum BackupError {
     /// A chain lacks log files or its snapshot.
     #[error(
         "backup files are missing after {file}: {what}. The last complete state before them is that of \
-         --restore-at {time}"
+         --restore-revision {revision}"
     )]
     MissingFiles {
         /// The last file before them.
         file: String,
-        /// Its time.
-        time: String,
+        /// Its revision.
+        revision: u64,
         /// The kind of the missing files.
         what: &'static str,
     },
+    /// The target belongs to another cluster.
+    #[error(
+        "{target} belongs to cluster {owner:016x}, and this is cluster {found:016x}. Next: if this cluster \
+         replaces the other one, as after a restore, run `kvctl backup adopt {target}` once; otherwise \
+         choose another target"
+    )]
+    OtherCluster {
+        /// The target.
+        target: String,
+        /// Id of its cluster.
+        owner: u64,
+        /// Id of the cluster that wants to write.
+        found: u64,
+    },
+    /// A file has the format of etcd.
+    #[error(
+        "{0} is a snapshot of etcd, and not a backup of Nezha. Next: start an empty cluster, and run `kvctl \
+         import --file {0}`"
+    )]
+    EtcdSnapshot(String),
     /// A request to the target failed.
-    #[error(transparent)]
+    #[error("{}", with_causes(.0))]
     Target(#[from] object_store::Error),
     /// A local operation or the end of an upload failed.
-    #[error("accessing the backup failed: {0}")]
+    #[error("accessing the backup failed: {}", with_causes(.0))]
     Io(#[from] std::io::Error),
+}
+
+/// Appends the causes that the text of `error` omits, such as a refused connection or an unknown CA.
+fn with_causes(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| match cause.to_string() {
+        cause if text.contains(&cause) => text,
+        cause => format!("{text}: {cause}"),
+    })
 }
 
 impl BackupError {
     /// Whether a listed file no longer exists, usually because of the retention.
     pub fn is_deleted(&self) -> bool {
         matches!(self, Self::Target(object_store::Error::NotFound { .. }))
+    }
+
+    /// Whether the target has refused the credentials for a request.
+    pub fn is_denied(&self) -> bool {
+        matches!(self, Self::Target(object_store::Error::PermissionDenied { .. }))
     }
 
     /// Whether files are corrupt or missing.

@@ -4,7 +4,9 @@
 //! TIME-CLUSTER.nzb                                       a single backup; it may have any name
 //! TIME-CLUSTER/snapshot-0-INDEX-REVISION-TIME_MS.nzb     a snapshot of a chain
 //! TIME-CLUSTER/log-AFTER-INDEX-REVISION-TIME_MS.nzb      its log entries from AFTER + 1 to INDEX
+//! OWNER                                                  see `owner.rs`
 //! ```
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -16,19 +18,17 @@ use object_store::path::Path;
 use crate::error::BackupError;
 use crate::target::Target;
 
-/// Sorts before the names of all files of a chain.
-pub(crate) const FIRST_NAME: &str = "log";
 /// End of the names of backup files. A listing ignores other files.
 pub const EXTENSION: &str = ".nzb";
 
-/// Returns the name of a chain or a single backup that starts at `position`. Names ascend with the time.
+/// Returns the name of a chain or a single backup that starts at `position`.
 pub fn chain_name(position: &LogPosition) -> String {
     let time = format_time(position.time_ms).replace(['-', ':'], "");
     format!("{time}-{:016x}", position.cluster_id)
 }
 
 /// Returns the cluster id in the name of a chain; `None` for other names.
-fn cluster_of(chain: &str) -> Option<u64> {
+pub(crate) fn cluster_of(chain: &str) -> Option<u64> {
     u64::from_str_radix(chain.split_once("Z-")?.1, 16).ok()
 }
 
@@ -82,6 +82,13 @@ pub struct Header {
     /// In a log file: the newest state hash of the chain. Its log index may lie in an earlier file.
     #[prost(message, optional, tag = "5")]
     pub last_hash: Option<IndexHash>,
+    /// In a chain: for how long continuous backups had run on this target, in milliseconds of their
+    /// monotonic clocks. The retention uses it instead of a wall clock. `None` in files of 0.2.0.
+    #[prost(uint64, optional, tag = "6")]
+    pub running_ms: Option<u64>,
+    /// In a log file: the last log index of each file of the chain in which the clock has jumped.
+    #[prost(uint64, repeated, tag = "7")]
+    pub jumps: Vec<u64>,
 }
 
 /// The state hash of a member without the checksums of values, which is the start of that of a snapshot.
@@ -112,8 +119,6 @@ impl Header {
         let mut numbers = numbers.split('-').map_while(|number| number.parse().ok());
         let header = Header {
             chain: chain.to_owned(),
-            log_bytes: 0,
-            last_hash: None,
             after: Some(numbers.next()?).filter(|_| kind == "log"),
             end: LogPosition {
                 cluster_id: cluster_of(chain)?,
@@ -122,6 +127,7 @@ impl Header {
                 time_ms: numbers.next()?,
                 ..LogPosition::default()
             },
+            ..Header::default()
         };
         (header.path_in_chain() == format!("{chain}/{name}")).then_some(header)
     }
@@ -155,53 +161,28 @@ impl BackupFile {
 }
 
 impl Target {
-    /// Returns the names of the chains, oldest first. Omits other folders, such as lost+found.
-    pub(crate) async fn list_chains(&self) -> Result<Vec<String>, BackupError> {
-        let mut folders = self
-            .store
-            .list_with_delimiter(Some(&self.root))
-            .await?
-            .common_prefixes;
-        folders.sort();
-        let names = folders.iter().filter_map(Path::filename);
-        Ok(names
-            .filter(|name| cluster_of(name).is_some())
-            .map(str::to_owned)
-            .collect())
+    /// Returns the names of the chains, and the files in the target itself. Omits other folders, such as
+    /// lost+found.
+    pub(crate) async fn list_root(&self) -> Result<(Vec<String>, Vec<ObjectMeta>), BackupError> {
+        let listing = self.store.list_with_delimiter(Some(&self.root)).await?;
+        let names = listing.common_prefixes.iter().filter_map(Path::filename);
+        let chains = names.filter(|name| cluster_of(name).is_some());
+        Ok((chains.map(str::to_owned).collect(), listing.objects))
     }
 
-    /// Returns the files of a chain whose names sort after `start`, in no order.
-    pub(crate) async fn list_chain(&self, chain: &str, start: &str) -> Result<Vec<BackupFile>, BackupError> {
-        let (folder, start) = (self.join(chain), self.join(&format!("{chain}/{start}")));
-        let (mut listing, mut files) = (self.store.list_with_offset(Some(&folder), &start), Vec::new());
+    /// Returns the files of a chain, in no order.
+    pub(crate) async fn list_chain(&self, chain: &str) -> Result<Vec<BackupFile>, BackupError> {
+        self.check_not_linked(chain)?;
+        let (mut listing, mut files) = (self.store.list(Some(&self.join(chain))), Vec::new());
         while let Some(meta) = listing.try_next().await? {
             let header = meta
                 .location
                 .filename()
                 .and_then(|name| Header::from_path(chain, name));
+            // A file in a subfolder is not part of the chain.
+            let header = header.filter(|header| meta.location == self.join(&header.path_in_chain()));
             files.extend(header.map(|header| BackupFile::new(meta, header)));
         }
         Ok(files)
-    }
-
-    /// Returns the newest log file. Usually lists only the files since the last snapshot.
-    pub async fn last_log_file(&self) -> Result<Option<BackupFile>, BackupError> {
-        for chain in self.list_chains().await?.iter().rev() {
-            let snapshots = self.list_chain(chain, "snapshot").await?;
-            for index in snapshots
-                .iter()
-                .map(|file| file.end().index)
-                .max()
-                .into_iter()
-                .chain([0])
-            {
-                let files = self.list_chain(chain, &format!("log-{index:012}")).await?;
-                let logs = files.into_iter().filter(|file| !file.is_snapshot());
-                if let Some(last) = logs.max_by_key(|file| file.end().index) {
-                    return Ok(Some(last));
-                }
-            }
-        }
-        Ok(None)
     }
 }

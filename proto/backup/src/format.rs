@@ -12,6 +12,7 @@
 //!
 //! A checksum is the CRC-32 of all earlier frames and of its own frame so far, without other checksums. So
 //! it also reveals missing, reordered and foreign frames.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crc32fast::Hasher;
@@ -28,6 +29,10 @@ use crate::file::{BackupFile, Header};
 use crate::target::Target;
 
 const MAGIC: &[u8; 8] = b"NZHABAK\0";
+/// The bytes at offset 16 of a database of bbolt, which is the format of etcd.
+const ETCD_MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
+/// Upper bound of the bytes up to the end of the header frame.
+const HEADER_BYTES_MAX: u64 = 16 << 10;
 const VERSION: u32 = 1;
 const HEADER: u8 = 1;
 const DATA: u8 = 2;
@@ -54,7 +59,7 @@ pub struct FileWriter {
 
 impl FileWriter {
     async fn put(&mut self, bytes: Vec<u8>) -> Result<(), BackupError> {
-        self.bytes += bytes.len() as u64;
+        self.bytes = self.bytes.saturating_add(bytes.len() as u64);
         let upload = self.upload.as_mut().expect("only `finish` takes it");
         Ok(upload.put(bytes.into()).await?)
     }
@@ -138,6 +143,9 @@ impl FileReader {
             frame_offset: 0,
         };
         if reader.take(MAGIC.len()).await? != MAGIC[..] {
+            if reader.piece.get(8..12) == Some(&ETCD_MAGIC) {
+                return Err(BackupError::EtcdSnapshot(reader.name));
+            }
             return Err(reader.corrupt("not a backup of Nezha"));
         }
         let version = reader.take(4).await?.get_u32_le();
@@ -161,19 +169,19 @@ impl FileReader {
     }
 
     async fn take(&mut self, len: usize) -> Result<Bytes, BackupError> {
-        self.read_bytes += len as u64;
+        self.read_bytes = self.read_bytes.saturating_add(len as u64);
         if len <= self.piece.len() {
             return Ok(self.piece.split_to(len));
         }
         let mut bytes = BytesMut::with_capacity(len);
-        while bytes.len() + self.piece.len() < len {
+        while self.piece.len() < len.saturating_sub(bytes.len()) {
             bytes.extend_from_slice(&self.piece);
             let Some(piece) = self.pieces.try_next().await? else {
                 return Err(self.corrupt(format!("truncated after {} bytes", self.file_bytes)));
             };
             self.piece = piece;
         }
-        bytes.extend_from_slice(&self.piece.split_to(len - bytes.len()));
+        bytes.extend_from_slice(&self.piece.split_to(len.saturating_sub(bytes.len())));
         Ok(bytes.freeze())
     }
 
@@ -222,6 +230,7 @@ impl Target {
         header: &Header,
         estimated_bytes: u64,
     ) -> Result<FileWriter, BackupError> {
+        self.check_not_linked(&header.chain)?;
         let mut writer = FileWriter {
             upload: Some(self.upload(path, estimated_bytes)),
             checksum: Hasher::new(),
@@ -234,7 +243,19 @@ impl Target {
 
     /// Reads the complete header of a file.
     pub async fn read_header(&self, file: &BackupFile) -> Result<Header, BackupError> {
-        Ok(FileReader::open(self, file).await?.1)
+        let mut start = file.clone();
+        start.bytes = file.bytes.min(HEADER_BYTES_MAX);
+        Ok(FileReader::open(self, &start).await?.1)
+    }
+
+    /// Reads the header of a file of a chain; `None` if the file is corrupt, foreign or deleted.
+    pub(crate) async fn read_intact_header(&self, file: &BackupFile) -> Result<Option<Header>, BackupError> {
+        match self.read_header(file).await {
+            Err(error) if error.is_corruption() || error.is_deleted() => Ok(None),
+            header => {
+                Ok(Some(header?).filter(|header| header.path_in_chain() == file.header.path_in_chain()))
+            }
+        }
     }
 
     /// Reads and verifies `files` in a background task, in their order. The items of each file end with

@@ -2,6 +2,7 @@
 //!
 //! A file contains a snapshot or log entries, and never changes. A **chain** is a folder whose log files
 //! follow each other. The names of the files state their positions, so that a listing is the [`Catalog`].
+//! The log orders the files, because each clock may be wrong.
 #![forbid(unsafe_code)]
 
 #[macro_use(planted)]
@@ -16,11 +17,15 @@ mod format;
 #[cfg(test)]
 mod format_test;
 mod lock;
+mod owner;
+mod retention;
+mod span;
 mod target;
 
-pub use catalog::{Catalog, RestorePoint, Span};
+pub use catalog::{Catalog, RestorePoint};
 pub use error::BackupError;
 pub use file::{BackupFile, EXTENSION, Header, IndexHash, chain_name};
 pub use format::{FileWriter, Item};
 pub use lock::TargetLock;
+pub use span::{JUMP_MS, Span};
 pub use target::Target;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use object_store::{Error, ObjectStoreExt};
+use rustix::fs::{Mode, OFlags};
 use tokio::time::{sleep, timeout};
 
 use crate::error::BackupError;
@@ -56,6 +57,7 @@ impl TargetLock {
 
     async fn try_acquire(&mut self, last_seen: &mut (Bytes, Instant)) -> Result<bool, BackupError> {
         if let Some(folder) = &self.target.local_path {
+            self.target.check_not_linked(LOCK)?;
             self.file = lock_folder(folder)?;
             return Ok(self.file.is_some());
         }
@@ -117,12 +119,21 @@ impl TargetLock {
 /// Locks a folder, and deletes the incomplete files of its chains. Returns `None` if it is locked.
 fn lock_folder(folder: &Path) -> std::io::Result<Option<File>> {
     nezha_vlog::fs::create_dir_durable(&nezha_vlog::fs::OsFs, folder)?;
-    let file = File::create(folder.join(LOCK))?;
+    // Neither follows a link nor truncates: a hard link may lead to another file, too.
+    let flags = OFlags::CREATE | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(
+        folder.join(LOCK),
+        flags,
+        Mode::RUSR | Mode::WUSR,
+    )?);
     match file.try_lock() {
         Err(TryLockError::WouldBlock) => return Ok(None),
         locked => locked?,
     }
-    for chain in fs::read_dir(folder)?.flatten() {
+    for chain in fs::read_dir(folder)?
+        .flatten()
+        .filter(|chain| !chain.path().is_symlink())
+    {
         for entry in fs::read_dir(chain.path()).into_iter().flatten().flatten() {
             if let Some((name, _)) = entry.file_name().to_string_lossy().split_once('#')
                 && Header::from_path(&chain.file_name().to_string_lossy(), name).is_some()

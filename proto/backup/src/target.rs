@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::buffered::BufWriter;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{BackoffConfig, Error, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{
+    BackoffConfig, ClientConfigKey, Error, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig,
+};
 
 use crate::error::BackupError;
 use crate::file::BackupFile;
@@ -85,6 +87,15 @@ impl Target {
                     retry_timeout: RETRY_TIME,
                 };
                 let builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
+                let setting = |key| builder.get_config_value(&key).unwrap_or_default();
+                if setting(AmazonS3ConfigKey::Endpoint).starts_with("http://")
+                    && ["", "false"]
+                        .contains(&&*setting(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)))
+                {
+                    return Err(
+                        "AWS_ENDPOINT has no TLS. Next: use https://, or set AWS_ALLOW_HTTP=true".into(),
+                    );
+                }
                 (
                     Arc::new(builder.with_retry(retry).build()?),
                     Path::parse(path)?,
@@ -107,6 +118,19 @@ impl Target {
             target: self.text.clone(),
             reason: reason.to_string(),
         }
+    }
+
+    /// Checks that the entry `name` of a folder is no symbolic link. Anyone who may write to the target could
+    /// otherwise make this process write or delete files elsewhere.
+    pub(crate) fn check_not_linked(&self, name: &str) -> Result<(), BackupError> {
+        if self
+            .local_path
+            .as_ref()
+            .is_some_and(|folder| !name.is_empty() && folder.join(name).is_symlink())
+        {
+            return Err(self.invalid(format!("{name} is a symbolic link. Next: remove it")));
+        }
+        Ok(())
     }
 
     pub(crate) fn join(&self, path: &str) -> Path {
@@ -164,6 +188,7 @@ impl Target {
     /// Deletes files, in their order.
     pub async fn delete(&self, files: &[&BackupFile]) -> Result<(), BackupError> {
         for file in files {
+            self.check_not_linked(&file.header.chain)?;
             match self.store.delete(&file.path).await {
                 Ok(()) | Err(Error::NotFound { .. }) => {}
                 Err(error) => return Err(error.into()),

@@ -6,6 +6,12 @@ pub enum Error {
     /// Reading the file failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),
+    /// The file has the format of `kvctl backup`.
+    #[error(
+        "it is a backup of Nezha, and not a snapshot of etcd. Next: start all members with empty data \
+         directories and `kvd --restore-from FILE`"
+    )]
+    NezhaBackup,
     /// A page is invalid or missing.
     #[error("page {page} is corrupt: {reason}")]
     Corruption {

@@ -2,6 +2,7 @@
 //!
 //! The file has all changes since etcd's last compaction. A first pass finds the last change of each key, and
 //! [`Snapshot::keys`] reads these again. Memory: the leases and users, and about 100 bytes for each key.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -60,7 +61,9 @@ impl Snapshot {
         Ok(Self {
             revision: last_revision.max(compacted_revision(&database)?),
             key_count: live_rows.len() as u64,
-            live_bytes: rows().map(|row| u64::from(row.key_len + row.value_len)).sum(),
+            live_bytes: rows()
+                .map(|row| u64::from(row.key_len).saturating_add(row.value_len.into()))
+                .sum(),
             key_bytes_max: rows().map(|row| row.key_len as usize).max().unwrap_or(0),
             value_bytes_max: rows().map(|row| row.value_len as usize).max().unwrap_or(0),
             lease_ids: leases.iter().map(|lease| lease.id).collect(),
@@ -208,19 +211,16 @@ fn read_auth(database: &Database) -> Result<Auth, Error> {
 /// Verifies the SHA-256 after the last page, and returns whether there is one.
 fn verify_checksum(Database { source, layout, .. }: &Database) -> Result<bool, Error> {
     let (size, page_bytes) = (source.size()?, layout.page_bytes as u64);
-    let end = size - size % page_bytes;
+    let pages = size.checked_div(page_bytes).unwrap_or(0);
+    let end = pages.saturating_mul(page_bytes);
     if end == size {
         return Ok(false);
     }
-    let is_complete = size - end == SHA256_OUTPUT_LEN as u64;
-    ensure(
-        is_complete,
-        end / page_bytes,
-        "the file is truncated, or has extra bytes",
-    )?;
+    let is_complete = size.saturating_sub(end) == SHA256_OUTPUT_LEN as u64;
+    ensure(is_complete, pages, "the file is truncated, or has extra bytes")?;
     let (mut hash, mut buffer) = (Context::new(&SHA256), Vec::new());
     for offset in (0..end).step_by(READ_BYTES as usize) {
-        buffer.resize(READ_BYTES.min(end - offset) as usize, 0);
+        buffer.resize(READ_BYTES.min(end.saturating_sub(offset)) as usize, 0);
         source.fill(&mut buffer, offset)?;
         hash.update(&buffer);
     }

@@ -146,7 +146,7 @@ impl Client {
         let pool = &self.inner.pool;
         // Attempts start until `deadline`. An attempt gets the transfer time only after it has connected.
         let mut deadline = options.end_of(options.timeout);
-        let transfer_deadline = options.end_of(options.timeout + transfer_time(request_bytes));
+        let mut transfer_deadline = options.end_of(options.timeout + transfer_time(request_bytes));
         let attempt_time_min = (options.timeout / 10).clamp(Duration::from_millis(1), ATTEMPT_TIME_MIN);
         let mut failures: Vec<EndpointFailure> = Vec::new();
         let mut tried: Vec<Arc<Endpoint>> = Vec::new();
@@ -192,7 +192,14 @@ impl Client {
                     };
                     attempts += 1;
                     let response = send(connection.clone(), timeout);
-                    let result = connection.wait(timeout, options.deadline, response).await;
+                    let result = tokio::select! {
+                        biased;
+                        result = connection.wait(timeout, options.deadline, response) => result,
+                        () = connection.stalls_before(request_bytes, options.timeout), if timeout > options.timeout => {
+                            transfer_deadline = Instant::now();
+                            None
+                        }
+                    };
                     if sent_at.elapsed() > options.timeout {
                         // A slow transfer must leave time for another attempt.
                         deadline = transfer_deadline.min(Instant::now() + options.timeout);

@@ -109,6 +109,22 @@ impl Connection {
         }
     }
 
+    /// Returns if the traffic stops for `timeout` before `bytes` have been transferred.
+    pub(crate) async fn stalls_before(&self, bytes: usize, timeout: Duration) {
+        let first = self.transferred.load(Ordering::Relaxed);
+        let mut last = first;
+        loop {
+            tokio::time::sleep(timeout).await;
+            let transferred = self.transferred.load(Ordering::Relaxed);
+            if transferred - first >= bytes as u64 {
+                return std::future::pending().await;
+            }
+            if transferred - std::mem::replace(&mut last, transferred) < PROGRESS_BYTES_MIN {
+                return;
+            }
+        }
+    }
+
     /// Sends a put, delete or get through the pipeline, or as a unary call if the pipeline cannot take it.
     pub(crate) async fn send<Q: PointRequest>(
         &self,

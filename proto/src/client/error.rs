@@ -75,6 +75,19 @@ pub enum ClientError {
     /// A session was closed during an outage. Its lease expires after the TTL.
     #[error("no response to the revocation of the lease")]
     LeaseNotRevoked,
+    /// Another member than the intended one has responded.
+    #[error(
+        "{endpoint}: {found} has responded instead of {expected}; correct --advertise-client of {expected}, or \
+         list its address in --endpoints"
+    )]
+    WrongMember {
+        /// Endpoint that responded.
+        endpoint: String,
+        /// Name of the intended member.
+        expected: String,
+        /// The member that responded.
+        found: String,
+    },
     /// The response violates the API.
     #[error("{endpoint}: malformed response: {what}")]
     Malformed {

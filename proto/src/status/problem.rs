@@ -27,6 +27,8 @@ pub enum ProblemKind {
     NoMemberList,
     /// A member has not responded.
     Unreachable,
+    /// A member runs, but waits for something before it serves.
+    Waiting,
     /// A member was added through the etcd API, and has not joined yet.
     Unstarted,
     /// A member cannot reach another one.
@@ -35,7 +37,7 @@ pub enum ProblemKind {
     Corruption,
     /// The keys of a member differ from those of others.
     Inconsistency,
-    /// A log write waits for disk space.
+    /// A member lacks disk space for puts, or for its log.
     DiskFull,
     /// A member still replays its log.
     NotReady,
@@ -80,6 +82,9 @@ impl ProblemKind {
             Self::Unreachable => {
                 "Start the member if it has stopped; otherwise check its address, certificates and log. If \
                  its disk is lost, replace it (docs/operating/recovery.md)."
+            }
+            Self::Waiting => {
+                "The member runs. If it keeps waiting, its log has the details and the next step."
             }
             Self::Unstarted => {
                 "Start the member with the variables that `etcdctl member add` has printed, or run \

@@ -11,7 +11,16 @@ pub struct EndpointStatus {
     /// Client address.
     pub endpoint: String,
     /// The response, or why there is none.
-    pub result: Result<(ResponseHeader, StatusResponse, ClockOffset), String>,
+    pub result: Result<(ResponseHeader, StatusResponse, ClockOffset), NoStatus>,
+}
+
+/// Why an endpoint has not returned its status.
+#[derive(Debug)]
+pub enum NoStatus {
+    /// The call has failed.
+    Failed(String),
+    /// The member has responded that it does not serve yet, and why.
+    Waiting(String),
 }
 
 /// The verdict on a cluster.
@@ -21,7 +30,7 @@ pub struct Report {
     pub healthy: bool,
     /// The cluster accepts reads and writes.
     pub available: bool,
-    /// The verdict and its main reason in one sentence.
+    /// The verdict and its main reason in one sentence, followed by the first warning.
     pub summary: String,
     /// The problem of the whole cluster, then the errors of members, then their warnings.
     pub problems: Vec<Problem>,
@@ -42,7 +51,7 @@ pub struct MemberReport {
     pub endpoint: String,
     /// Whether it has responded.
     pub reachable: bool,
-    /// Its role in Raft, `read-replica`, `unstarted` or `unreachable`.
+    /// Its role in Raft, `read-replica`, `unstarted`, `waiting` or `unreachable`.
     pub role: &'static str,
     /// `None` if it is not in the list of members.
     pub voter: Option<bool>,
@@ -93,7 +102,9 @@ impl Report {
                 reports.push(MemberReport::unstarted(member));
             } else {
                 let endpoint = member.client_endpoint.clone();
-                let result = Err("another member has the same client address".into());
+                let result = Err(NoStatus::Failed(
+                    "another member has the same client address".into(),
+                ));
                 let status = EndpointStatus { endpoint, result };
                 reports.push(MemberReport::new(
                     status,
@@ -135,6 +146,7 @@ impl Report {
         if !is_mixed && cluster_id.is_some() {
             report.add_member_problems();
         }
+        report.add_warnings_to_summary();
         report.healthy = report
             .problems
             .iter()
@@ -209,6 +221,8 @@ impl Report {
         } else if let Some(member) = select(|member| !member.status.read_error.is_empty()).next() {
             let (name, error) = (&member.name, &member.status.read_error);
             unhealthy(format!("reads through {name} fail: {error}"))
+        } else if let Some(member) = select(|member| member.has(Waiting)).next() {
+            unhealthy(member.errors[0].1.clone())
         } else if let Some(names) = names(|member| !member.reachable && !member.has(Unstarted)) {
             unhealthy(format!("no response from {names}"))
         } else if let Some(ids) = names(|member| member.has(Unstarted)) {
@@ -224,16 +238,39 @@ impl Report {
         }
     }
 
+    fn add_warnings_to_summary(&mut self) {
+        let mut warnings = self
+            .problems
+            .iter()
+            .filter(|problem| problem.kind == ProblemKind::Warning);
+        if let Some(Problem {
+            member: Some(member),
+            text,
+            ..
+        }) = warnings.next()
+        {
+            self.summary += &match warnings.count() {
+                0 => format!(" Warning of {member}: {text}."),
+                more => format!(" {} warnings, the first of {member}: {text}.", more + 1),
+            };
+        }
+    }
+
     fn add_member_problems(&mut self) {
-        let is_about_unreachable = |text: &str| {
-            let mut unreachable = self.members.iter().filter(|member| !member.reachable);
-            unreachable.any(|member| text.starts_with(&format!("{} (", member.name)))
+        let is_about_unreachable = |status: &StatusResponse, text: &String| {
+            let mut peers = status.unreachable_members.iter().zip(&status.unreachable_names);
+            let is_down = |name: &String| {
+                self.members
+                    .iter()
+                    .any(|peer| !peer.reachable && peer.name == *name)
+            };
+            peers.any(|(other, name)| other == text && is_down(name))
         };
         for member in &self.members {
             let mut add = |kind, text| self.problems.push(Problem::new(kind, Some(member.label()), text));
             for (kind, text) in &member.errors {
                 // An unreachable member is one problem, however many others report it.
-                if *kind != ProblemKind::PeerUnreachable || !is_about_unreachable(text) {
+                if *kind != ProblemKind::PeerUnreachable || !is_about_unreachable(&member.status, text) {
                     add(*kind, text);
                 }
             }
@@ -259,14 +296,25 @@ impl MemberReport {
         let (header, status, clock) = match result {
             Ok(response) => response,
             Err(cause) => {
+                let (role, kind, cause) = match cause {
+                    NoStatus::Failed(cause) => ("unreachable", Unreachable, cause),
+                    NoStatus::Waiting(cause) => ("waiting", Waiting, cause),
+                };
                 let member = members.iter().find(|member| member.client_endpoint == endpoint);
                 return MemberReport {
                     id: member.map_or(0, |member| member.id),
                     name: member.map_or_else(|| "?".into(), |member| member.name.clone()),
                     endpoint,
-                    role: "unreachable",
+                    role,
                     voter: member.map(|member| member.voter),
-                    errors: vec![(member.map_or(NotMember, |_| Unreachable), cause)],
+                    errors: vec![(
+                        if member.is_some() || kind == Waiting {
+                            kind
+                        } else {
+                            NotMember
+                        },
+                        cause,
+                    )],
                     ..MemberReport::default()
                 };
             }
@@ -281,6 +329,8 @@ impl MemberReport {
         errors.extend(peers.map(|text| (PeerUnreachable, text.clone())));
         if !status.disk_full.is_empty() {
             errors.push((DiskFull, format!("waits for disk space: {}", status.disk_full)));
+        } else if !status.disk_low.is_empty() {
+            errors.push((DiskFull, status.disk_low.clone()));
         }
         if !status.ready {
             errors.push((NotReady, "not ready: still replaying the Raft log".into()));

@@ -39,7 +39,7 @@ fn report(change: Change) -> Report {
             });
         EndpointStatus {
             endpoint: member.client_endpoint.clone(),
-            result: response.ok_or("refused".into()),
+            result: response.ok_or(NoStatus::Failed("refused".into())),
         }
     });
     Report::new(&members, statuses.collect())
@@ -135,6 +135,7 @@ fn a_stopped_member_is_one_problem_and_precedes_warnings() {
         all[0]
             .unreachable_members
             .push("n3 (h3:2) has been unreachable".into());
+        all[0].unreachable_names.push("n3".into());
         all[0].warnings.push("x".into());
     });
     assert_eq!(kinds(&report), [Unreachable, Warning]);

@@ -115,7 +115,10 @@ fn check_span(target: &Target, span: &Span<'_>, temp_dir: &Path) -> Result<u64, 
         let last_index = next_index.unwrap_or(u64::MAX);
         let files = span.files_from(snapshot, |end| end.index >= last_index);
         let dir = tempfile::TempDir::with_prefix_in("nezha-check-", temp_dir).map_err(BackupError::Io)?;
-        let mut store = OfflineStore::open(Arc::new(DataDir::open(dir.path()).map_err(StoreError::from)?))?;
+        let mut store = OfflineStore::open(
+            Arc::new(DataDir::open(dir.path()).map_err(StoreError::from)?),
+            Default::default(),
+        )?;
         let name = target.name_of(snapshot);
         let report = |percent| nezha_api::errln!("restoring {name} and its log: {percent}%");
         let mut reader = BackupReader::new(target, &files, &report);

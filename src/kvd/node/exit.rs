@@ -199,7 +199,7 @@ fn next_step(error: &StoreError) -> String {
 
 pub(crate) fn restore_exit(error: &RestoreError) -> i32 {
     match error {
-        RestoreError::Backup(BackupError::Invalid { .. }) => USAGE,
+        RestoreError::Backup(BackupError::Invalid { .. } | BackupError::EtcdSnapshot(_)) => USAGE,
         RestoreError::Backup(error) if error.is_corruption() => DATA_REFUSED,
         RestoreError::Store(error) if error.is_no_space() => NO_SPACE,
         RestoreError::Store(StoreError::Index(IndexError::UnsupportedLevel(_))) => DATA_REFUSED,
@@ -212,6 +212,8 @@ pub(crate) fn data_dir_exit(error: &DataDirError) -> i32 {
         DataDirError::Locked { .. } => LOCKED,
         DataDirError::Corruption { .. } | DataDirError::UnknownVersion { .. } => DATA_REFUSED,
         DataDirError::Missing { .. }
+        | DataDirError::Erased { .. }
+        | DataDirError::CalledByEtcd { .. }
         | DataDirError::Recovering { .. }
         | DataDirError::Restoring { .. }
         | DataDirError::OtherNode { .. }

@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use nezha_api::MESSAGE_BYTES_MAX;
-use nezha_api::client::Dialer;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -26,7 +25,7 @@ use nezha_server::logging::{self, audit::AuditLog};
 use nezha_server::membership::bootstrap;
 use nezha_server::membership::bootstrap::BootstrapError;
 use nezha_server::membership::bootstrap::announce::Announcer;
-use nezha_server::membership::bootstrap::{NewNode, auto_join};
+use nezha_server::membership::bootstrap::{NewNode, auto_join, etcd_calls};
 use nezha_server::membership::cluster_size::ClusterSize;
 use nezha_server::metrics::{PEER_RECEIVED_BYTES, PEER_SENT_BYTES};
 use nezha_server::platform::Platform;
@@ -34,17 +33,19 @@ use nezha_server::tasks::Tasks;
 use nezha_server::tasks::certificate_expiry::Certificates;
 use nezha_server::tasks::gc::GcWorker;
 use nezha_server::{
-    Accountant, AddresseeCheck, DirContents, Hub, NodeState, PeerPort, PeerRouter, PortServer, Router,
-    Services, WriteController, port_service,
+    Accountant, AddresseeCheck, DirContents, Hub, NodeState, PeerPort, PeerRouter, Phase, PortServer, Router,
+    Services, StartPhase, WriteController, port_service,
 };
-use nezha_store::Store;
-use nezha_store::data_dir::{DataDir, Identity};
-use nezha_store::index::{INDEX_CORRUPTION, NO_SPACE_LEFT};
+use nezha_store::data_dir::DataDir;
+use nezha_store::{FatalCause, Store};
 pub use parts::NodeParts;
 pub use serve::{run_as_etcd, run_process};
 
 use exit::NodeError;
-use opening::{OpenedDir, gc_settings, open_data_dir, open_store, raft_settings, restore_backup};
+use opening::{
+    OpenedDir, create_cluster, gc_settings, is_new_store, open_data_dir, open_store, raft_settings,
+    restore_backup,
+};
 use ports::{Port, check_peer_port, listen, open_port};
 use signals::StopRequests;
 
@@ -195,24 +196,17 @@ impl Node {
         let incarnation = found
             .as_ref()
             .map_or_else(|| rand::random_range(1..=u64::MAX), |found| found.incarnation);
-        let router = Router::new(&config.name);
+        let phase = StartPhase::default();
+        let router = Router::new(&config.name, phase.clone());
         let addressee = Arc::new(OnceLock::new());
-        let client_router = AddresseeCheck::new(router.clone(), &config.name, addressee.clone());
+        let client_router =
+            AddresseeCheck::new(router.clone(), &config.name, phase.clone(), addressee.clone());
         let contents = match (&found, &removed) {
             (Some(_), _) => DirContents::Member,
             (None, Some(_)) => DirContents::RemovedMember,
-            (None, None) if config.restore.restore_from.is_some() => {
-                DirContents::EmptyForRestore(config.restore.hash())
-            }
             (None, None) => DirContents::Empty,
         };
-        let peer_port = PeerPort::new(
-            &config.name,
-            &config.advertise_peer,
-            &config.advertise_client,
-            incarnation,
-            contents,
-        );
+        let peer_port = PeerPort::new(&config, incarnation, contents);
         let certificates = Certificates::new(client_tls.clone(), peer_tls.clone());
         let open_files = nezha_server::raise_open_files_limit();
         let (mut client_limits, peer_limits) =
@@ -249,7 +243,12 @@ impl Node {
             tls: peer_tls,
             ignores_certificate_names: false,
             accountant: new_accountant(OTHER_PORT_BYTES),
-            service: port_service(AddresseeCheck::new(peer_router, &config.name, addressee.clone())),
+            service: port_service(AddresseeCheck::new(
+                peer_router,
+                &config.name,
+                phase.clone(),
+                addressee.clone(),
+            )),
         };
         let members = open_port(peer_listeners, peer_server);
         tracing::info!(
@@ -265,9 +264,11 @@ impl Node {
             Some(identity) => (identity, None),
             None => {
                 systemd::report_waiting();
+                phase.set(Phase::Forming);
                 let (dialer, removed) = (&net.dialer, removed.as_ref());
                 let node = NewNode {
                     incarnation,
+                    phase: phase.clone(),
                     caller: peer_port.caller(),
                     etcd_caller: peer_port.etcd_caller(),
                 };
@@ -277,11 +278,17 @@ impl Node {
                     bootstrap::establish(dialer, &config, &data, &node).boxed()
                 };
                 let new = node.unless_etcd_calls(&config, establish).await?;
-                restore_backup(&config, &parts, dialer, &data, &new.identity).await?;
+                if config.etcd.is_enabled {
+                    let is_alone = new.others.is_empty() && config.restore.restore_from.is_none();
+                    let recorded = data.record_etcd_formation(is_alone.then(|| executor.clock_ms()));
+                    recorded.map_err(BootstrapError::from)?;
+                }
+                restore_backup(&config, &parts, dialer, &data, &new.identity, &phase).await?;
                 (new.identity, Some(new.others))
             }
         };
         addressee.get_or_init(|| identity.clone());
+        phase.set(Phase::Opening);
         let (store, writer) = open_store(&config, &parts, &data).await?;
         let store = Arc::new(store);
         let peers = Arc::new(data.peers().map_err(BootstrapError::from)?);
@@ -291,6 +298,7 @@ impl Node {
         peer_port.open(peer_server.clone());
         let (others, needed) = if is_new {
             systemd::report_waiting();
+            phase.set(Phase::Joining);
             let others = match others {
                 Some(others) => others,
                 None => bootstrap::others(&net.dialer, &config).await?,
@@ -301,6 +309,7 @@ impl Node {
             (bootstrap::known_others(&config, &peer_identity.peers), 0)
         };
         let announcer = Announcer::new(net.dialer.clone(), peer_identity, &config);
+        phase.set(Phase::Announcing);
         announcer.announce(&others, needed).await?;
         let settings = raft_settings(&config, MESSAGE_BYTES_MAX);
         let hub = Arc::new(Hub::new(store.clone(), config.watch_cache_bytes));
@@ -346,7 +355,15 @@ impl Node {
             let state = state.clone();
             async move { state.follow_raft().await }
         });
-        let announcer = tokio::spawn(announcer.run(state.raft.clone(), others));
+        let announcing = announcer.run(state.raft.clone(), others);
+        let called = etcd_calls::wait_called(state.store.clone(), peer_port.etcd_caller());
+        let announcer = tokio::spawn(async {
+            tokio::select! {
+                biased;
+                refused = announcing => refused,
+                called = called => called.into(),
+            }
+        });
         Ok(Self {
             state,
             services,
@@ -412,12 +429,13 @@ impl Node {
             .raft
             .corruption()
             .map(|what| format!("corruption in the Raft log: {what}"));
-        if let Some(what) = in_log.or_else(|| reason.contains(INDEX_CORRUPTION).then(|| reason.clone())) {
+        let has_cause = |cause| self.store().fatal_cause.get() == Some(&cause);
+        if let Some(what) = in_log.or_else(|| has_cause(FatalCause::Corruption).then(|| reason.clone())) {
             let was_ready = self.state.is_ready();
             return NodeError::Corruption { what, was_ready };
         }
         let log_failed = self.state.store.log().is_poisoned();
-        if !log_failed && reason.contains(NO_SPACE_LEFT) {
+        if !log_failed && has_cause(FatalCause::NoSpace) {
             NodeError::DiskFull { reason }
         } else {
             NodeError::RaftStopped { reason, log_failed }
@@ -474,29 +492,4 @@ impl Node {
         tracing::info!("stopped");
         Ok(())
     }
-}
-
-/// Whether this node has never voted nor received an entry or a snapshot.
-fn is_new_store(store: &Store) -> bool {
-    store.log().last_log_id().is_none()
-        && store.log().vote().is_none()
-        && store.index().state().applied.is_none()
-}
-
-/// Creates the cluster if it does not exist yet and this node is responsible for it.
-async fn create_cluster(
-    dialer: &Dialer,
-    config: &Config,
-    identity: &Identity,
-    raft: &RaftHandle,
-) -> Result<(), NodeError> {
-    if raft.is_initialized().await? {
-        return Ok(());
-    }
-    systemd::report_waiting();
-    if let Some(members) = bootstrap::initial_members(dialer, config, identity).await? {
-        tracing::info!(members = members.len(), "creating the cluster");
-        raft.initialize(members).await?;
-    }
-    Ok(())
 }

@@ -1,5 +1,5 @@
-//! Checks the disk space, opens the data directory and the store, and derives the settings of the parts of a
-//! node.
+//! Checks the disk space, opens the data directory and the store, creates or restores the cluster, and derives
+//! the settings of the parts of a node.
 
 use std::io;
 use std::path::Path;
@@ -14,11 +14,12 @@ use super::replacement::replaced_identity;
 use super::{NodeParts, systemd};
 use crate::node::exit::NodeError;
 use crate::restore::restore;
-use nezha_raft::{OfflineStore, RaftSettings};
+use nezha_raft::{OfflineStore, RaftHandle, RaftSettings};
 use nezha_server::config::{Bootstrap, Config, GcMode, MIB};
 use nezha_server::membership::bootstrap;
 use nezha_server::membership::bootstrap::{BootstrapError, auto_join};
 use nezha_server::tasks::gc;
+use nezha_server::{Phase, StartPhase};
 use nezha_store::Executor;
 use nezha_store::data_dir::{DataDir, DataDirError, Identity, has_etcd_data};
 use nezha_store::{Store, StoreOptions};
@@ -82,6 +83,7 @@ pub(super) async fn open_data_dir(
     let executor = &parts.platform.executor;
     let data = run_blocking(executor, "opening the data directory", move || open(fs, &dir)).await?;
     let data = Arc::new(data.map_err(BootstrapError::from)?);
+    data.check_etcd_record().map_err(BootstrapError::from)?;
     if config.etcd.is_enabled {
         data.exclude_etcd().map_err(BootstrapError::from)?;
     }
@@ -201,16 +203,43 @@ pub(super) async fn restore_backup(
     dialer: &Dialer,
     data: &Arc<DataDir>,
     identity: &Identity,
+    phase: &StartPhase,
 ) -> Result<(), NodeError> {
     if let Some(target) = bootstrap::backup_to_restore(config, identity)
-        && let Some(voters) = bootstrap::initial_members(dialer, config, identity).await?
+        && let Some((voters, _)) = bootstrap::initial_members(dialer, config, identity).await?
     {
         let (store, writer) = open_store(config, parts, data).await?;
         let (target, options, id) = (target.to_owned(), config.restore.clone(), identity.node_id);
         systemd::set_status("restoring the backup");
+        phase.set(Phase::Restoring);
         let work = move || restore(&target, &options, OfflineStore::new(store, writer), (id, voters));
         run_blocking(&parts.platform.executor, "restoring the backup", work).await??;
         data.finish_recovery().map_err(BootstrapError::from)?;
+    }
+    Ok(())
+}
+
+/// Whether this node has never voted nor received an entry or a snapshot.
+pub(super) fn is_new_store(store: &Store) -> bool {
+    store.log().last_log_id().is_none()
+        && store.log().vote().is_none()
+        && store.index().state().applied.is_none()
+}
+
+/// Creates the cluster if it does not exist yet and this node is responsible for it.
+pub(super) async fn create_cluster(
+    dialer: &Dialer,
+    config: &Config,
+    identity: &Identity,
+    raft: &RaftHandle,
+) -> Result<(), NodeError> {
+    if raft.is_initialized().await? {
+        return Ok(());
+    }
+    systemd::report_waiting();
+    if let Some((members, level)) = bootstrap::initial_members(dialer, config, identity).await? {
+        tracing::info!(members = members.len(), "creating the cluster");
+        raft.initialize(members, level).await?;
     }
     Ok(())
 }
@@ -268,7 +297,11 @@ mod tests {
         let starts = |reserve: u64, free: u64, exists: bool| {
             let mut options = Options::from([("name", "n1"), ("data-dir", "data")]);
             options.set("disk-reserve-bytes", reserve.to_string());
-            let space = DiskSpace { total: 1 << 40, free };
+            let space = DiskSpace {
+                total: 1 << 40,
+                used: 0,
+                free,
+            };
             check_space(&options.resolve(|_| None).unwrap(), space, exists).is_ok()
         };
         for (reserve, exists, needed) in [

@@ -7,6 +7,13 @@ use crate::node::{self, NodeParts};
 use nezha_server::ETCD_VERSION;
 use nezha_server::config::{Config, EtcdCommand, LogFormat, Options};
 use nezha_server::logging;
+use nezha_server::platform::is_fatal_panic;
+
+/// The next steps in errors name options of kvd. These sentences translate them under the name etcd.
+const ETCD_JOIN: &str = "Under the name etcd, add a member with `etcdctl member add`, and start it with the \
+    variables that this prints";
+const ETCD_OPTIONS: &str = "Under the name etcd, addresses are the flags that end with -urls, and options that \
+    etcd lacks are variables, such as KVD_INSECURE=true";
 
 /// Runs a node with the configuration from `options`, environment and file. Returns the exit code, with which
 /// the caller must end the process immediately.
@@ -51,7 +58,7 @@ fn run_configured(program: &str, config: Config, parts: impl FnOnce(&Config) -> 
     end_on_panic();
     signals::die_with_parent();
     let json = config.log_format == LogFormat::Json;
-    let auto_membership = config.auto_membership;
+    let (auto_membership, is_etcd) = (config.auto_membership, config.etcd.is_enabled);
     let parts = parts(&config);
     let Err(error) = node::run(config, parts) else {
         return 0;
@@ -63,6 +70,12 @@ fn run_configured(program: &str, config: Config, parts: impl FnOnce(&Config) -> 
         replacement::restart_if_corrupt(&error);
     }
     let code = error.exit_code();
+    let error = match code {
+        _ if !is_etcd => error.to_string(),
+        exit::DATA_REFUSED | exit::WRONG_DIRECTORY => format!("{error}. {ETCD_JOIN}"),
+        exit::USAGE | exit::PORT_IN_USE => format!("{error}. {ETCD_OPTIONS}"),
+        _ => error.to_string(),
+    };
     // Print the error only once, in the configured format.
     if json {
         tracing::error!(%error, code, "stopping")
@@ -72,12 +85,13 @@ fn run_configured(program: &str, config: Config, parts: impl FnOnce(&Config) -> 
     code
 }
 
-/// Ends the process at any panic.
-///
-/// Otherwise a node whose task has panicked would keep its leadership without serving requests.
+/// Ends the process at a panic, unless it affects only one connection or call.
 fn end_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = std::backtrace::Backtrace::force_capture();
+        if !is_fatal_panic(panic.location().map_or("", |location| location.file())) {
+            return tracing::error!(%panic, %backtrace, "panic: ending a connection or a call");
+        }
         tracing::error!(%panic, %backtrace, "panic: ending the process");
         logging::flush();
         std::process::abort();

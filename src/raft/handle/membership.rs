@@ -6,6 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
+use nezha_api::log::RaiseFeatureLevel;
+use nezha_api::log::request::Request;
+use nezha_store::command;
+use nezha_store::index::feature_level;
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
 
@@ -15,12 +19,50 @@ use crate::state_machine::was_removed;
 use crate::types::errors::{AdminError, admin_error};
 use crate::types::{MemberAddrs, NodeId};
 
+/// Time for which the member that creates a cluster waits until it has raised the feature level.
+const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for a running change to append its second log entry.
 const JOINT_CONFIG_GRACE: Duration = Duration::from_secs(1);
 /// Time for the successor of a leader with corrupt files to receive the whole log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl RaftHandle {
+    /// Initializes a new cluster with these members, all of which support the feature level `level`. Errors:
+    /// this member already has a log.
+    pub async fn initialize(
+        &self,
+        members: BTreeMap<NodeId, MemberAddrs>,
+        level: u32,
+    ) -> Result<(), AdminError> {
+        let initialized = self.raft.initialize(members).await;
+        initialized.map_err(|error| AdminError::Refused {
+            reason: error.to_string(),
+            lag: None,
+        })?;
+        let raise = async {
+            let _ = self
+                .raft
+                .wait(None)
+                .state(ServerState::Leader, "first leader")
+                .await;
+            let request = Request::RaiseFeatureLevel(RaiseFeatureLevel {
+                level,
+                membership_index: 0,
+            });
+            // Without the time that precedes other writes: the history starts with the first one.
+            self.raft.client_write_ff(command::request(request), None).await?;
+            let wait = self.raft.wait(None);
+            let is_raised = |_: &_| self.store.index().state().feature_level >= level;
+            let _ = wait.metrics(is_raised, "feature level").await;
+            Ok::<_, openraft::errors::Fatal<_>>(())
+        };
+        if level > feature_level::FIRST {
+            // Otherwise the leader raises the level later, as after an upgrade.
+            let _ = tokio::time::timeout(FIRST_LEADER_TIMEOUT, raise).await;
+        }
+        Ok(())
+    }
+
     /// Adds a learner, which starts to catch up immediately.
     pub async fn add_learner(&self, id: NodeId, node: MemberAddrs) -> Result<(), AdminError> {
         let metrics = self.complete_change().await?;

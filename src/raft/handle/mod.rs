@@ -6,7 +6,6 @@ pub mod pending_commit;
 pub mod remote_records;
 pub mod status;
 
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,11 +38,11 @@ use super::snapshot::{TransferLimits, TransferTimeouts};
 use super::state_machine::{Raft, StateMachine};
 use super::types::errors::{AdminError, ReadError, StartError, WriteError, leader_of};
 use super::types::responder::CallbackResponder;
-use super::types::{MemberAddrs, NodeId, TypeConfig};
+use super::types::{NodeId, TypeConfig};
 use crate::Applier;
-use nezha_store::index::{INDEX_CORRUPTION, feature_level};
+use nezha_store::index::feature_level;
 use nezha_store::txn::Refusal;
-use nezha_store::{ApplyResult, Store, command};
+use nezha_store::{ApplyResult, FatalCause, Store, command};
 
 planted!(mod "../../../jepsen/planted/propose.rs");
 
@@ -133,7 +132,7 @@ impl RaftHandle {
             let started = Raft::new(identity.node_id, config, network.clone(), log, state_machine).await;
             let raft = started.map_err(|error| match corruption.get() {
                 Some(found) => StartError::Corruption(found.to_owned()),
-                None if error.to_string().contains(INDEX_CORRUPTION) => {
+                None if store.fatal_cause.get() == Some(&FatalCause::Corruption) => {
                     StartError::Corruption(error.to_string())
                 }
                 None => StartError::Raft(error),
@@ -169,17 +168,6 @@ impl RaftHandle {
                 writer: Arc::new(Mutex::new(Some(writer))),
             })
         })
-    }
-
-    /// Initializes a new cluster with these members. Errors: this member already has a log.
-    pub async fn initialize(&self, members: BTreeMap<NodeId, MemberAddrs>) -> Result<(), AdminError> {
-        self.raft
-            .initialize(members)
-            .await
-            .map_err(|e| AdminError::Refused {
-                reason: e.to_string(),
-                lag: None,
-            })
     }
 
     /// Returns whether this member has a log or a vote. Errors: Raft stopped.

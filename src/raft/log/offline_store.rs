@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use nezha_api::log::AuthChange;
 use nezha_api::log::auth_change::Change;
 use nezha_api::log::request::Request;
-use nezha_api::log::{AuthChange, Secret};
 use nezha_store::data_dir::{DataDir, io_error};
-use nezha_store::index::{RocksEngine, RocksOptions};
+use nezha_store::index::{RocksEngine, RocksOptions, feature_level};
+use nezha_store::system::auth::{Caller, token_key};
 use nezha_store::{ApplyContext, SnapshotImport, Store, StoreError, StoreOptions, command};
 use nezha_vlog::{Command, Entry, LogId, Payload, Seq, Vote, Writer};
 
@@ -60,10 +62,10 @@ impl OfflineStore {
         Self { store, writer }
     }
 
-    /// Opens or creates the store in `data`, with default settings.
-    pub fn open(data: Arc<DataDir>) -> Result<Self, StoreError> {
+    /// Opens or creates the store in `data`.
+    pub fn open(data: Arc<DataDir>, options: StoreOptions) -> Result<Self, StoreError> {
         let engine = Arc::new(RocksEngine::new(&RocksOptions::default()));
-        let (store, writer, _) = Store::open(data, engine, StoreOptions::default())?;
+        let (store, writer, _) = Store::open(data, engine, options)?;
         Ok(Self { store, writer })
     }
 
@@ -125,6 +127,18 @@ impl OfflineStore {
         }
     }
 
+    /// Deletes `keys`, with one entry for each.
+    pub fn delete(&mut self, keys: &[Bytes]) -> Result<(), StoreError> {
+        let Some(last) = self.store.log().last_log_id() else {
+            return Ok(());
+        };
+        let entries = (last.index + 1..).zip(keys).map(|(index, key)| Entry {
+            log_id: LogId { index, ..last },
+            payload: Payload::Command(command::delete(Caller::MEMBER, key, None).seal(index)),
+        });
+        self.replay(entries.collect(), u64::MAX)
+    }
+
     /// Makes `voters` the only members, like etcd's `--force-new-cluster`, and replaces the key of tokens.
     /// Unless `keeps_revision`, raises the revision and drops the history. Returns the new revision.
     ///
@@ -139,7 +153,10 @@ impl OfflineStore {
         self.replay(Vec::new(), u64::MAX)?;
         let mut requests = Vec::new();
         if self.store.auth().is_enabled() {
-            let change = Some(Change::ReplaceTokenKey(Secret::random()));
+            let state = self.store.index().state();
+            let former = state.max_node_id.saturating_sub(voters.len() as u64);
+            let key = token_key::generate((state.feature_level >= feature_level::V0_3).then_some(former));
+            let change = Some(Change::ReplaceTokenKey(key));
             requests.push(Request::Auth(AuthChange { change }));
         }
         if !keeps_revision && !planted!("restore-keeps-revision") {

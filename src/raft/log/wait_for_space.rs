@@ -25,14 +25,28 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use nezha_store::index::{IndexError, NO_SPACE_LEFT};
-use nezha_store::{Store, StoreError};
+use nezha_store::index::IndexError;
+use nezha_store::{FatalCause, Store, StoreError};
 
 /// Pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum time for which writes may fail for lack of space although the file system has free space. RocksDB
 /// returns this error for some seconds after space was freed.
 const REFUSAL_MAX: Duration = Duration::from_secs(30);
+
+/// Records the kind of an error that stops Raft, and converts it for openraft.
+pub fn fatal(store: &Store, error: StoreError) -> io::Error {
+    let is_corruption = matches!(error, StoreError::Corruption { .. });
+    if is_corruption || error.is_no_space() {
+        let cause = if is_corruption {
+            FatalCause::Corruption
+        } else {
+            FatalCause::NoSpace
+        };
+        let _ = store.fatal_cause.set(cause);
+    }
+    io::Error::other(error)
+}
 
 /// The wait of one operation for disk space. Logs its start and its end.
 pub struct SpaceRetry {
@@ -58,7 +72,7 @@ impl SpaceRetry {
     /// Errors: `error`, if waiting for space does not help.
     pub async fn pause(&mut self, error: StoreError) -> io::Result<()> {
         if !error.is_no_space() {
-            return Err(io::Error::other(error));
+            return Err(fatal(&self.store, error));
         }
         if !self.is_waiting {
             self.is_waiting = true;
@@ -67,7 +81,8 @@ impl SpaceRetry {
         if self.is_disk_full(&error).await? {
             self.refused_since = None;
         } else if self.refused_since.get_or_insert_with(Instant::now).elapsed() > REFUSAL_MAX {
-            let text = format!("{NO_SPACE_LEFT}, although the file system has free space: {error}");
+            let error = fatal(&self.store, error);
+            let text = format!("no space left on disk, although the file system has free space: {error}");
             return Err(io::Error::other(text));
         }
         tokio::time::sleep(RETRY_PAUSE).await;

@@ -1,5 +1,6 @@
 //! Runs many small calls between two members on one gRPC stream. Such a call needs no HTTP/2 stream and no
 //! task, and concurrent calls share a frame. Responses arrive in the order of completion.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -147,7 +148,7 @@ impl<Q: Message, A: Message + Default> CallStream<Q, A> {
             if let Some(status) = &calls.end {
                 return Err(failed(status.clone(), false));
             }
-            calls.last_id += 1;
+            calls.last_id = calls.last_id.wrapping_add(1);
             calls.waiting.insert(calls.last_id, caller);
             calls.unsent.insert(calls.last_id, Some(message));
             calls.waker.wake();

@@ -52,6 +52,8 @@ struct KnownPeers {
     advertised_addrs: BTreeMap<NodeId, (String, String)>,
     /// Members that lost log entries after acknowledging them to this member.
     lost_log: BTreeSet<NodeId>,
+    /// Lifetime of the tokens that each member issues, in milliseconds. Includes this member.
+    token_ttls_ms: BTreeMap<NodeId, u64>,
 }
 
 fn number(metadata: &MetadataMap, name: &'static str) -> Result<u64, Status> {
@@ -131,6 +133,26 @@ impl PeerIdentity {
     /// Removes the advertised addresses of member `id`.
     pub fn remove_advertised_addrs(&self, id: NodeId) {
         self.known_peers.lock().advertised_addrs.remove(&id);
+    }
+
+    /// Records the lifetime of the tokens that member `id` issues. Members of 0.2.0 report 0.
+    pub fn set_token_ttl_ms(&self, id: NodeId, ttl_ms: u64) {
+        let ttl_ms = if ttl_ms == 0 { u64::MAX } else { ttl_ms };
+        self.known_peers.lock().token_ttls_ms.insert(id, ttl_ms);
+    }
+
+    /// Forgets the lifetimes of tokens of all but the members for which `is_member` returns true.
+    pub fn retain_token_ttls(&self, is_member: impl Fn(NodeId) -> bool) {
+        let mut known_peers = self.known_peers.lock();
+        known_peers
+            .token_ttls_ms
+            .retain(|id, _| *id == self.node_id || is_member(*id));
+    }
+
+    /// Returns the longest lifetime of the tokens that a member issues, in milliseconds.
+    pub fn token_ttl_ms_max(&self) -> u64 {
+        let known_peers = self.known_peers.lock();
+        known_peers.token_ttls_ms.values().copied().max().unwrap_or(0)
     }
 
     /// Records that member `id` lost log entries that it had acknowledged to this member. Returns true the

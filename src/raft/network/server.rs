@@ -35,7 +35,6 @@ use crate::types::codec::{
 use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote};
 use nezha_store::Store;
 use nezha_store::data_dir::RecordError;
-use nezha_store::index::feature_level;
 
 /// State that exists after Raft has started. Until then, only `Identify` and `AnnounceStart` work.
 #[derive(Clone)]
@@ -248,7 +247,7 @@ impl PeerService for PeerServer {
             announced_start: starts.announced,
             confirmed_start: starts.confirmed,
             removed,
-            feature_level: feature_level::supported(),
+            caller_addr: identity.addr_of(caller.node_id).unwrap_or_default(),
             disk_bytes,
             available_bytes,
             is_corrupt: marks.as_ref().is_some_and(|marks| marks.is_corrupt()),
@@ -278,7 +277,7 @@ impl PeerService for PeerServer {
         if let Some(problem) = addr_problem(&caller.peer_addr, false) {
             return Err(Status::invalid_argument(format!("peer_addr: {problem}")));
         }
-        let peers = self.identity.peers.clone();
+        let (peers, id, token_ttl_ms) = (self.identity.peers.clone(), caller.node_id, caller.token_ttl_ms);
         let record = move || {
             peers.record_start(
                 caller.node_id,
@@ -290,7 +289,10 @@ impl PeerService for PeerServer {
         };
         let recorded = self.identity.executor.spawn_blocking(record).await;
         match recorded.map_err(|error| Status::internal(error.to_string()))? {
-            Ok(()) => Ok(Response::new(peer::AnnounceStartResponse {})),
+            Ok(()) => {
+                self.identity.set_token_ttl_ms(id, token_ttl_ms);
+                Ok(Response::new(peer::AnnounceStartResponse {}))
+            }
             Err(RecordError::Rejected(refused)) => Err(Status::failed_precondition(refused.to_string())),
             Err(error) => Err(Status::internal(format!("recording a start failed: {error}"))),
         }

@@ -1,4 +1,5 @@
 //! Conversions between the types of openraft, the log and the peer protocol.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -279,7 +280,7 @@ fn display(id: Option<&LogId>) -> String {
 /// Approximate size of an entry in a message, in bytes.
 pub(crate) fn entry_bytes(entry: &Entry) -> u64 {
     match &entry.payload {
-        EntryPayload::Normal(command) => command.size() + 64,
+        EntryPayload::Normal(command) => command.size().saturating_add(64),
         _ => 256,
     }
 }

@@ -161,10 +161,11 @@ impl ClusterHandler {
         if !request.client_endpoint.is_empty() {
             member.node.client_addr = request.client_endpoint;
         }
-        check_node(members.iter().filter(|other| other.id != id), &member.node)?;
+        let others = Vec::from_iter(members.into_iter().filter(|other| other.id != id));
+        check_node(&others, &member.node)?;
         let node = &member.node;
         // A wrong address would disconnect the member, and possibly lose the majority.
-        if is_moved && !self.raft.is_reachable_at(id, &node.peer_addr).await {
+        if is_moved && !self.changes.may_move(id, &node.peer_addr, &others).await {
             let reason = format!(
                 "no response at {}; start the member there first, or correct the address",
                 node.peer_addr

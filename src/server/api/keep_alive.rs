@@ -18,6 +18,7 @@ use crate::gate::call_context::CallContext;
 use crate::gate::methods::{KEEP_ALIVE_STREAM, RENEW};
 use crate::gate::refusal::auth_status;
 use crate::memory::{Purpose, StreamReply};
+use crate::platform::isolate;
 use crate::tasks::lease_expiry::RENEWALS_MAX;
 
 type Batch = Vec<LeaseKeepAliveResponse>;
@@ -40,7 +41,7 @@ pub async fn serve(
     let (responses, receiver) = mpsc::channel(1);
     // In a task: the connection does not poll the stream of a client that stops reading, and a lease cannot
     // expire during its renewal.
-    tokio::spawn(async move {
+    tokio::spawn(isolate(async move {
         let result = tokio::select! {
             biased;
             () = responses.closed() => return,
@@ -51,7 +52,7 @@ pub async fn serve(
         if let Err(status) = result {
             let _ = responses.send(Err(etcd::convert(status))).await;
         }
-    });
+    }));
     let batches = ReceiverStream::new(receiver).map_ok(|batch| stream::iter(batch).map(Ok));
     Ok(batches.try_flatten().boxed())
 }

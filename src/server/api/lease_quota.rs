@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nezha_api::errors::{self, Reason};
-use parking_lot::Mutex;
 use tonic::Status;
 
 use crate::memory::Client;
+use crate::platform::Mutex;
 use crate::tasks::lease_expiry::LeaseOwner;
 
 /// A connection leaves 1/n of the leases that are available to it to other connections.

@@ -24,6 +24,18 @@ pub struct AuthOptions {
     #[arg(long, value_name = "BOOL", default_value = "false")]
     #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub audit_writes: bool,
+    /// Allow etcd's MemberList and Status without a user, as etcd before 3.5.30 does. Set it on all members
+    #[arg(long, value_name = "BOOL", default_value = "false")]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub allow_anonymous_status: bool,
+}
+
+impl AuthOptions {
+    /// Returns the lifetime of the tokens that this member issues, in milliseconds.
+    pub fn token_ttl_ms(&self) -> u64 {
+        let default = Duration::from_secs(self.auth_token_ttl.into());
+        self.auth_token.ttl.unwrap_or(default).as_millis() as u64
+    }
 }
 
 /// The value of `--auth-token`.

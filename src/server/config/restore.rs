@@ -1,7 +1,7 @@
 //! The options that start a new cluster from a backup.
 
 use clap::{ArgAction, Args};
-use nezha_api::time::parse_time;
+use nezha_api::time::{format_time, parse_time};
 use nezha_backup::RestorePoint;
 
 use super::error::ConfigError;
@@ -45,6 +45,17 @@ impl RestoreOptions {
         self.restore_from
             .as_ref()
             .map_or(0, |_| crc32fast::hash(text.as_bytes()).max(1))
+    }
+
+    /// Describes the options that [`RestoreOptions::hash`] covers.
+    pub fn describe(&self) -> String {
+        let state = match self.point() {
+            _ if self.restore_from.is_none() => return "none".to_owned(),
+            RestorePoint::End => "the newest one".to_owned(),
+            RestorePoint::Revision(revision) => format!("--restore-revision={revision}"),
+            RestorePoint::Time(time_ms) => format!("--restore-at={}", format_time(time_ms)),
+        };
+        format!("{state}, --restore-keep-revision={}", self.restore_keep_revision)
     }
 
     /// Returns the state to restore.

@@ -1,4 +1,5 @@
 //! Metadata of a call: origin, deadline, forwarding, admission.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,6 +94,8 @@ pub struct CallContext {
     pub copies: Option<Permit>,
     /// Slot of a transaction for which apply reads key ranges; held like `permit`.
     pub range_write: Option<Arc<OwnedSemaphorePermit>>,
+    /// The call delays other writes of some keys, and so is not delayed itself.
+    pub holds_keys: bool,
     /// Counts all memory of the call.
     pub account: Account,
     no_forward: bool,
@@ -108,7 +111,7 @@ impl CallContext {
             .and_then(PermitSlot::take);
         if call.permit.is_some() && !call.deadline_stated {
             // The connections to the other members may be slow.
-            call.deadline += transfer_time(request.get_ref().encoded_len());
+            call.deadline = after(call.deadline, transfer_time(request.get_ref().encoded_len()));
         }
         call
     }
@@ -138,11 +141,12 @@ impl CallContext {
             requires_leader: metadata.contains_key(HAS_LEADER),
             no_forward: set(NO_FORWARD),
             arrived,
-            deadline: stated.unwrap_or_else(|| Instant::now() + DEADLINE_DEFAULT),
+            deadline: stated.unwrap_or_else(|| after(Instant::now(), DEADLINE_DEFAULT)),
             deadline_stated: stated.is_some(),
             permit: None,
             copies: None,
             range_write: None,
+            holds_keys: false,
             account,
         }
     }
@@ -185,12 +189,13 @@ impl CallContext {
             deadline: if stated {
                 response_deadline(timeout, arrived)
             } else {
-                arrived + DEADLINE_DEFAULT
+                after(arrived, DEADLINE_DEFAULT)
             },
             deadline_stated: stated,
             permit,
             copies: None,
             range_write: None,
+            holds_keys: false,
             account: self.account.clone(),
         }
     }
@@ -269,7 +274,7 @@ pub fn is_etcd(path: &str) -> bool {
 pub fn admission_deadline(headers: &HeaderMap, arrived: Instant) -> Instant {
     let timeout = headers.get(TIMEOUT).and_then(|value| value.to_str().ok());
     let stated = timeout.and_then(|text| stated_deadline(text, arrived));
-    stated.unwrap_or(arrived + UNLIMITED)
+    stated.unwrap_or(after(arrived, UNLIMITED))
 }
 
 fn stated_deadline(text: &str, arrived: Instant) -> Option<Instant> {
@@ -279,8 +284,16 @@ fn stated_deadline(text: &str, arrived: Instant) -> Option<Instant> {
 /// Returns the deadline for sending a response to a caller with this timeout.
 fn response_deadline(timeout: Duration, arrived: Instant) -> Instant {
     let timeout = timeout.min(DEADLINE_MAX);
-    let early = (timeout / 20).clamp(Duration::from_millis(1), Duration::from_millis(50));
-    arrived + timeout.saturating_sub(early)
+    let early = timeout
+        .checked_div(20)
+        .unwrap_or_default()
+        .clamp(Duration::from_millis(1), Duration::from_millis(50));
+    after(arrived, timeout.saturating_sub(early))
+}
+
+/// Like `start + time`, but a time that overflows has already passed.
+fn after(start: Instant, time: Duration) -> Instant {
+    start.checked_add(time).unwrap_or(start)
 }
 
 /// Parses a gRPC timeout: up to eight digits and a unit.
@@ -291,8 +304,8 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     }
     let number: u64 = digits.parse().ok()?;
     Some(match unit {
-        "H" => Duration::from_secs(number * 3600),
-        "M" => Duration::from_secs(number * 60),
+        "H" => Duration::from_secs(number.checked_mul(3600)?),
+        "M" => Duration::from_secs(number.checked_mul(60)?),
         "S" => Duration::from_secs(number),
         "m" => Duration::from_millis(number),
         "u" => Duration::from_micros(number),

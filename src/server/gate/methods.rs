@@ -271,6 +271,8 @@ methods! {
         Both, Small, root, |_| LeaderWrite;
     CAN(v1::CanRequest): ["/nezha.v1.AuthService/Can"],
         Client, Small, |can| vec![Need::User(can.user.clone())], |_| Local;
+    ROTATE_KEY(v1::RotateKeyRequest): ["/nezha.v1.AuthService/RotateKey"],
+        Both, Small, root, |_| LeaderWrite;
 
     STANDARD(()): [
             "/grpc.health.v1.Health/Check",

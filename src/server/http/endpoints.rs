@@ -16,10 +16,7 @@ use tonic::codegen::{BoxFuture, Service};
 use crate::api::etcd;
 use crate::api::maintenance::{Affects, HealthCheck, MaintenanceHandler};
 use crate::memory::response_body::OpenCall;
-use crate::node_state::CORRUPT_ALARM;
-
-/// Why all checks fail until [`HttpEndpoints::open`] is called.
-const STARTING: &str = "opening files and discovering the other members";
+use crate::node_state::StartPhase;
 
 const INDEX: &str = "\
 /ui               status page; only on the client port
@@ -37,19 +34,23 @@ const SCRAPES_MAX: usize = 2;
 #[derive(Clone)]
 pub struct HttpEndpoints {
     member: Arc<OnceLock<MaintenanceHandler>>,
+    phase: StartPhase,
     scrapes: Arc<Semaphore>,
 }
 
-impl Default for HttpEndpoints {
-    fn default() -> Self {
+/// The member, or why it has not started.
+type Member<'a> = Result<&'a MaintenanceHandler, &'static str>;
+
+impl HttpEndpoints {
+    /// Creates the endpoints of a node that is starting.
+    pub fn new(phase: StartPhase) -> Self {
         Self {
             member: Arc::default(),
+            phase,
             scrapes: Arc::new(Semaphore::new(SCRAPES_MAX)),
         }
     }
-}
 
-impl HttpEndpoints {
     /// Returns the state of `member` from now on. Later calls change nothing.
     pub fn open(&self, member: MaintenanceHandler) {
         let _ = self.member.set(member);
@@ -70,7 +71,7 @@ fn is_local(path: &str, query: &str) -> bool {
     }
 }
 
-async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -> Response<Body> {
+async fn respond(member: Member<'_>, path: &str, query: &str) -> Response<Body> {
     let is_included = |name: &str| !has_parameter(query, &format!("exclude={name}"));
     let is_local = is_local(path, query);
     match path {
@@ -84,7 +85,7 @@ async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -
             let mut checks = checks(member, is_local).await;
             // An orchestrator that counts a learner as ready would stop a voter that the majority still
             // needs. A read replica replaces no voter.
-            if member.is_some_and(|member| !member.is_read_replica()) {
+            if member.is_ok_and(|member| !member.is_read_replica()) {
                 checks.push(non_learner(member));
             }
             checks.retain(|check| check.affects != Affects::Writes && is_included(check.name));
@@ -93,7 +94,7 @@ async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -
         "/readyz/serializable_read" | "/readyz/data_corruption" | "/readyz/linearizable_read" => {
             let name = path.trim_start_matches("/readyz/");
             let mut checks = checks(member, is_local).await;
-            checks.retain(|check| member.is_none() || check.name == name);
+            checks.retain(|check| member.is_err() || check.name == name);
             readiness(&checks, query.contains("verbose"))
         }
         "/readyz/non_learner" => readiness(&[non_learner(member)], query.contains("verbose")),
@@ -101,7 +102,9 @@ async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -
             let mut checks = checks(member, is_local).await;
             // The names of etcd's alarms.
             checks.retain(|check| match check.name {
-                "write" if check.problem == CORRUPT_ALARM => is_included("CORRUPT"),
+                "write" if member.is_ok_and(MaintenanceHandler::has_only_corrupt_alarm) => {
+                    is_included("CORRUPT")
+                }
                 "write" => is_included("NOSPACE"),
                 "data_corruption" => is_included("CORRUPT"),
                 _ => true,
@@ -118,32 +121,32 @@ async fn respond(member: Option<&MaintenanceHandler>, path: &str, query: &str) -
             let body = format!(r#"{{"etcdserver":"{version}","etcdcluster":"3.5.0"}}"#);
             typed(StatusCode::OK, "application/json", body)
         }
-        "/metrics" | "/ui" | "/ui/" if member.is_none() => text(
+        "/metrics" | "/ui" | "/ui/" if let Err(phase) = member => text(
             StatusCode::SERVICE_UNAVAILABLE,
-            "this member is still starting\n".to_owned(),
+            format!("this member is starting: {phase}; its log has the details\n"),
         ),
         _ => text(StatusCode::NOT_FOUND, format!("unknown path: {path}\n\n{INDEX}")),
     }
 }
 
-fn non_learner(member: Option<&MaintenanceHandler>) -> HealthCheck {
+fn non_learner(member: Member<'_>) -> HealthCheck {
     let problem = match member {
-        Some(member) if !member.is_learner() => "",
-        Some(_) => "this member is a learner",
-        None => STARTING,
+        Ok(member) if !member.is_learner() => "",
+        Ok(_) => "this member is a learner",
+        Err(phase) => phase,
     };
     HealthCheck::new("non_learner", Affects::Reads, problem.to_owned())
 }
 
 /// Runs the checks of a member. With `is_local`, runs only those that need no majority.
-async fn checks(member: Option<&MaintenanceHandler>, is_local: bool) -> Vec<HealthCheck> {
+async fn checks(member: Member<'_>, is_local: bool) -> Vec<HealthCheck> {
     match member {
-        Some(member) if is_local => member.local_checks(),
-        Some(member) => member.checks().await,
-        None => vec![HealthCheck::new(
+        Ok(member) if is_local => member.local_checks(),
+        Ok(member) => member.checks().await,
+        Err(phase) => vec![HealthCheck::new(
             "serializable_read",
             Affects::Reads,
-            STARTING.to_owned(),
+            phase.to_owned(),
         )],
     }
 }
@@ -197,7 +200,11 @@ impl Service<Request<Body>> for HttpEndpoints {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (member, scrapes) = (self.member.clone(), self.scrapes.clone());
+        let Self {
+            member,
+            phase,
+            scrapes,
+        } = self.clone();
         Box::pin(async move {
             let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
             let call: &OpenCall = request.extensions().get().expect("the port counts each call");
@@ -213,7 +220,7 @@ impl Service<Request<Body>> for HttpEndpoints {
                 return Ok(self::text(StatusCode::METHOD_NOT_ALLOWED, text));
             }
             let Some(member) = member.get().filter(|_| path == "/metrics") else {
-                return Ok(respond(member.get(), path, query).await);
+                return Ok(respond(member.get().ok_or_else(|| phase.text()), path, query).await);
             };
             let _own_slot = call.account().slots.readers.acquire().await;
             Ok(match member.metrics(scrapes.acquire_owned().await).await {
@@ -236,7 +243,7 @@ mod tests {
     /// Regression: probes failed while other requests were in progress.
     #[tokio::test]
     async fn probes_wait_neither_for_scrapes_nor_for_memory() {
-        let mut endpoints = HttpEndpoints::default();
+        let mut endpoints = HttpEndpoints::new(StartPhase::default());
         endpoints.scrapes.forget_permits(SCRAPES_MAX);
         let accountant = Accountant::new("n1", 1 << 20, Duration::ZERO);
         let [account, other] = [(); 2].map(|()| accountant.open(String::new(), String::new()));
@@ -249,7 +256,7 @@ mod tests {
             request.extensions_mut().insert(call);
             let body = endpoints.call(request).await.unwrap().into_body();
             let body = body.collect().await.unwrap().to_bytes();
-            assert!(str::from_utf8(&body).unwrap().contains(STARTING), "{body:?}");
+            assert!(str::from_utf8(&body).unwrap().contains("opening"), "{body:?}");
         }
     }
 
@@ -266,7 +273,7 @@ mod tests {
             ("/metrics", StatusCode::SERVICE_UNAVAILABLE),
             ("/metric", StatusCode::NOT_FOUND),
         ] {
-            assert_eq!(respond(None, path, "").await.status(), wanted, "{path}");
+            assert_eq!(respond(Err("opening"), path, "").await.status(), wanted, "{path}");
         }
     }
 }

@@ -194,6 +194,13 @@ impl MemberChanges {
         })
     }
 
+    /// Whether member `id` can move to `peer_addr` now, without a risk for the majority: it responds there,
+    /// or it is this member and the only voter. `others` are the other members.
+    pub async fn may_move(&self, id: NodeId, peer_addr: &str, others: &[MemberInfo]) -> bool {
+        id == self.node.node_id && !others.iter().any(|other| other.voter)
+            || self.node.raft.is_reachable_at(id, peer_addr).await
+    }
+
     /// Records the addresses in `member`, which is a changed copy of `old`.
     pub async fn update(
         &self,
@@ -229,6 +236,8 @@ impl MemberChanges {
         })
         .await?;
         tracing::info!(id, name = member.node.name, "member removed");
+        // Before the response, after which the disk of the member must open nothing.
+        let _ = tokio::time::timeout_at(deadline, self.node.rotate_exposed_token_key()).await;
         Ok(())
     }
 }

@@ -4,6 +4,7 @@
 //! a hundred connections that send 16 MiB each would already be in memory. Therefore [`AdmittedBody`] first
 //! reads only the five bytes with the length of the message, and the rest when it has a permit. Until then,
 //! flow control stops the sender. The response to a forwarded call is admitted in the same way.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -16,7 +17,6 @@ use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
 use nezha_api::codec::count_txn_submessages;
 use nezha_api::errors;
-use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -27,6 +27,7 @@ use super::UNCOUNTED_BYTES_MAX;
 use super::accountant::{Account, Permit};
 use super::client::{Client, Count, Counted, UPLOAD_BYTES_MAX};
 use super::ledger::Purpose;
+use crate::platform::Mutex;
 
 /// Size of the prefix of a gRPC message: compression flag and length.
 pub const PREFIX_BYTES: usize = 5;
@@ -111,7 +112,7 @@ impl UnadmittedBytes {
         let (accountant, bytes) = (account.accountant(), bytes.min(window.into()));
         if accountant.is_exhausted()
             && accountant.used_for(Purpose::Forwarded) > accountant.budget / 2
-            && account.get(Count::Memory) + bytes > accountant.share()
+            && account.get(Count::Memory).saturating_add(bytes) > accountant.share()
         {
             return Err(account.overloaded(bytes));
         }
@@ -249,7 +250,8 @@ impl AdmittedBody {
 
     /// Returns the length of the message whose prefix is buffered, including the prefix.
     fn message_bytes(&self) -> u64 {
-        PREFIX_BYTES as u64 + u64::from((&self.buffered[1..]).get_u32())
+        let len = self.buffered.get(1..).unwrap_or_default().get_u32();
+        (PREFIX_BYTES as u64).saturating_add(len.into())
     }
 
     fn open(&mut self, (permit, upload): Admission) {
@@ -271,15 +273,23 @@ impl AdmittedBody {
             message_bytes_max,
             ..
         } = self.limit;
-        let bytes = self.message_bytes() - PREFIX_BYTES as u64;
+        let bytes = self.message_bytes().saturating_sub(PREFIX_BYTES as u64);
         if bytes > message_bytes_max {
             return Err((self.limit.too_large)(bytes, message_bytes_max));
         }
         // For gzip, the largest possible size: a decoded field keeps the whole message in memory.
-        let ratio = if self.buffered[0] == 0 { 1 } else { GZIP_RATIO_MAX };
-        let memory = (bytes * ratio).min(message_bytes_max);
-        self.is_expensive =
-            ratio > 1 || self.limit.is_txn && !is_cheap_txn(bytes as usize, &self.buffered[PREFIX_BYTES..]);
+        let ratio = if self.buffered.starts_with(&[0]) {
+            1
+        } else {
+            GZIP_RATIO_MAX
+        };
+        let memory = bytes.saturating_mul(ratio).min(message_bytes_max);
+        self.is_expensive = ratio > 1
+            || self.limit.is_txn
+                && !is_cheap_txn(
+                    bytes as usize,
+                    self.buffered.get(PREFIX_BYTES..).unwrap_or_default(),
+                );
         let is_counted = self.limit.needs_permit || memory > UNCOUNTED_BYTES_MAX;
         let (purpose, is_upload) = match kind {
             BodyKind::Converted => {
@@ -292,7 +302,7 @@ impl AdmittedBody {
                 self.message_bytes() > self.buffered.len() as u64,
             ),
         };
-        let memory = memory + MESSAGE_OVERHEAD_BYTES;
+        let memory = memory.saturating_add(MESSAGE_OVERHEAD_BYTES);
         self.is_small_upload = is_upload && bytes <= WINDOW_BYTES.into();
         if !is_upload {
             let permit = is_counted
@@ -342,7 +352,7 @@ impl AdmittedBody {
         if matches!(self.limit.kind, BodyKind::Unary | BodyKind::Stream) {
             self.account.add(Count::ReceivedBytes, bytes);
         }
-        (self.state, self.buffered_permit) = (BodyState::Open(left - bytes), None);
+        (self.state, self.buffered_permit) = (BodyState::Open(left.saturating_sub(bytes)), None);
         if is_stream && bytes == left {
             (self.state, self.upload) = (BodyState::Prefix, None);
         }

@@ -4,11 +4,11 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SetOnce};
 use tokio::time::Instant;
 
 use super::ledger::PURPOSES;
+use crate::platform::Mutex;
 
 /// Maximum size of the large request messages of one connection that arrive at the same time, in bytes.
 pub const UPLOAD_BYTES_MAX: u32 = 16 << 20;

@@ -1,6 +1,8 @@
 //! State of this node that all services share: identity, leader, readiness.
 
 mod slow_requests;
+mod start_phase;
+mod token_key;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,6 +23,7 @@ use nezha_raft::{MemberAddrs, NodeId, RaftHandle, RaftStatus, ReadError};
 use nezha_store::data_dir::Identity;
 use nezha_store::index::IndexError;
 use nezha_store::{Store, StoreError};
+pub use start_phase::{Phase, StartPhase};
 
 /// Minimum interval between updates of the leader, because the metrics of Raft change with each write.
 const LEADER_INTERVAL: Duration = Duration::from_millis(1);
@@ -61,6 +64,8 @@ pub struct NodeState {
     leader_revision: AtomicU64,
     /// Duration from which a request is logged.
     slow_request: Duration,
+    /// Held during a rotation, so that one cause replaces the key only once.
+    rotating_token_key: tokio::sync::Mutex<()>,
 }
 
 /// The leader, as far as this node knows.
@@ -121,6 +126,7 @@ impl NodeState {
             ready: AtomicBool::new(false),
             leader_revision: AtomicU64::new(0),
             slow_request: config.slow_request,
+            rotating_token_key: Default::default(),
         }
     }
 

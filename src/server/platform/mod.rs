@@ -3,10 +3,12 @@
 //! The default uses the operating system. A simulation runs everything on one thread, and decides when work
 //! runs, what the network does and what the end of a process means.
 
+mod panics;
 mod transport;
 
 use nezha_store::Executor;
 
+pub use panics::{Mutex, MutexGuard, is_fatal_panic, isolate};
 pub use transport::{Accept, Accepted, Io, Listener, SimulatedNetwork, Transport};
 
 /// Threads and network of a node. Cheap to clone.

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::memory::{Client, Count, host_of};
 use crate::metrics::CLIENT_CUTOFFS;
+use crate::platform::{Mutex, isolate};
 
 /// A connection without open calls is idle if its last call has arrived this long ago. A younger
 /// connection is new: it may be a probe or a member that has not sent its call yet.
@@ -91,7 +91,7 @@ impl Connections {
         // Locked first, so that the task cannot remove its entry before it exists.
         let mut open = self.open.lock();
         let task = tokio::spawn(async move {
-            serve.await;
+            isolate(serve).await;
             all.lock().remove(&number);
         });
         open.insert(

@@ -18,7 +18,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tonic::body::Body;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 
 use super::connection::{CLOSE_WAIT, HEADER_BYTES_MAX, ServedConnection};
 use super::limits::PEER_PORT;
@@ -28,6 +28,7 @@ use super::socket::{Socket, SocketState};
 use super::write_buffer::WriteBuffer;
 use crate::memory::response_body::{Chunk, OpenCall, ResponseBody};
 use crate::memory::{Count, Permit, Purpose};
+use crate::platform::isolate;
 
 /// Interval of pings. Clients that do not respond are lost, see [`nezha_transport::ProgressTimeout`].
 const PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -204,7 +205,7 @@ impl Server<'_, '_> {
         if is_of_member && !self.served.activity.is_member.load(Ordering::Relaxed) {
             self.served.account.add(Count::Calls, 1);
         }
-        tokio::spawn(async move {
+        tokio::spawn(isolate(async move {
             let mut responding = pin!(respond(response, reply, call));
             poll_fn(|cx| {
                 let responded = responding.as_mut().poll(cx);
@@ -214,7 +215,7 @@ impl Server<'_, '_> {
                 responded
             })
             .await
-        });
+        }));
     }
 }
 
@@ -235,7 +236,8 @@ async fn respond<E>(
     };
     let forwarded = response.extensions().get::<OpenCall>().cloned();
     let is_counted = call.is_some() || forwarded.is_some();
-    let (head, mut body) = ResponseBody::wrap(response, call).into_parts();
+    let (mut head, mut body) = ResponseBody::wrap(response, call).into_parts();
+    unescape_message(&mut head.headers);
     let is_empty = body.is_end_stream();
     let mut stream = reply
         .send_response(Response::from_parts(head, ()), is_empty)
@@ -288,7 +290,9 @@ fn poll_send(
             Ok(chunk) if body.is_end_stream() => return Poll::Ready(stream.send_data(chunk, true)),
             Ok(chunk) => stream.send_data(chunk, false)?,
             Err(frame) => {
-                return Poll::Ready(stream.send_trailers(frame.into_trailers().unwrap_or_default()));
+                let mut trailers = frame.into_trailers().unwrap_or_default();
+                unescape_message(&mut trailers);
+                return Poll::Ready(stream.send_trailers(trailers));
             }
         }
     }
@@ -298,4 +302,26 @@ fn poll_send(
 fn has_capacity(cx: &mut Context<'_>, stream: &mut SendStream<Chunk>) -> bool {
     stream.reserve_capacity(1);
     stream.capacity() > 0 || stream.poll_capacity(cx).is_ready()
+}
+
+/// Gives the text of an error the bytes that it has in etcd, because some clients compare them. tonic also
+/// escapes spaces and some other printable characters.
+fn unescape_message(headers: &mut HeaderMap) {
+    let Some(message) = headers.get_mut("grpc-message") else {
+        return;
+    };
+    let mut parts = message.to_str().unwrap_or_default().split('%');
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2).unwrap_or_default();
+        match u8::from_str_radix(digits, 16) {
+            Ok(byte @ (b' '..=b'$' | b'&'..=b'~')) => {
+                text.extend([char::from(byte)].into_iter().chain(rest.chars()))
+            }
+            _ => text.extend(["%", part]),
+        }
+    }
+    if let Ok(plain) = HeaderValue::from_str(text.trim()) {
+        *message = plain;
+    }
 }

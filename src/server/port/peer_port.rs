@@ -16,8 +16,11 @@ use tonic::codegen::{BoxFuture, Service, http};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::config::Config;
+use crate::membership::bootstrap::{Caller, initial_options};
 use nezha_raft::addr_problem;
 use nezha_raft::{PeerServer, call_stream};
+use nezha_store::index::feature_level;
 
 /// The methods that a node calls before this member has recorded its start.
 pub const UNCHECKED_PATHS: [&str; 2] = [
@@ -35,13 +38,11 @@ pub struct PeerPort {
 }
 
 struct OwnIdentity {
-    name: String,
-    peer_addr: String,
-    client_addr: String,
+    config: Config,
     incarnation: u64,
     contents: DirContents,
     /// See [`PeerPort::caller`].
-    caller: watch::Sender<Option<String>>,
+    caller: watch::Sender<Option<Caller>>,
     /// See [`PeerPort::etcd_caller`].
     etcd_caller: watch::Sender<Option<String>>,
 }
@@ -51,8 +52,6 @@ struct OwnIdentity {
 pub enum DirContents {
     /// No identity.
     Empty,
-    /// No identity, and the node has options of a restore with this hash.
-    EmptyForRestore(u32),
     /// The identity of this member. Its file PEERS may contain records, which are not loaded yet.
     Member,
     /// The data of a removed member, which the node keeps until it joins again.
@@ -61,17 +60,9 @@ pub enum DirContents {
 
 impl PeerPort {
     /// Creates the service of a node that is starting. `incarnation`: the existing or future one.
-    pub fn new(
-        name: &str,
-        peer_addr: &str,
-        client_addr: &str,
-        incarnation: u64,
-        contents: DirContents,
-    ) -> Self {
+    pub fn new(config: &Config, incarnation: u64, contents: DirContents) -> Self {
         let own = OwnIdentity {
-            name: name.to_owned(),
-            peer_addr: peer_addr.to_owned(),
-            client_addr: client_addr.to_owned(),
+            config: config.clone(),
             incarnation,
             contents,
             caller: watch::Sender::default(),
@@ -83,9 +74,8 @@ impl PeerPort {
         }
     }
 
-    /// Returns the peer address of the last member that has called this empty node as a member of its
-    /// cluster.
-    pub fn caller(&self) -> watch::Receiver<Option<String>> {
+    /// Returns a member that has called this empty node as a member of its cluster.
+    pub fn caller(&self) -> watch::Receiver<Option<Caller>> {
         self.own.caller.subscribe()
     }
 
@@ -116,19 +106,21 @@ impl PeerPort {
     /// Returns the response of a node without an identity.
     fn identify_as_new(&self, request: peer::IdentifyRequest) -> peer::IdentifyResponse {
         let own = &self.own;
-        if let Some(known) = request.known_member
-            && known.addr == own.peer_addr
-            && addr_problem(&known.caller_addr, false).is_none()
+        if let Some(new) = request.known_member
+            && new.addr == own.config.advertise_peer
+            && addr_problem(&new.caller_addr, false).is_none()
+            && let Some(new) = Caller::new(&own.config, request.cluster_id, new)
         {
-            own.caller.send_replace(Some(known.caller_addr));
+            own.caller.send_modify(|caller| new.replace(caller));
         }
+        let is_called = own.caller.borrow().as_ref().is_some_and(Caller::is_current);
         peer::IdentifyResponse {
             incarnation: own.incarnation,
             // Empty nodes must not create a new cluster. A removed member would join it, and delete the last
             // copy of the data.
-            initialized: own.contents == DirContents::RemovedMember || own.caller.borrow().is_some(),
+            initialized: own.contents == DirContents::RemovedMember || is_called,
             restore_hash: match own.contents {
-                DirContents::EmptyForRestore(hash) => hash,
+                DirContents::Empty => own.config.restore.hash(),
                 _ => 0,
             },
             ..Default::default()
@@ -169,7 +161,7 @@ impl PeerPort {
     }
 
     fn starting(&self) -> Status {
-        Status::unavailable(format!("{} is still starting", self.own.name))
+        Status::unavailable(format!("{} is still starting", self.own.config.name))
     }
 
     fn server(&self) -> Result<&PeerServer, Status> {
@@ -188,6 +180,7 @@ impl PeerService for PeerPort {
         &self,
         request: Request<peer::IdentifyRequest>,
     ) -> Result<Response<peer::IdentifyResponse>, Status> {
+        let is_forming = request.get_ref().cluster_id == 0 && request.get_ref().node_id != 0;
         let mut response = match self.server.get() {
             Some(server) => server.identify(request).await?,
             // The response "no record of this member" would be wrong, and could accept a member whose disk
@@ -197,9 +190,14 @@ impl PeerService for PeerPort {
             }
             None => Response::new(self.identify_as_new(request.into_inner())),
         };
-        let message = response.get_mut();
-        message.name.clone_from(&self.own.name);
-        message.client_addr.clone_from(&self.own.client_addr);
+        let (message, config) = (response.get_mut(), &self.own.config);
+        message.name.clone_from(&config.name);
+        message.client_addr.clone_from(&config.advertise_client);
+        message.feature_level = feature_level::supported();
+        message.token_ttl_ms = config.auth.token_ttl_ms();
+        if is_forming {
+            message.initial_options.extend(initial_options(config));
+        }
         Ok(response)
     }
 
@@ -291,6 +289,16 @@ mod tests {
     use super::*;
     use nezha_raft::PeerIdentity;
 
+    fn config() -> Config {
+        let options = [
+            ("name", "n1"),
+            ("data-dir", "d"),
+            ("advertise-peer", "n1:2"),
+            ("cluster-token", "new"),
+        ];
+        crate::config::Options::from(options).resolve(|_| None).unwrap()
+    }
+
     /// Sends 100 KB of empty messages as `sender`: member id and incarnation. Returns the error, and the
     /// number of bytes that the port has read.
     async fn flood(port: &PeerPort, method: &str, sender: Option<(u64, u64)>) -> (Status, usize) {
@@ -334,7 +342,7 @@ mod tests {
     /// Regression: the port decoded up to 68 MiB of any sender.
     #[tokio::test]
     async fn only_a_checked_member_can_send_a_large_request() {
-        let [starting, open] = [(); 2].map(|()| PeerPort::new("n1", "n1:2", "n1:1", 10, DirContents::Member));
+        let [starting, open] = [(); 2].map(|()| PeerPort::new(&config(), 10, DirContents::Member));
         open.open(server());
         for (port, sender, code, is_refused) in [
             (&starting, Some((2, 20)), Code::Unavailable, false),
@@ -368,26 +376,36 @@ mod tests {
     }
 
     async fn identify(contents: DirContents) -> Result<Response<peer::IdentifyResponse>, Status> {
-        let port = PeerPort::new("n1", "n1:2", "n1:1", 7, contents);
+        let port = PeerPort::new(&config(), 7, contents);
         port.identify(Request::new(peer::IdentifyRequest::default()))
             .await
     }
 
-    #[test]
-    fn only_a_call_for_its_own_address_stops_an_empty_node() {
-        let port = PeerPort::new("n1", "n1:2", "n1:1", 7, DirContents::Empty);
-        for (addr, is_stopped) in [("other:2", false), ("n1:2", true), ("other:2", true)] {
+    /// Regression: members of an earlier cluster with another token prevented a new one for ever.
+    #[tokio::test(start_paused = true)]
+    async fn only_a_call_for_its_own_address_and_token_stops_an_empty_node_for_ever() {
+        let port = PeerPort::new(&config(), 7, DirContents::Empty);
+        for (addr, token, is_stopped) in [
+            ("other:2", Some("new"), false),
+            ("n1:2", Some("old"), false),
+            ("n1:2", None, true),
+            ("other:2", None, false),
+            ("n1:2", Some("new"), true),
+            ("n1:2", None, true),
+            ("other:2", None, true),
+        ] {
             let known_member = Some(peer::KnownMember {
                 addr: addr.into(),
                 caller_addr: "n4:2".into(),
+                cluster_token: token.map(Into::into),
             });
             let response = port.identify_as_new(peer::IdentifyRequest {
                 known_member,
                 ..Default::default()
             });
-            assert_eq!(response.initialized, is_stopped, "{addr}");
+            assert_eq!(response.initialized, is_stopped, "{addr} {token:?}");
+            tokio::time::advance(std::time::Duration::from_mins(1)).await;
         }
-        assert_eq!(port.caller().borrow().as_deref(), Some("n4:2"));
     }
 
     #[tokio::test]

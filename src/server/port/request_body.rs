@@ -3,6 +3,7 @@
 //! In the queue of the library, a frame of one byte takes hundreds of bytes, and keeps the whole read buffer
 //! of the connection in memory. The task of the call therefore takes all frames that the handler has left.
 //! The flow-control window opens only when the handler reads them.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,10 +12,10 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use h2::RecvStream;
 use http_body::{Body as HttpBody, Frame};
-use parking_lot::Mutex;
 use tonic::Status;
 
 use crate::memory::{Account, Counted, Permit, Purpose};
+use crate::platform::Mutex;
 
 /// The side of the handler.
 pub struct RequestBody(Arc<Mutex<Input>>);
@@ -76,13 +77,13 @@ impl Input {
     }
 
     fn append(&mut self, data: &[u8], account: &Account) -> Result<(), Status> {
-        let len = self.unread.len() + data.len();
+        let len = self.unread.len().saturating_add(data.len());
         if len > self.unread.capacity() {
             let bytes = len.next_power_of_two();
             self.counted = None;
             let input = account.count_input(bytes as u64)?;
             self.counted = Some((account.charge(Purpose::Buffer, bytes as u64), input));
-            self.unread.reserve_exact(bytes - self.unread.len());
+            self.unread.reserve_exact(bytes.saturating_sub(self.unread.len()));
         }
         self.unread.extend_from_slice(data);
         Ok(())

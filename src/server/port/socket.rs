@@ -1,4 +1,5 @@
 //! The bytes of an accepted connection, below HTTP.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::io;
 use std::pin::Pin;
@@ -89,7 +90,7 @@ impl AsyncRead for Throttled {
             return Poll::Pending;
         }
         ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
-        let left = quota.saturating_sub(buf.filled().len() - before);
+        let left = quota.saturating_sub(buf.filled().len().saturating_sub(before));
         state.read_quota.store(left, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }

@@ -8,10 +8,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
-use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::memory::{Account, Count, Counted, Permit, Purpose};
+use crate::platform::Mutex;
 
 /// Capacity of the buffer, in bytes. It fits three frames of the default size with their headers.
 const BUFFER_BYTES: usize = 50 << 10;

@@ -10,14 +10,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use nezha_gc::plan::{Pressure, SpaceState};
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use nezha_store::{Disk, DiskBudget, PendingWrite, WriteKind};
 
+use crate::platform::Mutex;
+
 /// Minimum rate of delayed writes, in bytes per second.
 const DELAYED_RATE_MIN: u64 = 64 << 10;
+/// The largest put of etcd. A larger one that does not fit does not make the member unhealthy.
+const ORDINARY_PUT_BYTES_MAX: u64 = 1536 << 10;
 
 /// Space of this node, as last measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,6 +131,8 @@ pub struct WriteController {
     next_delayed: Mutex<Instant>,
     delayed: AtomicU64,
     rejected: AtomicU64,
+    /// Size of the last rejected put up to [`ORDINARY_PUT_BYTES_MAX`]; 1 before the first one.
+    rejected_put_bytes: AtomicU64,
 }
 
 impl WriteController {
@@ -148,6 +153,7 @@ impl WriteController {
             next_delayed: Mutex::new(Instant::now()),
             delayed: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
+            rejected_put_bytes: AtomicU64::new(1),
         }
     }
 
@@ -235,11 +241,15 @@ impl WriteController {
         self.condition(&self.current_space(), bytes, kind) == WriteStallCondition::Normal
     }
 
-    /// Returns why even the smallest put would be rejected now; `None` if it would be admitted.
+    /// Returns why a put like the last rejected one, or the smallest put, would be rejected now; `None` if it
+    /// would be admitted.
     pub fn write_stall_cause(&self) -> Option<WriteStallCause> {
-        let space = self.current_space();
-        let is_stopped = self.condition(&space, 1, WriteKind::Put) == WriteStallCondition::Stopped;
-        is_stopped.then(|| self.cause(&space, 1, WriteKind::Put))
+        let (space, bytes) = (
+            self.current_space(),
+            self.rejected_put_bytes.load(Ordering::Relaxed),
+        );
+        let is_stopped = self.condition(&space, bytes, WriteKind::Put) == WriteStallCondition::Stopped;
+        is_stopped.then(|| self.cause(&space, bytes, WriteKind::Put))
     }
 
     /// Admits a write of `bytes`; waits until `deadline` at most.
@@ -287,6 +297,9 @@ impl WriteController {
                 .is_err()
             {
                 self.rejected.fetch_add(1, Ordering::Relaxed);
+                if kind == WriteKind::Put && bytes <= ORDINARY_PUT_BYTES_MAX {
+                    self.rejected_put_bytes.store(bytes, Ordering::Relaxed);
+                }
                 return Err(cause);
             }
             waited = true;

@@ -2,7 +2,7 @@
 
 pub(crate) mod auto_membership;
 pub mod certificate_expiry;
-mod compactor;
+pub mod compactor;
 pub mod gc;
 mod leadership;
 pub(crate) mod lease_expiry;
@@ -37,6 +37,8 @@ pub struct Tasks {
     pub gc: Arc<GcWorker>,
     /// The scrubs.
     pub scrubber: Arc<Scrubber>,
+    /// Decides which past revisions the cluster keeps.
+    pub compactor: Arc<Compactor>,
     /// The timers of the leases.
     pub lessor: Arc<Lessor>,
     /// The certificates of the ports.
@@ -68,8 +70,15 @@ impl Tasks {
             node.clone(),
             dialer,
         );
+        let compactor = Compactor::new(
+            config.history,
+            node.raft.clone(),
+            node.store.clone(),
+            gc.write_controller().clone(),
+        );
         Self {
             gc,
+            compactor: Arc::new(compactor),
             scrubber,
             lessor: Arc::new(lessor),
             certificates: Arc::new(certificates),
@@ -86,8 +95,9 @@ impl Tasks {
         spawn(self.gc.clone().monitor_followers());
         spawn(self.certificates.clone().run());
         spawn(self.lessor.clone().run());
-        spawn(Compactor::new(config.history, raft.clone(), store.clone(), writes.clone()).run());
+        spawn(self.compactor.clone().run());
         spawn(upgrade::run(raft.clone(), node.node_id, store.clone()));
+        spawn(node.clone().watch_token_key());
         spawn(become_ready(node.clone(), config.initial_cluster_state.clone()));
         spawn(Leadership::new(node.clone(), writes.clone(), dialer.clone()).run());
         spawn(self.auto_membership.clone().run());
@@ -103,7 +113,8 @@ async fn become_ready(state: Arc<NodeState>, cluster_state: InitialClusterState)
     // Fails only if Raft has stopped, which `Node::ended` reports.
     if state.raft.wait_ready().await.is_ok() {
         state.set_ready();
-        tracing::info!("ready: replayed the Raft log");
+        // Scripts for etcd wait for this text.
+        tracing::info!("ready to serve client requests");
         if let InitialClusterState::ConfigMap(name) = cluster_state {
             kubernetes::record_cluster(&name).await;
         }

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use nezha_api::client::Dialer;
 use nezha_api::v1::{ScrubRequest, ScrubStatus, StatusRequest};
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::membership::member_client;
 use crate::node_state::NodeState;
+use crate::platform::Mutex;
 use nezha_raft::{MemberInfo, NodeId};
 use nezha_store::LastScrub;
 use nezha_store::gc::scrub;

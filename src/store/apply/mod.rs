@@ -115,8 +115,10 @@ impl Store {
             .flatten()
             .any(|(_, request)| matches!(**request, Request::Alarm(_) | Request::Backup(_)))
         {
-            self.backups
-                .store(Arc::new(Backups::read(super_version.index())?));
+            let backups = Arc::new(Backups::read(super_version.index())?);
+            if backups.has_progress_since(&self.backups.swap(backups.clone())) {
+                *self.backup_progress_at.lock() = Some(std::time::Instant::now());
+            }
             self.alarms.store(Arc::new(Alarms::read(super_version.index())?));
         }
         Ok(results)

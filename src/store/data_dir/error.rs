@@ -8,7 +8,9 @@ use thiserror::Error;
 /// The next step for a node that lost its data, for error messages.
 pub const REPLACE_NODE: &str = "replace the node: `kvctl member remove NAME`, then `kvctl member add NEWNAME \
     --peer-addr HOST:PORT --client-addr HOST:PORT`, then start it with an empty --data-dir, --name NEWNAME \
-    and --join PEER_ADDRESS";
+    and --join PEER_ADDRESS. If no other member has the data, restore a backup, or try `kvd recover DATA_DIR`";
+/// Deletes the data of a member in the current directory.
+const ERASE: &str = "rm -rf ETCD IDENTITY CURRENT PEERS log store-*";
 
 /// Error of a data directory. The messages contain the next step.
 #[derive(Debug, Error)]
@@ -100,6 +102,30 @@ pub enum DataDirError {
         found: u64,
         /// Hash of the configuration.
         wanted: u32,
+    },
+    /// The directory has run under the name etcd, and its file `member` is gone.
+    #[error(
+        "{0}/member was deleted, which erases a member of etcd, but Nezha has its data in other files; \
+         nothing was changed. Next: to erase this member, run `cd {0} && {ERASE}`; to keep its data, run \
+         `rm -df {0}/member && touch {0}/member`",
+        dir.display()
+    )]
+    Erased {
+        /// The directory.
+        dir: PathBuf,
+    },
+    /// A member of etcd has called soon after this member had formed an empty cluster alone.
+    #[error(
+        "this member has formed a new, empty cluster, but the etcd at {urls} has it as a member, and has \
+         the data. Next: run `cd {0} && {ERASE} member`, and see docs/migration.md; to keep the new cluster, \
+         remove this member from etcd, and delete {0}/ETCD",
+        dir.display()
+    )]
+    CalledByEtcd {
+        /// The directory.
+        dir: PathBuf,
+        /// Peer URLs of the caller.
+        urls: String,
     },
     /// `kvd recover` was interrupted.
     #[error(

@@ -1,6 +1,8 @@
 //! The file IDENTITY: the cluster and the member that a data directory belongs to.
 
-use nezha_vlog::fs::sync_parent;
+use std::path::Path;
+
+use nezha_vlog::fs::{OsFs, sync_parent};
 use serde::{Deserialize, Serialize};
 
 use super::error::{DataDirError, io_error};
@@ -73,6 +75,12 @@ pub(super) struct IdentityFile {
     /// Whether a restore has started and not finished. No other member knows the identity until then.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_restoring: bool,
+}
+
+/// Returns the cluster of a directory that another process may have locked; `None` if it is unknown.
+pub fn read_cluster_id(dir: &Path) -> Option<u64> {
+    let file: IdentityFile = checksummed_file::read(&OsFs, &dir.join(IDENTITY), "identity").ok()??;
+    Some(file.identity.cluster_id)
 }
 
 impl DataDir {

@@ -6,6 +6,7 @@
 //!            PEERS      incarnations and starts of the other members (see peers)
 //!            CURRENT    names the live store (see stores)
 //!            member     prevents a start of etcd (see etcd)
+//!            ETCD       records that the directory has run under the name etcd
 //!            log/  store-<n>/
 //! ```
 
@@ -32,8 +33,8 @@ use parking_lot::Mutex;
 
 pub use error::{DataDirError, REPLACE_NODE, io_error};
 pub use etcd::has_etcd_data;
-pub use identity::Identity;
 use identity::IdentityFile;
+pub use identity::{Identity, read_cluster_id};
 use lock::{FileLock, LOCK, lock};
 pub use marks_file::MarksFile;
 pub use peers::{OlderCopy, PeerError, PeerRecords, Peers, RecordError, StartRecord};

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use super::DataDir;
 use super::error::{DataDirError, io_error};
-use super::etcd::MEMBER;
+use super::etcd::{ETCD, MEMBER};
 use super::identity::{IDENTITY, is_data};
 use super::lock::LOCK;
 
@@ -22,7 +22,8 @@ impl DataDir {
         let mut has_other_files = false;
         for name in self.fs.list(&self.path).map_err(io_error("list", &self.path))? {
             let text = name.to_string_lossy();
-            if is_data(&text) || [IDENTITY, LOCK, MEMBER].contains(&&*text) || text.starts_with("kvd.") {
+            if is_data(&text) || [IDENTITY, LOCK, MEMBER, ETCD].contains(&&*text) || text.starts_with("kvd.")
+            {
                 let path = self.path.join(&name);
                 restrict_all(&path).map_err(io_error("set the permissions of", &path))?;
             } else {

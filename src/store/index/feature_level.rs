@@ -5,13 +5,17 @@
 //! of the header, and each change of their effect needs a new level: increment [`LEVEL_MAX`], and return
 //! the new level from [`needed_by`].
 
+use nezha_api::log::TokenKey;
+use nezha_api::log::auth_change::Change;
 use nezha_api::log::request::Request;
 
-/// Level of a new cluster, and of all commands whose header states no level. Lower levels were never
+/// Level of an empty store, and of all commands whose header states no level. Lower levels were never
 /// released.
 pub const FIRST: u32 = 3;
+/// Level of the version after 0.2: keys of tokens are private.
+pub const V0_3: u32 = 4;
 /// Highest level that this build can apply.
-const LEVEL_MAX: u32 = 3;
+const LEVEL_MAX: u32 = V0_3;
 
 /// Data needs a newer build.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +46,7 @@ pub fn check(what: &'static str, needed: u32) -> Result<(), UnsupportedLevel> {
 pub fn needed_by(request: &Request) -> u32 {
     match request {
         Request::Alarm(_) if has_next_level() => supported(),
+        request if token_key(request).is_some_and(|key| key.is_private) => V0_3,
         Request::Txn(_)
         | Request::LeaseGrant(_)
         | Request::LeaseRevoke(_)
@@ -56,6 +61,18 @@ pub fn needed_by(request: &Request) -> u32 {
         | Request::TrimHistory(_)
         | Request::Backup(_)
         | Request::RaiseFeatureLevel(_) => FIRST,
+    }
+}
+
+/// Returns the key in `request`, if it has one.
+fn token_key(request: &Request) -> Option<&TokenKey> {
+    match request {
+        Request::Import(import) => import.token_key.as_ref(),
+        Request::Auth(auth) => match auth.change.as_ref()? {
+            Change::Enable(key) | Change::ReplaceTokenKey(key) => Some(key),
+            _ => None,
+        },
+        _ => None,
     }
 }
 

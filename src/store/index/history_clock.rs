@@ -61,6 +61,11 @@ impl HistoryState {
         }
     }
 
+    /// Returns the time to which the clock last went back; 0 if it never has.
+    pub fn last_step_ms(&self) -> u64 {
+        self.clock_steps.last().map_or(0, |step| step.after_ms)
+    }
+
     /// Returns the time of a change of `revision` that was stored with `time_ms`.
     pub fn corrected_ms(&self, revision: u64, time_ms: u64) -> u64 {
         self.clock_steps.iter().fold(time_ms, |time_ms, step| {

@@ -295,11 +295,6 @@ pub enum ScanItem {
     },
 }
 
-/// Part of the text of [`IndexError::NoSpace`], for callers that receive only the text.
-pub const NO_SPACE_LEFT: &str = "no space left on disk";
-/// The same for [`IndexError::Corruption`].
-pub const INDEX_CORRUPTION: &str = "index corruption";
-
 /// Error of an index. All of them are fatal for the node, except `Canceled` and `Corruption` on a read, which
 /// fail only that read.
 #[derive(Debug, thiserror::Error)]
@@ -315,7 +310,7 @@ pub enum IndexError {
         detail: String,
     },
     /// The disk has less free space than a flush needs. The flush may be retried when there is space.
-    #[error("index flush failed in {}: {NO_SPACE_LEFT}: {free} bytes free, {needed} needed", dir.display())]
+    #[error("index flush failed in {}: no space left on disk: {free} bytes free, {needed} needed", dir.display())]
     DiskFull {
         /// Directory of the index.
         dir: PathBuf,
@@ -325,7 +320,7 @@ pub enum IndexError {
         needed: u64,
     },
     /// The disk refused a write of the engine for lack of space.
-    #[error("index {op} failed in {}: {NO_SPACE_LEFT}: {detail}", dir.display())]
+    #[error("index {op} failed in {}: no space left on disk: {detail}", dir.display())]
     NoSpace {
         /// The failed operation.
         op: &'static str,
@@ -335,7 +330,7 @@ pub enum IndexError {
         detail: String,
     },
     /// A file of the index is corrupt.
-    #[error("{INDEX_CORRUPTION} in {} at offset {offset}: {reason}", file.display())]
+    #[error("index corruption in {} at offset {offset}: {reason}", file.display())]
     Corruption {
         /// The corrupt file; the index directory if the engine does not report a file.
         file: PathBuf,

@@ -16,6 +16,7 @@ use crate::history::HistoryReader;
 use crate::index::{AppliedState, IndexEntry, IndexView, SYSTEM_END, ScanRange, ValueLocation};
 use crate::read::super_version::SuperVersion;
 use crate::read::value_reader::ValueReader;
+use crate::system::auth::token_key;
 
 /// Keeps the position of a change without an old value in the [`ValueReader`].
 const NO_VALUE: IndexEntry = IndexEntry {
@@ -41,10 +42,11 @@ pub fn export(
     let view = super_version.index().view().map_err(failed)?;
     on_state(view.state());
     let values = ValueReader::local(Arc::clone(super_version));
-    write_view(super_version, &*view, values, out).map(drop)
+    write_view(super_version, &*view, values, false, out).map(drop)
 }
 
-/// Like [`export`], for a backup: reads corrupt records from other members, and returns the state hash.
+/// Like [`export`], for a backup: reads corrupt records from other members, omits a private key of tokens,
+/// and returns the state hash.
 ///
 /// The state hash is that of [`crate::Store::hash`] without values, and then the checksum of the snapshot,
 /// which covers the checksum of each value. So values are read only once.
@@ -60,6 +62,7 @@ pub fn export_with_hash(
         super_version,
         &*view,
         ValueReader::new(Arc::clone(super_version)),
+        true,
         out,
     )?;
     let everything = HashOptions {
@@ -88,6 +91,8 @@ pub fn log_position(state: &AppliedState, cluster_id: u64, time_ms: u64) -> LogP
         live_bytes: state.live_bytes,
         // The member may have a slow clock, or may have needed time to catch up.
         time_ms: time_ms.max(state.history.time_ms),
+        log_time_ms: state.history.time_ms,
+        clock_step_ms: state.history.last_step_ms(),
     }
 }
 
@@ -96,6 +101,7 @@ fn write_view(
     super_version: &SuperVersion,
     view: &dyn IndexView,
     values: ValueReader,
+    is_backup: bool,
     out: impl Write,
 ) -> io::Result<u32> {
     // A copy of wrong keys could replace correct keys, and then outvote the last correct member.
@@ -108,7 +114,7 @@ fn write_view(
         values,
         changes: VecDeque::new(),
     };
-    exporter.write_all(view)?;
+    exporter.write_all(view, is_backup)?;
     exporter.frames.finish()
 }
 
@@ -132,11 +138,16 @@ struct Exporter<W> {
 }
 
 impl<W: Write> Exporter<W> {
-    fn write_all(&mut self, view: &dyn IndexView) -> io::Result<()> {
+    fn write_all(&mut self, view: &dyn IndexView, is_backup: bool) -> io::Result<()> {
         self.frames.write(&Item::State(view.state().into()), &[])?;
         let mut written = Ok(());
         let scanned = view.scan_system(b"", SYSTEM_END, &mut |key, value| {
-            let (key, value) = (key.to_vec(), value.to_vec());
+            let value = if is_backup {
+                token_key::redact_row(key, value)
+            } else {
+                value.into()
+            };
+            let (key, value) = (key.to_vec(), value.into_owned());
             written = self.frames.write(&Item::Row(Row { key, value }), &[]);
             until_error(&written)
         });

@@ -1,6 +1,8 @@
 //! The progress of backups. It is replicated, so that each member keeps the log that a backup needs, and
 //! reports the age of the newest backup, also after a restart.
 
+use std::time::Duration;
+
 use nezha_api::log::BackupProgress;
 
 use super::row::{self, Row, SystemBatch};
@@ -40,13 +42,32 @@ impl Backups {
         Ok(row::get(b"", |key| index.system_row(key))?.unwrap_or_default())
     }
 
-    /// Returns the log index that each running continuous backup has reached.
-    pub fn log_indices(&self, clock_ms: u64) -> impl Iterator<Item = u64> {
-        let active = self
-            .chains
-            .iter()
-            .filter(move |chain| chain.clock_ms.abs_diff(clock_ms) < ACTIVE_MS);
-        active.map(|chain| chain.log_index)
+    /// Returns the log index that each running continuous backup has reached. `progress_age` is the time
+    /// since this member has applied the newest progress; it does not depend on a wall clock.
+    pub(crate) fn log_indices(&self, clock_ms: u64, progress_age: Option<Duration>) -> Vec<u64> {
+        let is_recent = progress_age.is_some_and(|age| age < Duration::from_millis(ACTIVE_MS));
+        let is_active = |(position, chain): &(usize, &BackupProgress)| {
+            chain.clock_ms.abs_diff(clock_ms) < ACTIVE_MS || *position == 0 && is_recent
+        };
+        let active = self.chains.iter().enumerate().filter(is_active);
+        active.map(|(_, chain)| chain.log_index).collect()
+    }
+
+    /// Whether a continuous backup has recorded its progress since the state `old`.
+    pub(crate) fn has_progress_since(&self, old: &Backups) -> bool {
+        self.chains != old.chains
+    }
+
+    /// Returns a warning if a backup has stopped. The ages are those of the alerts in
+    /// `deploy/monitoring/rules.yml`.
+    pub fn warning(&self, clock_ms: u64) -> Option<&'static str> {
+        let age_minutes = |time_ms: u64| (time_ms > 0).then(|| clock_ms.saturating_sub(time_ms) / 60_000);
+        // A continuous backup that has ended more than a day ago counts as switched off.
+        if age_minutes(self.continuous_ms).is_some_and(|age| (5..24 * 60).contains(&age)) {
+            return Some("the continuous backup is more than 5 minutes behind: check `kvctl backup run`");
+        }
+        let is_old = age_minutes(self.continuous_ms.max(self.single_ms))? >= 25 * 60;
+        is_old.then_some("the newest backup is more than 25 hours old: start one with `kvctl backup run`")
     }
 
     /// Whether a continuous backup has ever run. It may continue after any pause.

@@ -19,7 +19,7 @@ pub use auth_error::AuthError;
 pub use compare::{Branch, Step, TxnState};
 pub use count::CountCache;
 pub use pending::{PendingRange, PinnedView};
-pub use prepare::{PreparedTxn, copied_keys, prepare, reads_values};
+pub use prepare::{PreparedTxn, compared_keys, copied_keys, prepare, reads_values};
 pub use range::{
     Overlay, Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult, Visitor, collect_range,
     has_filters, key_range, pair_bytes, range_bytes_max, visit_range,

@@ -56,6 +56,21 @@ pub fn reads_values(txn: &TxnRequest) -> bool {
         })
 }
 
+/// Returns the single keys whose values [`prepare`] compares.
+pub fn compared_keys(txn: &TxnRequest) -> Vec<Bytes> {
+    let compares = txn
+        .compare
+        .iter()
+        .filter(|compare| compare.target() == CompareTarget::Value && compare.range_end.is_empty());
+    let mut keys = Vec::from_iter(compares.map(|compare| compare.key.clone()));
+    for operation in txn.success.iter().chain(&txn.failure) {
+        if let Some(Request::RequestTxn(nested)) = &operation.request {
+            keys.append(&mut compared_keys(nested));
+        }
+    }
+    keys
+}
+
 /// Returns the keys whose values [`prepare`] copies into the transaction.
 pub fn copied_keys(txn: &TxnRequest) -> Vec<Bytes> {
     let mut keys = Vec::new();

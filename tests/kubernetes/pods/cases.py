@@ -251,6 +251,7 @@ def restore(nezha, random):
         nezha.wait_for_members()
     nezha.kubectl("delete", "secret", "nezha-restore")
     equal([row["value"] for row in nezha.rows("scan", "marker")], ["restored"], "values")
+    nezha.kubectl("exec", "deployment/nezha-backup", "--", "kvctl", "backup", "adopt", target)
     put_and_back_up("after the restore")
 
 

@@ -1,56 +1,29 @@
 //! Goal: a wrong wall clock does no lasting harm to the history, and `kvctl status` names its member.
 //! Method: a preloaded library adds an offset to the wall clock of a member.
 
-use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use nezha_jepsen::cluster::wall_clock::WallClock;
 use serde_json::Value;
 
 use crate::api::history::{history, kvctl, wait_history};
 use crate::harness::block_on;
 use crate::harness::cluster::Cluster;
-use crate::harness::process::build_preload_library;
 
 /// Error of a wrong clock in seconds. The certificates of the tests are valid for longer.
 const ERROR: i64 = 100 * 24 * 3600;
-/// The offset in seconds is the target of the symbolic link `$CLOCK_OFFSET`.
-const LIBRARY: &str = r#"
-#include <stdlib.h>
-#include <sys/syscall.h>
-#include <time.h>
-#include <unistd.h>
-int clock_gettime(clockid_t clock, struct timespec *now) {
-    char offset[32] = {0};
-    int result = syscall(SYS_clock_gettime, clock, now);
-    if (clock == CLOCK_REALTIME && readlink(getenv("CLOCK_OFFSET"), offset, 31) > 0)
-        now->tv_sec += atol(offset);
-    return result;
-}"#;
 
-/// The wall clock of the first member.
-struct Clock(PathBuf);
-
-impl Clock {
-    fn attach(cluster: &mut Cluster) -> Clock {
-        let offset = cluster.root().join("offset").display().to_string();
-        cluster.nodes[0].env = vec![
-            build_preload_library(cluster.root(), LIBRARY),
-            ("CLOCK_OFFSET".into(), offset.clone()),
-        ];
-        Clock(offset.into())
-    }
-
-    fn set_offset(&self, seconds: i64) {
-        let new = self.0.with_extension("new");
-        std::os::unix::fs::symlink(seconds.to_string(), &new).unwrap();
-        std::fs::rename(new, &self.0).unwrap();
-    }
+/// Gives the first member a clock that the test can set.
+pub fn attach_clock(cluster: &mut Cluster) -> WallClock {
+    let clock = WallClock::new(cluster.root(), 0);
+    cluster.nodes[0].env = vec![WallClock::library(cluster.root()).unwrap(), clock.variable()];
+    clock
 }
 
 #[test]
 fn reads_at_a_time_are_right_before_and_after_a_wrong_clock() {
     let mut cluster = Cluster::new(3).steady();
-    let clock = Clock::attach(&mut cluster);
+    let clock = attach_clock(&mut cluster);
     let cluster = cluster.start_and_serve();
     block_on(cluster.transfer_leader(0, 0));
     let ok = |args: &[&str]| kvctl(&cluster.nodes[1], args, 0);
@@ -63,7 +36,7 @@ fn reads_at_a_time_are_right_before_and_after_a_wrong_clock() {
     };
     write("first".into());
     for (offset, words) in [(ERROR, "ahead of the others"), (-ERROR, "behind the others")] {
-        clock.set_offset(offset);
+        clock.set_offset(offset).unwrap();
         ok(&["put", "other", "wrong time"]);
         assert!(
             ok(&["status"])
@@ -79,7 +52,7 @@ fn reads_at_a_time_are_right_before_and_after_a_wrong_clock() {
         assert_eq!(differences, [Some(offset.signum()), None, None], "{status}");
         // The compactor sees the wrong clock.
         std::thread::sleep(Duration::from_millis(1100));
-        clock.set_offset(0);
+        clock.set_offset(0).unwrap();
         write(format!("after {offset}"));
     }
     for (time, value) in written {
@@ -95,16 +68,16 @@ fn format_now() -> String {
 #[test]
 fn compaction_by_age_continues_after_a_wrong_clock() {
     let mut cluster = Cluster::new(1).plaintext();
-    let clock = Clock::attach(&mut cluster);
+    let clock = attach_clock(&mut cluster);
     cluster.nodes[0]
         .extra
         .push("--auto-compaction-retention=1s".into());
-    clock.set_offset(ERROR);
+    clock.set_offset(ERROR).unwrap();
     let cluster = cluster.start_and_serve();
     block_on(async {
         let conn = cluster.nodes[0].conn();
         conn.put("k", "wrong time").await.unwrap();
-        clock.set_offset(0);
+        clock.set_offset(0).unwrap();
         let revision = conn.put("k", "right time").await.unwrap().mod_revision;
         wait_history(&cluster.nodes[0], |found| {
             found.bytes_max > 0 && found.oldest_revision == revision

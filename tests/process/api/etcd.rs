@@ -13,6 +13,7 @@ use nezha_api::etcd::cluster_client::ClusterClient;
 use rustix::process::Signal;
 use tonic::transport::Endpoint;
 
+use crate::auth::session::Session;
 use crate::harness::cluster::Cluster;
 use crate::harness::{block_on, eventually};
 
@@ -263,4 +264,52 @@ fn every_member_serves_large_values_and_transactions() {
             assert_eq!(status.header().unwrap().member_id(), number as u64 + 1);
         }
     });
+}
+
+/// Regression: each write of the key caused another attempt, and a log entry for it.
+#[test]
+fn a_comparison_of_a_busy_value_needs_few_attempts() {
+    const TRANSACTIONS: u64 = 20;
+    let cluster = cluster();
+    block_on(async {
+        let (mut client, leader) = (connect(&cluster, None).await, cluster.leader().await);
+        client.put("busy", "v", None).await.unwrap();
+        let write = |mut client: Client| async move { while client.put("busy", "v", None).await.is_ok() {} };
+        let writers = Vec::from_iter((0..32).map(|_| tokio::spawn(write(client.clone()))));
+        let entries_without_change = async || {
+            let status = cluster.status(leader).await;
+            status.applied_index.cast_signed() - status.header.unwrap().revision.cast_signed()
+        };
+        let before = entries_without_change().await;
+        for _ in 0..TRANSACTIONS {
+            let txn = Txn::new().when([Compare::value("busy", CompareOp::Equal, "v")]);
+            let response = client.txn(txn.and_then([TxnOp::put("other", "", None)])).await;
+            assert!(response.unwrap().succeeded());
+        }
+        writers.iter().for_each(tokio::task::JoinHandle::abort);
+        cluster.wait_caught_up().await;
+        let conflicts = entries_without_change().await - before;
+        assert!(
+            conflicts < 5 * TRANSACTIONS.cast_signed(),
+            "{conflicts} conflicts"
+        );
+    });
+}
+
+/// Regression: spaces were escaped. Erlang's client compares the bytes.
+#[test]
+fn the_message_of_an_error_has_plain_spaces() {
+    let cluster = Cluster::new(1).plaintext().start_and_serve();
+    let request = tonic::codegen::http::Request::post("/etcdserverpb.KV/Put")
+        .header("content-type", "application/grpc");
+    let empty_message = tonic::body::Body::new("\0\0\0\0\0".to_owned());
+    let response = block_on(async {
+        Session::anonymous(&cluster.nodes[0])
+            .send(request, empty_message)
+            .await
+    });
+    assert_eq!(
+        response.headers()["grpc-message"],
+        "etcdserver: key is not provided"
+    );
 }

@@ -138,6 +138,7 @@ const VALID: &[Case] = &[
     ("Auth/RoleDelete", ROOT, r#"{"role":"new"}"#),
     ("Auth/UserDelete", ROOT, r#"{"name":"new"}"#),
     ("Auth/AuthEnable", ROOT, "{}"),
+    ("AuthService/RotateKey", ROOT, "{}"),
     ("Auth/AuthDisable", ROOT, "{}"),
 ];
 
@@ -240,6 +241,11 @@ async fn run_cases(root: &Session, anonymous: Session, position: usize) -> Vec<S
             }
             if method == "Lease/LeaseRevoke" && reply.is_ok() {
                 create_lease(root).await;
+            }
+        }
+        if method == "AuthService/RotateKey" {
+            for (user, session, _) in &mut callers[2..] {
+                *session = anonymous.login(user).await;
             }
         }
     }

@@ -11,6 +11,7 @@ pub(crate) mod session;
 mod shared_threads;
 mod status_page;
 pub(crate) mod streams;
+mod token_key;
 
 use serde_json::json;
 

@@ -91,3 +91,26 @@ fn a_missing_file_is_reported_and_earlier_revisions_stay_restorable() {
     target.refused_restore(&[&option(3)], DATA_REFUSED);
     block_on(async { assert_round(&target.restore(1, &[&option(2)]).await.nodes[0], 0, 2).await });
 }
+
+#[test]
+fn errors_name_the_other_format_and_the_mistake_with_s3() {
+    let cluster = Cluster::serving(1);
+    let (mut target, node) = (Target::new(&cluster, "backup.nzb"), &cluster.nodes[0]);
+    target.run("save", 0);
+    let (_, _, error) = node.kvctl(&["import", "--file", &target.location]);
+    assert!(
+        error.contains("--restore-from") && !error.contains("corrupt"),
+        "{error}"
+    );
+
+    target.location = "s3://bucket/path".into();
+    let variables = [
+        ("ENDPOINT", "http://127.0.0.1:1"),
+        ("ACCESS_KEY_ID", "a"),
+        ("SECRET_ACCESS_KEY", "a"),
+    ];
+    target.env = variables
+        .map(|(name, value)| (format!("AWS_{name}"), value.into()))
+        .into();
+    assert!(target.run("list", super::USAGE).contains("AWS_ALLOW_HTTP"));
+}

@@ -7,6 +7,7 @@ use nezha_backup::Item;
 
 use super::golden::copy_golden;
 use super::{DATA_REFUSED, Target, USAGE, put, serve, terminate, wait_output, wait_until};
+use crate::api::clocks::attach_clock;
 use crate::harness::block_on;
 use crate::harness::cluster::Cluster;
 use crate::harness::ledger::Ledger;
@@ -96,17 +97,21 @@ fn only_files_that_the_retention_does_not_need_are_deleted() {
 }
 
 #[test]
-fn an_empty_cluster_cannot_continue_a_backup_but_a_restored_one_can() {
+fn another_cluster_writes_to_a_target_only_after_it_has_adopted_it() {
     let empty = Cluster::serving(1);
     let target = copy_golden(&empty);
     let files = target.files("");
-    assert!(target.run("run", USAGE).contains("of another cluster"));
-    assert_eq!(target.files(""), files);
+    assert!(target.run("save", USAGE).contains("kvctl backup adopt"));
     block_on(async {
         let restored = target.restore(1, &[]).await;
         let target = Target::new(&restored, &target.location);
         let revision = put(&restored.nodes[0], "key").await;
         let backup = target.start("run");
+        wait_until(&backup, || {
+            backup.log().contains("adopt") || target.files("") != files
+        });
+        assert_eq!(target.files(""), files);
+        target.run("adopt", 0);
         wait_output(&backup, "saved a snapshot");
         terminate(backup);
         assert!(target.list().iter().any(|row| row["to_revision"] == revision));
@@ -131,8 +136,9 @@ fn the_deep_check_compares_a_state_hash_after_the_last_snapshot() {
 
         // The same file with another hash, and with valid checksums.
         let folder = nezha_backup::Target::new(&target.location).unwrap();
-        let last = folder.last_log_file().await.unwrap().unwrap();
-        let mut header = folder.read_header(&last).await.unwrap();
+        let catalog = nezha_backup::Catalog::read(&folder).await.unwrap();
+        let last = catalog.spans().last().unwrap().last().clone();
+        let mut header = catalog.last_log_header().unwrap().clone();
         header.last_hash.as_mut().unwrap().hash = vec![0; 32].into();
         let mut file = folder.create(&header.path_in_chain(), &header, 0).await.unwrap();
         let mut items = folder.read(vec![last]);
@@ -142,4 +148,43 @@ fn the_deep_check_compares_a_state_hash_after_the_last_snapshot() {
         file.finish(Default::default()).await.unwrap();
         assert!(target.check(DATA_REFUSED).contains("but the cluster had 0000"));
     });
+}
+
+#[test]
+fn a_jump_of_all_clocks_deletes_no_file_and_hides_no_state() {
+    let mut cluster = Cluster::new(1);
+    let clock = attach_clock(&mut cluster);
+    let cluster = cluster.start_and_serve();
+    let mut target = Target::new(&cluster, "backup");
+    target.env.extend(cluster.nodes[0].env.clone());
+    block_on(async {
+        let backup = target.start("run --retention=1h --snapshot-interval=1s");
+        let mut files = Vec::new();
+        for days in [0, 30, -30, 0] {
+            clock.set_offset(days * 86_400).unwrap();
+            let revision = put(&cluster.nodes[0], &format!("key{days}")).await;
+            target.wait_revision(&backup, revision);
+            assert!(
+                files.iter().all(|file: &std::path::PathBuf| file.exists()),
+                "{}",
+                backup.log()
+            );
+            files = target.files("");
+        }
+        terminate(backup);
+        assert!(target.states().contains(&"clock jump".into()));
+        assert!(target.run("verify", 0).contains("clock jump"));
+        target.assert_restores(&cluster).await;
+    });
+}
+
+#[test]
+fn a_backup_whose_files_vanish_starts_again() {
+    let cluster = Cluster::serving(1);
+    let target = Target::new(&cluster, "backup");
+    let backup = target.start("run");
+    target.wait_revision(&backup, 1);
+    std::fs::remove_file(&target.files("snapshot")[0]).unwrap();
+    target.wait_revision(&backup, block_on(put(&cluster.nodes[0], "key")));
+    terminate(backup);
 }

@@ -73,16 +73,6 @@ pub fn run(program: &Path, args: &[&str], patience: Duration) -> (i32, String, S
     (status.code().unwrap_or(-1), text(out), text(err))
 }
 
-/// Compiles the C code `source` into a library in `dir`. Returns the environment variable that preloads it.
-pub fn build_preload_library(dir: &Path, source: &str) -> (String, String) {
-    let [file, library] = ["preload.c", "preload.so"].map(|name| dir.join(name).display().to_string());
-    std::fs::write(&file, source).unwrap();
-    let args = ["-shared", "-fPIC", "-o", &library, &file];
-    let (code, _, errors) = run(Path::new("cc"), &args, Duration::from_secs(60));
-    assert_eq!(code, 0, "{errors}");
-    ("LD_PRELOAD".into(), library)
-}
-
 /// Reads a pipe on a thread, so that a full pipe never blocks the writer.
 fn drain(mut from: impl Read + Send + 'static) -> JoinHandle<String> {
     std::thread::spawn(move || {

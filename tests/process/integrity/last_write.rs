@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::harness::block_on;
 use crate::harness::cluster::Cluster;
+use crate::harness::process::{kvd, run};
 use crate::integrity::corruption::{find, log_files};
 
 const DATA_CORRUPT: i32 = 12;
@@ -54,4 +55,51 @@ fn a_member_with_a_corrupt_last_write_does_not_start() {
         });
     }
     cluster.kill_and_check();
+}
+
+#[test]
+fn the_only_member_opens_the_rest_if_the_operator_accepts_the_loss() {
+    // After a stop, the index has the write, and after a kill it has not. A disk can also lose the end.
+    for (is_stopped, is_cut) in [(false, false), (true, false), (true, true)] {
+        let mut cluster = Cluster::serving(1);
+        let value = "the last value ".repeat(1000);
+        let node = &mut cluster.nodes[0];
+        block_on(async {
+            node.conn().put_surely("earlier", "x".repeat(1000)).await;
+            node.conn().put_surely("last", value.clone()).await;
+        });
+        if is_stopped {
+            node.stop()
+        } else {
+            node.kill()
+        }
+        let spot = find(&log_files(&node.dir), value.as_bytes()).unwrap();
+        if is_cut {
+            let file = std::fs::File::options().write(true).open(&spot.file).unwrap();
+            file.set_len(spot.offset).unwrap();
+        } else {
+            spot.flip();
+        }
+
+        let log = std::fs::read(&spot.file).unwrap();
+        let args = ["recover", node.dir.to_str().unwrap(), "--accept-loss"];
+        let (code, _, error) = run(&kvd(), &args[..2], Duration::from_secs(60));
+        assert_eq!(code, DATA_CORRUPT, "{error}");
+        assert!(
+            error.contains("\"last\"") && error.contains(args[2]) && !error.contains("\"earlier"),
+            "{error}"
+        );
+        assert!(std::fs::read(&spot.file).unwrap() == log);
+        let (code, output, error) = run(&kvd(), &args, Duration::from_secs(60));
+        assert!(code == 0 && output.contains("\"last\""), "{output}{error}");
+
+        cluster.start_all();
+        block_on(async {
+            cluster.wait_serving().await;
+            let conn = cluster.nodes[0].conn();
+            assert_eq!(conn.get("earlier").await.unwrap().value.len(), 1000);
+            assert!(conn.get("last").await.unwrap().metadata.is_none());
+        });
+        cluster.kill_and_check();
+    }
 }

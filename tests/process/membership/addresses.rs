@@ -182,3 +182,78 @@ fn the_client_leaves_a_connection_to_the_wrong_member() {
         .await;
     });
 }
+
+#[test]
+fn an_outdated_peer_address_of_the_leader_is_not_recorded() {
+    let mut cluster = Cluster::new(3).steady().plaintext().start_and_serve();
+    block_on(async {
+        cluster.nodes[0].stop();
+        cluster.nodes[0].origin.clear();
+        cluster.nodes[0].extra.push("--advertise-peer=127.0.0.1:1".into());
+        cluster.nodes[0].start();
+        cluster.wait_serving().await;
+        for leader in [0, 1] {
+            cluster.transfer_leader(1, leader).await;
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
+        let members = cluster.nodes[1].conn().members().await.unwrap().members;
+        assert_eq!(members[0].peer_endpoint, cluster.nodes[0].peer);
+        put_through_each(&cluster).await;
+    });
+}
+
+#[test]
+fn a_new_member_calls_the_address_that_the_operator_has_set() {
+    let mut cluster = Cluster::new(1).plaintext();
+    cluster.nodes[0].origin = vec![
+        "--initial-cluster=n1=127.0.0.1:1".into(),
+        "--advertise-peer=127.0.0.1:1".into(),
+    ];
+    let mut cluster = cluster.start_and_serve();
+    cluster.describe_joiner();
+    block_on(async {
+        let [first, new] = &cluster.nodes[..] else {
+            unreachable!()
+        };
+        assert_eq!(
+            first
+                .kvctl(&["member", "update", "n1", "--peer-addr", &first.peer])
+                .0,
+            0
+        );
+        first
+            .conn()
+            .add_member(&new.name, &new.peer, &new.client)
+            .await
+            .unwrap();
+        cluster.nodes[1].start();
+        put_through_each(&cluster).await;
+    });
+}
+
+#[test]
+fn tools_notice_that_another_member_responds() {
+    let cluster = Cluster::new(3).plaintext();
+    let option = format!("--advertise-client={}", cluster.nodes[0].client);
+    let mut cluster = cluster.with_options(&[&option]).start_and_serve();
+    block_on(eventually("the recorded addresses", SERVING_PATIENCE, || async {
+        let members = cluster.nodes[0]
+            .conn()
+            .members()
+            .await
+            .map_err(|error| error.to_string())?
+            .members;
+        let is_recorded = members
+            .iter()
+            .all(|member| member.client_endpoint == cluster.nodes[0].client);
+        is_recorded.then_some(()).ok_or(format!("{members:?}"))
+    }));
+    cluster.nodes[2].stop();
+    for command in [&["check", "replicas"][..], &["health", "--cluster"], &["clients"]] {
+        let (code, output, error) = cluster.nodes[0].kvctl(command);
+        assert!(
+            code != 0 && (output + &error).contains("n1 has responded instead of n3"),
+            "{command:?}"
+        );
+    }
+}

@@ -92,6 +92,11 @@ fn the_state_existing_prevents_a_new_cluster() {
         }
         block_on(wait_logged(&cluster.nodes[0], reason));
         assert!(!cluster.nodes.iter().any(has_identity));
+        let (_, status, _) = cluster.nodes[0].kvctl(&["status"]);
+        assert!(
+            status.contains("waiting") && status.contains("it has no data"),
+            "{status}"
+        );
     }
 }
 
@@ -116,4 +121,19 @@ fn an_added_member_joins_with_the_state_existing_and_the_current_members() {
             cluster.nodes[1].kill();
         }
     });
+}
+
+#[test]
+fn a_cluster_with_a_new_token_forms_in_the_place_of_an_old_one() {
+    let mut cluster = Cluster::serving(2);
+    for (position, node) in cluster.nodes.iter_mut().enumerate() {
+        wipe(node);
+        node.extra.push("--cluster-token=new".into());
+        node.start();
+        if position == 0 {
+            // The old member calls in the meantime.
+            std::thread::sleep(std::time::Duration::from_secs(3));
+        }
+    }
+    block_on(cluster.wait_serving());
 }

@@ -3,8 +3,9 @@
 
 use nezha_jepsen::cluster::trace::Tracer;
 
+use nezha_jepsen::cluster::wall_clock::build_preload_library;
+
 use crate::harness::cluster::Cluster;
-use crate::harness::process::build_preload_library;
 use crate::integrity::corruption::log_files;
 
 const LIBRARY: &str = "
@@ -14,7 +15,7 @@ const LOG_FAILED: i32 = 11;
 
 fn serve_with_aborting_destructor() -> Cluster {
     let mut cluster = Cluster::new(1);
-    cluster.nodes[0].env = vec![build_preload_library(cluster.root(), LIBRARY)];
+    cluster.nodes[0].env = vec![build_preload_library(cluster.root(), LIBRARY).unwrap()];
     let mut cluster = cluster.start_and_serve();
     let maps = std::fs::read_to_string(format!("/proc/{}/maps", cluster.nodes[0].process().pid())).unwrap();
     assert!(maps.contains("preload.so"), "kvd has not loaded the library");

@@ -367,3 +367,35 @@ fn a_follower_reports_no_outages_from_before_the_election() {
         eventually("the end of the report", Duration::from_secs(7), || reports(0)).await;
     });
 }
+
+#[test]
+fn a_short_disk_is_a_warning_and_a_member_without_space_for_puts_is_unhealthy() {
+    let mut cluster = Cluster::new(3).steady().start_and_serve();
+    block_on(async {
+        cluster.transfer_leader(0, 0).await;
+        cluster.nodes[0].conn().put_surely("key", vec![1; 1 << 20]).await;
+        let free = cluster.status(2).await.disk_free_bytes;
+        for (reserve, expected, text) in [(free / 2, 0, "left for puts"), (free * 2, 6, "errors of n3")] {
+            cluster.nodes[2].stop();
+            cluster.nodes[2].origin = vec![format!("--disk-reserve-bytes={reserve}")];
+            cluster.nodes[2].start();
+            eventually(text, Duration::from_secs(60), || async {
+                let (code, output, _) = cluster.nodes[0].kvctl(&["status"]);
+                let is_reported = output
+                    .lines()
+                    .next()
+                    .is_some_and(|summary| summary.contains(text));
+                (code == expected && is_reported).then_some(()).ok_or(output)
+            })
+            .await;
+            assert_eq!(cluster.nodes[2].kvctl(&["health"]).0, expected);
+        }
+    });
+    let (_, table, _) = cluster.nodes[0].kvctl(&["gc", "status"]);
+    assert!(
+        table
+            .lines()
+            .any(|row| row.contains("active") && row.contains("MiB")),
+        "{table}"
+    );
+}

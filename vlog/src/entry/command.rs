@@ -112,6 +112,22 @@ impl Command {
         RecordHeader::decode(records).is_ok_and(|first| !first.is_delete)
     }
 
+    /// Returns the keys of the value records of an unsealed command. Other forms have none.
+    pub fn unsealed_keys(&self) -> impl Iterator<Item = &[u8]> {
+        let mut records = match self {
+            Command::Unsealed(body) => split(body).1,
+            _ => &[],
+        };
+        std::iter::from_fn(move || {
+            let header = RecordHeader::decode(records).ok()?;
+            let (record, rest) = records.split_at_checked(header.record_len() as usize)?;
+            records = rest;
+            record
+                .get(RECORD_HEADER_LEN as usize..)?
+                .get(..header.key_len as usize)
+        })
+    }
+
     /// Returns the size in memory, in bytes. With values, this is also the length in the log.
     pub fn size(&self) -> u64 {
         let size = match self {

@@ -165,6 +165,7 @@ impl Disk {
         let used: u64 = inodes.map(|inode| inode.bytes.len() as u64).sum();
         DiskSpace {
             total,
+            used,
             free: total.saturating_sub(used),
         }
     }

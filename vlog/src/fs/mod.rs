@@ -28,6 +28,8 @@ pub use preallocation::Preallocation;
 pub struct DiskSpace {
     /// Size of the disk.
     pub total: u64,
+    /// Space that files take. The file system may reserve a further part for root.
+    pub used: u64,
     /// Space that this process may use.
     pub free: u64,
 }
@@ -35,6 +37,11 @@ pub struct DiskSpace {
 impl DiskSpace {
     /// Maximum free space that a full file system reports, because it keeps some blocks for itself.
     const UNUSABLE_BYTES_MAX: u64 = 16 << 20;
+
+    /// Returns the used part of the space, from 0 to 1, as `df` computes it.
+    pub fn used_ratio(&self) -> f64 {
+        self.used as f64 / self.used.saturating_add(self.free).max(1) as f64
+    }
 
     /// Whether the file system is too full for `bytes`. If a write fails for lack of space although this
     /// returns false, the cause is a full device below the file system (such as a thin volume), a quota, or a

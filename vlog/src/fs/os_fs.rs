@@ -86,6 +86,10 @@ impl Fs for OsFs {
         let stat = statvfs(dir)?;
         Ok(DiskSpace {
             total: stat.f_blocks.saturating_mul(stat.f_frsize),
+            used: stat
+                .f_blocks
+                .saturating_sub(stat.f_bfree)
+                .saturating_mul(stat.f_frsize),
             free: stat.f_bavail.saturating_mul(stat.f_frsize),
         })
     }

@@ -12,6 +12,22 @@ use crate::format::{FooterSummary, SEGMENT_HEADER_LEN, SUMMARY_LEN, SegmentHeade
 use crate::fs::{File, Fs};
 use crate::ids::SegmentId;
 
+/// A file operation of the writer, with its verb for messages.
+#[derive(Clone, Copy)]
+pub(crate) enum Action {
+    /// It may be repeated if the disk was full.
+    Write(&'static str),
+    /// Its failure is always fatal: the page cache may have dropped the unwritten pages.
+    Sync(&'static str),
+}
+
+impl Action {
+    pub(crate) fn verb(self) -> &'static str {
+        let (Action::Write(verb) | Action::Sync(verb)) = self;
+        verb
+    }
+}
+
 /// Creates a segment. The file and its directory entry are durable before the caller writes to it.
 ///
 /// The error names the action that failed.
@@ -19,19 +35,21 @@ pub(crate) fn create_segment(
     fs: &dyn Fs,
     dir: &Path,
     header: &SegmentHeader,
-) -> Result<Arc<dyn File>, (&'static str, io::Error)> {
+) -> Result<Arc<dyn File>, (Action, io::Error)> {
     let path = segment_path(dir, header.segment);
-    let file = fs.create(&path).map_err(|e| ("create", e))?;
+    let file = fs.create(&path).map_err(|e| (Action::Write("create"), e))?;
     // Crash here: the file is empty or missing; recovery writes the header.
     if let Err(error) = file.write_all_at(&header.encode(), 0) {
         // The writer tries again if the disk was full. If this fails too, the next recovery rewrites the
         // file.
         let _ = fs.remove(&path);
-        return Err(("write header of", error));
+        return Err((Action::Write("write header of"), error));
     }
-    file.sync_data().map_err(|e| ("sync header of", e))?;
+    file.sync_data()
+        .map_err(|e| (Action::Sync("sync header of"), e))?;
     // Crash here: the file may be missing, but it has no group yet.
-    fs.sync_dir(dir).map_err(|e| ("sync the directory of", e))?;
+    fs.sync_dir(dir)
+        .map_err(|e| (Action::Sync("sync the directory of"), e))?;
     Ok(file)
 }
 

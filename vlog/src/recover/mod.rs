@@ -42,6 +42,7 @@
 //! the log may exist in the page cache only, in pages that are marked clean. Therefore recovery rewrites the
 //! last group (or the header) in place and syncs file and directory before it returns.
 
+mod intact_log;
 mod log_builder;
 mod newest_segment;
 pub(crate) mod recovery_case;
@@ -60,6 +61,7 @@ use crate::recover::recovery_case::RecoveryCase;
 use log_builder::LogBuilder;
 use newest_segment::NewestSegment;
 
+pub use intact_log::IntactLog;
 pub use newest_segment::TruncatedTail;
 
 /// What recovery found and did.
@@ -116,8 +118,9 @@ pub(crate) fn open(fs: &dyn Fs, dir: &Path) -> Result<RecoveredLog, Error> {
     finish(log, newest)
 }
 
-/// Reports what `open` would do, without changing anything; `None` if there is no segment.
-pub(crate) fn dry_run(fs: &dyn Fs, dir: &Path) -> Result<Option<RecoveryReport>, Error> {
+/// Reports what `open` would do if the newest segment had at most `len_max` bytes, without changing anything;
+/// `None` if there is no segment.
+pub(crate) fn dry_run(fs: &dyn Fs, dir: &Path, len_max: u64) -> Result<Option<RecoveryReport>, Error> {
     let ids = list_segments(fs, dir)?;
     let mut log = LogBuilder::new(dir);
     let Some((newest, sealed)) = ids.split_last() else {
@@ -126,7 +129,7 @@ pub(crate) fn dry_run(fs: &dyn Fs, dir: &Path) -> Result<Option<RecoveryReport>,
     for &id in sealed {
         log.read_sealed(fs, id)?;
     }
-    let newest = newest_segment::dry_run(fs, &mut log, *newest)?;
+    let newest = newest_segment::dry_run(fs, &mut log, *newest, len_max)?;
     Ok(Some(finish(log, newest)?.report))
 }
 

@@ -116,11 +116,16 @@ pub(super) fn recover(fs: &dyn Fs, log: &mut LogBuilder, id: SegmentId) -> Resul
     })
 }
 
-/// Reports what `recover` would do, without changing anything.
-pub(super) fn dry_run(fs: &dyn Fs, log: &mut LogBuilder, id: SegmentId) -> Result<NewestSegment, Error> {
+/// Reports what `recover` would do if the file had at most `len_max` bytes, without changing anything.
+pub(super) fn dry_run(
+    fs: &dyn Fs,
+    log: &mut LogBuilder,
+    id: SegmentId,
+    len_max: u64,
+) -> Result<NewestSegment, Error> {
     let path = segment_path(&log.dir, id);
     let file = fs.open(&path).map_err(Error::io("open", &path))?;
-    let len = file.len().map_err(Error::io("read", &path))?;
+    let len = file.len().map_err(Error::io("read", &path))?.min(len_max);
     Ok(match scan(log, file.clone(), id, len)? {
         Scanned::NoHeader => NewestSegment {
             end: len,
@@ -203,7 +208,7 @@ fn create(
     case: RecoveryCase,
 ) -> Result<NewestSegment, Error> {
     let path = segment_path(dir, header.segment);
-    let file = create_segment(fs, dir, &header).map_err(|(action, e)| Error::io(action, &path)(e))?;
+    let file = create_segment(fs, dir, &header).map_err(|(action, e)| Error::io(action.verb(), &path)(e))?;
     Ok(empty_segment(file, header, case))
 }
 

@@ -12,7 +12,7 @@ use crate::log::entry_cache::FrameRef;
 use crate::log::log_inner::{LogInner, Wakeup};
 use crate::log::log_state::Poison;
 use crate::log::segment_content::SegmentContent;
-use crate::log::segment_files::{OffsetTable, create_segment};
+use crate::log::segment_files::{Action, OffsetTable, create_segment};
 use crate::options::Options;
 use crate::write::group_builder::GroupBuilder;
 use crate::write::space_wait::SpaceWait;
@@ -177,11 +177,13 @@ impl Writer {
         } else {
             self.file.write_all_vectored_at(&slices, self.end)
         };
-        result.map_err(|e| self.write_error("write", &e))?;
+        result.map_err(|e| self.write_error(Action::Write("write"), &e))?;
         // Crash here: the group is torn or missing; recovery truncates it. No client has received a
         // response. (I2)
         planted!("ack-before-fsync" => run_callbacks(group, || Ok(())));
-        self.file.sync_data().map_err(|e| self.write_error("sync", &e))?;
+        self.file
+            .sync_data()
+            .map_err(|e| self.write_error(Action::Sync("sync"), &e))?;
         // Crash here: the group is durable but not acknowledged; recovery keeps it.
         self.end = end;
         self.publish(&frames, end);
@@ -226,10 +228,10 @@ impl Writer {
         let bytes = footer.encode(self.salt);
         self.file
             .write_all_at(&bytes, self.end)
-            .map_err(|e| self.write_error("write footer of", &e))?;
+            .map_err(|e| self.write_error(Action::Write("write footer of"), &e))?;
         self.file
             .sync_data()
-            .map_err(|e| self.write_error("sync footer of", &e))?;
+            .map_err(|e| self.write_error(Action::Sync("sync footer of"), &e))?;
         self.file.release_preallocated();
         // Crash here: the segment is sealed and has no successor; recovery creates it.
         let next = SegmentId::new(self.segment.get() + 1);
@@ -263,19 +265,18 @@ impl Writer {
         Ok(())
     }
 
-    fn write_error(&self, action: &str, error: &io::Error) -> GroupError {
+    fn write_error(&self, action: Action, error: &io::Error) -> GroupError {
         self.write_error_in(self.segment, action, error)
     }
 
-    fn write_error_in(&self, segment: SegmentId, action: &str, error: &io::Error) -> GroupError {
+    fn write_error_in(&self, segment: SegmentId, action: Action, error: &io::Error) -> GroupError {
         let path = segment_path(&self.shared.files.dir, segment);
         let poison = Poison {
             kind: error.kind(),
-            reason: format!("cannot {action} {}: {error}", path.display()),
+            reason: format!("cannot {} {}: {error}", action.verb(), path.display()),
         };
         let no_space = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
-        // A failed sync is always fatal: the page cache may have dropped the unwritten pages.
-        if no_space.contains(&error.kind()) && !action.starts_with("sync") {
+        if no_space.contains(&error.kind()) && matches!(action, Action::Write(_)) {
             GroupError::NoSpace(poison)
         } else {
             GroupError::Fatal(poison)

@@ -7,10 +7,12 @@ use clap::Args;
 use futures::future::join_all;
 use nezha_api::client::{Client, ClientError};
 use nezha_api::errln;
+use nezha_api::replicas::Addressee;
 use nezha_api::status::client_rates;
 use nezha_api::v1::{ClientConnection, ClientsResponse, Member};
 use serde::Serialize;
 
+use super::members::members;
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, cause};
@@ -54,23 +56,11 @@ struct Row {
 /// Runs the command.
 pub async fn run(context: &Context, _: ClientsArgs) -> Result<(), CliError> {
     let client = &context.client;
-    // The member's own list, so that the command also works without a leader.
-    let lists = join_all(
-        context
-            .endpoints
-            .iter()
-            .map(|endpoint| client.member_list_from(endpoint)),
-    );
-    let (_, mut members) = lists
-        .await
-        .into_iter()
-        .reduce(Result::or)
-        .expect("there is an endpoint")?;
-    members.retain(|member| !member.is_unstarted());
+    let (header, members) = members(client, &context.endpoints).await?;
     let measured = join_all(
         members
             .iter()
-            .map(|member| measure(client, &member.client_endpoint)),
+            .map(|member| measure(client, Addressee::new(&header, member))),
     );
     let (mut rows, mut failure) = (Vec::new(), None);
     for (member, measured) in members.iter().zip(measured.await) {
@@ -90,10 +80,15 @@ pub async fn run(context: &Context, _: ClientsArgs) -> Result<(), CliError> {
     failure.map_or(Ok(()), |error| Err(error.into()))
 }
 
-async fn measure(client: &Client, endpoint: &str) -> Result<(ClientsResponse, ClientsResponse), ClientError> {
-    let before = client.clients(endpoint).await?;
+async fn measure(
+    client: &Client,
+    member: Addressee,
+) -> Result<(ClientsResponse, ClientsResponse), ClientError> {
+    let before = client.clients(&member.endpoint).await?;
     tokio::time::sleep(MEASURED_TIME).await;
-    Ok((before, client.clients(endpoint).await?))
+    let after = client.clients(&member.endpoint).await?;
+    member.check(&after.header.clone().unwrap_or_default(), &after.name)?;
+    Ok((before, after))
 }
 
 fn rows_of(before: &ClientsResponse, after: ClientsResponse, members: &[Member]) -> Vec<Row> {

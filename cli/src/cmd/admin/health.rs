@@ -4,12 +4,14 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use nezha_api::client::strip_scheme;
 use nezha_api::errors::Reason;
+use nezha_api::replicas::Addressee;
 use serde::Serialize;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+use super::members::members;
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, Exit, cause};
@@ -23,7 +25,8 @@ Examples:
   kvctl health --cluster
 
 Reads a key through each endpoint, which needs a leader with a majority, and checks whether the
-leader accepts writes. If authentication is on, any user can run it; without a user, it works like --service.
+leader accepts writes and the member has disk space for puts.
+If authentication is on, any user can run it; without a user, it works like --service.
 Exits with 0 if all endpoints are healthy, 6 if not, 3 if --cluster cannot get the list of members,
 14 if the login fails.
 JSON keys: endpoint, healthy, took_ms, error, warning (why writes wait). jsonl prints one endpoint per line.";
@@ -59,13 +62,14 @@ struct EndpointHealth {
 
 /// Checks each endpoint and prints the result.
 pub async fn run(context: &Context, args: HealthArgs) -> Result<(), CliError> {
-    let endpoints = if args.cluster {
-        members(context).await?
+    let results = if args.cluster {
+        let (header, members) = members(&context.client, &context.endpoints).await?;
+        let members = members.iter().map(|member| Addressee::new(&header, member));
+        try_join_all(members.map(|member| check_member(context, member, args.service))).await?
     } else {
-        context.endpoints.clone()
+        let endpoints = context.endpoints.iter().cloned();
+        try_join_all(endpoints.map(|endpoint| check(context, endpoint, args.service))).await?
     };
-    let check = |endpoint: String| check(context, endpoint, args.service);
-    let results = try_join_all(endpoints.iter().cloned().map(check)).await?;
     match context.plain_format() {
         format @ (Format::Json | Format::Jsonl) => print_json_list(format, &results)?,
         Format::Simple | Format::Table => print(text(&results).as_bytes())?,
@@ -77,10 +81,23 @@ pub async fn run(context: &Context, args: HealthArgs) -> Result<(), CliError> {
     }
 }
 
-async fn members(context: &Context) -> Result<Vec<String>, CliError> {
-    let (_, members) = context.client.member_list().await?;
-    let started = members.into_iter().filter(|member| !member.is_unstarted());
-    Ok(started.map(|member| member.client_endpoint).collect())
+/// Like [`check`], but the response must come from `member`.
+async fn check_member(
+    context: &Context,
+    member: Addressee,
+    service: bool,
+) -> Result<EndpointHealth, CliError> {
+    let (health, status) = tokio::join!(
+        check(context, member.endpoint.clone(), service),
+        context.client.status(&member.endpoint)
+    );
+    let mut health = health?;
+    if health.healthy
+        && let Err(error) = status.and_then(|(header, status)| member.check(&header, &status.name))
+    {
+        (health.healthy, health.error) = (false, Some(cause(&error)));
+    }
+    Ok(health)
 }
 
 async fn check(context: &Context, endpoint: String, service: bool) -> Result<EndpointHealth, CliError> {
@@ -102,7 +119,10 @@ async fn check(context: &Context, endpoint: String, service: bool) -> Result<End
     let (error, warning) = match status {
         // The user may not read the key, but the member has checked a read itself.
         Ok((_, status)) if !has_read && !status.read_error.is_empty() => (Some(status.read_error), None),
-        Ok((_, status)) => (some(status.write_error), some(status.slow_commit)),
+        Ok((_, status)) => (
+            some(status.write_error).or(some(status.disk_low)),
+            some(status.slow_commit),
+        ),
         Err(error) => (Some(cause(&error)), None),
     };
     Ok(EndpointHealth {

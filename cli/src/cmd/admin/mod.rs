@@ -8,6 +8,7 @@ pub mod health;
 pub mod leader;
 pub mod log_level;
 pub mod member;
+mod members;
 pub mod purge;
 pub mod scrub;
 pub mod status;

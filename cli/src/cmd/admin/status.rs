@@ -2,8 +2,8 @@ use futures::future::join_all;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use nezha_api::client::{Client, ClientError};
-use nezha_api::status::{ClockOffset, EndpointStatus, MemberReport, ProblemKind, Report};
+use nezha_api::client::{Client, ClientError, FailureKind};
+use nezha_api::status::{ClockOffset, EndpointStatus, MemberReport, NoStatus, ProblemKind, Report};
 use nezha_api::v1::{Member, ResponseHeader, StatusResponse};
 use serde_json::{Value, json};
 
@@ -21,9 +21,10 @@ Examples:
 Shows all members, and not only --endpoints. The cluster is healthy if all members are reachable, also
 from the leader, and have no errors, a majority confirms the leader, the leader accepts writes, and no
 write has waited for its commit for more than 5 s. Otherwise the first line names the reason, and the
-slow or absent member. The column ERRORS also shows warnings, such as a certificate that expires within
-30 days, or a clock that differs from the others by more than a second. They do not make the cluster
-unhealthy. The next steps follow the table. Each member also has a status page at http://ENDPOINT/ui.
+slow or absent member. The column ERRORS also shows warnings: a disk above 85 %, a backup that has stopped,
+a history that was shortened for lack of space, a certificate that expires within 30 days, or a clock that
+differs from the others by more than a second. They do not make the cluster unhealthy.
+The next steps follow the table. Each member also has a status page at http://ENDPOINT/ui.
 Exits with 0 if the cluster is healthy, 6 if not, 9 if replicas are inconsistent, 3 if no member is
 reachable, 14 if the members require a user or reject the login.
 JSON keys: healthy, available, summary, slow_commit (null, or the oldest log entry that waits for its commit
@@ -60,7 +61,16 @@ pub async fn run(context: &Context, _args: StatusArgs) -> Result<(), CliError> {
     check_access(statuses.iter().map(|(_, result)| result))?;
     let statuses = statuses.into_iter().map(|(endpoint, result)| EndpointStatus {
         endpoint,
-        result: result.map_err(|error| cause(&error)),
+        result: result.map_err(|error| match &error {
+            ClientError::Unavailable { failures }
+                if failures
+                    .iter()
+                    .any(|failure| failure.kind == FailureKind::NotServing) =>
+            {
+                NoStatus::Waiting(cause(&error))
+            }
+            _ => NoStatus::Failed(cause(&error)),
+        }),
     });
     let report = Report::new(&members, statuses.collect());
     let format = context.table_format();

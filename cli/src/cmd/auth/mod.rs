@@ -30,6 +30,9 @@ pub enum AuthCommand {
     /// Show whether authentication is on
     #[command(after_help = SWITCH_EXAMPLES)]
     Status,
+    /// Replace the key that signs tokens, so that all clients log in again
+    #[command(after_help = "Example:\n  kvctl --user root auth rotate-key\n\nJSON keys: enabled.")]
+    RotateKey,
     /// Show which roles allow a user to read or write a key; exit with 1 if none does
     #[command(after_help = "Example:\n  kvctl auth can alice write app/1\n\nJSON keys: roles, enabled.")]
     Can {
@@ -43,7 +46,10 @@ pub enum AuthCommand {
 
 impl AuthCommand {
     pub fn writes(&self) -> bool {
-        matches!(self, AuthCommand::Enable | AuthCommand::Disable)
+        matches!(
+            self,
+            AuthCommand::Enable | AuthCommand::Disable | AuthCommand::RotateKey
+        )
     }
 }
 
@@ -53,6 +59,11 @@ pub async fn run(context: &Context, command: AuthCommand) -> Result<(), CliError
         AuthCommand::Enable => context.client.auth_enable().await.map(|_| true)?,
         AuthCommand::Disable => context.client.auth_disable().await.map(|_| false)?,
         AuthCommand::Status => context.client.auth_status().await?.enabled,
+        AuthCommand::RotateKey => {
+            context.client.auth_rotate_key().await?;
+            let text = "replaced the key: all earlier tokens are invalid";
+            return show(context, &json!({ "enabled": true }), text);
+        }
         AuthCommand::Can { name, access, key } => return can(context, &name, &access, &key).await,
     };
     let text = format!("authentication is {}", if enabled { "on" } else { "off" });

@@ -4,7 +4,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::Args;
 use nezha_api::signals::listen;
@@ -14,6 +14,7 @@ use tokio::signal::unix::SignalKind;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::clock::{Jumps, with_log_time};
 use super::snapshot::Transfer;
 use super::source::{Candidate, Member, Source, retry};
 use super::{RETRY_DELAY, print_event};
@@ -32,8 +33,14 @@ const MISSES_MAX: usize = 3;
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
 /// A log up to this size causes no snapshot.
 const LOG_BYTES_MIN: u64 = 256 << 20;
-/// Maximum time between two listings of the target.
-const LIST_INTERVAL: Duration = Duration::from_hours(1);
+/// Shortest and longest time between two listings of the target, which reveal deleted files. The longest one
+/// is below the age at which a backup causes an alert.
+const LIST_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const LIST_INTERVAL_MAX: Duration = Duration::from_mins(4);
+/// Within these limits, the pause after a listing is this many times as long as the listing.
+const LIST_PAUSE_FACTOR: u32 = 50;
+/// Interval at which a backup checks whether its cluster has adopted the target.
+const OWNER_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest pause after failed snapshots, each of which loads a member.
 const SNAPSHOT_RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
 /// Maximum time that a snapshot waits for the log. A member aborts it after 30 s without a request.
@@ -49,7 +56,7 @@ pub struct RunArgs {
     /// A folder, or s3://BUCKET/PATH
     #[arg(value_parser = Target::new)]
     target: Target,
-    /// How far back a restore can go; older files are deleted
+    /// How far back a restore can go; older files are deleted. Only the time in which a backup runs counts
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = humantime::parse_duration)]
     retention: Duration,
     /// Maximum time between two snapshots. A shorter one needs more space, and makes a restore faster
@@ -68,6 +75,14 @@ pub async fn run(context: &Context, args: &RunArgs) -> Result<(), CliError> {
             lock.release().await;
             match ended {
                 Ok(()) => print_event("another backup has taken the lock"),
+                Err(CliError::Backup(error @ BackupError::OtherCluster { .. })) => {
+                    print_event(format!("waiting: {error}"));
+                    while let Err(CliError::Backup(BackupError::OtherCluster { .. })) =
+                        check_owner(args, &mut source).await
+                    {
+                        sleep(OWNER_INTERVAL).await;
+                    }
+                }
                 Err(error) => pause_or_fail(error, RETRY_DELAY).await?,
             }
         }
@@ -82,12 +97,20 @@ pub async fn run(context: &Context, args: &RunArgs) -> Result<(), CliError> {
 
 /// Logs `error` and waits, or returns it if it is permanent.
 async fn pause_or_fail(error: CliError, delay: Duration) -> Result<(), CliError> {
-    if error.exit() == Exit::Denied || matches!(error, CliError::Backup(BackupError::Invalid { .. })) {
+    use BackupError::{Invalid, OtherCluster};
+    if error.exit() == Exit::Denied || matches!(error, CliError::Backup(Invalid { .. } | OtherCluster { .. }))
+    {
         return Err(error);
     }
     print_event(format!("backup failed, retrying  error={}", error.cause()));
     sleep(delay).await;
     Ok(())
+}
+
+/// Checks that the target belongs to the cluster.
+async fn check_owner(args: &RunArgs, source: &mut Source) -> Result<(), CliError> {
+    let cluster_id = source.select(None, |_| true).await?.position.cluster_id;
+    Ok(args.target.check_owner(cluster_id).await?)
 }
 
 /// Returns when the lock is lost.
@@ -99,7 +122,7 @@ async fn run_with_lock(
 ) -> Result<(), CliError> {
     // Refuses an existing file.
     args.target.is_folder().await?;
-    source.select(None, |_| true).await?;
+    check_owner(args, source).await?;
     lock.acquire(|| print_event("another backup is running, waiting"))
         .await?;
     tokio::select! {
@@ -113,21 +136,19 @@ async fn write_chains(
     args: &RunArgs,
     source: &mut Source,
 ) -> Result<Infallible, CliError> {
-    let last = args.target.last_log_file().await?;
-    let (mut continued, mut previous) = (None, last.as_ref().map(|file| *file.end()));
-    if let Some(file) = last {
-        match args.target.read_header(&file).await {
-            Err(error) if error.is_corruption() => print_event(error),
-            header => continued = Some(header?),
-        }
-    }
+    let catalog = Catalog::of_chains(&args.target).await?;
+    let cluster_id = source.select(None, |_| true).await?.position.cluster_id;
+    // Another cluster may have written while this backup has waited for the lock.
+    catalog.check_owner(cluster_id)?;
+    let last = catalog
+        .last_log_header()
+        .filter(|last| last.end.cluster_id == cluster_id);
+    let (mut continued, running) = (last.cloned(), (catalog.running_ms(), Instant::now()));
+    drop(catalog);
     loop {
         let (event, header) = match continued.take() {
             Some(header) => ("continuing the chain", header),
-            None => (
-                "starting a new chain",
-                start_chain(&args.target, source, previous).await?,
-            ),
+            None => ("starting a new chain", start_chain(&args.target, source).await?),
         };
         print_event(format!(
             "{event}  chain={} revision={}",
@@ -136,9 +157,10 @@ async fn write_chains(
         let chain = Chain {
             context,
             args,
+            running,
+            jumps: RefCell::new(Jumps::new(&header)),
             name: header.chain,
             end: Cell::new(header.end),
-            cluster_time_ms: Cell::new(header.end.time_ms),
             snapshot_index: Cell::new(u64::MAX),
             log_bytes: Cell::new(header.log_bytes),
             copying_snapshot: Mutex::new(()),
@@ -151,36 +173,24 @@ async fn write_chains(
             Err(error) = snapshots => return Err(error),
             never = hashes => match never {},
         }
-        previous = Some(chain.end.get());
     }
 }
 
-/// Returns the name and the start of a new chain. `previous` is the end of the last chain.
-async fn start_chain(
-    target: &Target,
-    source: &mut Source,
-    previous: Option<LogPosition>,
-) -> Result<Header, CliError> {
-    let Candidate {
-        member,
-        position: end,
-        ..
-    } = source.select(None, |_| true).await?;
-    // A cluster that was created empty by mistake must not become the newest backup.
-    if let Some(old) = previous.filter(|old| old.cluster_id != end.cluster_id && old.revision > end.revision)
-    {
-        return Err(CliError::Backup(target.invalid(format!(
-            "it has revision {} of another cluster, and this cluster has only revision {}. Next: restore the \
-             backup, or choose another target",
-            old.revision, end.revision
-        ))));
-    }
-    let chain = chain_name(&end);
+/// Returns the name and the start of a new chain.
+async fn start_chain(target: &Target, source: &mut Source) -> Result<Header, CliError> {
+    let from = source.select(None, |_| true).await?;
+    target.check_owner(from.position.cluster_id).await?;
+    let chain = chain_name(&from.position);
     // From now on, the members keep the log, and write the time into it.
-    record(&member, &chain, end.index, 0).await;
+    record(&from.member, &chain, from.position.index, 0).await;
     Ok(Header {
         chain,
-        end,
+        // A cluster that has been idle has an old time in its log.
+        end: LogPosition {
+            log_time_ms: 0,
+            time_ms: 0,
+            ..from.position
+        },
         ..Header::default()
     })
 }
@@ -206,13 +216,18 @@ struct Chain<'a> {
     snapshot_index: Cell<u64>,
     /// Size of the log after the last snapshot, before compression. A restore needs this disk space.
     log_bytes: Cell<u64>,
-    /// Time of the cluster at the last poll.
-    cluster_time_ms: Cell<u64>,
+    /// [`Header::running_ms`] at an instant.
+    running: (u64, Instant),
+    jumps: RefCell<Jumps>,
     copying_snapshot: Mutex<()>,
     last_hash: RefCell<Option<IndexHash>>,
 }
 
 impl Chain<'_> {
+    fn running_ms(&self) -> u64 {
+        self.running.0 + self.running.1.elapsed().as_millis() as u64
+    }
+
     /// Returns when no member has the next log entry.
     async fn write_log(&self, source: &mut Source) -> Result<(), CliError> {
         let (mut due, mut contact_at, mut misses) = (Instant::now(), Instant::now(), 0);
@@ -241,10 +256,13 @@ impl Chain<'_> {
         let (asked_at, after) = (Instant::now(), self.end.get());
         // Before the position, which then includes the hashed state.
         let last_hash = self.last_hash.borrow().clone();
-        let from = source
+        let mut from = source
             .select(Some(after), |member| member.log_bytes.is_some())
             .await?;
-        self.cluster_time_ms.set(from.position.time_ms);
+        from.position = with_log_time(from.position);
+        if from.log_bytes.is_some() {
+            self.jumps.borrow_mut().observe(from.position, asked_at);
+        }
         if from
             .log_bytes
             .is_none_or(|bytes| bytes < LOG_FILE_BYTES && asked_at < *due)
@@ -257,6 +275,7 @@ impl Chain<'_> {
             self.log_bytes
                 .update(|earlier| earlier + from.log_bytes.unwrap_or(0));
             self.end.set(from.position);
+            self.jumps.borrow_mut().commit(from.position.index);
         }
         *due = asked_at + LOG_INTERVAL;
         let end = self.end.get();
@@ -279,6 +298,8 @@ impl Chain<'_> {
             end: from.position,
             log_bytes: self.log_bytes.get() + bytes,
             last_hash,
+            running_ms: Some(self.running_ms()),
+            jumps: self.jumps.borrow().up_to(from.position.index),
         };
         let mut file = self
             .args
@@ -354,7 +375,10 @@ impl Chain<'_> {
             retention,
             snapshot_interval,
         } = self.args;
-        let (catalog, listed_at) = (Catalog::of_chains(target).await?, Instant::now());
+        let listed_at = Instant::now();
+        let catalog = Catalog::of_chains(target).await?;
+        let pause = (listed_at.elapsed() * LIST_PAUSE_FACTOR).clamp(LIST_INTERVAL_MIN, LIST_INTERVAL_MAX);
+        catalog.check_owner(self.end.get().cluster_id)?;
         let last_snapshot = self.last_snapshot(&catalog);
         self.delete_old_files(catalog).await;
         if let Some((last, bytes)) = last_snapshot {
@@ -363,7 +387,7 @@ impl Chain<'_> {
             let is_due = || age() >= *snapshot_interval || self.log_bytes.get() > log_bytes_max();
             while self.end.get().index <= last.index || !is_due() {
                 sleep(POLL_INTERVAL).await;
-                if listed_at.elapsed() > LIST_INTERVAL.min(*retention) {
+                if listed_at.elapsed() > pause.min(*retention) {
                     return Ok(());
                 }
             }
@@ -381,7 +405,11 @@ impl Chain<'_> {
         {
             sleep(POLL_INTERVAL).await;
         }
-        let header = transfer.header(self.name.clone());
+        let header = Header {
+            end: with_log_time(transfer.position),
+            running_ms: Some(self.running_ms()),
+            ..transfer.header(self.name.clone())
+        };
         let bytes = transfer
             .copy(self.context, target, &header.path_in_chain(), &header)
             .await?;
@@ -405,16 +433,17 @@ impl Chain<'_> {
     }
 
     /// Only logs an error, because a bucket may forbid deletions.
-    async fn delete_old_files(&self, catalog: Catalog) {
-        // The earlier of two clocks, so that one wrong clock deletes nothing too early.
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let since = now
-            .min(Duration::from_millis(self.cluster_time_ms.get()))
-            .saturating_sub(self.args.retention);
-        let obsolete = catalog.obsolete_files(since.as_millis() as u64, &self.name);
-        match self.args.target.delete(&obsolete).await {
-            Ok(()) if obsolete.is_empty() => {}
-            Ok(()) => print_event(format!("deleted old files  files={}", obsolete.len())),
+    async fn delete_old_files(&self, mut catalog: Catalog) {
+        let retention_ms = u64::try_from(self.args.retention.as_millis()).unwrap_or(u64::MAX);
+        let since_ms = self.running_ms().saturating_sub(retention_ms);
+        let deleted = async {
+            catalog.read_ages(since_ms).await?;
+            let obsolete = catalog.obsolete_files(since_ms, &self.name);
+            self.args.target.delete(&obsolete).await.map(|()| obsolete.len())
+        };
+        match deleted.await {
+            Ok(0) => {}
+            Ok(files) => print_event(format!("deleted old files  files={files}")),
             Err(error) => print_event(format!("deleting old files failed  error={error}")),
         }
     }

@@ -2,7 +2,7 @@
 
 use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
-use nezha_backup::{Catalog, Item, Target};
+use nezha_backup::{Catalog, Item, JUMP_MS, Target};
 use serde::Serialize;
 
 use super::ByteProgress;
@@ -10,6 +10,9 @@ use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, Exit};
 use crate::output::{cluster_id, format_bytes, format_table, print, print_json_list, show};
+
+/// State of a period that can be restored by revision, but not by time.
+const JUMP: &str = "clock jump";
 
 /// A row of the list.
 #[derive(Serialize)]
@@ -37,17 +40,37 @@ impl Period {
     }
 }
 
-/// Returns the spans and the gaps between them, oldest first.
+/// Returns the stretches, and the gaps and jumps between them, in the order of the log.
 fn periods(catalog: &Catalog) -> Vec<Period> {
     let mut spans = catalog.spans();
-    spans.sort_by_key(|span| span.start().time_ms);
+    spans.sort_by_cached_key(|span| catalog.order(&span.snapshots[0].header));
     let (mut periods, mut listed_until) = (Vec::new(), None::<&LogPosition>);
+    let covers = |before: &LogPosition, position: &LogPosition| {
+        before.cluster_id == position.cluster_id && before.index >= position.index
+    };
     for (position, span) in spans.iter().enumerate() {
         let (start, mut end) = (span.start(), span.last().end());
-        if let Some(before) = listed_until.filter(|before| before.time_ms < start.time_ms) {
+        if let Some(before) = listed_until.filter(|before| !covers(before, start)) {
             periods.push(Period::new("gap", before, start, 0));
+            if before.time_ms > start.time_ms.saturating_add(JUMP_MS) {
+                periods.push(Period::new(JUMP, before, start, 0));
+            }
         }
-        periods.push(Period::new("restorable", start, end, span.bytes()));
+        let mut previous = None;
+        for stretch in span.stretches() {
+            let (from, to) = (stretch[0].end(), stretch[stretch.len() - 1].end());
+            periods.extend(
+                previous
+                    .replace(to)
+                    .map(|before| Period::new(JUMP, before, from, 0)),
+            );
+            periods.push(Period::new(
+                "restorable",
+                from,
+                to,
+                span.bytes(from.index..=to.index),
+            ));
+        }
         if span.is_broken {
             // The chain is unusable up to its next snapshot, or else up to its last file.
             let later = spans[position + 1..].iter().map(|later| later.snapshots[0]);
@@ -56,9 +79,7 @@ fn periods(catalog: &Catalog) -> Vec<Period> {
             end = until.map_or(end, |file| file.end());
             periods.push(Period::new("missing files", span.last().end(), end, 0));
         }
-        listed_until = listed_until
-            .filter(|before| before.time_ms > end.time_ms)
-            .or(Some(end));
+        listed_until = listed_until.filter(|before| covers(before, end)).or(Some(end));
     }
     if let Some((before, end)) = listed_until.zip(catalog.end_without_snapshot()) {
         periods.push(Period::new("gap", before, end.end(), 0));
@@ -78,7 +99,7 @@ pub async fn list(context: &Context, target: &Target) -> Result<(), CliError> {
     }
     let rows = periods.into_iter().map(|period| {
         let mut row = vec![period.state.to_owned(), period.from_time, period.to_time];
-        if period.bytes > 0 {
+        if period.bytes > 0 || period.state == JUMP {
             let revisions = format!("{} to {}", period.from_revision, period.to_revision);
             row.extend([revisions, format_bytes(period.bytes), period.cluster_id]);
         }
@@ -115,6 +136,20 @@ pub async fn verify(context: &Context, target: &Target) -> Result<(), CliError> 
         }
     }
     drop(progress);
+    let jumps = Vec::from_iter(
+        periods(&catalog)
+            .into_iter()
+            .filter(|period| period.state == JUMP),
+    );
+    for jump in &jumps {
+        let (from, to) = (jump.from_revision, jump.to_revision);
+        nezha_api::errln!(
+            "warning: clock jump from {} at revision {from} to {} at revision {to}; choose a state near it \
+             with --restore-revision",
+            jump.from_time,
+            jump.to_time
+        );
+    }
     if !problems.is_empty() {
         problems.iter().for_each(|problem| nezha_api::errln!("{problem}"));
         nezha_api::errln!(
@@ -129,7 +164,7 @@ pub async fn verify(context: &Context, target: &Target) -> Result<(), CliError> 
     };
     show(
         context,
-        &serde_json::json!({ "files": count, "bytes": bytes }),
+        &serde_json::json!({ "files": count, "bytes": bytes, "clock_jumps": jumps }),
         &text,
     )
 }

@@ -1,5 +1,6 @@
 //! `kvctl backup`: writes, lists and verifies backups. kvd restores them.
 
+mod clock;
 mod continuous;
 mod inspect;
 mod snapshot;
@@ -14,7 +15,7 @@ use rustix::fs::Mode;
 
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{format_bytes, progress_bar};
+use crate::output::{cluster_id, format_bytes, progress_bar, show};
 
 pub const EXAMPLES: &str = "\
 A backup contains all values and password hashes, without encryption. save and run need the role root.
@@ -25,7 +26,8 @@ Examples:
   kvctl backup run s3://backups/nezha --retention 30d
   kvctl backup list s3://backups/nezha
 
-To restore a backup, start all members with empty data directories and `kvd --restore-from TARGET`.";
+To restore a backup, start all members with empty data directories and `kvd --restore-from TARGET`.
+The restored cluster has a new id, and writes to the same target only after `kvctl backup adopt TARGET`.";
 
 /// Pause after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -40,7 +42,10 @@ pub enum BackupCommand {
     /// Back up each write into a folder within 10 s, until stopped
     #[command(after_help = EXAMPLES)]
     Run(continuous::RunArgs),
-    /// Show the times and revisions that can be restored, and the gaps
+    /// Let this cluster write to a folder that belongs to another one; needed once after a restore
+    #[command(after_help = EXAMPLES)]
+    Adopt(TargetArg),
+    /// Show the times and revisions that can be restored, the gaps, and the jumps of the clock
     #[command(after_help = EXAMPLES)]
     List(TargetArg),
     /// Verify all checksums and the sequence of the files; `kvd check-backup` also tries a restore
@@ -63,9 +68,25 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), CliErr
     match command {
         BackupCommand::Save(args) => snapshot::save(context, &args.target).await,
         BackupCommand::Run(args) => continuous::run(context, &args).await,
+        BackupCommand::Adopt(args) => adopt(context, &args.target).await,
         BackupCommand::List(args) => inspect::list(context, &args.target).await,
         BackupCommand::Verify(args) => inspect::verify(context, &args.target).await,
     }
+}
+
+async fn adopt(context: &Context, target: &Target) -> Result<(), CliError> {
+    // Refuses an existing file.
+    target.is_folder().await?;
+    let mut source = source::Source::new(context)?;
+    let select = async || source.select(None, |_| true).await;
+    let position = source::retry(context.timeout, select).await?.position;
+    // The backup may run as another user, and has to read the record, which is no secret.
+    rustix::process::umask(Mode::WGRP | Mode::WOTH);
+    let previous = target.adopt(position.cluster_id).await?.map(cluster_id);
+    let (id, revision, keys) = (cluster_id(position.cluster_id), position.revision, position.keys);
+    let json = serde_json::json!({ "cluster_id": id, "previous_cluster_id": previous });
+    let text = format!("{target} now belongs to cluster {id}, which has {keys} keys at revision {revision}");
+    show(context, &json, &text)
 }
 
 /// Prints an event with its time to stderr.

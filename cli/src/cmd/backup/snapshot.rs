@@ -90,6 +90,11 @@ pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
         let transfer = retry(TIMEOUT, async || Transfer::start(&mut source).await).await?;
         let header = transfer.header(chain_name(&transfer.position));
         let path = if is_folder {
+            match target.check_owner(transfer.position.cluster_id).await {
+                // The policy of a bucket may allow only uploads.
+                Err(error) if error.is_denied() => {}
+                checked => checked?,
+            }
             format!("{}{EXTENSION}", header.chain)
         } else {
             String::new()

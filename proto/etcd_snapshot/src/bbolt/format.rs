@@ -12,6 +12,7 @@
 //!
 //! Pages 0 and 1 are meta pages, of which the one with the higher transaction id is current. An offset is the
 //! distance from an element to its key. A bucket is a value in the tree of the root page.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::hash::Hasher;
 
@@ -123,6 +124,9 @@ impl Layout {
 
 fn meta_checksum(page: &[u8]) -> u64 {
     let mut hasher = fnv::FnvHasher::default();
-    hasher.write(&page[HEADER_BYTES..META_BYTES - size_of::<u64>()]);
+    hasher.write(
+        page.get(HEADER_BYTES..META_BYTES.saturating_sub(size_of::<u64>()))
+            .unwrap_or_default(),
+    );
     hasher.finish()
 }

@@ -1,6 +1,7 @@
 //! Reads the rows of a bucket in ascending order, and verifies each node. The file is untrusted.
 //!
 //! Memory: one node for each level. Time: a walk reads at most as many pages as the file has.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::fs::File;
 use std::io;
@@ -40,8 +41,7 @@ impl Source for Vec<u8> {
     }
 
     fn fill(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        buffer.copy_from_slice(&self[offset as usize..][..buffer.len()]);
-        Ok(())
+        io::Read::read_exact(&mut self.get(offset as usize..).unwrap_or_default(), buffer)
     }
 }
 
@@ -69,11 +69,14 @@ impl Database {
         let size = source.size()?;
         let truncated = |page| corrupt(page, format!("the file is truncated after {size} bytes"));
         let read_meta = |page, offset: usize| {
-            if size < (offset + META_BYTES) as u64 {
+            if size < offset.saturating_add(META_BYTES) as u64 {
                 return Err(truncated(if size < offset as u64 { 0 } else { page }));
             }
             let mut bytes = [0; META_BYTES];
             source.fill(&mut bytes, offset as u64)?;
+            if page == 0 && bytes.starts_with(b"NZHABAK\0") {
+                return Err(Error::NezhaBackup);
+            }
             Layout::decode(page, &bytes)
         };
         let (first, first_id) = read_meta(0, 0)?;
@@ -84,7 +87,7 @@ impl Database {
             (first, 0)
         };
         if size < layout.bytes() {
-            return Err(truncated(size / layout.page_bytes as u64));
+            return Err(truncated(size.checked_div(layout.page_bytes as u64).unwrap_or(0)));
         }
         Ok(Self {
             source,
@@ -110,7 +113,7 @@ impl Database {
         let mut walker = Walker::new(self);
         match (&value[..]).get_u64_le() {
             0 => {
-                let leaf = &value[BUCKET_BYTES..];
+                let leaf = value.get(BUCKET_BYTES..).unwrap_or_default();
                 ensure(leaf.len() >= HEADER_BYTES, page, "invalid inline bucket")?;
                 walker.push_node(page, leaf.to_vec(), leaf.len() as u64)?;
             }
@@ -150,15 +153,21 @@ impl<'a> Walker<'a> {
             "it refers to a page that does not exist",
         )?;
         let mut bytes = vec![0; page_bytes];
-        self.database.source.fill(&mut bytes, page * page_bytes as u64)?;
+        self.database
+            .source
+            .fill(&mut bytes, page.saturating_mul(page_bytes as u64))?;
         let header = Header::decode(&bytes);
         let span = u64::from(header.overflow) + 1;
         ensure(header.page == page, page, "wrong page id")?;
-        ensure(span <= pages - page, page, "too many overflow pages")?;
-        self.pages_read += span;
+        ensure(
+            span <= pages.saturating_sub(page),
+            page,
+            "too many overflow pages",
+        )?;
+        self.pages_read = self.pages_read.saturating_add(span);
         let is_tree = self.pages_read <= pages && self.path.len() < HEIGHT_MAX;
         ensure(is_tree, parent, "the tree uses a page twice")?;
-        self.push_node(page, bytes, span * page_bytes as u64)
+        self.push_node(page, bytes, span.saturating_mul(page_bytes as u64))
     }
 
     /// Adds the node that starts with `bytes`, and has at most `capacity` bytes. Reads the rest only after it
@@ -175,32 +184,36 @@ impl<'a> Walker<'a> {
             page,
             "empty node",
         )?;
-        let capacity = capacity.min(PATH_BYTES_MAX - self.path.iter().map(|(_, len)| len).sum::<u64>());
+        let capacity =
+            capacity.min(PATH_BYTES_MAX.saturating_sub(self.path.iter().map(|(_, len)| len).sum()));
         let read_up_to = |bytes: &mut Vec<u8>, len: u64| -> Result<(), Error> {
             ensure(len <= capacity, page, "its elements are too long")?;
             let (start, Database { source, layout, .. }) = (bytes.len(), self.database);
             bytes.resize(start.max(len as usize), 0);
             Ok(source.fill(
-                &mut bytes[start..],
-                page * layout.page_bytes as u64 + start as u64,
+                bytes.get_mut(start..).unwrap_or_default(),
+                page.saturating_mul(layout.page_bytes as u64)
+                    .saturating_add(start as u64),
             )?)
         };
-        let table_end = HEADER_BYTES + usize::from(count) * ELEMENT_BYTES;
+        let table_end = HEADER_BYTES.saturating_add(ELEMENT_BYTES.saturating_mul(count.into()));
         let (mut len, mut elements) = (table_end as u64, Vec::new());
         read_up_to(&mut bytes, len)?;
         for start in (HEADER_BYTES..table_end).step_by(ELEMENT_BYTES) {
-            let mut element = &bytes[start..];
+            let mut element = bytes.get(start..).unwrap_or_default();
             let flags = if kind == LEAF { element.get_u32_le() } else { 0 };
             let (offset, key_len) = (element.get_u32_le(), element.get_u32_le());
             let value_len = if kind == LEAF { element.get_u32_le() } else { 0 };
             let child = (kind == BRANCH).then(|| element.get_u64_le());
             // bbolt leaves no gaps, so this also detects a wrong length or count.
             ensure(
-                start as u64 + u64::from(offset) == len,
+                len.checked_sub(offset.into()) == Some(start as u64),
                 page,
                 "wrong offset of an element",
             )?;
-            len += u64::from(key_len) + u64::from(value_len);
+            len = len
+                .saturating_add(key_len.into())
+                .saturating_add(value_len.into());
             elements.push((key_len as usize, value_len as usize, flags, child));
         }
         read_up_to(&mut bytes, len)?;

@@ -27,6 +27,8 @@ impl Client {
         Write auth_disable() -> etcd::AuthDisableResponse = AUTH_DISABLE(etcd::AuthDisableRequest {});
         /// Returns whether authentication is on. Needs no user.
         Read auth_status() -> etcd::AuthStatusResponse = AUTH_STATUS(etcd::AuthStatusRequest {});
+        /// Replaces the key that signs tokens. All earlier tokens become invalid.
+        Write auth_rotate_key() -> v1::RotateKeyResponse = ROTATE_KEY(v1::RotateKeyRequest {});
         /// Checks a password and returns a token, which this client does not use. Needs no user.
         Read authenticate(name: &str, password: &str) -> etcd::AuthenticateResponse =
             AUTHENTICATE(etcd::AuthenticateRequest { name: name.into(), password: password.into() });

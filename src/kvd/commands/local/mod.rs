@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use clap::Args;
-use nezha_api::client::Dialer;
+use nezha_api::client::{Dialer, MemberChannel};
 use nezha_api::etcd::AuthStatusRequest;
 use nezha_api::v1::GetRequest;
 use nezha_api::v1::auth_service_client::AuthServiceClient;
@@ -25,7 +25,7 @@ use tonic::transport::Endpoint;
 
 use crate::node::exit;
 use crate::node::signals::{SUPERVISED, StopSignals};
-use nezha_store::data_dir::{DataDir, DataDirError};
+use nezha_store::data_dir::{DataDir, DataDirError, read_cluster_id};
 
 /// Delay before a restart, initially and at most; it doubles with each restart.
 const RESTART_DELAY: Duration = Duration::from_millis(250);
@@ -371,7 +371,7 @@ async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, 
     let mut state = String::new();
     for member in members {
         state = loop {
-            match ready_state(&dialer, &member.client).await {
+            match ready_state(&dialer, member).await {
                 Some(state) => break state,
                 None => sleep(Duration::from_millis(100)).await,
             }
@@ -403,9 +403,11 @@ async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, 
 
 /// Describes the cluster if the node serves a linearizable read. A node can know a leader that does not
 /// accept its calls yet.
-async fn ready_state(dialer: &Dialer, client: &str) -> Option<String> {
-    let endpoint = Endpoint::from_shared(format!("http://{client}")).ok()?;
-    let channel = dialer.connect(endpoint).await.ok()?;
+async fn ready_state(dialer: &Dialer, member: &Member) -> Option<String> {
+    // A node of another cluster may have the port.
+    let cluster_id = read_cluster_id(&member.dir)?;
+    let endpoint = Endpoint::from_shared(format!("http://{}", member.client)).ok()?;
+    let channel = MemberChannel::new(dialer.connect(endpoint).await.ok()?, cluster_id);
     let mut auth = AuthServiceClient::new(channel.clone());
     let status = tokio::time::timeout(Duration::from_secs(5), auth.auth_status(AuthStatusRequest {})).await;
     if status.ok()?.ok()?.into_inner().enabled {

@@ -24,7 +24,7 @@ use nezha_store::index::{Index, IndexError, RocksIndex, RocksOptions};
 
 pub use check::check;
 pub use dump::{DumpFormat, dump};
-pub use recover::{Recovered, recover};
+pub use recover::{RecoverOptions, Recovered, recover};
 pub use report::{CheckReport, HistoryReport, IndexReport, LogReport, Problem, ValuesReport};
 
 /// Error that prevents a command from reading a directory. Corruption in the files is not an error, but part
@@ -42,6 +42,12 @@ pub enum OfflineError {
         /// What is missing.
         reason: String,
     },
+    /// `kvd recover` would lose writes.
+    #[error(
+        "the end of the log is corrupt or missing; nothing was changed. A recovery loses {0}. Next: prefer \
+         another member or a backup. Otherwise copy the directory, and add --accept-loss"
+    )]
+    Loss(Box<recover::Loss>),
     /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -68,7 +74,9 @@ impl OfflineError {
             Self::Output(_)
             | Self::Log(nezha_vlog::Error::Io { .. })
             | Self::Values(nezha_gc::Error::Io { .. }) => exit::OTHER,
-            Self::Store(_) | Self::Log(_) | Self::Values(_) | Self::Index(_) => exit::DATA_REFUSED,
+            Self::Loss(_) | Self::Store(_) | Self::Log(_) | Self::Values(_) | Self::Index(_) => {
+                exit::DATA_REFUSED
+            }
         }
     }
 }

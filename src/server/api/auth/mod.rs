@@ -7,8 +7,8 @@ use std::sync::Arc;
 use nezha_api::etcd::*;
 use nezha_api::log::auth_change::Change;
 use nezha_api::log::request::Request;
-use nezha_api::log::{AuthChange, Secret, UserPassword};
-use nezha_api::v1::{CanRequest, CanResponse};
+use nezha_api::log::{AuthChange, TokenKey, UserPassword};
+use nezha_api::v1::{CanRequest, CanResponse, RotateKeyRequest, RotateKeyResponse};
 use nezha_store::system::auth::{Action, AuthState, Caller, ROOT, User};
 use nezha_store::txn::AuthError;
 use nezha_store::{Store, command};
@@ -42,10 +42,6 @@ macro_rules! changes {
     )*};
 }
 
-fn enable_with_new_key(_: AuthEnableRequest) -> Change {
-    Change::Enable(Secret::random())
-}
-
 fn find_user<'a>(state: &'a AuthState, name: &str) -> Result<&'a User, AuthError> {
     state.users.get(name).ok_or(AuthError::UserNotFound)
 }
@@ -67,7 +63,6 @@ impl AuthHandler {
     }
 
     changes! {
-        enable(AuthEnableRequest) -> AuthEnableResponse = enable_with_new_key;
         disable(AuthDisableRequest) -> AuthDisableResponse = Change::Disable;
         user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse = Change::DeleteUser;
         user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse = Change::GrantRole;
@@ -78,6 +73,23 @@ impl AuthHandler {
             Change::GrantPermission;
         role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse =
             Change::RevokePermission;
+    }
+
+    pub async fn enable(&self, _: AuthEnableRequest, call: CallContext) -> Reply<AuthEnableResponse> {
+        let header = self
+            .propose(Change::Enable(self.node.new_token_key()), call)
+            .await?;
+        Ok(AuthEnableResponse { header }.into())
+    }
+
+    pub async fn rotate_key(&self, _: RotateKeyRequest, call: CallContext) -> Reply<RotateKeyResponse> {
+        // Members of 0.2.0 would keep their cached tokens, so the call needs the feature level of this key.
+        let key = TokenKey {
+            is_private: true,
+            ..self.node.new_token_key()
+        };
+        let header = self.propose(Change::ReplaceTokenKey(key), call).await?;
+        Ok(RotateKeyResponse { header }.into())
     }
 
     pub async fn user_add(

@@ -20,7 +20,6 @@ use nezha_api::etcd::AuthenticateRequest;
 use nezha_api::log::Secret;
 use nezha_store::system::auth::{COST_MAX, NAME_BYTES_MAX};
 use nezha_store::txn::AuthError;
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Status;
@@ -29,6 +28,7 @@ use crate::api::keyed_mutex::KeyedMutex;
 use crate::gate::call_context::CallContext;
 use crate::gate::refusal::auth_status;
 use crate::memory::ClientId;
+use crate::platform::Mutex;
 
 /// Cost of new hashes, as in etcd: about 60 ms. Each step doubles the time.
 const COST: u32 = 10;

@@ -128,11 +128,13 @@ impl BackupHandler {
             let end = request.last_index.min(store.applied_index()) + 1;
             let read = store.log().entries(first..end, CHUNK_BYTES as u64);
             let failed = |error| node.local_store_error(&StoreError::log(&store.data().log_dir(), error));
-            let entries = read.map_err(failed)?;
+            let mut entries = read.map_err(failed)?;
             if entries.first().is_none_or(|entry| entry.log_id.index != first) {
                 let reason = format!("log entry {first} is purged, or not applied yet");
                 return Err(errors::invalid_state(&node.name, &reason, None));
             }
+            let redacted = entries.iter_mut().try_for_each(command::redact);
+            redacted.map_err(|error| node.local_store_error(&error.into()))?;
             let response = ReadLogResponse {
                 header: Some(node.local_header()),
                 next_index: first + entries.len() as u64,
@@ -155,11 +157,20 @@ impl BackupHandler {
             let reason = format!("has {} bytes, limit {CHAIN_BYTES_MAX}", request.chain.len());
             return Err(errors::invalid_request("chain", &reason));
         }
+        let clock_ms = self.node.store.executor().clock_ms();
+        if !request.chain.is_empty() && !self.node.store.backups().has_chain() {
+            // Without a history, the log has had no time so far.
+            let clock = command::request_of(call.caller, Request::ClockMs(clock_ms));
+            self.kv
+                .write(clock, call.clone())
+                .await?
+                .map_err(refusal_status)?;
+        }
         let progress = BackupProgress {
             chain: request.chain,
             log_index: request.log_index,
             restorable_ms: request.restorable_ms,
-            clock_ms: self.node.store.executor().clock_ms(),
+            clock_ms,
         };
         let command = command::request_of(call.caller, Request::Backup(progress));
         let result = self.kv.write(command, call).await?.map_err(refusal_status)?;

@@ -14,12 +14,12 @@ use nezha_api::errors;
 use nezha_api::v1::{ReadSnapshotRequest, ReadSnapshotResponse};
 use nezha_store::index::AppliedState;
 use nezha_store::{StoreError, export_with_hash};
-use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, sleep_until, timeout};
 use tonic::Status;
 
 use crate::node_state::NodeState;
+use crate::platform::Mutex;
 use crate::space::WriteController;
 use nezha_raft::ChunkWriter;
 

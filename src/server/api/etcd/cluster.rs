@@ -110,10 +110,16 @@ impl EtcdCluster {
         let (mut member, others) = self.find(request.id, &call).await?;
         let old = member.clone();
         check_peer_addr(&others, &addr).map_err(convert_refusal)?;
-        if member.is_unstarted() {
+        // The other voters check a new address of the leader in the background.
+        let needs_others = member.id == self.node.node_id && others.iter().any(|other| other.voter);
+        member.node.planned_peer_addr = None;
+        if member.is_unstarted()
+            || addr == member.node.peer_addr
+            || !needs_others && self.changes.may_move(member.id, &addr, &others).await
+        {
             member.node.move_to(addr);
         } else {
-            member.node.planned_peer_addr = Some(addr).filter(|addr| *addr != member.node.peer_addr);
+            member.node.planned_peer_addr = Some(addr);
         }
         let updated = self.changes.update(old, &member, call.deadline).await;
         updated.map_err(convert_refusal)?;

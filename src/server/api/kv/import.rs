@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nezha_api::errors::{self, Reason};
 use nezha_api::import::KeysHash;
-use nezha_api::log::Secret;
 use nezha_api::v1::{ImportRequest, ImportResponse, ImportStep};
 use nezha_store::system::auth::{COST_MAX, check_import};
 use nezha_store::{StoreError, SuperVersion, command};
@@ -33,7 +32,7 @@ impl KvHandler {
     ) -> Reply<ImportResponse> {
         self.validate_import(&request, leases_max)?;
         let (id, step) = (request.id, request.step());
-        let token_key = (step == ImportStep::Finish).then(Secret::random);
+        let token_key = (step == ImportStep::Finish).then(|| self.node.new_token_key());
         // Copies, so that the values are freed with the request.
         let keys = Vec::from_iter(request.keys.iter().map(|pair| Bytes::copy_from_slice(&pair.key)));
         let command = command::import(call.caller, request, token_key);

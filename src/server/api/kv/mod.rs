@@ -5,6 +5,7 @@ mod children;
 mod history;
 mod import;
 mod index_lookups;
+mod key_holds;
 mod range_stream;
 mod read;
 mod scan;
@@ -18,7 +19,6 @@ use std::time::Duration;
 use nezha_api::errors;
 use nezha_api::etcd::AlarmType;
 use nezha_vlog::Command;
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::Status;
@@ -28,6 +28,7 @@ use crate::gate::call_context::CallContext;
 use crate::gate::refusal::refusal_status;
 use crate::memory::Slots;
 use crate::node_state::NodeState;
+use crate::platform::Mutex;
 use crate::space::{WriteController, WriteStallCause};
 use nezha_raft::RaftHandle;
 use nezha_store::Store;
@@ -35,6 +36,7 @@ use nezha_store::txn::Refusal;
 use nezha_store::{PendingWrite, WriteKind};
 
 use index_lookups::IndexLookups;
+use key_holds::KeyHolds;
 pub use read::{KeyRead, TryRead};
 pub use write::{delete_response, put_response};
 
@@ -72,6 +74,7 @@ pub struct KvHandler {
     /// By the id of the user.
     user_slots: Mutex<BTreeMap<u64, Slots>>,
     index_lookups: IndexLookups,
+    pub key_holds: KeyHolds,
 }
 
 fn write_kind(command: &Command) -> WriteKind {
@@ -101,6 +104,7 @@ impl KvHandler {
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             first_readers: Arc::new(Semaphore::new(READERS_MAX)),
             user_slots: Mutex::default(),
+            key_holds: KeyHolds::default(),
             node,
             write_controller,
             limits: KvLimits {

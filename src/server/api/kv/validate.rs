@@ -1,4 +1,5 @@
 //! Validates requests. Errors name the field, its value and the limit.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use nezha_api::errors;
 use nezha_api::v1::{Consistency, GetRequest, Precondition, precondition};

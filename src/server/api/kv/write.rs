@@ -105,6 +105,9 @@ impl KvHandler {
             Ok(window) => window,
             Err(status) => return done(Err(status)),
         };
+        if !call.holds_keys {
+            self.key_holds.wait(&command).await;
+        }
         planted!("event-before-commit" => self.node.watch_hub.publish_early(&command));
         let (raft, arrived) = (self.raft.clone(), call.arrived);
         // Also keeps the account of a forwarded call open, so that canceled calls count toward its limits.

@@ -196,6 +196,16 @@ impl MaintenanceHandler {
             "Number of alarms that clients have activated.",
             store.alarms().active.len() as u64,
         );
+        to.gauge(
+            "nezha_disk_used_ratio",
+            "Used part of the disk, as in df.",
+            Number(disk.used_ratio()),
+        );
+        to.gauge(
+            "nezha_history_shortened",
+            "Whether this member has dropped revisions for lack of space in the last hour.",
+            self.compactor.has_shortened(),
+        );
         to.gauge("nezha_keys", "Number of keys.", state.keys);
         to.gauge(
             "etcd_mvcc_db_total_size_in_bytes",

@@ -6,6 +6,7 @@ mod hash;
 mod metrics;
 mod reclaim;
 mod scrub;
+mod warnings;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
@@ -18,7 +19,6 @@ use nezha_api::v1::{
     GcRunRequest, GcRunResponse, GcSpace, GcStatusRequest, GcStatusResponse, HashRequest, HashResponse,
     LogLevelRequest, LogLevelResponse, PurgeRequest, PurgeResponse, Role, StatusRequest, StatusResponse,
 };
-use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
@@ -29,8 +29,10 @@ use crate::gate::methods::CHECK_LEADER;
 use crate::logging;
 use crate::memory::{Account, Accountant, Admitted, Reply};
 use crate::node_state::NodeState;
+use crate::platform::Mutex;
 use crate::space::{Space, WriteStalls};
 use crate::tasks::certificate_expiry::Certificates;
+use crate::tasks::compactor::Compactor;
 use crate::tasks::gc::GcWorker;
 use crate::tasks::scrub::Scrubber;
 use crate::tasks::{Tasks, gc};
@@ -57,6 +59,7 @@ pub struct MaintenanceHandler {
     kv: Arc<KvHandler>,
     gc: Arc<GcWorker>,
     scrubber: Arc<Scrubber>,
+    compactor: Arc<Compactor>,
     certificates: Arc<Certificates>,
     gate: Arc<Gate>,
     accountant: Arc<Accountant>,
@@ -86,6 +89,7 @@ impl MaintenanceHandler {
             kv,
             gc: tasks.gc.clone(),
             scrubber: tasks.scrubber.clone(),
+            compactor: tasks.compactor.clone(),
             certificates: tasks.certificates.clone(),
             hasher,
             running_check: Arc::default(),
@@ -100,9 +104,14 @@ impl MaintenanceHandler {
         let service = self.shared_check().wait().await.clone();
         let mut checks = self.local_checks();
         checks.retain(|check| check.affects != Affects::Writes);
+        let write_error = if service.write_error.is_empty() {
+            self.disk_low()
+        } else {
+            service.write_error
+        };
         checks.extend([
             HealthCheck::new("linearizable_read", Affects::Reads, service.read_error),
-            HealthCheck::new("write", Affects::Writes, service.write_error),
+            HealthCheck::new("write", Affects::Writes, write_error),
             HealthCheck::new("commit", Affects::Latency, service.slow_commit),
         ]);
         checks
@@ -159,6 +168,12 @@ impl MaintenanceHandler {
                 alarms.push(alarm);
             }
         }
+    }
+
+    /// Whether the alarm CORRUPT is active, and space is not short.
+    pub fn has_only_corrupt_alarm(&self) -> bool {
+        let alarms = self.store.alarms();
+        alarms.has(AlarmType::Corrupt) && !alarms.has(AlarmType::Nospace) && !self.kv.lacks_space()
     }
 
     /// Whether this member is a read replica.
@@ -279,7 +294,7 @@ fn gc_space(space: Space, write_stalls: WriteStalls) -> GcSpace {
     }
 }
 
-fn gc_response(node: &NodeState, status: gc::Status) -> GcStatusResponse {
+fn gc_response(node: &NodeState, status: gc::Status, index_bytes: u64) -> GcStatusResponse {
     let level = |(level, files): (u32, gc::LevelStats)| GcLevel {
         level,
         files: files.files,
@@ -303,6 +318,7 @@ fn gc_response(node: &NodeState, status: gc::Status) -> GcStatusResponse {
     };
     GcStatusResponse {
         history: Some(status.history),
+        index_bytes,
         header: Some(node.local_header()),
         name: node.name.clone(),
         automatic: status.automatic,
@@ -358,11 +374,13 @@ impl MaintenanceHandler {
         };
         let (used, free) = sizes.await?;
         let disk_bytes = used.map_err(|e| unmeasured(&e))?;
-        let disk_free_bytes = free.map_err(|e| unmeasured(&e))?.free;
-        let unreachable = self.raft.unreachable_members().into_iter();
+        let disk = free.map_err(|e| unmeasured(&e))?;
+        let unreachable = self.raft.unreachable_members();
+        let unreachable_names = unreachable.iter().map(|(node, _)| node.name.clone()).collect();
+        let unreachable = unreachable.into_iter();
         let unreachable = unreachable.map(|(member, failure)| {
             let (name, addr, seconds) = (member.name, member.peer_addr, failure.since.elapsed().as_secs());
-            // `Report` recognises the member by the start of this text.
+            // kvctl 0.2.0 recognises the member by the start of this text.
             format!(
                 "{name} ({addr}) has been unreachable for {seconds} s: {}",
                 failure.cause
@@ -385,7 +403,7 @@ impl MaintenanceHandler {
             keys: state.keys,
             live_bytes: state.live_bytes,
             disk_bytes,
-            disk_free_bytes,
+            disk_free_bytes: disk.free,
             // In this order: a scrub that has ended has set its marks.
             scrub: Some(self.scrubber.status()),
             corrupt_files: self.corrupt_files(&call),
@@ -408,7 +426,9 @@ impl MaintenanceHandler {
             index_misses: cache.misses,
             disk_full: self.store.log().disk_full().unwrap_or_default(),
             unreachable_members: unreachable.collect(),
-            warnings: self.certificates.warnings().await,
+            unreachable_names,
+            disk_low: self.disk_low(),
+            warnings: self.warnings(&disk).await,
         }))
     }
 
@@ -426,10 +446,13 @@ impl MaintenanceHandler {
 
     pub async fn gc_status(&self, _: GcStatusRequest, call: CallContext) -> Reply<GcStatusResponse> {
         let node = &self.node;
-        let gc = self.gc.clone();
-        let asked = self.kv.on_reader(&call, move || gc.status()).await?;
-        let status = asked.map_err(|error| node.local_store_error(&error))?;
-        Ok(Admitted::from(gc_response(node, status)))
+        let (gc, store) = (self.gc.clone(), self.store.clone());
+        let asked = self
+            .kv
+            .on_reader(&call, move || Ok((gc.status()?, store.index_bytes()?)))
+            .await?;
+        let (status, index_bytes) = asked.map_err(|error| node.local_store_error(&error))?;
+        Ok(Admitted::from(gc_response(node, status, index_bytes)))
     }
 
     pub async fn gc_run(&self, _: GcRunRequest, _: CallContext) -> Reply<GcRunResponse> {

@@ -39,6 +39,7 @@ use crate::memory::admission::PermitSlot;
 use crate::memory::response_writer::grpc_body;
 use crate::memory::{Admitted, Count, Permit, Purpose, Reply};
 use crate::metrics::calls::CallMetrics;
+use crate::platform::isolate;
 use gets::{Get, Gets};
 use nezha_store::txn::CommandResult;
 pub use responses::VALUE_BYTES_MAX;
@@ -68,7 +69,7 @@ pub fn serve(
         slots: Arc::new(Semaphore::new(OPERATIONS_MAX)),
         responses,
     };
-    tokio::spawn(reader.run(requests));
+    tokio::spawn(isolate(reader.run(requests)));
     Ok(grpc_body(encode_stream(stream)))
 }
 

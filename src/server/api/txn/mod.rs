@@ -11,6 +11,7 @@ pub(crate) mod validate;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use nezha_api::errors::{self, ApiError, Reason};
 use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
@@ -19,6 +20,7 @@ use nezha_api::etcd::{
     TxnResponse,
 };
 use nezha_vlog::format::BODY_LEN_MAX;
+use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::kv::KvHandler;
@@ -37,6 +39,8 @@ pub use read::TxnReply;
 
 /// Maximum number of attempts of a transaction whose compared values change while it is proposed.
 const ATTEMPTS_MAX: usize = 64;
+/// After this many attempts, a transaction waits until it can hold its keys.
+const ATTEMPTS_BEFORE_QUEUE: usize = 4;
 /// Number of comparisons and operations that count like a delete of a range.
 const ITEMS_PER_SLOT: usize = 512;
 /// Lists up to this size are never refused, and ranges up to this size are not read in advance, in bytes.
@@ -251,8 +255,22 @@ impl TxnHandler {
             let prepared = prepared.map_err(|error| self.failure_status(Failure::Prepare(error)))?;
             return self.propose_txn(prepared, call).await?.map_err(refusal_status);
         }
-        for _ in 0..ATTEMPTS_MAX {
-            let call = self.admit_copies(&request, call).await?;
+        let keys = [txn::compared_keys(&request), txn::copied_keys(&request)].concat();
+        let mut hold = None;
+        for attempt in 0..ATTEMPTS_MAX {
+            if attempt > 0 && hold.is_none() {
+                let holding = self.kv.key_holds.hold(&keys);
+                // Many transactions often compare one value, and all but one fail at their next attempt.
+                hold = if attempt < ATTEMPTS_BEFORE_QUEUE {
+                    holding.now_or_never().flatten()
+                } else {
+                    let timed_out =
+                        |_| errors::timed_out(&self.node.name, "earlier transactions on the same key");
+                    timeout_at(call.deadline, holding).await.map_err(timed_out)?
+                };
+            }
+            let mut call = self.admit_copies(&request, call).await?;
+            call.holds_keys = hold.is_some();
             let (request, super_version) = (request.clone(), self.store.super_version());
             let prepared = self
                 .kv

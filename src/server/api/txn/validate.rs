@@ -1,6 +1,7 @@
 //! Validates requests as etcd does, in the same order, so that clients receive the same errors.
 //!
 //! `etcd/errors.rs` selects the text of etcd by the field that an error names.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -48,7 +49,7 @@ pub fn range_overlap(txn: &TxnRequest) -> usize {
     });
     bounds.sort_unstable();
     let open = bounds.iter().scan(0_isize, |open, (_, change)| {
-        *open += change;
+        *open = open.saturating_add(*change);
         Some(open.cast_unsigned())
     });
     open.max().unwrap_or(0)
@@ -124,8 +125,9 @@ fn check_lists(
         let text = format!("transactions are nested too deeply: limit {LEVELS_MAX} levels");
         return Err(invalid_request("operations", &text));
     };
-    *total += txn.compare.len() + txn.success.len() + txn.failure.len();
-    let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
+    let lens = [txn.compare.len(), txn.success.len(), txn.failure.len()];
+    *total = lens.into_iter().fold(*total, usize::saturating_add);
+    let longest = lens.into_iter().fold(0, usize::max);
     let Some(left) = list_max.checked_sub(longest).filter(|_| *total <= TOTAL_MAX) else {
         let text = format!(
             "too many comparisons or operations: limit {list_max} per list (--max-txn-ops; a nested \
@@ -213,7 +215,7 @@ impl Intervals {
     fn insert_range(&mut self, key: &Bytes, range_end: &Bytes) {
         let mut end = range_end.clone();
         if end.is_empty() {
-            let mut next = BytesMut::with_capacity(key.len() + 1);
+            let mut next = BytesMut::with_capacity(key.len().saturating_add(1));
             next.put_slice(key);
             next.put_u8(0);
             end = next.freeze();

@@ -5,7 +5,6 @@ use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::sleep;
 use tonic::Status;
 
@@ -13,6 +12,7 @@ use crate::config::Config;
 use crate::gate::Gate;
 use crate::memory::{Account, Permit, Purpose};
 use crate::node_state::NodeState;
+use crate::platform::Mutex;
 
 /// Events from the cache count for a stream if it needs longer to send them, because the cache may drop them.
 const SLOW_AFTER: Duration = Duration::from_secs(1);

@@ -20,6 +20,7 @@ use crate::gate::methods::WATCH;
 use crate::memory::response_writer::ResponseWriter;
 use crate::memory::{Permit, Purpose};
 use crate::node_state::NodeState;
+use crate::platform::isolate;
 use crate::watch::Watcher;
 use context::StreamContext;
 use nezha_store::Store;
@@ -63,7 +64,7 @@ impl WatchHandler {
             .await?;
         let (watcher, permit) = self.open(&call, 0).await?;
         let (mut writer, body) = ResponseWriter::new(call.account.clone());
-        tokio::spawn(async move {
+        tokio::spawn(isolate(async move {
             let closed = writer.closed();
             let stream = WatchStream::new(&self.context, &call, watcher, &mut writer);
             // Polled only after it has woken this task, and not for each event.
@@ -82,7 +83,7 @@ impl WatchHandler {
             // After a reset, clients watch again from their last revision.
             writer.finish(status).await;
             drop(permit);
-        });
+        }));
         Ok(body)
     }
 

@@ -18,7 +18,7 @@ use tonic::codegen::http::HeaderMap;
 
 use super::any_method::AnyRequest;
 use super::call_context::{CallContext, Origin, token_of, token_text};
-use super::methods::Access;
+use super::methods::{Access, ETCD_MEMBER_LIST, ETCD_STATUS};
 use super::refusal::auth_status;
 use crate::config::AuthOptions;
 use crate::logging::audit::AuditLog;
@@ -36,7 +36,9 @@ pub struct Authorizer {
     pub tokens: Tokens,
     pub audit_log: Option<AuditLog>,
     audits_writes: bool,
-    started_empty: bool,
+    allows_anonymous_status: bool,
+    /// Whether this member has started without keys, or before it had applied its own addition.
+    started_new: bool,
 }
 
 /// Returns the user whose name is in the certificate of a connection.
@@ -55,9 +57,11 @@ fn caller_of(account: &Account) -> Caller {
 
 impl Authorizer {
     pub fn new(node: Arc<NodeState>, options: &AuthOptions, audit_log: Option<AuditLog>) -> Self {
+        let state = node.store.index().state();
         Self {
-            tokens: Tokens::new(options, node.raft.identity().cluster_id),
-            started_empty: node.store.index().revision() == 1,
+            tokens: Tokens::new(options, node.raft.identity().clone()),
+            allows_anonymous_status: options.allow_anonymous_status,
+            started_new: state.revision == 1 || state.max_node_id < node.node_id,
             node,
             audit_log,
             audits_writes: options.audit_writes,
@@ -70,7 +74,7 @@ impl Authorizer {
 
     /// Whether this member is new and has not caught up, so that the cluster may have users that it lacks.
     pub fn are_users_unknown(&self) -> bool {
-        self.started_empty && !self.node.was_ready() && !self.auth().is_enabled()
+        self.started_new && !self.node.was_ready() && !self.auth().is_enabled()
     }
 
     /// Sets the user of a new connection, so that its first request already uses the memory of this user.
@@ -182,11 +186,18 @@ impl Authorizer {
             call.caller = certificate_user(&self.auth().state(), &call.account);
         }
         self.set_user(&call.account, call.caller);
+        let is_row = |row| std::ptr::eq(request.method.row(), row);
+        let is_open =
+            self.allows_anonymous_status && (is_row(&ETCD_MEMBER_LIST.row) || is_row(&ETCD_STATUS.row));
         Authorization {
             authorizer: self.clone(),
             account: call.account.clone(),
             caller: call.caller,
-            needs: request.method.needs(request.message),
+            needs: if is_open {
+                vec![Need::Nothing]
+            } else {
+                request.method.needs(request.message)
+            },
             revocations: 0,
             is_leader_write: request.access() == Access::LeaderWrite,
             refusal: None,

@@ -5,31 +5,42 @@
 //! ```
 //!
 //! The HMAC covers the cluster id and the other fields. Only the member at which a token is used extends its
-//! lifetime, and only until it restarts.
+//! lifetime, and only until it restarts or the key changes.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::num::NonZero;
-use std::time::{Duration, SystemTime};
+use std::sync::Arc;
+use std::time::SystemTime;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use lru::LruCache;
-use nezha_api::log::Secret;
+use nezha_api::log::TokenKey;
+use nezha_raft::PeerIdentity;
 use nezha_store::system::auth::{Caller, Settings};
-use parking_lot::Mutex;
 
 use crate::config::AuthOptions;
+use crate::platform::Mutex;
 
 /// Number of verified tokens that a member keeps. An evicted token loses the extension of its lifetime.
 const CACHED_MAX: NonZero<usize> = NonZero::new(100_000).expect("it is above zero");
+/// A token may claim this much more than the longest lifetime, because the clocks of the members differ.
+const CLOCK_MARGIN_MS: u64 = 5 * 60_000;
 
 /// The tokens of one member.
 pub struct Tokens {
-    cluster_id: u64,
+    identity: Arc<PeerIdentity>,
     ttl_ms: u64,
     is_sliding: bool,
-    /// The caller and the expiry of each verified token.
-    verified: Mutex<LruCache<String, (Caller, u64)>>,
+    verified: Mutex<LruCache<String, Verified>>,
+}
+
+/// A token with a valid signature.
+struct Verified {
+    caller: Caller,
+    expiry: u64,
+    key: TokenKey,
 }
 
 fn now_ms() -> u64 {
@@ -50,48 +61,57 @@ pub(super) fn claims(token: &str) -> Option<(Caller, u64)> {
 }
 
 impl Tokens {
-    pub(super) fn new(options: &AuthOptions, cluster_id: u64) -> Self {
-        let ttl = Duration::from_secs(options.auth_token_ttl.into());
+    pub(super) fn new(options: &AuthOptions, identity: Arc<PeerIdentity>) -> Self {
         // A bounded cache would allocate its whole capacity at once.
         let mut verified = LruCache::unbounded();
         verified.resize(CACHED_MAX);
         Self {
-            cluster_id,
-            ttl_ms: options.auth_token.ttl.unwrap_or(ttl).as_millis() as u64,
+            identity,
+            ttl_ms: options.token_ttl_ms(),
             is_sliding: options.auth_token.is_sliding,
             verified: Mutex::new(verified),
         }
     }
 
     /// Returns a new token of `caller`.
-    pub fn issue(&self, key: &Secret, caller: Caller) -> String {
-        self.encode(key, caller, now_ms() + self.ttl_ms)
+    pub fn issue(&self, key: &TokenKey, caller: Caller) -> String {
+        self.encode(key, caller, now_ms().saturating_add(self.ttl_ms))
     }
 
-    fn encode(&self, key: &Secret, caller: Caller, expiry: u64) -> String {
+    fn encode(&self, key: &TokenKey, caller: Caller, expiry: u64) -> String {
         let claims = format!("1.{}.{}.{expiry}", caller.user_id, caller.login_revision);
         let key = hmac::Key::new(hmac::HMAC_SHA256, &key.bytes);
-        let signature = hmac::sign(&key, format!("{}.{claims}", self.cluster_id).as_bytes());
+        let signature = hmac::sign(&key, format!("{}.{claims}", self.identity.cluster_id).as_bytes());
         format!("{claims}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature))
     }
 
     /// Returns the caller of a token, unless it is forged or has expired. Its user may no longer exist.
     pub(super) fn verify(&self, settings: &Settings, token: &str) -> Option<Caller> {
         let (key, now) = (settings.token_key.as_ref()?, now_ms());
-        let extend = |(caller, expiry): &mut (Caller, u64)| {
-            let is_valid = now < *expiry;
+        let extend = |token: &mut Verified| {
+            let is_valid = now < token.expiry && token.key == *key;
             if is_valid && self.is_sliding {
-                *expiry = (*expiry).max(now + self.ttl_ms);
+                token.expiry = token.expiry.max(now.saturating_add(self.ttl_ms));
             }
-            is_valid.then_some(*caller)
+            is_valid.then_some(token.caller)
         };
-        if let Some(claims) = self.verified.lock().get_mut(token) {
-            return extend(claims);
+        if let Some(verified) = self.verified.lock().get_mut(token) {
+            return extend(verified);
         }
-        let mut claims = claims(token)?;
-        verify_slices_are_equal(self.encode(key, claims.0, claims.1).as_bytes(), token.as_bytes()).ok()?;
-        let caller = extend(&mut claims)?;
-        self.verified.lock().put(token.to_owned(), claims);
+        let (caller, expiry) = claims(token)?;
+        // No member issues other claims. They would escape a change of the password or of the key.
+        let is_plausible = caller.user_id > Caller::MEMBER.user_id
+            && (1..=settings.revision).contains(&caller.login_revision)
+            && expiry.saturating_sub(now).saturating_sub(CLOCK_MARGIN_MS) <= self.identity.token_ttl_ms_max();
+        // The key from a backup has no bytes.
+        if !is_plausible || key.bytes.is_empty() {
+            return None;
+        }
+        verify_slices_are_equal(self.encode(key, caller, expiry).as_bytes(), token.as_bytes()).ok()?;
+        let key = key.clone();
+        let mut verified = Verified { caller, expiry, key };
+        extend(&mut verified)?;
+        self.verified.lock().put(token.to_owned(), verified);
         Some(caller)
     }
 }

@@ -1,4 +1,5 @@
 //! Parses the JSON of a request. `tests/fuzz/` includes this file, so it imports nothing from this crate.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use prost_reflect::{DeserializeOptions, DynamicMessage, MethodDescriptor};
 

@@ -1,4 +1,5 @@
 //! Reads a request in JSON, and converts it to gRPC.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
@@ -59,13 +60,13 @@ pub async fn to_grpc(
     // At most two forms of the request are in memory at a time: the text and the parsed message, then two
     // copies of the message.
     let permit = account
-        .acquire(Purpose::Request, 2 * limit, until)
+        .acquire(Purpose::Request, limit.saturating_mul(2), until)
         .await
         .map_err(convert)?;
     let (parts, body) = request.into_parts();
     let text = collect(body, limit, account).await?;
     upload.finish();
-    permit.resize(2 * text.len() as u64);
+    permit.resize(text.len().saturating_mul(2) as u64);
     let messages = if text.len() <= INLINE_BYTES_MAX && count_messages(&text) <= INLINE_MESSAGES_MAX {
         transcode(method, text)?
     } else {
@@ -140,7 +141,7 @@ async fn collect(mut body: Body, bytes_max: u64, account: &Account) -> Result<By
     let mut received = BytesMut::with_capacity(usize::try_from(bytes_max).unwrap_or(0));
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame?.into_data() else { continue };
-        if (received.len() + data.len()) as u64 > bytes_max {
+        if received.len().saturating_add(data.len()) as u64 > bytes_max {
             return Err(error(Code::InvalidArgument, "request is too large"));
         }
         account.add(Count::ReceivedBytes, data.len() as u64);
@@ -152,7 +153,10 @@ async fn collect(mut body: Body, bytes_max: u64, account: &Account) -> Result<By
 /// Encodes gRPC messages with their prefixes: compression flag and length.
 fn encode(messages: Vec<DynamicMessage>) -> Bytes {
     let len = |message: &DynamicMessage| message.encoded_len();
-    let total: usize = messages.iter().map(|message| PREFIX_BYTES + len(message)).sum();
+    let total: usize = messages
+        .iter()
+        .map(|message| PREFIX_BYTES.saturating_add(len(message)))
+        .sum();
     let mut framed = BytesMut::with_capacity(total);
     for message in messages {
         framed.put_u8(0);

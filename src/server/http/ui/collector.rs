@@ -7,9 +7,9 @@ use std::time::{Duration, Instant, SystemTime};
 use futures::future::join_all;
 use maud::Markup;
 use nezha_api::client::Dialer;
-use nezha_api::status::{ClockOffset, EndpointStatus, Report};
+use nezha_api::errors::{ApiError, Reason};
+use nezha_api::status::{ClockOffset, EndpointStatus, NoStatus, Report};
 use nezha_api::v1::{ClientsRequest, ClientsResponse, GcStatusRequest, StatusRequest, StatusResponse};
-use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -19,6 +19,7 @@ use super::{levels, sections};
 use crate::api::{Services, cluster};
 use crate::gate::call_context::CallContext;
 use crate::membership::member_client::{self, MemberClient};
+use crate::platform::Mutex;
 use nezha_raft::MemberInfo;
 
 /// Timeout for one member. Its check of reads and writes may take two seconds.
@@ -141,7 +142,8 @@ impl Collector {
     async fn endpoint_status(&self, member: &MemberInfo) -> EndpointStatus {
         let sent = SystemTime::now();
         let result = timeout(MEMBER_TIMEOUT, self.status(member)).await;
-        let result = result.unwrap_or_else(|_| Err(format!("no response within {MEMBER_TIMEOUT:?}")));
+        let result = result
+            .unwrap_or_else(|_| Err(NoStatus::Failed(format!("no response within {MEMBER_TIMEOUT:?}"))));
         let result = result.map(|mut status| {
             // All users see the verdict, and only root may see these keys.
             for file in &mut status.corrupt_files {
@@ -156,7 +158,7 @@ impl Collector {
         EndpointStatus { endpoint, result }
     }
 
-    async fn status(&self, member: &MemberInfo) -> Result<StatusResponse, String> {
+    async fn status(&self, member: &MemberInfo) -> Result<StatusResponse, NoStatus> {
         let Services {
             node, maintenance, ..
         } = &*self.services;
@@ -168,7 +170,9 @@ impl Collector {
             let connection = self.connections.lock().remove(&member.id);
             let mut client = match connection {
                 Some(client) => client,
-                None => member_client::connect(&self.dialer, &node.raft, member).await?,
+                None => member_client::connect(&self.dialer, &node.raft, member)
+                    .await
+                    .map_err(NoStatus::Failed)?,
             };
             let response = client.status(request).await;
             // After a failure, the member may have another address.
@@ -177,6 +181,13 @@ impl Collector {
             }
             response.map(tonic::Response::into_inner)
         };
-        response.map_err(|status| status.message().to_owned())
+        response.map_err(|status| match ApiError::from_status(&status) {
+            ApiError {
+                reason: Some(Reason::NotReady),
+                message,
+                ..
+            } => NoStatus::Waiting(message),
+            error => NoStatus::Failed(error.message),
+        })
     }
 }

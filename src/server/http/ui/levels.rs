@@ -11,7 +11,7 @@ const LEVELS: [(&str, &str); 4] = [
     ("Raft log", "in the order of arrival"),
     ("Sorted runs", "gc sorts the live values"),
     ("Bottom run", "gc merges the runs"),
-    ("History", "values of past revisions"),
+    ("Old values", "gc moves them out of the log"),
 ];
 /// With fewer bytes, a ratio would show only the fixed costs of an empty store.
 const RATIO_BYTES_MIN: u64 = 1 << 20;
@@ -91,6 +91,13 @@ pub(super) fn render(gc: &GcStatusResponse) -> Markup {
         dl {
             (written)
             (ratio("Bytes stored per live byte", gc.file_bytes, gc.live_bytes, "in these levels"))
+            (fact("Key index", html! { (size(gc.index_bytes)) small { "with small values" } }))
+            @if let Some(history) = gc.history.filter(|history| history.bytes_max > 0) {
+                (fact("History", html! {
+                    (size(history.bytes))
+                    small { "from revision " (number(history.oldest_revision)) ", in all levels and the index" }
+                }))
+            }
             (fact("State of gc", html! {
                 (state) small { (size(gc.bytes_copied)) " copied · jobs: " (number(gc.jobs_finished)) }
                 @if !gc.last_error.is_empty() { small { b { "The last job failed: " } (gc.last_error) } }

@@ -10,12 +10,12 @@ use lru::LruCache;
 use maud::{Markup, html};
 use nezha_api::usage::Usage;
 use nezha_api::v1::{Child, Consistency, ListChildrenRequest};
-use parking_lot::Mutex;
 use tonic::Status;
 
 use super::widgets::{bar, duration, note, number, size};
 use crate::api::kv::KvHandler;
 use crate::gate::call_context::CallContext;
+use crate::platform::Mutex;
 
 pub(super) const PREFIX_BYTES_MAX: usize = 256;
 const ROWS_MAX: usize = 8;

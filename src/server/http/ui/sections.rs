@@ -13,9 +13,6 @@ const PROBLEMS_MAX: usize = 12;
 const CLIENTS_MAX: usize = 5;
 /// A call counts like this many bytes in the order of the clients.
 const CALL_BYTES: u64 = 4 << 10;
-/// Ages at which a backup is marked, in milliseconds: those of the alerts in `deploy/monitoring/rules.yml`.
-const CONTINUOUS_LATE_AGES: std::ops::Range<u64> = 300_000..86_400_000;
-const BACKUP_AGE_MAX: u64 = 25 * 3_600_000;
 
 /// Returns the headline, and the section that starts with it.
 pub(super) fn verdict(report: &Report) -> (&'static str, Markup) {
@@ -64,10 +61,14 @@ pub(super) fn members(report: &Report) -> Markup {
 
 fn member(member: &MemberReport, report: &Report) -> Markup {
     let status = &member.status;
-    let is_unstarted = member.has(ProblemKind::Unstarted);
+    let (is_unstarted, is_waiting) = (
+        member.has(ProblemKind::Unstarted),
+        member.has(ProblemKind::Waiting),
+    );
     let has_problem = |problem: &&Problem| problem.member.as_ref() == Some(&member.name);
     let (class, state) = match report.problems.iter().find(has_problem) {
         _ if is_unstarted => ("warning", "not started"),
+        _ if is_waiting => ("bad", "waiting"),
         _ if !member.reachable => ("bad", "no response"),
         Some(_) => ("warning", "has problems"),
         None => ("good", "responds"),
@@ -91,7 +92,7 @@ fn member(member: &MemberReport, report: &Report) -> Markup {
             } @else if is_unstarted {
                 p.absent { "Not started" }
             } @else {
-                p.absent { "No response" }
+                p.absent { @if is_waiting { "Waiting" } @else { "No response" } }
             }
         }
     }
@@ -133,10 +134,8 @@ pub(super) fn backups(report: &Report, node_id: u64, store: &Store) -> Markup {
     };
     let (class, detail) = if !report.members.iter().any(is_current) {
         ("unknown", "but this member may lag: run `kvctl backup list`")
-    } else if CONTINUOUS_LATE_AGES.contains(&now_ms.saturating_sub(backups.continuous_ms)) {
-        ("warning", "the continuous backup lags: check `kvctl backup run`")
-    } else if age > BACKUP_AGE_MAX {
-        ("warning", "start one with `kvctl backup run`")
+    } else if let Some(warning) = backups.warning(now_ms) {
+        ("warning", warning)
     } else if newest_ms == backups.continuous_ms {
         ("good", "continuous")
     } else {

@@ -4,7 +4,7 @@
 //! another one has recorded a later start than its own data directory: the directory is then an older copy.
 //! [`nezha_store::data_dir::Peers`] describes the numbers, and why a crash at any point is harmless.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,11 +15,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
 
-use super::BootstrapError;
 use super::discovery::{RETRY_DELAY, WAIT_LOG_INTERVAL, identify, peer};
+use super::{BootstrapError, configured_hash};
 use crate::config::Config;
-use nezha_raft::{MemberAddrs, NodeId, PeerIdentity, RaftHandle, RaftStatus, ServerState};
-use nezha_store::data_dir::{OlderCopy, PeerRecords, Peers, RecordError, StartRecord};
+use crate::platform::Mutex;
+use nezha_raft::{MemberAddrs, MemberInfo, NodeId, PeerIdentity, RaftHandle, RaftStatus, ServerState};
+use nezha_store::data_dir::{Identity, OlderCopy, PeerRecords, Peers, RecordError, StartRecord};
+use nezha_store::index::feature_level;
 
 /// Interval at which this member calls the members that have not recorded its start, or with which it has
 /// lost contact.
@@ -37,6 +39,12 @@ pub struct Announcer {
     identity: Arc<PeerIdentity>,
     me: MemberAddrs,
     dir: String,
+    is_etcd: bool,
+    token_ttl_ms: u64,
+    /// `None` unless this token has created the cluster: a member that has joined needs none.
+    cluster_token: Option<String>,
+    /// The peer address at which each other member reaches this one. Members of 0.2.0 do not report it.
+    reached_at: Arc<Mutex<BTreeMap<NodeId, String>>>,
 }
 
 /// Error of an attempt to announce the start.
@@ -57,7 +65,13 @@ impl Announcer {
             read_replica: config.read_replica,
             ..MemberAddrs::default()
         };
+        identity.set_token_ttl_ms(identity.node_id, config.auth.token_ttl_ms());
+        let is_initial = configured_hash(config) == Some(Identity::config_hash_of(identity.cluster_id));
         Self {
+            is_etcd: config.etcd.is_enabled,
+            token_ttl_ms: config.auth.token_ttl_ms(),
+            cluster_token: is_initial.then(|| config.cluster_token.clone()),
+            reached_at: Arc::default(),
             dialer,
             identity,
             me,
@@ -72,7 +86,7 @@ impl Announcer {
     pub async fn announce(&self, addrs: &[String], needed: usize) -> Result<(), BootstrapError> {
         let mut logged = Instant::now();
         loop {
-            let attempts = join_all(addrs.iter().map(|addr| self.attempt(addr, true))).await;
+            let attempts = join_all(addrs.iter().map(|addr| self.attempt(addr, !self.is_etcd))).await;
             // Two names may lead to the same member while addresses change.
             let mut recorded = BTreeSet::new();
             let mut problem = String::new();
@@ -102,7 +116,7 @@ impl Announcer {
         let mut attempts = JoinSet::new();
         let mut in_flight = BTreeSet::new();
         let mut extra_calls = JoinSet::new();
-        let mut is_recorded = false;
+        let (mut is_recorded, mut has_client_addr, mut is_configured) = (false, false, false);
         for tick in 1u64.. {
             sleep(INTERVAL).await;
             while let Some(attempt) = attempts.try_join_next() {
@@ -119,24 +133,15 @@ impl Announcer {
             let metrics = raft.metrics();
             let me = self.identity.node_id;
             let own = metrics.members.iter().find(|member| member.id == me);
-            if let Some(own) = own.filter(|own| own.node.read_replica != self.me.read_replica) {
-                // Not fatal: after `kvd recover`, a former read replica is the only voter.
-                tracing::warn!(
-                    is_read_replica = own.node.read_replica,
-                    "--read-replica differs from the membership, keeping the role; correct the option, or \
-                     remove this member and add it again"
-                );
-                self.me.read_replica = own.node.read_replica;
-            }
-            if let Some(planned) = own.and_then(|own| own.node.planned_peer_addr.as_ref())
-                && !is_recorded
-                && *planned != self.me.peer_addr
-            {
-                tracing::warn!(
-                    planned,
-                    advertised = self.me.peer_addr,
-                    "peer address differs from `etcdctl member update`; correct the advertised address"
-                );
+            if let Some(own) = own {
+                if !std::mem::replace(&mut is_configured, true) {
+                    self.compare_options(own).await;
+                }
+                // After its first record, only an operator changes the client address.
+                has_client_addr |= own.node.client_addr == self.me.client_addr;
+                if has_client_addr {
+                    self.me.client_addr.clone_from(&own.node.client_addr);
+                }
             }
             is_recorded |= own.is_some_and(|own| {
                 own.node.peer_addr == self.me.peer_addr && own.node.client_addr == self.me.client_addr
@@ -192,9 +197,48 @@ impl Announcer {
                     extra_calls.spawn(async move { identify(&dialer, &addr, request).await });
                 }
             }
-            self.record_addrs(&raft, &metrics).await;
+            let mut announced = self.identity.advertised_addrs();
+            if tick.is_multiple_of(CHECK_ALL_TICKS) {
+                self.identity.retain_token_ttls(|id| !raft.was_removed(id));
+                // The address from an operator may start to work without a restart of its member.
+                announced.extend(metrics.members.iter().filter_map(|MemberInfo { id, node, .. }| {
+                    Some((*id, node.planned_peer_addr.clone()?, node.client_addr.clone()))
+                }));
+            }
+            self.record_addrs(&raft, &metrics, announced).await;
         }
         unreachable!("the counter does not overflow within the lifetime of a process")
+    }
+
+    /// Compares the options of this member with its entry in the membership.
+    async fn compare_options(&mut self, own: &MemberInfo) {
+        let (node, advertised) = (&own.node, &self.me.peer_addr);
+        if node.read_replica != self.me.read_replica {
+            // Not fatal: after `kvd recover`, a former read replica is the only voter.
+            tracing::warn!(
+                is_read_replica = node.read_replica,
+                "--read-replica differs from the membership, keeping the role; correct the option, or remove \
+                 this member and add it again"
+            );
+        }
+        match &node.planned_peer_addr {
+            Some(planned) if planned == advertised => return,
+            Some(planned) => tracing::warn!(
+                planned,
+                advertised,
+                "peer address differs from `etcdctl member update`; correct the advertised address"
+            ),
+            None => {}
+        }
+        // etcd reads this flag only at its first start, so it may be outdated.
+        if self.is_etcd
+            && node.peer_addr != *advertised
+            && self.name_at(&node.peer_addr, own.id).await.is_some()
+        {
+            let recorded = node.peer_addr.clone();
+            tracing::warn!(advertised, recorded, "ignoring --initial-advertise-peer-urls");
+            self.me.peer_addr = recorded;
+        }
     }
 
     /// Returns the first request to the member at `addr`. With `with_addrs`, it includes the addresses of
@@ -202,7 +246,11 @@ impl Announcer {
     fn request(&self, addr: &str, with_addrs: bool) -> IdentifyRequest {
         let identity = &self.identity;
         let included = |addr: &String| if with_addrs { addr.clone() } else { String::new() };
-        let is_known = identity.peers.addrs().iter().any(|(_, known)| known == addr);
+        // A member may have announced an outdated address.
+        let is_at = |(id, announced): &(NodeId, String)| {
+            announced == addr || identity.addr_of(*id).is_some_and(|current| current == addr)
+        };
+        let is_known = identity.peers.addrs().iter().any(is_at);
         IdentifyRequest {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
@@ -212,6 +260,7 @@ impl Announcer {
             known_member: is_known.then(|| KnownMember {
                 addr: addr.to_owned(),
                 caller_addr: self.me.peer_addr.clone(),
+                cluster_token: self.cluster_token.clone(),
             }),
         }
     }
@@ -231,6 +280,10 @@ impl Announcer {
             )));
         }
         self.check(addr, &before, &other)?;
+        identity.set_token_ttl_ms(other.node_id, other.token_ttl_ms);
+        if other.feature_level >= feature_level::V0_3 {
+            self.reached_at.lock().insert(other.node_id, other.caller_addr);
+        }
         if identity.is_announced_to(other.node_id) {
             return Ok(other.node_id);
         }
@@ -245,6 +298,7 @@ impl Announcer {
             peer_addr: self.me.peer_addr.clone(),
             recorded_start: other.recorded_start,
             start,
+            token_ttl_ms: self.token_ttl_ms,
         });
         // The name may now lead to another member, for which the number is wrong.
         identity.sign(announcement.metadata_mut(), id);
@@ -317,28 +371,30 @@ impl Announcer {
 
     /// Connects to members at the addresses that they have announced. The leader also records these addresses
     /// in the membership, and the name of a member after its first start.
-    async fn record_addrs(&self, raft: &RaftHandle, metrics: &RaftStatus) {
-        for (id, peer_addr, client_addr) in self.identity.advertised_addrs() {
+    async fn record_addrs(
+        &self,
+        raft: &RaftHandle,
+        metrics: &RaftStatus,
+        announced: Vec<(NodeId, String, String)>,
+    ) {
+        for (id, mut peer_addr, client_addr) in announced {
             let Some(member) = metrics.members.iter().find(|member| member.id == id) else {
                 continue;
             };
             let mut node = member.node.clone();
+            // A wrong address would disconnect the member.
+            if node.peer_addr != peer_addr && !self.is_reached_at(member, &peer_addr, metrics).await {
+                if node.planned_peer_addr.as_ref() != Some(&peer_addr) {
+                    let text = "ignoring an announced peer address: no other member has reached it";
+                    tracing::warn!(member = id, peer_addr, "{text}");
+                }
+                peer_addr.clone_from(&node.peer_addr);
+            }
             if (&node.peer_addr, &node.client_addr) == (&peer_addr, &client_addr) {
                 self.identity.remove_advertised_addrs(id);
                 continue;
             }
-            let is_moved = node.peer_addr != peer_addr && id != self.identity.node_id;
-            // A wrong address would disconnect the member.
-            if is_moved && self.name_at(&peer_addr, id).await.is_none() {
-                tracing::warn!(
-                    member = id,
-                    peer_addr,
-                    "ignoring an announced peer address: the member does not respond there"
-                );
-                self.identity.remove_advertised_addrs(id);
-                continue;
-            }
-            if is_moved {
+            if node.peer_addr != peer_addr {
                 // Do not wait for the leader to record it: without this member, there may be no majority.
                 self.identity.set_addr(id, &peer_addr);
             }
@@ -375,6 +431,23 @@ impl Announcer {
                 Err(_) => tracing::warn!(id, "updating the addresses of a member timed out, retrying"),
             }
         }
+    }
+
+    /// Whether a member other than `member` reaches it at `peer_addr`.
+    async fn is_reached_at(&self, member: &MemberInfo, peer_addr: &str, metrics: &RaftStatus) -> bool {
+        if member.id == self.identity.node_id {
+            let mut reports = self.reached_at.lock().clone();
+            reports.retain(|id, _| metrics.members.iter().any(|other| other.id == *id));
+            // `kvd recover` records no address.
+            if member.node.peer_addr.is_empty() || reports.values().any(|reached| reached == peer_addr) {
+                return true;
+            }
+            // Without a member that can report, this member calls itself.
+            if !reports.is_empty() || self.is_etcd && metrics.members.len() == 1 {
+                return false;
+            }
+        }
+        self.name_at(peer_addr, member.id).await.is_some()
     }
 
     /// Returns the name of member `id`, if it responds at `peer_addr`.

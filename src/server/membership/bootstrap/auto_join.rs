@@ -18,6 +18,7 @@ use super::formation::{Formation, NewNode, Obstacle};
 use super::{BootstrapError, Established, configured_hash, create_identity, request, stated_others};
 use crate::config::{Bootstrap, Config};
 use crate::membership::cluster_size::ClusterSize;
+use crate::node_state::Phase;
 use nezha_store::data_dir::{DataDir, Identity};
 
 /// Timeout of a request to join, for which the leader changes the membership up to twice.
@@ -103,24 +104,27 @@ pub async fn establish(
             Some(formation) => Some(formation.attempt(&peers).await),
             None => None,
         };
+        node.phase.set(match &formed {
+            Some(Err(obstacle @ (Obstacle::Undecided(_) | Obstacle::OptionsDiffer(_)))) => obstacle.phase(),
+            _ => Phase::Joining,
+        });
         let reason = match (formed, is_complete) {
             (Some(Ok(identity)), Ok(())) => {
                 return create_identity(config, data, identity, stated_others(config, initial));
             }
-            (Some(Ok(_)), Err(problem)) | (Some(Err(Obstacle::Undecided(problem))), _) => {
+            (Some(Ok(_)), Err(problem))
+            | (Some(Err(Obstacle::Undecided(problem) | Obstacle::OptionsDiffer(problem))), _) => {
                 format!("cannot determine whether the cluster exists: {problem}")
             }
             (formed, _) => {
                 // The caller may be the only way to the leader.
                 let caller = node
-                    .caller
-                    .borrow()
-                    .clone()
+                    .caller_addr()
                     .filter(|addr| peers.iter().all(|peer| peer.addr != *addr));
                 peers.extend(caller.map(|addr| Peer { name: None, addr }));
                 match (send_to_leader(dialer, &peers, &request).await, formed) {
                     (Ok(joined), _) => break joined,
-                    (Err(reason), Some(Err(Obstacle::Exists(cause)))) => {
+                    (Err(reason), Some(Err(Obstacle::Exists(cause) | Obstacle::OtherCluster(cause)))) => {
                         format!("{cause}. Joining failed: {reason}")
                     }
                     (Err(reason), _) => reason,

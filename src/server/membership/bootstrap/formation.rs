@@ -10,14 +10,15 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use nezha_api::client::Dialer;
-use nezha_api::peer::{IdentifyRequest, IdentifyResponse};
+use nezha_api::peer::{IdentifyRequest, IdentifyResponse, KnownMember};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::discovery::{Peer, WAIT_LOG_INTERVAL, configured_peers, identify};
 use super::{BootstrapError, announce};
-use crate::config::{Config, InitialClusterState, InitialMember};
+use crate::config::{Bootstrap, Config, InitialClusterState, InitialMember};
 use crate::membership::kubernetes;
+use crate::node_state::{Phase, StartPhase};
 use nezha_raft::NodeId;
 use nezha_store::data_dir::Identity;
 
@@ -27,6 +28,8 @@ const QUIET_PERIOD: Duration = announce::INTERVAL.saturating_mul(2);
 /// The same for the only initial member under the name etcd. It has no peers to ask, so only a call reveals a
 /// cluster of etcd. The time allows for a lost connection attempt and a slow TLS handshake.
 const ETCD_QUIET_PERIOD: Duration = Duration::from_secs(3);
+/// Time for which a call prevents a new cluster, if the caller may have another token.
+const CALL_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Returns the part of a cluster id that the configuration determines: FNV-1a over the members, sorted by
 /// name, and the token.
@@ -46,17 +49,84 @@ pub(super) fn config_hash(members: &[InitialMember], token: &str) -> u32 {
     Identity::config_hash_of(hash).max(1)
 }
 
+/// Returns the hash of `--initial-cluster` and `--cluster-token`, if the configuration lists the first
+/// members.
+pub fn configured_hash(config: &Config) -> Option<u32> {
+    match &config.bootstrap {
+        Bootstrap::InitialCluster(members) => Some(config_hash(members, &config.cluster_token)),
+        Bootstrap::Join(_) | Bootstrap::None => None,
+    }
+}
+
+/// Returns the options that all initial members must share, with their values.
+pub fn initial_options(config: &Config) -> Vec<(String, String)> {
+    let Bootstrap::InitialCluster(members) = &config.bootstrap else {
+        return Vec::new();
+    };
+    let members = Vec::from_iter(members.iter().map(|m| format!("{}={}", m.name, m.peer_addr)));
+    let options = [
+        ("--initial-cluster", members.join(",")),
+        ("--cluster-token", config.cluster_token.clone()),
+        ("the state to restore", config.restore.describe()),
+    ];
+    options.map(|(name, value)| (name.to_owned(), value)).into()
+}
+
+/// A member with data that has called an empty node as a member of its cluster.
+pub struct Caller {
+    /// Its peer address.
+    addr: String,
+    /// `None`: the call prevents a new cluster until the node restarts.
+    until: Option<Instant>,
+}
+
+impl Caller {
+    /// Returns `None` if the cluster of the caller has another token, so that a new one may replace it.
+    pub(crate) fn new(config: &Config, cluster_id: u64, known: KnownMember) -> Option<Caller> {
+        let is_own_cluster = match known.cluster_token {
+            Some(token) if token != config.cluster_token => return None,
+            Some(_) => true,
+            None => configured_hash(config) == Some(Identity::config_hash_of(cluster_id)),
+        };
+        Some(Caller {
+            addr: known.caller_addr,
+            until: (!is_own_cluster).then(|| Instant::now() + CALL_LIFETIME),
+        })
+    }
+
+    /// Replaces `old`, unless that lasts longer.
+    pub(crate) fn replace(self, old: &mut Option<Caller>) {
+        if self.until.is_none() || old.as_ref().is_none_or(|old| old.until.is_some()) {
+            *old = Some(self);
+        }
+    }
+
+    /// Whether the call still prevents a new cluster.
+    pub(crate) fn is_current(&self) -> bool {
+        self.until.is_none_or(|until| Instant::now() < until)
+    }
+}
+
 /// A node without an identity.
 pub struct NewNode {
     /// Incarnation of its future identity.
     pub incarnation: u64,
-    /// Peer address of a member with data that has called this node as a member of its cluster.
-    pub caller: watch::Receiver<Option<String>>,
+    /// Receives the reason for which this node waits.
+    pub phase: StartPhase,
+    /// A member with data that has called this node.
+    pub caller: watch::Receiver<Option<Caller>>,
     /// Peer URLs of a member of etcd that has called this node. etcd retries ten times a second.
     pub etcd_caller: watch::Receiver<Option<String>>,
 }
 
 impl NewNode {
+    /// Returns the peer address of a member whose call prevents a new cluster.
+    pub(super) fn caller_addr(&self) -> Option<String> {
+        let caller = self.caller.borrow();
+        let current = caller.as_ref().filter(|caller| caller.is_current());
+        current.map(|caller| caller.addr.clone())
+    }
+
     /// Runs `establish`, which creates the identity, and cancels it if a member of etcd calls this node.
     pub async fn unless_etcd_calls<T>(
         &self,
@@ -73,6 +143,7 @@ impl NewNode {
         // The only initial member needs no other one to create a cluster. After an exit, its supervisor would
         // restart it until one process misses the call.
         if configured_peers(config).is_empty() {
+            self.phase.set(Phase::CalledByEtcd);
             loop {
                 tracing::error!(%error, "not creating a cluster until kvd is restarted");
                 sleep(WAIT_LOG_INTERVAL).await;
@@ -86,10 +157,25 @@ impl NewNode {
 pub(super) enum Obstacle {
     /// A node does not respond yet, or the first member has not created the cluster id yet.
     Undecided(String),
+    /// Another empty node has other options of a restore.
+    OptionsDiffer(String),
     /// The cluster exists.
     Exists(String),
+    /// A cluster exists that was created with other options.
+    OtherCluster(String),
     /// The cluster exists, and has used the id of this node.
     Used(BootstrapError),
+}
+
+impl Obstacle {
+    /// Returns the kind of the obstacle for callers.
+    pub(super) fn phase(&self) -> Phase {
+        match self {
+            Self::Undecided(_) => Phase::Forming,
+            Self::OptionsDiffer(_) | Self::OtherCluster(_) => Phase::OptionsDiffer,
+            Self::Exists(_) | Self::Used(_) => Phase::ClusterExists,
+        }
+    }
 }
 
 /// An attempt of a node to become an initial member.
@@ -143,6 +229,23 @@ impl<'a> Formation<'a> {
         config_hash(self.members, &self.config.cluster_token)
     }
 
+    /// Lists the options in which `other` differs from this node.
+    fn differences(&self, other: &IdentifyResponse) -> String {
+        let differing = initial_options(self.config)
+            .into_iter()
+            .filter_map(|(name, own)| {
+                let theirs = other
+                    .initial_options
+                    .get(&name)
+                    .filter(|theirs| **theirs != own)?;
+                Some(format!(
+                    "; {name} is {own:?} here, and {theirs:?} on {}",
+                    other.name
+                ))
+            });
+        differing.collect()
+    }
+
     async fn check_may_create(&self) -> Result<(), Obstacle> {
         let source = match &self.config.initial_cluster_state {
             _ if self.config.restore.restore_from.is_some() => None,
@@ -193,9 +296,10 @@ impl<'a> Formation<'a> {
                     if self.node_id == 1
                         && ![0, self.config.restore.hash()].contains(&other.restore_hash) =>
                 {
-                    undecided = Some(format!(
-                        "{name} has --restore-from. Next: set the same --restore options on this member"
-                    ));
+                    exists = exists.or(Some(Obstacle::OptionsDiffer(format!(
+                        "{name} has --restore-from{}. Next: set the same --restore options on both members",
+                        self.differences(&other)
+                    ))));
                 }
                 Ok(other) => match self.check_response(addr, &other) {
                     Ok(()) => cluster_ids.extend((other.cluster_id != 0).then_some(other.cluster_id)),
@@ -204,7 +308,7 @@ impl<'a> Formation<'a> {
                 },
             }
         }
-        if let Some(caller) = &*self.node.caller.borrow() {
+        if let Some(caller) = self.node.caller_addr() {
             return Err(Obstacle::Exists(format!(
                 "the member at {caller} has data of the cluster. Next: restore the data of this node, or \
                  see docs/operating/recovery.md; for an empty cluster, stop that member and restart this node"
@@ -223,10 +327,12 @@ impl<'a> Formation<'a> {
     fn check_response(&self, addr: &str, other: &IdentifyResponse) -> Result<(), Obstacle> {
         let name = self.config.name.clone();
         if other.cluster_id != 0 && Identity::config_hash_of(other.cluster_id) != self.config_hash() {
-            return Err(Obstacle::Exists(format!(
+            return Err(Obstacle::OtherCluster(format!(
                 "member {} of cluster {:016x} responds at {addr}; this cluster was recovered, or has \
-                 another --initial-cluster or --cluster-token",
-                other.name, other.cluster_id
+                 another --initial-cluster or --cluster-token{}",
+                other.name,
+                other.cluster_id,
+                self.differences(other)
             )));
         }
         if other.known_incarnation != 0 {

@@ -12,6 +12,7 @@ pub mod announce;
 pub mod auto_join;
 mod discovery;
 mod error;
+pub mod etcd_calls;
 mod formation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,8 +23,10 @@ use nezha_api::v1::Member;
 use tokio::time::{Instant, sleep};
 
 use crate::config::{Bootstrap, Config, InitialMember};
+use crate::node_state::Phase;
 use nezha_raft::{MemberAddrs, NodeId};
 use nezha_store::data_dir::{DataDir, Identity, Peers};
+use nezha_store::index::feature_level;
 
 pub use discovery::identify;
 use discovery::{
@@ -31,8 +34,8 @@ use discovery::{
     other_members,
 };
 pub use error::BootstrapError;
-pub use formation::NewNode;
-use formation::{Formation, Obstacle, config_hash};
+pub use formation::{Caller, NewNode, configured_hash, initial_options};
+use formation::{Formation, Obstacle};
 
 /// A new identity and the other members.
 #[derive(Debug)]
@@ -52,15 +55,6 @@ pub fn responses_needed(others: usize) -> usize {
 /// [`responses_needed`] members include one of them.
 pub fn records_needed(others: usize) -> usize {
     others - responses_needed(others) + usize::from(others > 0)
-}
-
-/// Returns the hash of `--initial-cluster` and `--cluster-token`, if the configuration lists the first
-/// members.
-pub fn configured_hash(config: &Config) -> Option<u32> {
-    match &config.bootstrap {
-        Bootstrap::InitialCluster(members) => Some(config_hash(members, &config.cluster_token)),
-        Bootstrap::Join(_) | Bootstrap::None => None,
-    }
 }
 
 /// Returns the identity in `data`, after checking it against the configuration; `None` if the directory is
@@ -91,7 +85,10 @@ pub async fn establish(
 ) -> Result<Established, BootstrapError> {
     let (identity, others) = match &config.bootstrap {
         Bootstrap::InitialCluster(members) => form(dialer, config, members, node).await?,
-        Bootstrap::Join(endpoints) => join(dialer, config, endpoints, node.incarnation).await?,
+        Bootstrap::Join(endpoints) => {
+            node.phase.set(Phase::Joining);
+            join(dialer, config, endpoints, node.incarnation).await?
+        }
         Bootstrap::None => return Err(no_cluster(config)),
     };
     create_identity(config, data, identity, others)
@@ -186,16 +183,17 @@ async fn form(
     let (mut logged, mut has_warned) = (Instant::now(), false);
     loop {
         let is_due = logged.elapsed() > WAIT_LOG_INTERVAL;
-        match formation.attempt(&peers).await {
+        let attempt = formation.attempt(&peers).await;
+        match attempt.inspect_err(|obstacle| node.phase.set(obstacle.phase())) {
             Ok(identity) => return Ok((identity, stated_others(config, members))),
             Err(Obstacle::Used(error)) => return Err(error),
             // An exit would be unsafe: the next process might not be called by the member with the data in
             // time.
-            Err(Obstacle::Exists(reason)) if is_due || !has_warned => {
+            Err(Obstacle::Exists(reason) | Obstacle::OtherCluster(reason)) if is_due || !has_warned => {
                 (logged, has_warned) = (Instant::now(), true);
                 tracing::warn!(reason, "not creating a cluster: it already exists");
             }
-            Err(Obstacle::Undecided(reason)) if is_due => {
+            Err(Obstacle::Undecided(reason) | Obstacle::OptionsDiffer(reason)) if is_due => {
                 logged = Instant::now();
                 tracing::info!(reason, "waiting for the other members");
             }
@@ -265,14 +263,15 @@ async fn join(
     Ok((identity, join_peer_addrs(&me, members)))
 }
 
-/// Returns the first members if this node must create the cluster; this is the member with the lowest id.
+/// Returns the first members and the feature level that all of them support, if this node must create the
+/// cluster; this is the member with the lowest id.
 ///
 /// Errors: the cluster is already running, so this node has lost its log.
 pub async fn initial_members(
     dialer: &Dialer,
     config: &Config,
     identity: &Identity,
-) -> Result<Option<BTreeMap<NodeId, MemberAddrs>>, BootstrapError> {
+) -> Result<Option<(BTreeMap<NodeId, MemberAddrs>, u32)>, BootstrapError> {
     let Bootstrap::InitialCluster(members) = &config.bootstrap else {
         return Ok(None);
     };
@@ -308,7 +307,9 @@ pub async fn initial_members(
             ..MemberAddrs::default()
         }
     };
-    Ok(Some((1..).zip(members.iter().map(node)).collect()))
+    let levels = identified.values().map(|other| other.response.feature_level);
+    let level = levels.fold(feature_level::supported(), u32::min);
+    Ok(Some(((1..).zip(members.iter().map(node)).collect(), level)))
 }
 
 fn request(identity: &Identity) -> IdentifyRequest {
@@ -339,6 +340,7 @@ fn check(identity: &Identity, identified: &IdentifiedPeer) -> Result<(), Bootstr
 mod tests {
     use nezha_api::peer::IdentifyResponse;
 
+    use super::formation::config_hash;
     use super::*;
 
     fn member(name: &str, addr: &str) -> InitialMember {

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use nezha_api::errors;
-use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
@@ -18,6 +17,7 @@ use tonic::Status;
 use super::client::{Client, ClientId, Count, Counted};
 use super::fair_share::{Demand, Rounds};
 use super::ledger::{Grant, Ledger, PURPOSES, Purpose, RESERVE_SHARE};
+use crate::platform::{Mutex, MutexGuard};
 
 /// Memory of a connection without calls, in bytes.
 pub const CONNECTION_BYTES: u64 = 32 << 10;

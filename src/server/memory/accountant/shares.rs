@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
 use super::{Accountant, CONNECTION_BYTES, SHARE_BYTES_MIN, State, Waiter};
@@ -12,6 +11,7 @@ use crate::memory::client::{Client, Count};
 use crate::memory::fair_share::{Cause, Demand, Shortage, flooding, max_min_share, users_above_share};
 use crate::memory::ledger::Purpose;
 use crate::metrics::CLIENT_CUTOFFS;
+use crate::platform::MutexGuard;
 
 /// Time for which a computed share is used again, because computing it visits all connections.
 const SHARE_LIFETIME: Duration = Duration::from_millis(50);

@@ -13,6 +13,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 
 use super::{ResponseFuture, reject};
+use crate::node_state::StartPhase;
 use nezha_store::data_dir::Identity;
 
 /// Wraps the router of a port. Requests that state no cluster, such as those of etcd's clients, pass
@@ -21,15 +22,17 @@ use nezha_store::data_dir::Identity;
 pub struct AddresseeCheck<S> {
     router: S,
     name: Arc<str>,
+    phase: StartPhase,
     identity: Arc<OnceLock<Identity>>,
 }
 
 impl<S> AddresseeCheck<S> {
     /// `identity` is set when the node called `name` has one.
-    pub fn new(router: S, name: &str, identity: Arc<OnceLock<Identity>>) -> Self {
+    pub fn new(router: S, name: &str, phase: StartPhase, identity: Arc<OnceLock<Identity>>) -> Self {
         Self {
             router,
             name: name.into(),
+            phase,
             identity,
         }
     }
@@ -70,7 +73,7 @@ where
         let Some(identity) = self.identity.get() else {
             // The router may keep the request until this node has started, possibly as another member than
             // the caller expects.
-            return reject(errors::not_ready(&self.name, "discovering the other members"));
+            return reject(self.phase.status(&self.name));
         };
         let response = match check(identity, request.headers()) {
             Ok(()) => self.router.call(request),

@@ -10,7 +10,6 @@ use http_body_util::BodyExt;
 use nezha_api::chunks::{COPIED_BYTES_MAX, EncodeChunks, encode_stream};
 use nezha_api::codec::{AnyCodec, AnyMessage, Decode, SizedCodec};
 use nezha_api::{MESSAGE_BYTES_MAX, errors};
-use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::Codec;
@@ -33,6 +32,7 @@ use crate::memory::admission::{AdmittedBody, BodyKind, MessageLimit, PermitSlot}
 use crate::memory::response_writer::grpc_body;
 use crate::memory::{Account, Admitted, Permit};
 use crate::metrics::calls::CallMetrics;
+use crate::platform::Mutex;
 use nezha_store::KEY_BYTES_MAX;
 
 /// Maximum difference between the sizes of a message and its value: key, precondition, field headers. It also

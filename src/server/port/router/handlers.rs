@@ -108,6 +108,7 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         ROLE_GRANT_PERMISSION => auth.role_grant_permission,
         ROLE_REVOKE_PERMISSION => auth.role_revoke_permission,
         CAN => auth.can,
+        ROTATE_KEY => auth.rotate_key,
         STATUS => maintenance.status,
         GC_STATUS => maintenance.gc_status,
         HASH => maintenance.hash,

@@ -12,7 +12,6 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context as TaskContext, Poll};
 use std::time::Duration;
 
-use nezha_api::errors;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -29,6 +28,7 @@ use crate::http::ui::StatusPage;
 use crate::memory::Purpose;
 use crate::memory::response_body::{CALL_BYTES, OpenCall};
 use crate::metrics::calls::CallMetrics;
+use crate::node_state::StartPhase;
 use grpc_call::{GrpcCall, ResponseFuture};
 use handlers::{Handler, handlers};
 
@@ -48,6 +48,7 @@ const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 #[derive(Clone)]
 pub struct Router {
     name: Arc<str>,
+    phase: StartPhase,
     open: Arc<OnceLock<OpenServices>>,
     http: HttpEndpoints,
 }
@@ -62,11 +63,12 @@ struct OpenServices {
 
 impl Router {
     /// Creates the router of the node called `name`.
-    pub fn new(name: &str) -> Self {
+    pub fn new(name: &str, phase: StartPhase) -> Self {
         Self {
             name: name.into(),
+            phase: phase.clone(),
             open: Arc::default(),
-            http: HttpEndpoints::default(),
+            http: HttpEndpoints::new(phase),
         }
     }
 
@@ -77,7 +79,7 @@ impl Router {
 
     /// Returns the error for a call before [`Router::open`].
     fn starting(&self) -> Status {
-        errors::not_ready(&self.name, "opening its files and discovering the other members")
+        self.phase.status(&self.name)
     }
 
     /// Serves `services` and `page` from now on. Later calls change nothing.

@@ -14,7 +14,10 @@ use crate::memory::{Account, Reply};
 #[tokio::test]
 async fn a_starting_member_asks_clients_of_the_gateway_to_try_again() {
     let request = Request::post("/v3/kv/put").body(Body::empty()).unwrap();
-    let response = Router::new("n1").serve(request, Origin::Client).await.unwrap();
+    let response = Router::new("n1", StartPhase::default())
+        .serve(request, Origin::Client)
+        .await
+        .unwrap();
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     let body = response.into_body().collect().await.unwrap().to_bytes();
     let text = str::from_utf8(&body).unwrap();

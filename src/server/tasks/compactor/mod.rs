@@ -12,6 +12,7 @@ use nezha_api::log::request::Request;
 use tokio::time::Instant;
 
 use crate::config::HistoryConfig;
+use crate::platform::Mutex;
 use crate::space::{Space, WriteController};
 use limit::{LimitController, lowest_limit};
 use nezha_raft::{RaftHandle, ServerState, WriteError};
@@ -29,6 +30,8 @@ pub struct Compactor {
     raft: RaftHandle,
     store: Arc<Store>,
     write_controller: Arc<WriteController>,
+    /// When this member has last dropped revisions for lack of space.
+    shortened_at: Mutex<Option<Instant>>,
 }
 
 impl Compactor {
@@ -44,11 +47,19 @@ impl Compactor {
             raft,
             store,
             write_controller,
+            shortened_at: Mutex::default(),
         }
     }
 
+    /// Whether this member has dropped revisions for lack of space in the last hour.
+    pub fn has_shortened(&self) -> bool {
+        self.shortened_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < Duration::from_hours(1))
+    }
+
     /// Runs until the runtime ends.
-    pub async fn run(self) {
+    pub async fn run(self: Arc<Self>) {
         let mut schedule = Schedule::new(self.config.retention, Instant::now());
         let mut limits = LimitController::new(self.config);
         loop {
@@ -80,6 +91,9 @@ impl Compactor {
             self.write(Request::SetHistoryLimit(SetHistoryLimit { bytes_max, clock_ms }))
                 .await?;
             tracing::info!(bytes_max, "limit of the history changed");
+            if bytes_max < state.history.bytes().min(self.config.limit(state.live_bytes)) {
+                *self.shortened_at.lock() = Some(Instant::now());
+            }
         } else if state.history.needs_clock(clock_ms) {
             self.write(Request::ClockMs(clock_ms)).await?;
         }
@@ -96,6 +110,7 @@ impl Compactor {
         {
             revision = revision.max(second.first);
             tracing::warn!(revision, "compacting the history early: gc needs the space");
+            *self.shortened_at.lock() = Some(Instant::now());
         }
         if revision > state.compacted().max(1) {
             tracing::debug!(revision, "compacting the history");

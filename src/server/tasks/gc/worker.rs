@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use nezha_gc::plan::{ExtraSpace, GcJob, GcReason, Limits, SpaceState, plan, plan_full};
 use nezha_vlog::SegmentId;
-use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::blocking_rate_limiter::BlockingRateLimiter;
 use super::reclaim::Passes;
+use crate::platform::{Mutex, MutexGuard};
 use crate::space::write_admission::WriteController;
 use nezha_gc::rate_limiter::UNBOUNDED;
 use nezha_raft::{AdminError, Purgeable, RaftHandle};
@@ -439,7 +439,7 @@ impl GcWorker {
             .min(garbage_max)
             .min(space.disk.available_bytes());
         let log = self.store.log();
-        for index in self.store.backups().log_indices(self.store.executor().clock_ms()) {
+        for index in self.store.backup_log_indices() {
             let is_complete = log.purged().is_none_or(|purged| purged.index <= index);
             if is_complete && log.bytes_since(index) <= backup_bytes_max {
                 purgeable.index = purgeable.index.min(index);

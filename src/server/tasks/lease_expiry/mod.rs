@@ -21,7 +21,6 @@ use std::time::Duration;
 use nezha_api::etcd::AlarmType;
 use nezha_api::log::request::Request as LogRequest;
 use nezha_api::log::{LeaseCheckpoint, LeaseRevoke, lease_checkpoint};
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -31,6 +30,8 @@ use nezha_store::txn::Refusal;
 use nezha_store::{Store, command};
 pub use timers::LeaseOwner;
 use timers::{Timers, seconds_to_duration};
+
+use crate::platform::Mutex;
 
 planted!(mod "../../../../jepsen/planted/lease.rs");
 

@@ -2,7 +2,7 @@
 
 use nezha_api::etcd::permission::Type;
 use nezha_api::etcd::{KeyValue, Permission};
-use nezha_api::log::{LeaseGrant, LeaseRevoke, Secret};
+use nezha_api::log::{LeaseGrant, LeaseRevoke};
 use nezha_api::v1::ImportStep::{self, Begin, Copy, Finish, Revoke};
 use nezha_api::v1::{ImportLease, ImportRequest, ImportRole};
 
@@ -27,7 +27,7 @@ fn step(id: u64, step: ImportStep, fill: impl FnOnce(&mut ImportRequest)) -> Com
         ..ImportRequest::default()
     };
     fill(&mut request);
-    command::import(Caller::ANONYMOUS, request, Some(Secret::default()))
+    command::import(Caller::ANONYMOUS, request, Some(Default::default()))
 }
 
 fn leases(id: u64, kind: ImportStep, ids: impl IntoIterator<Item = i64>) -> Command {

@@ -35,7 +35,13 @@ pub(crate) fn apply(state: &AuthState, rows: &mut SystemBatch<'_>, change: &Chan
             (settings.enabled, settings.token_key) = (true, Some(token_key.clone()));
             settings.enabled_revision = settings.revision;
         }
-        Change::ReplaceTokenKey(token_key) => settings.token_key = Some(token_key.clone()),
+        Change::ReplaceTokenKey(token_key) => {
+            if token_key.is_private {
+                require(settings.enabled, AuthError::Disabled)?;
+                settings.enabled_revision = settings.revision;
+            }
+            settings.token_key = Some(token_key.clone());
+        }
         Change::Disable(_) if !settings.enabled => return Ok(()),
         Change::Disable(_) => (settings.enabled, settings.token_key) = (false, None),
         Change::AddUser(add) => {

@@ -2,7 +2,7 @@
 
 use nezha_api::etcd::Permission;
 use nezha_api::etcd::permission::Type;
-use nezha_api::log::Secret;
+use nezha_api::log::{Secret, TokenKey};
 use nezha_api::v1::{ImportRequest, ImportUser};
 use prost::Message;
 
@@ -56,7 +56,7 @@ pub(crate) fn import(
     state: &AuthState,
     rows: &mut SystemBatch<'_>,
     request: &ImportRequest,
-    token_key: Option<&Secret>,
+    token_key: Option<&TokenKey>,
 ) {
     let mut settings = state.settings.clone();
     for role in &request.roles {

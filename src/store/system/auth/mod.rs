@@ -7,6 +7,7 @@ mod key_set;
 mod need;
 mod rows;
 mod state;
+pub mod token_key;
 
 #[cfg(test)]
 mod auth_test;

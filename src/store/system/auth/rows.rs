@@ -1,7 +1,7 @@
 //! The rows of the system table that store users and roles.
 
 use nezha_api::etcd::Permission;
-use nezha_api::log::Secret;
+use nezha_api::log::{Secret, TokenKey};
 
 use crate::system::row::Row;
 
@@ -21,12 +21,13 @@ pub struct Settings {
     /// Starts at 1, and rises with each change of users, roles and `enabled`.
     #[prost(uint64, tag = "2", default = "1")]
     pub revision: u64,
-    /// `revision` at which authentication was switched on. Earlier logins are invalid.
+    /// `revision` at which authentication was switched on, or a private key has replaced `token_key`. Earlier
+    /// logins are invalid.
     #[prost(uint64, tag = "3")]
     pub enabled_revision: u64,
     /// The key that signs tokens, while authentication is on.
     #[prost(message, optional, tag = "4")]
-    pub token_key: Option<Secret>,
+    pub token_key: Option<TokenKey>,
 }
 
 /// A user. The key of the row is its name.

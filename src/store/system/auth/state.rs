@@ -93,7 +93,7 @@ impl AuthState {
         Ok(match key[0] {
             Settings::TABLE => {
                 let old = std::mem::replace(&mut self.settings, decode(key, value.unwrap_or_default())?);
-                self.settings.enabled && !old.enabled
+                self.settings.enabled_revision != old.enabled_revision
             }
             User::TABLE => {
                 let (name, old) = replace(&mut self.users, key, value)?;

@@ -1,7 +1,6 @@
 //! `kvctl check`
 
 mod bisect;
-mod members;
 mod replicas;
 
 use clap::Subcommand;

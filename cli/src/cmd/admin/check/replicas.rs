@@ -2,14 +2,14 @@ use std::time::Duration;
 
 use clap::Args;
 use nezha_api::client::ClientError;
-use nezha_api::replicas::{Comparer, HashComparison, HashResult, compare_hashes, majority_hash};
+use nezha_api::replicas::{Addressee, Comparer, HashComparison, HashResult, compare_hashes, majority_hash};
 use nezha_api::v1::{HashRequest, HashResponse, Member};
 use serde::Serialize;
 use tonic::Code;
 
 use super::bisect::{DifferingKey, first_inconsistency};
-use super::members::members;
 use crate::args::Format;
+use crate::cmd::admin::members::members;
 use crate::context::Context;
 use crate::error::{CliError, Exit, cause, check_access};
 use crate::output::{format_bytes, format_table, print, print_json, print_json_list};
@@ -87,14 +87,11 @@ async fn compare(
     timeout: Duration,
 ) -> Result<ReplicasReport, CliError> {
     let client = context.client_with_timeout(context.timeout.min(QUICK_TIMEOUT))?;
-    let replicas = members(&client, &context.endpoints).await?;
+    let (header, replicas) = members(&client, &context.endpoints).await?;
     let mut comparer = Comparer {
         hash_client: context.client_with_timeout(timeout)?,
         client,
-        endpoints: replicas
-            .iter()
-            .map(|replica| replica.client_endpoint.clone())
-            .collect(),
+        members: Vec::from_iter(replicas.iter().map(|replica| Addressee::new(&header, replica))),
     };
     let results = comparer.hashes(range).await;
     check_access(&results)?;
@@ -103,10 +100,7 @@ async fn compare(
     if comparison == HashComparison::Inconsistent {
         let available = replicas.iter().zip(&results).filter(|(_, result)| result.is_ok());
         let available: Vec<&Member> = available.map(|(replica, _)| replica).collect();
-        comparer.endpoints = available
-            .iter()
-            .map(|replica| replica.client_endpoint.clone())
-            .collect();
+        comparer.members = Vec::from_iter(available.iter().map(|replica| Addressee::new(&header, replica)));
         let keys = results.iter().flatten().map(|hash| hash.keys).max();
         inconsistency = first_inconsistency(&comparer, &available, range, keys.unwrap_or(0)).await;
     }

@@ -17,8 +17,9 @@ Examples:
   kvctl --endpoints 10.0.0.1:7379,10.0.0.2:7379 gc status
   kvctl gc status -w json
 
-Shows the files of each endpoint. Level 0 has the sealed log segments, level 1 sorted runs, level 2
-the bottom run, level 3 old values that gc has copied. LIVE includes the values of the history. GARBAGE
+Shows the files of each endpoint. The active log segment receives the writes. Level 0 has the sealed log
+segments, level 1 sorted runs, level 2 the bottom run, level 3 old values that gc has copied. The index has
+keys and small values. LIVE includes the values of the history. GARBAGE
 is the space that gc of a whole level would free.
 Gc cannot delete pinned files. Reasons: an open scan (read), a snapshot that is being sent
 (snapshot), entries that Raft or a lagging follower may need (log), a corrupt live value
@@ -28,7 +29,8 @@ Space: normal; urgent: gc has priority over clients; delayed, stopped: writes ar
 until gc has freed space (write stall).
 Exits with 0 if all endpoints responded, otherwise with 3, 4 or 5 for the first error.
 JSON keys of a member: endpoint, error, name, automatic, paused, requested, levels (level, files,
-bytes, live_bytes, garbage_bytes), file_bytes, live_bytes, space_amplification, job (null, or reason,
+bytes, live_bytes, garbage_bytes), file_bytes, live_bytes, index_bytes,
+space_amplification, job (null, or reason,
 inputs, output_level, copy_bytes, copied_bytes, elapsed_ms, bytes_per_second), pins (file, bytes,
 reason), jobs_finished, bytes_copied, files_deleted, last_error, cluster_id, node_id,
 leader_id, term, revision, space (state, limit_bytes, pinned_garbage_bytes, disk_free_bytes,
@@ -146,7 +148,25 @@ fn level_rows(endpoint: &EndpointGcStatus) -> Vec<Vec<String>> {
                     "-".into(),
                 ]
             };
-            status.levels.iter().map(row).collect()
+            let other = |(name, bytes): (&str, u64)| {
+                let mut row = vec![
+                    status.name.clone(),
+                    endpoint.endpoint.clone(),
+                    name.into(),
+                    "-".into(),
+                    format_bytes(bytes),
+                ];
+                row.extend(dashes(3));
+                row
+            };
+            let sealed = status.levels.iter().map(|level| level.bytes).sum();
+            // Members of 0.2.0 do not report their index.
+            let index = (status.index_bytes > 0).then_some(("index", status.index_bytes));
+            let active = other(("active", status.file_bytes.saturating_sub(sealed)));
+            std::iter::once(active)
+                .chain(status.levels.iter().map(row))
+                .chain(index.map(other))
+                .collect()
         }
     }
 }

@@ -93,7 +93,9 @@ pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
     };
     let read_error = |error| match error {
         Error::Io(error) => CliError::io(format!("read {name}"))(error),
-        error @ Error::NameNotUtf8 { .. } => CliError::Usage(format!("cannot import {name}: {error}")),
+        error @ (Error::NameNotUtf8 { .. } | Error::NezhaBackup) => {
+            CliError::Usage(format!("cannot import {name}: {error}"))
+        }
         error => CliError::Member {
             exit: Exit::Corruption,
             text: format!("cannot import {name}: {error}"),

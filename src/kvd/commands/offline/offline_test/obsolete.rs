@@ -9,7 +9,7 @@ fn corrupt_segments_are_no_problem_once_they_are_obsolete() {
     let planted = Planted::new();
     let placed = [true, false].map(|in_log| planted.placed(in_log));
     let data = Arc::new(DataDir::open(planted.path()).unwrap());
-    let mut offline = nezha_raft::OfflineStore::open(data).unwrap();
+    let mut offline = nezha_raft::OfflineStore::open(data, Default::default()).unwrap();
     offline.store.log().purge(id(139), Box::new(|_| {})).unwrap();
     offline.store.log().rotate(0, Box::new(|_| {})).unwrap();
     offline.replay(Vec::new(), 0).unwrap();

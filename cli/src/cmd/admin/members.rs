@@ -1,12 +1,16 @@
-//! Finds the members whose replicas are compared.
+//! Finds the members that a command calls one by one.
 
 use futures::future::join_all;
 use nezha_api::client::{Client, ClientError};
 use nezha_api::v1::{Member, ResponseHeader};
 
-/// Returns the started members, from the list of the endpoint that has applied most. Endpoints that responded
-/// keep their address; the others have the one in the list.
-pub async fn members(client: &Client, endpoints: &[String]) -> Result<Vec<Member>, ClientError> {
+/// Returns the started members, from the list of the endpoint that has applied most, and the header of its
+/// response. Endpoints that responded keep their address; the others have the one in the list. Needs no
+/// leader.
+pub async fn members(
+    client: &Client,
+    endpoints: &[String],
+) -> Result<(ResponseHeader, Vec<Member>), ClientError> {
     let responses = join_all(endpoints.iter().map(|endpoint| client.member_list_from(endpoint))).await;
     let mut lists = Vec::new();
     let mut first_error = None;
@@ -32,5 +36,5 @@ pub async fn members(client: &Client, endpoints: &[String]) -> Result<Vec<Member
         }
     };
     let started = members.iter().filter(|member| !member.is_unstarted());
-    Ok(started.map(replica).collect())
+    Ok((newest.clone(), started.map(replica).collect()))
 }

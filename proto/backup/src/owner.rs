@@ -1,0 +1,100 @@
+//! Decides to which cluster a target belongs. Only this cluster writes there, and a restore prefers it.
+//!
+//! It is the cluster of the newest chain, or else of the newest single backup, until an operator lets another
+//! cluster adopt the target. The file OWNER then has the id of each owner in one line, the current one last.
+
+use object_store::{ObjectMeta, ObjectStoreExt};
+
+use crate::error::BackupError;
+use crate::file::{EXTENSION, cluster_of};
+use crate::target::Target;
+
+const OWNER: &str = "OWNER";
+/// Far above the size of the file OWNER.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// The clusters that have written to a target.
+#[derive(Debug, Default)]
+pub(crate) struct Owners {
+    /// The current one is last.
+    pub(crate) clusters: Vec<u64>,
+    /// Whether an operator has chosen the current one. Otherwise the times in the names give the order.
+    pub(crate) is_adopted: bool,
+}
+
+impl Owners {
+    /// Returns a number that is higher for a later owner; 0 for an unknown cluster.
+    pub(crate) fn rank(&self, cluster_id: u64) -> usize {
+        let position = self.clusters.iter().position(|id| *id == cluster_id);
+        position.map_or(0, |position| position + 1)
+    }
+
+    fn push(&mut self, cluster_id: u64) {
+        self.clusters.retain(|id| *id != cluster_id);
+        self.clusters.push(cluster_id);
+    }
+}
+
+impl Target {
+    /// Takes the result of [`Target::list_root`].
+    pub(crate) async fn owners(
+        &self,
+        chains: &[String],
+        files: &[ObjectMeta],
+    ) -> Result<Owners, BackupError> {
+        let names = files.iter().filter_map(|meta| meta.location.filename());
+        let singles = names.filter_map(|name| Some((false, name.strip_suffix(EXTENSION)?)));
+        let mut names = Vec::from_iter(singles.chain(chains.iter().map(|name| (true, name.as_str()))));
+        names.sort_unstable();
+        let mut owners = Owners::default();
+        for cluster_id in names.into_iter().filter_map(|(_, name)| cluster_of(name)) {
+            owners.push(cluster_id);
+        }
+        let Some(meta) = files.iter().find(|meta| meta.location.filename() == Some(OWNER)) else {
+            return Ok(owners);
+        };
+        self.check_not_linked(OWNER)?;
+        let invalid =
+            || self.invalid("the file OWNER is invalid. Next: delete it, and run `kvctl backup adopt`");
+        if !(1..=BYTES_MAX).contains(&meta.size) {
+            return Err(invalid());
+        }
+        let content = self.store.get(&meta.location).await?.bytes().await?;
+        for line in String::from_utf8_lossy(&content).lines() {
+            owners.push(u64::from_str_radix(line, 16).map_err(|_| invalid())?);
+            owners.is_adopted = true;
+        }
+        Ok(owners)
+    }
+
+    async fn read_owners(&self) -> Result<Owners, BackupError> {
+        let (chains, files) = self.list_root().await?;
+        self.owners(&chains, &files).await
+    }
+
+    /// Checks that the cluster `cluster_id` may write to this folder. Errors: `OtherCluster`.
+    pub async fn check_owner(&self, cluster_id: u64) -> Result<(), BackupError> {
+        self.check_among(&self.read_owners().await?, cluster_id)
+    }
+
+    pub(crate) fn check_among(&self, owners: &Owners, found: u64) -> Result<(), BackupError> {
+        match owners.clusters.last() {
+            Some(&owner) if owner != found => Err(BackupError::OtherCluster {
+                target: self.to_string(),
+                owner,
+                found,
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes `cluster_id` the owner of this folder. Returns the previous owner. Deletes no file.
+    pub async fn adopt(&self, cluster_id: u64) -> Result<Option<u64>, BackupError> {
+        let mut owners = self.read_owners().await?;
+        let previous = owners.clusters.last().copied();
+        owners.push(cluster_id);
+        let lines = String::from_iter(owners.clusters.iter().map(|id| format!("{id:016x}\n")));
+        self.store.put(&self.join(OWNER), lines.into()).await?;
+        Ok(previous)
+    }
+}

@@ -1,0 +1,34 @@
+//! Stops a new, empty cluster that has taken the place of a member of etcd.
+//!
+//! The flags of the first member of an etcd often list only this member. If the others pause while kvd starts
+//! with these flags, kvd forms its own cluster, and clients would find all keys missing.
+
+use std::sync::Arc;
+
+use nezha_store::Store;
+use nezha_store::data_dir::DataDirError;
+use tokio::sync::watch;
+
+/// Time after the formation in which a call of etcd stops the member, in milliseconds.
+const WINDOW_MS: u64 = 10 * 60_000;
+
+/// Waits until this member must stop, because `caller` has received the peer URLs of a member of etcd.
+pub async fn wait_called(store: Arc<Store>, mut caller: watch::Receiver<Option<String>>) -> DataDirError {
+    // Before the wait, in which the clock may jump.
+    let (data, now_ms) = (store.data().clone(), store.executor().clock_ms());
+    let started = tokio::time::Instant::now();
+    let urls = caller
+        .wait_for(Option::is_some)
+        .await
+        .ok()
+        .and_then(|urls| urls.clone());
+    let now_ms = now_ms + started.elapsed().as_millis() as u64;
+    if let Some(urls) = urls.filter(|_| store.import_state().id == 0) {
+        let is_recent = move |formed_ms: u64| formed_ms.abs_diff(now_ms) < WINDOW_MS;
+        let record = move || data.record_etcd_call(urls, is_recent);
+        if let Ok(Err(error)) = store.executor().spawn_blocking(record).await {
+            return error;
+        }
+    }
+    std::future::pending().await
+}

@@ -1,0 +1,60 @@
+//! What a starting node waits for. It has no users yet, so its callers learn only the kind of reason, and
+//! its log has the details.
+
+use std::sync::Arc;
+
+use nezha_api::errors;
+use tokio::sync::watch;
+use tonic::Status;
+
+/// A step of the start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Phase {
+    /// The node opens its files.
+    #[default]
+    Opening,
+    /// It has no data, and needs responses of the other initial members.
+    Forming,
+    /// It has no data, and other options than another initial member.
+    OptionsDiffer,
+    /// It has no data, although its cluster exists.
+    ClusterExists,
+    /// It has no data, and needs the leader of the cluster that it joins.
+    Joining,
+    /// A member of etcd has called it.
+    CalledByEtcd,
+    /// It reads a backup.
+    Restoring,
+    /// The other members must record its start.
+    Announcing,
+}
+
+/// The current [`Phase`] of a node. Clones share it.
+#[derive(Clone, Default)]
+pub struct StartPhase(Arc<watch::Sender<Phase>>);
+
+impl StartPhase {
+    /// Sets the phase.
+    pub fn set(&self, phase: Phase) {
+        self.0.send_replace(phase);
+    }
+
+    /// Describes the phase.
+    pub fn text(&self) -> &'static str {
+        match *self.0.borrow() {
+            Phase::Opening => "opening its files",
+            Phase::Forming => "it has no data, and waits for the other initial members",
+            Phase::OptionsDiffer => "it has no data, and its options differ from those of another member",
+            Phase::ClusterExists => "it has no data although its cluster exists, and waits for an operator",
+            Phase::Joining => "it has no data, and waits for a leader of the cluster that it joins",
+            Phase::CalledByEtcd => "it has no data, and is a member of a cluster of etcd",
+            Phase::Restoring => "restoring a backup",
+            Phase::Announcing => "it waits until the other members have recorded its start",
+        }
+    }
+
+    /// Returns the error NOT_READY of the node called `name`.
+    pub fn status(&self, name: &str) -> Status {
+        errors::not_ready(name, self.text())
+    }
+}

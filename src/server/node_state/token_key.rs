@@ -1,0 +1,64 @@
+//! Replaces the key that signs tokens if a backup or a former member may have it.
+//!
+//! The decision depends only on the replicated state, so that a change of the leader cannot lose it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_api::log::auth_change::Change;
+use nezha_api::log::request::Request;
+use nezha_api::log::{AuthChange, TokenKey};
+use nezha_store::command;
+use nezha_store::index::feature_level;
+use nezha_store::system::auth::token_key;
+
+use super::NodeState;
+
+/// Interval between two checks.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+impl NodeState {
+    /// Checks the key regularly, until the runtime ends.
+    pub(crate) async fn watch_token_key(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            self.rotate_exposed_token_key().await;
+        }
+    }
+
+    /// Returns a new key. It is private if the feature level of the cluster allows this.
+    pub(crate) fn new_token_key(&self) -> TokenKey {
+        let is_private = self.store.index().state().feature_level >= feature_level::V0_3;
+        // During a change of the members, 0 causes one more rotation at most.
+        token_key::generate(is_private.then(|| self.former_members().unwrap_or(0)))
+    }
+
+    /// Returns the number of members that were ever removed; `None` until the last change of the members is
+    /// applied. The leader has closed its streams to these members by then. Ids are never reused.
+    fn former_members(&self) -> Option<u64> {
+        let (raft, state) = (self.raft.metrics(), self.store.index().state());
+        let is_applied = raft.membership_at.map(|id| id.index) == state.membership_log_id.map(|id| id.index);
+        // A leader that has removed itself would write the key to its own log.
+        let is_member = raft.members.iter().any(|member| member.id == self.node_id);
+        (is_applied && is_member).then(|| state.max_node_id.saturating_sub(raft.members.len() as u64))
+    }
+
+    /// On the leader: replaces the key if it is not private, or older than the last removal of a member.
+    /// After a failure, the next check tries again.
+    pub(crate) async fn rotate_exposed_token_key(&self) {
+        let _rotating = self.rotating_token_key.lock().await;
+        let old = self.store.auth().state().settings.token_key.clone();
+        let Some(old) = old.filter(|_| self.raft.metrics().is_leader()) else {
+            return;
+        };
+        let is_exposed = |former| !old.is_private || old.former_members != former;
+        let new = self.new_token_key();
+        if new.is_private && self.former_members().is_some_and(is_exposed) {
+            let change = Some(Change::ReplaceTokenKey(new));
+            let command = command::request(Request::Auth(AuthChange { change }));
+            if let Ok(Ok(_)) = self.raft.write(command).await {
+                tracing::info!("replaced the key that signs tokens; clients log in again");
+            }
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Goal: no backup has the key that signs tokens, and a new key ends all earlier tokens.
+//! Method: searches the members' logs for keys, and the decompressed backup for these keys.
+
+use nezha_backup::{Catalog, Item, Target};
+
+use super::scenario;
+use super::session::{INVALID_TOKEN, NO_USER, OK, Session};
+use crate::harness::cluster::{Cluster, Node};
+use crate::integrity::corruption::log_files;
+
+/// Returns the 32 bytes after each start of a field that has such a length.
+fn keys(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    bytes
+        .windows(34)
+        .filter_map(|window| window.strip_prefix(b"\x0a\x20"))
+}
+
+fn kvctl(node: &Node, args: &[&str]) {
+    let (code, _, error) = node.kvctl(args);
+    assert_eq!(code, 0, "{error}");
+}
+
+#[test]
+fn a_backup_has_no_key_and_a_new_key_ends_all_tokens() {
+    scenario(Cluster::new(3).steady(), async |cluster, root, alice| {
+        let leader = cluster.leader().await;
+        let (node, file) = (&cluster.nodes[leader], cluster.root().join("backup.nzb"));
+        kvctl(node, &["backup", "save", file.to_str().unwrap()]);
+        let target = Target::new(file.to_str().unwrap()).unwrap();
+        let mut items = target.read(Catalog::read(&target).await.unwrap().files().to_vec());
+        let mut backup = Vec::new();
+        while let Some(Ok(Item::Data { data, .. })) = items.recv().await {
+            backup.extend(data);
+        }
+        let log = std::fs::read(&log_files(&node.dir)[0]).unwrap();
+        assert!(keys(&log).count() > 0 && backup.windows(5).any(|name| name == b"alice"));
+        assert!(keys(&log).all(|key| keys(&backup).all(|copy| copy != key)));
+
+        let removed = &cluster.nodes[(leader + 1) % 3].name;
+        let mut alice = alice;
+        for command in [&["auth", "rotate-key"][..], &["member", "remove", removed]] {
+            alice.check_get("a/key", OK).await;
+            kvctl(node, command);
+            alice.check_get("a/key", INVALID_TOKEN).await;
+            alice = Session::anonymous(node).login("alice").await;
+        }
+        root.check_get("a/key", OK).await;
+    });
+}
+
+#[test]
+fn an_option_opens_only_the_status_and_the_list_of_members() {
+    let cluster = Cluster::new(1)
+        .plaintext()
+        .with_options(&["--allow-anonymous-status"]);
+    scenario(cluster, async |cluster, _, _| {
+        let anonymous = Session::anonymous(&cluster.nodes[0]);
+        anonymous.ok("Maintenance/Status", "{}").await;
+        anonymous.ok("Cluster/MemberList", "{}").await;
+        anonymous.check("Maintenance/Alarm", "{}", NO_USER).await;
+        anonymous.check_get("a/key", NO_USER).await;
+    });
+}

@@ -1,0 +1,91 @@
+//! The last resort for a log whose newest segment is corrupt: truncation before the corruption.
+
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::recovery_case::RecoveryCase::{DurableDataCorrupt, LastGroupCorrupt};
+use crate::error::Error;
+use crate::format::{SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
+use crate::fs::Fs;
+use crate::ids::{LogId, SegmentId};
+use crate::read::frame_reader::FrameReader;
+
+/// The longest part of a log that recovery can open.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IntactLog {
+    /// Id of its last entry.
+    pub last: Option<LogId>,
+    /// The segment in which it ends.
+    pub segment: SegmentId,
+    /// Its end, in bytes from the segment start.
+    pub end: u64,
+    /// Whether corrupt bytes follow. They may contain acknowledged writes.
+    pub is_corrupt: bool,
+}
+
+impl IntactLog {
+    /// Finds the intact part of the log in `dir`, without changing anything; `None` if there is no segment.
+    ///
+    /// Errors: those of recovery that a truncation does not remove. Blocking.
+    pub fn find(fs: &dyn Fs, dir: &Path) -> Result<Option<IntactLog>, Error> {
+        let mut len_max = u64::MAX;
+        let report = loop {
+            match super::dry_run(fs, dir, len_max) {
+                Err(Error::RecoveryFailed {
+                    case: LastGroupCorrupt | DurableDataCorrupt,
+                    offset,
+                    ..
+                }) if offset < len_max => len_max = offset,
+                other => break other?,
+            }
+        };
+        Ok(report.and_then(|report| {
+            report.segments.last().map(|newest| IntactLog {
+                last: report.last,
+                segment: newest.id,
+                end: newest.bytes,
+                is_corrupt: len_max < u64::MAX,
+            })
+        }))
+    }
+
+    /// Returns log index and key of the value records after the intact part, up to the first frame that
+    /// cannot be read. Errors: `Io`. Blocking.
+    pub fn later_keys(&self, fs: &dyn Fs, dir: &Path) -> Result<Vec<(u64, Bytes)>, Error> {
+        let path = segment_path(dir, self.segment);
+        let file = fs.open(&path).map_err(Error::io("open", &path))?;
+        let len = file.len().map_err(Error::io("read", &path))?;
+        let header = file
+            .read_vec_at(SEGMENT_HEADER_LEN.min(len) as usize, 0)
+            .map_err(Error::io("read", &path))?;
+        let (mut reader, mut at) = (FrameReader::new(file, self.segment, len), self.end);
+        let mut keys = Vec::new();
+        while at < len
+            && let Ok(header) = SegmentHeader::decode(&header, self.segment)
+            && let Ok(group) = reader.group_header(header.salt, at)
+            && let Ok(frames) = reader.group(&group, false)
+        {
+            for frame in frames {
+                let records = frame.command.records.iter();
+                keys.extend(
+                    records.map(|record| (frame.header.log_id.index, Bytes::copy_from_slice(&record.key))),
+                );
+            }
+            at = group.end();
+        }
+        Ok(keys)
+    }
+
+    /// Deletes the corrupt bytes, and all that follow them. Errors: `Io`. Blocking.
+    pub fn truncate(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
+        if !self.is_corrupt {
+            return Ok(());
+        }
+        let path = segment_path(dir, self.segment);
+        let file = fs.open_write(&path).map_err(Error::io("open", &path))?;
+        file.set_len(self.end)
+            .and_then(|()| file.sync_data())
+            .map_err(Error::io("truncate", &path))
+    }
+}
