@@ -53,6 +53,13 @@ class Member(Nezha):
         clusters.wait_for("/readyz", lambda: self.check_running() or self.call("/readyz", None).get("http_status") == 200, 120, 0.05)
         self.login("root")
 
+    def call(self, path, body):
+        """Logs in again if the upgrade has replaced the key of tokens."""
+        response = super().call(path, body)
+        if "invalid auth token" in response.get("message", "") and self.login("root"):
+            return super().call(path, body)
+        return response
+
     def login(self, name):
         return "token" in self.call("auth/authenticate", json.dumps({"name": name, "password": PASSWORD}))
 

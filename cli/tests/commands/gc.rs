@@ -97,8 +97,10 @@ fn status_of_each_node() {
     assert_eq!(status.stderr, "");
     let expected = [
         HEADER.to_owned(),
+        format!("n1 {one} active - 16MiB - - -"),
         format!("n1 {one} 0 3 384MiB 84MiB 300MiB -"),
         format!("n1 {one} 1 0 0B 0B 0B -"),
+        format!("n2 {two} active - 16MiB - - -"),
         format!("n2 {two} 0 3 384MiB 84MiB 300MiB -"),
         format!("n2 {two} 1 0 0B 0B 0B -"),
         "n1: automatic; no running job; space amplification 2.50 (400MiB for 160MiB live); \
@@ -114,7 +116,7 @@ fn status_of_each_node() {
     ];
     assert_eq!(status.words(), expected);
     // Only the configured endpoints are shown.
-    assert_eq!(nodes[0].run(&["gc", "status"]).words().len(), 4);
+    assert_eq!(nodes[0].run(&["gc", "status"]).words().len(), 5);
 }
 
 #[test]
@@ -131,15 +133,15 @@ fn pinned_files() {
     };
     play(&node, [pins(10)]);
     let ten = node.run(&["gc", "status"]).words();
-    assert_eq!(ten[4], "NODE PINNED FILE BYTES REASON");
-    assert_eq!(ten[5], "n1 1.log 1MiB read");
-    assert_eq!(ten[14], "n1 10.log 10MiB log");
-    assert_eq!(ten.len(), 15);
+    assert_eq!(ten[5], "NODE PINNED FILE BYTES REASON");
+    assert_eq!(ten[6], "n1 1.log 1MiB read");
+    assert_eq!(ten[15], "n1 10.log 10MiB log");
+    assert_eq!(ten.len(), 16);
     play(&node, [pins(12)]);
     let twelve = node.run(&["gc", "status"]).words();
-    assert_eq!(twelve[14], "n1 10.log 10MiB log");
-    assert_eq!(twelve[15], "n1 and 2 more 23MiB -");
-    assert_eq!(twelve.len(), 16);
+    assert_eq!(twelve[15], "n1 10.log 10MiB log");
+    assert_eq!(twelve[16], "n1 and 2 more 23MiB -");
+    assert_eq!(twelve.len(), 17);
     let json = node.run(&["gc", "status", "-w", "json"]).json();
     assert_eq!(json[0]["pins"].as_array().unwrap().len(), 12);
 }
@@ -159,10 +161,10 @@ fn an_unreachable_node_stays_in_the_table() {
     );
     assert!(words[1].contains("refused"), "{words:?}");
     assert!(
-        words[2].starts_with(&format!("n1 {} 0 3 ", node.endpoint)),
+        words[3].starts_with(&format!("n1 {} 0 3 ", node.endpoint)),
         "{words:?}"
     );
-    assert!(words[4].starts_with("n1: automatic; "), "{words:?}");
+    assert!(words[5].starts_with("n1: automatic; "), "{words:?}");
     let status = kvctl_at(&endpoints, &["gc", "status", "-w", "json"]);
     assert_eq!(status.code, Some(3), "{status:?}");
     let json = status.json();
@@ -204,6 +206,7 @@ fn status_as_json() {
         ],
         "file_bytes": 400 << 20,
         "live_bytes": 160 << 20,
+        "index_bytes": 0,
         "space_amplification": 2.5,
         "job": {
             "reason": "garbage", "inputs": 3, "output_level": 1, "copy_bytes": 84 << 20,

@@ -154,6 +154,7 @@ pub static REQUESTS: &[Request] = &[
     write("/etcdserverpb.Auth/RoleDelete", "", r#"{"role":"absent"}"#),
     write("/etcdserverpb.Auth/RoleGrantPermission", "", r#"{"name":"absent"}"#),
     write("/etcdserverpb.Auth/RoleRevokePermission", "", r#"{"role":"absent"}"#),
+    read("/nezha.v1.AuthService/RotateKey", "", UNDECODABLE),
     read("/nezha.v1.AuthService/Can", "", r#"{"user":"absent","key":"<large/0>"}"#),
 
     read("/grpc.health.v1.Health/Check", "", EMPTY),

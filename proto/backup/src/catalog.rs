@@ -1,5 +1,6 @@
 //! Lists the files of a target, and finds those that restore a state.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use nezha_api::time::format_time;
@@ -28,7 +29,7 @@ pub enum RestorePoint {
 pub struct Catalog {
     pub(crate) target: Target,
     pub(crate) owners: Owners,
-    /// The complete header of the last log file of each chain, or else of its last snapshot.
+    /// The complete header of the last intact log file of each chain, or else of its last snapshot.
     pub(crate) chain_ends: HashMap<String, Header>,
     /// By chain, and then by the log index at which they start. A snapshot precedes the log after it.
     pub(crate) files: Vec<BackupFile>,
@@ -66,12 +67,13 @@ impl Catalog {
                 listed = target.list_chain(&chain).await?;
                 listed.retain(|file| Some(file.end().index) <= end);
             }
-            if let Some(last) = listed
-                .iter()
-                .max_by_key(|file| (!file.is_snapshot(), file.end().index))
-                && let Some(header) = target.read_intact_header(last).await?
-            {
-                catalog.chain_ends.insert(chain, header);
+            let mut newest = Vec::from_iter(&listed);
+            newest.sort_by_key(|file| Reverse((!file.is_snapshot(), file.end().index)));
+            for file in newest {
+                if let Some(header) = target.read_intact_header(file).await? {
+                    catalog.chain_ends.insert(chain, header);
+                    break;
+                }
             }
             catalog.add(listed);
         }
@@ -100,6 +102,9 @@ impl Catalog {
         singles.retain(|meta| !is_folder || meta.location.as_ref().ends_with(EXTENSION));
         let mut files = Vec::new();
         for meta in singles {
+            if is_folder {
+                target.check_not_linked(meta.location.filename().unwrap_or_default())?;
+            }
             match target
                 .read_header(&BackupFile::new(meta.clone(), Header::default()))
                 .await
@@ -140,9 +145,9 @@ impl Catalog {
         times.max().unwrap_or(0)
     }
 
-    /// Returns a key that is higher for a newer state: by its cluster, and then by its log index. The order in
-    /// which the chains were written precedes the index, because a cluster that was started from older copies
-    /// of its disks repeats indices.
+    /// Returns a key that is higher for a newer state: by its cluster, and then by its log index. The order
+    /// in which the chains were written precedes the index, because a cluster that was started from older
+    /// copies of its disks repeats indices.
     pub fn order(&self, header: &Header) -> impl Ord + use<> {
         let end = &header.end;
         let precedes =
@@ -248,13 +253,16 @@ impl Catalog {
         let end = span.last().end();
         let problem = self.missing_log(span).or(self.missing_snapshot());
         problem.or(self.bad_file_after(end)).map_or(Ok(()), Err)?;
-        // Without an operator's choice, clock and revisions must agree on the newest cluster.
+        // The log and the order of the chains must agree. So must clock and revisions of two clusters, unless
+        // an operator has chosen one.
         let may_be_newer = |other: &&LogPosition| {
-            other.cluster_id != end.cluster_id
-                && (other.revision > end.revision || other.time_ms > end.time_ms)
+            if other.cluster_id == end.cluster_id {
+                return other.revision > end.revision;
+            }
+            !self.owners.is_adopted && (other.revision > end.revision || other.time_ms > end.time_ms)
         };
         let other = spans.iter().map(|span| span.last().end()).rfind(may_be_newer);
-        if let Some(other) = other.filter(|_| !self.owners.is_adopted) {
+        if let Some(other) = other {
             return Err(self.target.invalid(format!(
                 "it has revision {} of cluster {:016x} and revision {} of cluster {:016x}, and either may be \
                  the newest state. Next: choose one with --restore-revision, or name its file",
@@ -305,8 +313,8 @@ impl Catalog {
             .iter()
             .filter_map(|(.., files)| Some(files.last()?.end().revision.to_string()));
         Err(self.target.invalid(format!(
-            "the clock has jumped, and has passed this time shortly before each of the revisions {}. Next: \
-             choose one with --restore-revision; `kvctl backup list` shows the jumps",
+            "this time occurs shortly before each of the revisions {}: a clock has jumped, or two clusters \
+             have run at once. Next: choose one with --restore-revision; see `kvctl backup list`",
             Vec::from_iter(revisions).join(" and ")
         )))
     }

@@ -3,8 +3,8 @@ use nezha_api::v1::LogPosition;
 use crate::RestorePoint::{End, Revision, Time};
 use crate::{BackupFile, Catalog, Header, RestorePoint, Target, TargetLock, chain_name};
 
-/// Parses files such as `a5`, a snapshot of chain a, and `a5-9`, a log file. Index, revision, running time and
-/// time in seconds are equal, unless another time follows, as in `a5-9@20`. The suffix `!` marks a jump.
+/// Parses files such as `a5`, a snapshot of chain a, and `a5-9`, a log file. Index, revision, running time
+/// and time in seconds are equal, unless another time follows, as in `a5-9@20`. The suffix `!` marks a jump.
 /// Chain z belongs to a later cluster.
 fn catalog(files: &str) -> Catalog {
     let mut jumps = Vec::new();
@@ -131,7 +131,28 @@ fn the_log_orders_backups() {
     assert_eq!(plan("a1@900 a1-4@904 b5 b5-8", End), "b5 b5-8");
     let mut rolled_back = catalog("a1 a1-9 b5 b5-8");
     rolled_back.chain_ends.get_mut("b").unwrap().running_ms = Some(20);
-    assert_eq!(names(&rolled_back.plan(End).unwrap()), "b5 b5-8");
+    assert_eq!(names(&rolled_back.plan(Revision(8)).unwrap()), "b5 b5-8");
+    assert!(
+        rolled_back
+            .plan(End)
+            .unwrap_err()
+            .to_string()
+            .contains("either may be")
+    );
+}
+
+#[test]
+fn a_later_chain_with_an_earlier_running_time_is_neither_hidden_nor_deleted() {
+    let mut catalog = catalog("a1 a1-4 b5 b5-8");
+    catalog.chain_ends.get_mut("a").unwrap().running_ms = Some(100);
+    assert!(
+        catalog
+            .plan(End)
+            .unwrap_err()
+            .to_string()
+            .contains("either may be")
+    );
+    assert_eq!(names(catalog.obsolete_files(50, "c")), "");
 }
 
 #[test]

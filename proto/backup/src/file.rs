@@ -181,7 +181,10 @@ impl Target {
                 .and_then(|name| Header::from_path(chain, name));
             // A file in a subfolder is not part of the chain.
             let header = header.filter(|header| meta.location == self.join(&header.path_in_chain()));
-            files.extend(header.map(|header| BackupFile::new(meta, header)));
+            if let Some(header) = header {
+                self.check_not_linked(&header.path_in_chain())?;
+                files.push(BackupFile::new(meta, header));
+            }
         }
         Ok(files)
     }

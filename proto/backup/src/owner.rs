@@ -54,8 +54,7 @@ impl Target {
             return Ok(owners);
         };
         self.check_not_linked(OWNER)?;
-        let invalid =
-            || self.invalid("the file OWNER is invalid. Next: delete it, and run `kvctl backup adopt`");
+        let invalid = || self.invalid("the file OWNER is invalid. Next: delete it");
         if !(1..=BYTES_MAX).contains(&meta.size) {
             return Err(invalid());
         }
@@ -67,14 +66,10 @@ impl Target {
         Ok(owners)
     }
 
-    async fn read_owners(&self) -> Result<Owners, BackupError> {
-        let (chains, files) = self.list_root().await?;
-        self.owners(&chains, &files).await
-    }
-
     /// Checks that the cluster `cluster_id` may write to this folder. Errors: `OtherCluster`.
     pub async fn check_owner(&self, cluster_id: u64) -> Result<(), BackupError> {
-        self.check_among(&self.read_owners().await?, cluster_id)
+        let (chains, files) = self.list_root().await?;
+        self.check_among(&self.owners(&chains, &files).await?, cluster_id)
     }
 
     pub(crate) fn check_among(&self, owners: &Owners, found: u64) -> Result<(), BackupError> {
@@ -90,7 +85,11 @@ impl Target {
 
     /// Makes `cluster_id` the owner of this folder. Returns the previous owner. Deletes no file.
     pub async fn adopt(&self, cluster_id: u64) -> Result<Option<u64>, BackupError> {
-        let mut owners = self.read_owners().await?;
+        let (chains, files) = self.list_root().await?;
+        if chains.is_empty() && files.is_empty() {
+            return Err(self.invalid("no backup found, so any cluster may write there. Next: check the path"));
+        }
+        let mut owners = self.owners(&chains, &files).await?;
         let previous = owners.clusters.last().copied();
         owners.push(cluster_id);
         let lines = String::from_iter(owners.clusters.iter().map(|id| format!("{id:016x}\n")));

@@ -41,7 +41,16 @@ impl Catalog {
             .filter(|header| has_expired(header) == Some(true))
             .map(position)
             .max();
-        let is_old = |header: &Header| has_expired(header).unwrap_or(Some(position(header)) <= last_expired);
+        // A chain that was written to another folder, and then moved here, has its own running time.
+        let young = self
+            .chain_ends
+            .values()
+            .filter(|header| has_expired(header) == Some(false));
+        let first_young = young.map(position).min();
+        let is_old = |header: &Header| {
+            has_expired(header).unwrap_or(Some(position(header)) <= last_expired)
+                && first_young.is_none_or(|young| position(header) < young)
+        };
         let mut obsolete = Vec::new();
         for files in self.chains() {
             let name = files[0].header.chain.as_str();

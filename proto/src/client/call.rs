@@ -192,10 +192,11 @@ impl Client {
                     };
                     attempts += 1;
                     let response = send(connection.clone(), timeout);
+                    let stall = connection.stalls_before(request_bytes, options.timeout);
                     let result = tokio::select! {
                         biased;
                         result = connection.wait(timeout, options.deadline, response) => result,
-                        () = connection.stalls_before(request_bytes, options.timeout), if timeout > options.timeout => {
+                        () = stall, if timeout > options.timeout => {
                             transfer_deadline = Instant::now();
                             None
                         }

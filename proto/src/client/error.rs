@@ -77,8 +77,8 @@ pub enum ClientError {
     LeaseNotRevoked,
     /// Another member than the intended one has responded.
     #[error(
-        "{endpoint}: {found} has responded instead of {expected}; correct --advertise-client of {expected}, or \
-         list its address in --endpoints"
+        "{endpoint}: {found} has responded instead of {expected}; correct --advertise-client of {expected}, \
+         or list its address in --endpoints"
     )]
     WrongMember {
         /// Endpoint that responded.

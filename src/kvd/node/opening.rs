@@ -1,5 +1,5 @@
-//! Checks the disk space, opens the data directory and the store, creates or restores the cluster, and derives
-//! the settings of the parts of a node.
+//! Checks the disk space, opens the data directory and the store, creates or restores the cluster, and
+//! derives the settings of the parts of a node.
 
 use std::io;
 use std::path::Path;

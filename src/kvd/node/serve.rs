@@ -12,8 +12,8 @@ use nezha_server::platform::is_fatal_panic;
 /// The next steps in errors name options of kvd. These sentences translate them under the name etcd.
 const ETCD_JOIN: &str = "Under the name etcd, add a member with `etcdctl member add`, and start it with the \
     variables that this prints";
-const ETCD_OPTIONS: &str = "Under the name etcd, addresses are the flags that end with -urls, and options that \
-    etcd lacks are variables, such as KVD_INSECURE=true";
+const ETCD_OPTIONS: &str = "Under the name etcd, addresses are the flags that end with -urls, and options \
+    that etcd lacks are variables, such as KVD_INSECURE=true";
 
 /// Runs a node with the configuration from `options`, environment and file. Returns the exit code, with which
 /// the caller must end the process immediately.

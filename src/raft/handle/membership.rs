@@ -19,8 +19,6 @@ use crate::state_machine::was_removed;
 use crate::types::errors::{AdminError, admin_error};
 use crate::types::{MemberAddrs, NodeId};
 
-/// Time for which the member that creates a cluster waits until it has raised the feature level.
-const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for a running change to append its second log entry.
 const JOINT_CONFIG_GRACE: Duration = Duration::from_secs(1);
 /// Time for the successor of a leader with corrupt files to receive the whole log.
@@ -39,26 +37,21 @@ impl RaftHandle {
             reason: error.to_string(),
             lag: None,
         })?;
-        let raise = async {
-            let _ = self
-                .raft
-                .wait(None)
-                .state(ServerState::Leader, "first leader")
-                .await;
+        // At once, so that the first key of tokens is private. If another member wins the first election, it
+        // raises the level a second later, as after an upgrade.
+        let raft = self.raft.clone();
+        let raise = async move {
+            let has_leader = |metrics: &openraft::RaftMetrics<_>| metrics.current_leader.is_some();
+            let _ = raft.wait(None).metrics(has_leader, "first leader").await;
             let request = Request::RaiseFeatureLevel(RaiseFeatureLevel {
                 level,
                 membership_index: 0,
             });
             // Without the time that precedes other writes: the history starts with the first one.
-            self.raft.client_write_ff(command::request(request), None).await?;
-            let wait = self.raft.wait(None);
-            let is_raised = |_: &_| self.store.index().state().feature_level >= level;
-            let _ = wait.metrics(is_raised, "feature level").await;
-            Ok::<_, openraft::errors::Fatal<_>>(())
+            let _ = raft.client_write_ff(command::request(request), None).await;
         };
         if level > feature_level::FIRST {
-            // Otherwise the leader raises the level later, as after an upgrade.
-            let _ = tokio::time::timeout(FIRST_LEADER_TIMEOUT, raise).await;
+            tokio::spawn(raise);
         }
         Ok(())
     }

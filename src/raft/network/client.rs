@@ -146,7 +146,7 @@ impl NetworkFactory {
     }
 
     fn client(&self, target: NodeId, node: &MemberAddrs, class: ConnectionClass) -> PeerClient {
-        self.identity.set_member_addr(target, &node.peer_addr);
+        self.identity.set_member_addr(target, node);
         // Creates the series, so that a rate includes their first event.
         PEER_ROUND_TRIP_SECONDS.with_label_values(&[target.to_string()]);
         PEER_SEND_FAILURES.with_label_values(&[target.to_string()]);

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
-use crate::types::NodeId;
+use crate::types::{MemberAddrs, NodeId};
 use nezha_store::Executor;
 use nezha_store::data_dir::{Identity, PeerError, Peers};
 
@@ -101,11 +101,15 @@ impl PeerIdentity {
         self.known_peers.lock().addrs.get(&id).cloned()
     }
 
-    /// Sets the peer address of member `id` from the membership, unless the member advertises another one.
-    pub(crate) fn set_member_addr(&self, id: NodeId, addr: &str) {
+    /// Sets the peer address of member `id` from the membership, unless the member advertises another one,
+    /// or was reached at its planned one.
+    pub(crate) fn set_member_addr(&self, id: NodeId, addrs: &MemberAddrs) {
         let mut known_peers = self.known_peers.lock();
-        if !known_peers.advertised_addrs.contains_key(&id) || !known_peers.addrs.contains_key(&id) {
-            known_peers.addrs.insert(id, addr.to_owned());
+        let is_newer = |known: &String| {
+            known_peers.advertised_addrs.contains_key(&id) || addrs.planned_peer_addr.as_ref() == Some(known)
+        };
+        if !known_peers.addrs.get(&id).is_some_and(is_newer) {
+            known_peers.addrs.insert(id, addrs.peer_addr.clone());
         }
     }
 

@@ -216,7 +216,7 @@ impl Member {
             .membership()
             .get_node(&leader)
             .ok_or(ReadError::NotLeader)?;
-        self.network.identity().set_member_addr(leader, &addrs.peer_addr);
+        self.network.identity().set_member_addr(leader, addrs);
         let vote = vote_from_vlog(self.store.log().vote().ok_or(ReadError::NotLeader)?);
         let response = tokio::select! {
             biased;

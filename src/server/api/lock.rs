@@ -35,6 +35,7 @@ use crate::gate::key_ranges::lock_range;
 use crate::gate::methods::{LEASE_GRANT, TXN};
 use crate::memory::response_writer::ResponseWriter;
 use crate::memory::{Admitted, Reply};
+use crate::platform::spawn_isolated;
 use crate::watch::{KeyRange, Update, Watch, Watcher};
 
 /// TTL of the lease that a caller without one receives, in seconds, as in etcd.
@@ -179,7 +180,7 @@ impl LockCall {
         let (mut respond, response) = oneshot::channel();
         let stopping = errors::stopping(&self.services.node.name);
         // The task outlives the call, so that it can delete the key.
-        tokio::spawn(async move {
+        spawn_isolated(async move {
             let _slot = slot;
             let (leader, written) = match self.enqueue(request).await {
                 Ok(enqueued) => enqueued,
@@ -343,7 +344,7 @@ impl LockCall {
         let (watcher, slot) = self.services.watches.open(&self.call, key_bytes).await?;
         let (mut writer, body) = ResponseWriter::new(self.call.account.clone());
         let owner = owner_request(&request.name);
-        tokio::spawn(async move {
+        spawn_isolated(async move {
             let _slot = slot;
             let status = tokio::select! {
                 biased;

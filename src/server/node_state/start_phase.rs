@@ -47,7 +47,7 @@ impl StartPhase {
             Phase::OptionsDiffer => "it has no data, and its options differ from those of another member",
             Phase::ClusterExists => "it has no data although its cluster exists, and waits for an operator",
             Phase::Joining => "it has no data, and waits for a leader of the cluster that it joins",
-            Phase::CalledByEtcd => "it has no data, and is a member of a cluster of etcd",
+            Phase::CalledByEtcd => "it has no data, and a member of etcd has called it",
             Phase::Restoring => "restoring a backup",
             Phase::Announcing => "it waits until the other members have recorded its start",
         }

@@ -8,7 +8,7 @@ mod transport;
 
 use nezha_store::Executor;
 
-pub use panics::{Mutex, MutexGuard, is_fatal_panic, isolate};
+pub use panics::{Mutex, MutexGuard, is_fatal_panic, isolate, spawn_isolated};
 pub use transport::{Accept, Accepted, Io, Listener, SimulatedNetwork, Transport};
 
 /// Threads and network of a node. Cheap to clone.

@@ -10,6 +10,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use tokio::task::JoinHandle;
+
 /// Folders whose panics always end the process. They have other locks, and assert invariants of the data.
 const SHARED_STATE: [&str; 5] = ["src/store/", "src/raft/", "src/server/watch/", "vlog/", "gc/"];
 
@@ -25,22 +27,27 @@ pub fn is_fatal_panic(file: &str) -> bool {
     !IS_ISOLATED.get() || LOCKS.get() > 0 || SHARED_STATE.iter().any(|folder| file.starts_with(folder))
 }
 
-/// Wraps the task of one connection or call. After a panic, it ends as if it had been canceled.
+/// Wraps the task of one connection or call. After a panic, it ends as if it had been canceled, with `None`.
 pub fn isolate<F: Future>(task: F) -> Isolated<F> {
     Isolated(Box::pin(task))
+}
+
+/// Spawns an [isolated](isolate) task.
+pub fn spawn_isolated<F: Future<Output: Send> + Send + 'static>(task: F) -> JoinHandle<Option<F::Output>> {
+    tokio::spawn(isolate(task))
 }
 
 /// See [`isolate`].
 pub struct Isolated<F>(Pin<Box<F>>);
 
 impl<F: Future> Future for Isolated<F> {
-    type Output = ();
+    type Output = Option<F::Output>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let outer = IS_ISOLATED.replace(true);
-        let polled = catch_unwind(AssertUnwindSafe(|| self.0.as_mut().poll(cx).map(drop)));
+        let polled = catch_unwind(AssertUnwindSafe(|| self.0.as_mut().poll(cx).map(Some)));
         IS_ISOLATED.set(outer);
-        polled.unwrap_or(Poll::Ready(()))
+        polled.unwrap_or(Poll::Ready(None))
     }
 }
 
@@ -72,6 +79,11 @@ impl<'a, T> MutexGuard<'a, T> {
     fn new(guard: parking_lot::MutexGuard<'a, T>) -> Self {
         LOCKS.set(LOCKS.get() + 1);
         Self(guard)
+    }
+
+    /// Lets a waiting thread take the lock, and takes it again.
+    pub fn bump(&mut self) {
+        parking_lot::MutexGuard::bump(&mut self.0);
     }
 }
 

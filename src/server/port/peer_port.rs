@@ -17,7 +17,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::Config;
-use crate::membership::bootstrap::{Caller, initial_options};
+use crate::membership::bootstrap::{MemberCall, initial_options};
 use nezha_raft::addr_problem;
 use nezha_raft::{PeerServer, call_stream};
 use nezha_store::index::feature_level;
@@ -42,7 +42,7 @@ struct OwnIdentity {
     incarnation: u64,
     contents: DirContents,
     /// See [`PeerPort::caller`].
-    caller: watch::Sender<Option<Caller>>,
+    caller: watch::Sender<Option<MemberCall>>,
     /// See [`PeerPort::etcd_caller`].
     etcd_caller: watch::Sender<Option<String>>,
 }
@@ -75,7 +75,7 @@ impl PeerPort {
     }
 
     /// Returns a member that has called this empty node as a member of its cluster.
-    pub fn caller(&self) -> watch::Receiver<Option<Caller>> {
+    pub fn caller(&self) -> watch::Receiver<Option<MemberCall>> {
         self.own.caller.subscribe()
     }
 
@@ -109,11 +109,11 @@ impl PeerPort {
         if let Some(new) = request.known_member
             && new.addr == own.config.advertise_peer
             && addr_problem(&new.caller_addr, false).is_none()
-            && let Some(new) = Caller::new(&own.config, request.cluster_id, new)
+            && let Some(new) = MemberCall::new(&own.config, request.cluster_id, new)
         {
             own.caller.send_modify(|caller| new.replace(caller));
         }
-        let is_called = own.caller.borrow().as_ref().is_some_and(Caller::is_current);
+        let is_called = own.caller.borrow().as_ref().is_some_and(MemberCall::is_current);
         peer::IdentifyResponse {
             incarnation: own.incarnation,
             // Empty nodes must not create a new cluster. A removed member would join it, and delete the last

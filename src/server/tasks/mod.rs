@@ -113,10 +113,13 @@ async fn become_ready(state: Arc<NodeState>, cluster_state: InitialClusterState)
     // Fails only if Raft has stopped, which `Node::ended` reports.
     if state.raft.wait_ready().await.is_ok() {
         state.set_ready();
+        if let InitialClusterState::ConfigMap(name) = cluster_state {
+            tokio::spawn(async move { kubernetes::record_cluster(&name).await });
+        }
+        while state.check_leader(true).is_err() {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
         // Scripts for etcd wait for this text.
         tracing::info!("ready to serve client requests");
-        if let InitialClusterState::ConfigMap(name) = cluster_state {
-            kubernetes::record_cluster(&name).await;
-        }
     }
 }

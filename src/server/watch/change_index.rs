@@ -10,7 +10,7 @@ use std::sync::Arc;
 use nezha_store::Store;
 use nezha_store::history::HistoryReader;
 use nezha_store::index::IndexError;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::sync::oneshot;
 
 use super::cache::{ChangeId, EventCache};
@@ -18,6 +18,7 @@ use super::history::{EVENTS_MAX, Seeks};
 use super::range_index::KeyRange;
 use super::selection::Watch;
 use crate::metrics::WATCH_HISTORY_READS;
+use crate::platform::Mutex;
 
 /// Number of complete spans that fit into the index.
 const SPANS: usize = 64;

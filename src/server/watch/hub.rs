@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use nezha_raft::Applier;
 use nezha_vlog::Entry;
-use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+use parking_lot::{RwLock, RwLockWriteGuard};
 use tokio::sync::{Notify, watch};
 
 use super::WatchId;
@@ -16,6 +16,7 @@ use super::event::{Event, Origin, Readers};
 use super::range_index::{KeyRange, RangeIndex};
 use super::selection::Watch;
 use crate::metrics::{WATCH_EVENTS, WATCH_HISTORY_READS, WATCH_STREAMS, WATCHES};
+use crate::platform::{Mutex, MutexGuard};
 use nezha_store::index::IndexError;
 use nezha_store::{ApplyContext, ApplyResult, Change, Store};
 

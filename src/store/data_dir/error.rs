@@ -8,7 +8,8 @@ use thiserror::Error;
 /// The next step for a node that lost its data, for error messages.
 pub const REPLACE_NODE: &str = "replace the node: `kvctl member remove NAME`, then `kvctl member add NEWNAME \
     --peer-addr HOST:PORT --client-addr HOST:PORT`, then start it with an empty --data-dir, --name NEWNAME \
-    and --join PEER_ADDRESS. If no other member has the data, restore a backup, or try `kvd recover DATA_DIR`";
+    and --join PEER_ADDRESS. If no other member has the data, restore a backup, or try \
+    `kvd recover DATA_DIR`";
 /// Deletes the data of a member in the current directory.
 const ERASE: &str = "rm -rf ETCD IDENTITY CURRENT PEERS log store-*";
 

@@ -310,7 +310,10 @@ pub enum IndexError {
         detail: String,
     },
     /// The disk has less free space than a flush needs. The flush may be retried when there is space.
-    #[error("index flush failed in {}: no space left on disk: {free} bytes free, {needed} needed", dir.display())]
+    #[error(
+        "index flush failed in {}: no space left on disk: {free} bytes free, {needed} needed",
+        dir.display()
+    )]
     DiskFull {
         /// Directory of the index.
         dir: PathBuf,

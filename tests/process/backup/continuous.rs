@@ -179,12 +179,14 @@ fn a_jump_of_all_clocks_deletes_no_file_and_hides_no_state() {
 }
 
 #[test]
-fn a_backup_whose_files_vanish_starts_again() {
+fn a_backup_whose_snapshot_vanishes_or_is_truncated_writes_another_one() {
     let cluster = Cluster::serving(1);
     let target = Target::new(&cluster, "backup");
     let backup = target.start("run");
     target.wait_revision(&backup, 1);
     std::fs::remove_file(&target.files("snapshot")[0]).unwrap();
     target.wait_revision(&backup, block_on(put(&cluster.nodes[0], "key")));
+    std::fs::write(&target.files("snapshot")[0], "").unwrap();
+    wait_until(&backup, || target.files("snapshot").len() == 2);
     terminate(backup);
 }

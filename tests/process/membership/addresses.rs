@@ -204,7 +204,7 @@ fn an_outdated_peer_address_of_the_leader_is_not_recorded() {
 
 #[test]
 fn a_new_member_calls_the_address_that_the_operator_has_set() {
-    let mut cluster = Cluster::new(1).plaintext();
+    let mut cluster = Cluster::new(1);
     cluster.nodes[0].origin = vec![
         "--initial-cluster=n1=127.0.0.1:1".into(),
         "--advertise-peer=127.0.0.1:1".into(),
@@ -233,7 +233,7 @@ fn a_new_member_calls_the_address_that_the_operator_has_set() {
 
 #[test]
 fn tools_notice_that_another_member_responds() {
-    let cluster = Cluster::new(3).plaintext();
+    let cluster = Cluster::new(3);
     let option = format!("--advertise-client={}", cluster.nodes[0].client);
     let mut cluster = cluster.with_options(&[&option]).start_and_serve();
     block_on(eventually("the recorded addresses", SERVING_PATIENCE, || async {
@@ -252,8 +252,8 @@ fn tools_notice_that_another_member_responds() {
     for command in [&["check", "replicas"][..], &["health", "--cluster"], &["clients"]] {
         let (code, output, error) = cluster.nodes[0].kvctl(command);
         assert!(
-            code != 0 && (output + &error).contains("n1 has responded instead of n3"),
-            "{command:?}"
+            code != 0 && format!("{output}{error}").contains("n1 has responded instead of n3"),
+            "{output}{error}"
         );
     }
 }

@@ -60,9 +60,7 @@ fn a_new_cluster_stops_if_a_member_of_etcd_calls() {
         let mut peer = tokio::net::TcpStream::connect(&cluster.nodes[0].peer)
             .await
             .unwrap();
-        let request = format!(
-            "GET /raft/stream/message/1 HTTP/1.1\r\nHost: n1\r\nX-Etcd-Cluster-ID: 1\r\nX-PeerURLs: {url}\r\n\r\n"
-        );
+        let request = format!("GET /raft/stream/message/1 HTTP/1.1\r\nHost: n1\r\nX-PeerURLs: {url}\r\n\r\n");
         peer.write_all(request.as_bytes()).await.unwrap();
         peer.into_std().unwrap()
     });

@@ -199,9 +199,14 @@ fn the_client_certificate_does_not_open_the_peer_port() {
 fn a_cluster_on_the_ports_of_another_one_is_not_ready() {
     let root = tempfile::tempdir().unwrap();
     // Both names have the same letters, and so the same ports.
-    let (_first, conns) = start(&root.path().join("ab"), &root.path().join("first.log"), &[]);
-    block_on(serves(&conns[0]));
-    let (mut second, _) = start(&root.path().join("ba"), &root.path().join("second.log"), &[]);
+    let (_first, mut second) = block_on(async {
+        let (first, conns) = start(&root.path().join("ab"), &root.path().join("first.log"), &[]);
+        serves(&conns[0]).await;
+        (
+            first,
+            start(&root.path().join("ba"), &root.path().join("second.log"), &[]).0,
+        )
+    });
     let _ = second.wait(Duration::from_secs(4));
     assert!(!second.log().contains("is ready"), "{}", second.log());
 }

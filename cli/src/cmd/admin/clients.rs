@@ -84,11 +84,11 @@ async fn measure(
     client: &Client,
     member: Addressee,
 ) -> Result<(ClientsResponse, ClientsResponse), ClientError> {
+    let (header, status) = client.status(&member.endpoint).await?;
+    member.check(&header, &status.name)?;
     let before = client.clients(&member.endpoint).await?;
     tokio::time::sleep(MEASURED_TIME).await;
-    let after = client.clients(&member.endpoint).await?;
-    member.check(&after.header.clone().unwrap_or_default(), &after.name)?;
-    Ok((before, after))
+    Ok((before, client.clients(&member.endpoint).await?))
 }
 
 fn rows_of(before: &ClientsResponse, after: ClientsResponse, members: &[Member]) -> Vec<Row> {

@@ -164,6 +164,7 @@ async fn write_chains(
             snapshot_index: Cell::new(u64::MAX),
             log_bytes: Cell::new(header.log_bytes),
             copying_snapshot: Mutex::new(()),
+            listed: Cell::new(None),
             last_hash: RefCell::new(header.last_hash),
         };
         let hashes = chain.request_hashes(source.clone());
@@ -219,6 +220,8 @@ struct Chain<'a> {
     /// [`Header::running_ms`] at an instant.
     running: (u64, Instant),
     jumps: RefCell<Jumps>,
+    /// First and last log index, and the length, of the files for a restore to the end at the last listing.
+    listed: Cell<Option<(u64, u64, u64)>>,
     copying_snapshot: Mutex<()>,
     last_hash: RefCell<Option<IndexHash>>,
 }
@@ -427,9 +430,24 @@ impl Chain<'_> {
     fn last_snapshot(&self, catalog: &Catalog) -> Option<(LogPosition, u64)> {
         let mut spans = catalog.spans().into_iter();
         let span = spans.rfind(|span| span.last().header.chain == self.name && !span.is_broken);
-        self.snapshot_index
-            .set(span.as_ref().map_or(u64::MAX, |span| span.start().index));
-        span?.snapshots.last().map(|file| (*file.end(), file.bytes))
+        let found = span.and_then(|span| {
+            let snapshot = *span.snapshots.last()?;
+            let (first, last) = (snapshot.end().index, span.last().end().index);
+            let listed = |last| (first, last, snapshot.bytes + span.bytes(first + 1..=last));
+            // A file that has changed its length is corrupt.
+            if self
+                .listed
+                .get()
+                .is_some_and(|old| old.0 == first && old != listed(old.1))
+                || snapshot.bytes == 0
+            {
+                return None;
+            }
+            self.listed.set(Some(listed(last)));
+            Some((span.start().index, (*snapshot.end(), snapshot.bytes)))
+        });
+        self.snapshot_index.set(found.map_or(u64::MAX, |found| found.0));
+        found.map(|found| found.1)
     }
 
     /// Only logs an error, because a bucket may forbid deletions.

@@ -44,7 +44,11 @@ pub enum BackupCommand {
     Run(continuous::RunArgs),
     /// Let this cluster write to a folder that belongs to another one; needed once after a restore
     #[command(after_help = EXAMPLES)]
-    Adopt(TargetArg),
+    Adopt {
+        /// A folder, or s3://BUCKET/PATH
+        #[arg(value_parser = Target::new)]
+        target: Target,
+    },
     /// Show the times and revisions that can be restored, the gaps, and the jumps of the clock
     #[command(after_help = EXAMPLES)]
     List(TargetArg),
@@ -68,7 +72,7 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), CliErr
     match command {
         BackupCommand::Save(args) => snapshot::save(context, &args.target).await,
         BackupCommand::Run(args) => continuous::run(context, &args).await,
-        BackupCommand::Adopt(args) => adopt(context, &args.target).await,
+        BackupCommand::Adopt { target } => adopt(context, &target).await,
         BackupCommand::List(args) => inspect::list(context, &args.target).await,
         BackupCommand::Verify(args) => inspect::verify(context, &args.target).await,
     }

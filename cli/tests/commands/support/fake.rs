@@ -100,6 +100,7 @@ impl State {
         let mut hasher = DefaultHasher::new();
         let mut response = HashResponse {
             header: self.header(),
+            name: self.status.name.clone(),
             applied_index: index,
             ..HashResponse::default()
         };

@@ -47,7 +47,7 @@ pub enum OfflineError {
         "the end of the log is corrupt or missing; nothing was changed. A recovery loses {0}. Next: prefer \
          another member or a backup. Otherwise copy the directory, and add --accept-loss"
     )]
-    Loss(Box<recover::Loss>),
+    Loss(String),
     /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),

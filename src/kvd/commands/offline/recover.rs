@@ -31,8 +31,7 @@ pub struct RecoverOptions {
 }
 
 /// The writes that are lost with the end of the log.
-#[derive(Debug)]
-pub struct Loss {
+struct Loss {
     log: IntactLog,
     /// Log index up to which the log or the index has the writes.
     kept_index: u64,
@@ -65,7 +64,9 @@ impl Loss {
         let mut deleted_keys = Vec::new();
         index.scan(&ScanRange::all(), &mut |item| {
             if let ScanItem::Row { key, entry } = item
-                && matches!(entry.location, ValueLocation::At(at) if at.segment == log.segment && at.offset >= log.end)
+                && let ValueLocation::At(at) = entry.location
+                && at.segment == log.segment
+                && at.offset >= log.end
             {
                 deleted_keys.push(key);
             }
@@ -93,7 +94,10 @@ impl fmt::Display for Loss {
         )?;
         let lists = [
             (", among them those of", &self.undone_keys),
-            ("; and, with their earlier values, the keys", &self.deleted_keys),
+            (
+                ". These keys lose their values, and are deleted:",
+                &self.deleted_keys,
+            ),
         ];
         for (label, keys) in lists.into_iter().filter(|(_, keys)| !keys.is_empty()) {
             f.write_str(label)?;
@@ -147,7 +151,7 @@ pub fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovered, Offlin
     let new = Identity::fresh(rand::random_range(1..=u64::MAX), old.node_id, &old.name);
     let mut store_options = StoreOptions::default();
     let loss = match Loss::find(&data)? {
-        Some(loss) if !options.accept_loss => return Err(OfflineError::Loss(Box::new(loss))),
+        Some(loss) if !options.accept_loss => return Err(OfflineError::Loss(loss.to_string())),
         loss => loss,
     };
     if let Some(loss) = &loss {

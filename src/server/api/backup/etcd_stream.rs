@@ -29,6 +29,7 @@ use crate::gate::refusal::refusal_status;
 use crate::memory::response_writer::grpc_body;
 use crate::memory::{Account, Permit, Purpose};
 use crate::node_state::NodeState;
+use crate::platform::spawn_isolated;
 use nezha_raft::ChunkWriter;
 
 /// Length of the blob of a response.
@@ -55,7 +56,7 @@ pub(super) async fn start(transfers: Arc<Transfers>, call: CallContext) -> Resul
         sorted_bytes,
     });
     let (queue, messages) = mpsc::channel(1);
-    let task = tokio::spawn(async move {
+    let task = spawn_isolated(async move {
         let end = tokio::select! {
             end = export.send(&queue) => end,
             status = export.transfers.wait_space_short(&export.sorted_bytes) => Err(status),
@@ -65,8 +66,8 @@ pub(super) async fn start(transfers: Arc<Transfers>, call: CallContext) -> Resul
         end.inspect_err(|status| tracing::warn!(reason = status.message(), "aborted a snapshot for etcd"))
     });
     let status = stream::once(task).map(|end| match end {
-        Ok(end) => end.map_or_else(convert, |()| Status::ok("")),
-        Err(error) => Status::internal(error.to_string()),
+        Ok(Some(end)) => end.map_or_else(convert, |()| Status::ok("")),
+        _ => Status::internal("the task of the snapshot has failed"),
     });
     let messages = ReceiverStream::new(messages).map(|(message, _permit)| Ok(message));
     Ok(grpc_body(messages.chain(status.map(Err))))

@@ -20,6 +20,7 @@ use tonic::Status;
 
 use crate::node_state::NodeState;
 use crate::platform::Mutex;
+use crate::platform::spawn_isolated;
 use crate::space::WriteController;
 use nezha_raft::ChunkWriter;
 
@@ -75,7 +76,7 @@ impl Transfers {
             let _ = hash_tx.send(hash);
         });
         let this = self.clone();
-        tokio::spawn(async move {
+        spawn_isolated(async move {
             let sorted_bytes = AtomicU64::new(0);
             let end = tokio::select! {
                 end = this.serve(&mut requests, chunks, hash) => end,

@@ -1,5 +1,5 @@
-//! Problems of a member that need action before they interrupt service. The thresholds are those of the alerts
-//! in `deploy/monitoring/rules.yml`.
+//! Problems of a member that need action before they interrupt service. The thresholds are those of the
+//! alerts in `deploy/monitoring/rules.yml`.
 
 use nezha_vlog::fs::DiskSpace;
 

@@ -11,6 +11,7 @@ use super::responses::{OperationSlot, QueuedResponse, ResponseSender};
 use crate::api::kv::{KeyRead, KvHandler, TryRead};
 use crate::gate::call_context::CallContext;
 use crate::memory::Admitted;
+use crate::platform::spawn_isolated;
 
 /// Maximum number of gets that share a read index.
 const ROUND_MAX: usize = 256;
@@ -38,7 +39,7 @@ impl Gets {
     pub fn spawn(kv: &Arc<KvHandler>, responses: &ResponseSender) -> Self {
         let [linearizable, stale] = [false, true].map(|is_stale| {
             let (sender, queue) = mpsc::unbounded_channel();
-            tokio::spawn(serve(kv.clone(), responses.clone(), queue, is_stale));
+            spawn_isolated(serve(kv.clone(), responses.clone(), queue, is_stale));
             sender
         });
         Self { linearizable, stale }
@@ -66,13 +67,13 @@ async fn serve(
         let call = latest.expect("a batch is not empty").call.clone();
         if is_stale {
             // The waits of several batches for a revision must not add up.
-            tokio::spawn(
-                async move { read(&kv, &responses, gets, kv.node.read_point(true, &call).await).await },
-            );
+            spawn_isolated(async move {
+                read(&kv, &responses, gets, kv.node.read_point(true, &call).await).await
+            });
         } else {
             let revision = kv.node.read_point(false, &call).await;
             // In a separate task, so that the next batch can already request its read index.
-            tokio::spawn(async move { read(&kv, &responses, gets, revision).await });
+            spawn_isolated(async move { read(&kv, &responses, gets, revision).await });
         }
     }
 }

@@ -39,7 +39,7 @@ use crate::memory::admission::PermitSlot;
 use crate::memory::response_writer::grpc_body;
 use crate::memory::{Admitted, Count, Permit, Purpose, Reply};
 use crate::metrics::calls::CallMetrics;
-use crate::platform::isolate;
+use crate::platform::spawn_isolated;
 use gets::{Get, Gets};
 use nezha_store::txn::CommandResult;
 pub use responses::VALUE_BYTES_MAX;
@@ -69,7 +69,7 @@ pub fn serve(
         slots: Arc::new(Semaphore::new(OPERATIONS_MAX)),
         responses,
     };
-    tokio::spawn(isolate(reader.run(requests)));
+    spawn_isolated(reader.run(requests));
     Ok(grpc_body(encode_stream(stream)))
 }
 
@@ -202,7 +202,7 @@ impl Reader {
         if has_space {
             proposing.await;
         } else {
-            tokio::spawn(proposing);
+            spawn_isolated(proposing);
         }
     }
 }

@@ -13,6 +13,7 @@ use crate::api::kv::KvHandler;
 use crate::gate::auth::Authorization;
 use crate::memory::{Account, Admitted, Permit, Purpose, Reply};
 use crate::metrics::calls::CallMetrics;
+use crate::platform::spawn_isolated;
 
 /// Maximum value size on a pipeline: larger values would delay the operations after them.
 pub const VALUE_BYTES_MAX: u64 = 1 << 20;
@@ -96,7 +97,7 @@ impl ResponseSender {
         let permit = account.charge(Purpose::Request, TASK_BYTES + size_of_val(&response) as u64);
         // Boxed, because the task would otherwise have space for two copies.
         let (this, response) = (self.clone(), Box::pin(response));
-        tokio::spawn(async move {
+        spawn_isolated(async move {
             let _permit = permit;
             tokio::select! {
                 biased;

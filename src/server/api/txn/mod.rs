@@ -8,6 +8,7 @@ mod response;
 mod streamed;
 pub(crate) mod validate;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use nezha_api::etcd::{
     TxnResponse,
 };
 use nezha_vlog::format::BODY_LEN_MAX;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 use tonic::Status;
 
 use super::kv::KvHandler;
@@ -41,6 +42,8 @@ pub use read::TxnReply;
 const ATTEMPTS_MAX: usize = 64;
 /// After this many attempts, a transaction waits until it can hold its keys.
 const ATTEMPTS_BEFORE_QUEUE: usize = 4;
+/// A transaction releases its keys if reading values takes longer, because its client can prolong this.
+const HELD_PREPARATION_MAX: Duration = Duration::from_millis(100);
 /// Number of comparisons and operations that count like a delete of a range.
 const ITEMS_PER_SLOT: usize = 512;
 /// Lists up to this size are never refused, and ranges up to this size are not read in advance, in bytes.
@@ -269,22 +272,36 @@ impl TxnHandler {
                     timeout_at(call.deadline, holding).await.map_err(timed_out)?
                 };
             }
-            let mut call = self.admit_copies(&request, call).await?;
+            let mut preparing = pin!(self.prepare_values(&request, call));
+            let in_time = timeout(HELD_PREPARATION_MAX, &mut preparing).await;
+            let (prepared, mut call) = if let Ok(result) = in_time {
+                result?
+            } else {
+                hold = None;
+                preparing.await?
+            };
             call.holds_keys = hold.is_some();
-            let (request, super_version) = (request.clone(), self.store.super_version());
-            let prepared = self
-                .kv
-                .on_cancelable_reader(&call, move |is_canceled| {
-                    txn::prepare(request, &super_version, is_canceled)
-                })
-                .await?;
-            let prepared = prepared.map_err(|error| self.failure_status(Failure::Prepare(error)))?;
             match self.propose_txn(prepared, &call).await? {
                 Err(Refusal::Conflict) => {}
                 result => return result.map_err(refusal_status),
             }
         }
         Err(refusal_status(Refusal::Conflict))
+    }
+
+    /// Reads the values that a transaction compares or copies. The returned context has their memory.
+    async fn prepare_values(
+        &self,
+        request: &TxnRequest,
+        call: &CallContext,
+    ) -> Result<(PreparedTxn, CallContext), Status> {
+        let call = self.admit_copies(request, call).await?;
+        let (request, super_version) = (request.clone(), self.store.super_version());
+        let prepare =
+            move |is_canceled: &dyn Fn() -> bool| txn::prepare(request, &super_version, is_canceled);
+        let prepared = self.kv.on_cancelable_reader(&call, prepare).await?;
+        let prepared = prepared.map_err(|error| self.failure_status(Failure::Prepare(error)))?;
+        Ok((prepared, call))
     }
 
     /// Reserves memory for the values that `ignore_value` copies into the log entry. The returned context has

@@ -23,6 +23,7 @@ use crate::api::etcd;
 use crate::gate::call_context::CallContext;
 use crate::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::memory::{Permit, Purpose};
+use crate::platform::spawn_isolated;
 use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, RangeResult, pair_bytes};
 use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
 
@@ -105,7 +106,7 @@ impl TxnHandler {
         // at their deadline.
         call.deadline = expiry;
         let (writer, body) = ResponseWriter::new(call.account.clone());
-        tokio::spawn(self.clone().send(layout, writer, [keys, values], read_hash, call));
+        spawn_isolated(self.clone().send(layout, writer, [keys, values], read_hash, call));
         Ok(body)
     }
 

@@ -95,7 +95,7 @@ pub(super) fn render(gc: &GcStatusResponse) -> Markup {
             @if let Some(history) = gc.history.filter(|history| history.bytes_max > 0) {
                 (fact("History", html! {
                     (size(history.bytes))
-                    small { "from revision " (number(history.oldest_revision)) ", in all levels and the index" }
+                    small { "from revision " (number(history.oldest_revision)) ", in levels and index" }
                 }))
             }
             (fact("State of gc", html! {

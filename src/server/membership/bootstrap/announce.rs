@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
 
-use super::discovery::{RETRY_DELAY, WAIT_LOG_INTERVAL, identify, peer};
+use super::discovery::{CALL_INTERVAL, RETRY_DELAY, WAIT_LOG_INTERVAL, identify, peer};
 use super::{BootstrapError, configured_hash};
 use crate::config::Config;
 use crate::platform::Mutex;
@@ -23,9 +23,6 @@ use nezha_raft::{MemberAddrs, MemberInfo, NodeId, PeerIdentity, RaftHandle, Raft
 use nezha_store::data_dir::{Identity, OlderCopy, PeerRecords, Peers, RecordError, StartRecord};
 use nezha_store::index::feature_level;
 
-/// Interval at which this member calls the members that have not recorded its start, or with which it has
-/// lost contact.
-pub(super) const INTERVAL: Duration = Duration::from_millis(200);
 /// After this many intervals, it asks all members whether it was removed: the leader sends nothing to a
 /// removed member.
 const CHECK_ALL_TICKS: u64 = 25;
@@ -118,7 +115,7 @@ impl Announcer {
         let mut extra_calls = JoinSet::new();
         let (mut is_recorded, mut has_client_addr, mut is_configured) = (false, false, false);
         for tick in 1u64.. {
-            sleep(INTERVAL).await;
+            sleep(CALL_INTERVAL).await;
             while let Some(attempt) = attempts.try_join_next() {
                 match attempt {
                     Ok((_, Err(AttemptError::Fatal(error)))) => return error,

@@ -16,6 +16,9 @@ use tonic::{Code, Status};
 use super::BootstrapError;
 use crate::config::{Bootstrap, Config, InitialMember};
 
+/// Interval at which a member calls the members that have not recorded its start, or with which it has lost
+/// contact.
+pub(super) const CALL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeouts of a connection and of a request.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -14,8 +14,8 @@ use nezha_api::peer::{IdentifyRequest, IdentifyResponse, KnownMember};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::discovery::{Peer, WAIT_LOG_INTERVAL, configured_peers, identify};
-use super::{BootstrapError, announce};
+use super::BootstrapError;
+use super::discovery::{CALL_INTERVAL, Peer, WAIT_LOG_INTERVAL, configured_peers, identify};
 use crate::config::{Bootstrap, Config, InitialClusterState, InitialMember};
 use crate::membership::kubernetes;
 use crate::node_state::{Phase, StartPhase};
@@ -24,7 +24,7 @@ use nezha_store::data_dir::Identity;
 
 /// Time for which all initial members must be up and empty. Members that have lost contact with them call in
 /// this time.
-const QUIET_PERIOD: Duration = announce::INTERVAL.saturating_mul(2);
+const QUIET_PERIOD: Duration = CALL_INTERVAL.saturating_mul(2);
 /// The same for the only initial member under the name etcd. It has no peers to ask, so only a call reveals a
 /// cluster of etcd. The time allows for a lost connection attempt and a slow TLS handshake.
 const ETCD_QUIET_PERIOD: Duration = Duration::from_secs(3);
@@ -73,29 +73,29 @@ pub fn initial_options(config: &Config) -> Vec<(String, String)> {
 }
 
 /// A member with data that has called an empty node as a member of its cluster.
-pub struct Caller {
+pub struct MemberCall {
     /// Its peer address.
     addr: String,
     /// `None`: the call prevents a new cluster until the node restarts.
     until: Option<Instant>,
 }
 
-impl Caller {
+impl MemberCall {
     /// Returns `None` if the cluster of the caller has another token, so that a new one may replace it.
-    pub(crate) fn new(config: &Config, cluster_id: u64, known: KnownMember) -> Option<Caller> {
+    pub(crate) fn new(config: &Config, cluster_id: u64, known: KnownMember) -> Option<MemberCall> {
         let is_own_cluster = match known.cluster_token {
             Some(token) if token != config.cluster_token => return None,
             Some(_) => true,
             None => configured_hash(config) == Some(Identity::config_hash_of(cluster_id)),
         };
-        Some(Caller {
+        Some(MemberCall {
             addr: known.caller_addr,
             until: (!is_own_cluster).then(|| Instant::now() + CALL_LIFETIME),
         })
     }
 
     /// Replaces `old`, unless that lasts longer.
-    pub(crate) fn replace(self, old: &mut Option<Caller>) {
+    pub(crate) fn replace(self, old: &mut Option<MemberCall>) {
         if self.until.is_none() || old.as_ref().is_none_or(|old| old.until.is_some()) {
             *old = Some(self);
         }
@@ -114,7 +114,7 @@ pub struct NewNode {
     /// Receives the reason for which this node waits.
     pub phase: StartPhase,
     /// A member with data that has called this node.
-    pub caller: watch::Receiver<Option<Caller>>,
+    pub caller: watch::Receiver<Option<MemberCall>>,
     /// Peer URLs of a member of etcd that has called this node. etcd retries ten times a second.
     pub etcd_caller: watch::Receiver<Option<String>>,
 }

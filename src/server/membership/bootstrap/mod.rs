@@ -34,8 +34,8 @@ use discovery::{
     other_members,
 };
 pub use error::BootstrapError;
-pub use formation::{Caller, NewNode, configured_hash, initial_options};
 use formation::{Formation, Obstacle};
+pub use formation::{MemberCall, NewNode, configured_hash, initial_options};
 
 /// A new identity and the other members.
 #[derive(Debug)]
