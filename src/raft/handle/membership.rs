@@ -41,8 +41,11 @@ impl RaftHandle {
         // raises the level a second later, as after an upgrade.
         let raft = self.raft.clone();
         let raise = async move {
-            let has_leader = |metrics: &openraft::RaftMetrics<_>| metrics.current_leader.is_some();
-            let _ = raft.wait(None).metrics(has_leader, "first leader").await;
+            // openraft refuses writes until a majority has confirmed the leader, as with its first entry.
+            let _ = raft
+                .wait(None)
+                .applied_index_at_least(Some(1), "first leader")
+                .await;
             let request = Request::RaiseFeatureLevel(RaiseFeatureLevel {
                 level,
                 membership_index: 0,

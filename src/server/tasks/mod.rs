@@ -116,7 +116,7 @@ async fn become_ready(state: Arc<NodeState>, cluster_state: InitialClusterState)
         if let InitialClusterState::ConfigMap(name) = cluster_state {
             tokio::spawn(async move { kubernetes::record_cluster(&name).await });
         }
-        while state.check_leader(true).is_err() {
+        while state.raft.metrics().leader.is_none() {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
         // Scripts for etcd wait for this text.

@@ -237,9 +237,15 @@ def habit_replace(program):
             follower.etcdctl(*command.split())
         expect(follower.change("add", peerURLs=[cluster.new_url()]).get("message"), "etcdserver: user name is empty")
         cluster.options.append("--user=root:password")
-        cluster.headers["Authorization"] = follower.call("auth/authenticate", name="root", password="password")["token"]
+
+        def login():
+            cluster.headers["Authorization"] = follower.call("auth/authenticate", name="root", password="password")["token"]
+
+        login()
         dead.wipe()
         follower.etcdctl("member", "remove", follower.id_of(dead))
+        # Each removal replaces the key of tokens.
+        login()
         added = follower.add(dead, program="etcdctl")
         expect(follower.listed(dead), {"ID": added, "peerURLs": [dead.peer]})
         dead.start()
@@ -248,6 +254,8 @@ def habit_replace(program):
         leader, follower, _ = cluster.by_role()
         follower.etcdctl("member", "remove", follower.id_of(leader))
         leader.process.wait(TIMEOUT)
+        wait_for("two new keys", lambda: sum(each.log.read_text().count("replaced the key") for each in cluster.members) >= 2)
+        login()
         follower.wait_writes()
         expect(follower.listed(leader), {})
         expect(follower.etcdctl("get", "kept"), "kept\n1\n")

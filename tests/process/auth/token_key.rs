@@ -61,3 +61,22 @@ fn an_option_opens_only_the_status_and_the_list_of_members() {
         anonymous.check_get("a/key", NO_USER).await;
     });
 }
+
+/// Regression: a login failed as if its password was wrong.
+#[test]
+fn a_login_succeeds_while_the_key_changes() {
+    scenario(Cluster::new(1), async |cluster, root, _| {
+        root.ok("Auth/UserAdd", super::session::hashed_user("slow", 10))
+            .await;
+        let anonymous = Session::anonymous(&cluster.nodes[0]);
+        let rotations = async {
+            loop {
+                root.ok("AuthService/RotateKey", "{}").await;
+            }
+        };
+        tokio::select! {
+            _ = anonymous.token_of("slow") => {}
+            () = rotations => {}
+        }
+    });
+}

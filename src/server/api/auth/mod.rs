@@ -144,29 +144,35 @@ impl AuthHandler {
         call: CallContext,
     ) -> Reply<AuthenticateResponse> {
         let caught_up = self.authorizer.catch_up(&call).await;
-        let (settings, (user_id, hash)) = {
+        let name = login.name.clone();
+        let read = || {
             let state = self.store.auth().state();
             let user = state
                 .users
-                .get(&login.name)
+                .get(&name)
                 .map(|user| (user.id, user.password_hash.clone()));
-            (state.settings.clone(), user.unwrap_or_default())
+            let key = state
+                .settings
+                .token_key
+                .clone()
+                .ok_or_else(|| auth_status(AuthError::Disabled))?;
+            Ok::<_, Status>((user.unwrap_or_default(), key, state.settings.revision))
         };
-        let key = settings
-            .token_key
-            .ok_or_else(|| auth_status(AuthError::Disabled))?;
-        let caller = Caller {
-            user_id,
-            login_revision: settings.revision,
-        };
+        let (verified, ..) = read()?;
         let is_correct = self
             .passwords
-            .verify(login, hash.unwrap_or_default(), &call)
+            .verify(login, verified.1.clone().unwrap_or_default(), &call)
             .await?;
-        if !is_correct || self.store.auth().check(caller, &[], None).is_err() {
+        // The password or the key may have changed in the meantime.
+        let (user, key, login_revision) = read()?;
+        if !is_correct || user != verified {
             // A member that lags may not have this password yet.
             return caught_up.and(Err(auth_status(AuthError::LoginFailed)));
         }
+        let caller = Caller {
+            user_id: user.0,
+            login_revision,
+        };
         let (header, token) = (
             Some(self.node.local_etcd_header()),
             self.authorizer.tokens.issue(&key, caller),
