@@ -75,8 +75,9 @@ fn the_series_of_the_mixin_exist_and_move() {
                 ("etcd_server_proposals_applied_total", 1),
                 ("etcd_disk_wal_fsync_duration_seconds_bucket", 1),
                 ("etcd_disk_backend_commit_duration_seconds_bucket", 1),
-                ("etcd_mvcc_db_total_size_in_bytes", VALUE_BYTES),
-                ("etcd_mvcc_db_total_size_in_use_in_bytes", VALUE_BYTES),
+                // The files of the index may shrink a little at the same time.
+                ("etcd_mvcc_db_total_size_in_bytes", VALUE_BYTES * 9 / 10),
+                ("etcd_mvcc_db_total_size_in_use_in_bytes", VALUE_BYTES * 9 / 10),
                 // The value travels to the leader and back.
                 ("etcd_network_peer_received_bytes_total", VALUE_BYTES),
                 ("etcd_network_peer_sent_bytes_total", VALUE_BYTES),
