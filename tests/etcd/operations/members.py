@@ -396,6 +396,8 @@ def mixed(program, tls=False):
 
     with started(program, 1, tls) as cluster:
         first, added = cluster.members[0], cluster.new_member()
+        # Otherwise a call of etcd stops a cluster that is as new as this one.
+        (first.data / "ETCD").unlink()
         member_id = first.add(added)
         added.start(ETCD)
         expect(added.process.wait(TIMEOUT) != 0, True)
