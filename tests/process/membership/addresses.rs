@@ -9,6 +9,7 @@ use nezha_api::client::{Client, ClientOptions, Condition};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
+use crate::auth::session::Session;
 use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::{block_on, eventually};
 
@@ -215,12 +216,10 @@ fn a_new_member_calls_the_address_that_the_operator_has_set() {
         let [first, new] = &cluster.nodes[..] else {
             unreachable!()
         };
-        assert_eq!(
-            first
-                .kvctl(&["member", "update", "n1", "--peer-addr", &first.peer])
-                .0,
-            0
-        );
+        let update = serde_json::json!({"ID": 1, "peerURLs": [format!("https://{}", first.peer)]});
+        Session::with_certificate(first, "root")
+            .ok("Cluster/MemberUpdate", update)
+            .await;
         first
             .conn()
             .add_member(&new.name, &new.peer, &new.client)
