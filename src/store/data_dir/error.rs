@@ -117,9 +117,9 @@ pub enum DataDirError {
     },
     /// A member of etcd has called soon after this member had formed an empty cluster alone.
     #[error(
-        "this member has formed a new, empty cluster, but the etcd at {urls} has it as a member, and has \
-         the data. Next: run `cd {0} && {ERASE} member`, and see docs/migration.md; to keep the new cluster, \
-         remove this member from etcd, and delete {0}/ETCD",
+        "this member has formed a new, empty cluster, but the etcd at {urls} has it as a member, and may \
+         have the data. Next: run `cd {0} && {ERASE} member`, and see docs/migration.md; to keep the new \
+         cluster, remove this member from etcd, and delete {0}/ETCD",
         dir.display()
     )]
     CalledByEtcd {
