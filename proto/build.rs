@@ -43,7 +43,7 @@ impl ServiceGenerator for Generator {
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let root = PathBuf::from("proto");
+    let root = PathBuf::from("schema");
     let files = [
         "etcd/election.proto",
         "etcd/lock.proto",
@@ -59,7 +59,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "nezha/log/v1/request.proto",
         "nezha/peer/v1/peer.proto",
     ];
-    println!("cargo:rerun-if-changed=proto");
+    println!("cargo:rerun-if-changed=schema");
     let descriptors = protox::compile(files, [&root])?;
     let mut public = descriptors.clone();
     public

@@ -39,7 +39,7 @@ collect_files() {
     deploy/package/licenses.py "$share/doc/nezha"
     cp -r --no-preserve=mode --parents ./*.md docs {benches,proto}/README.md "$share/doc/nezha/"
     copy "$share/nezha/monitoring" deploy/monitoring/{rules.yml,dashboard.json}
-    cp -r --no-preserve=mode proto/proto "$share/nezha/"
+    cp -r --no-preserve=mode proto/schema "$share/nezha/proto"
     copy "$root/lib/systemd/system" deploy/package/systemd/*.service
     for unit in nezha nezha-backup; do
         copy "$root/lib/systemd/system/$unit.service.d" deploy/package/systemd/hardening.conf

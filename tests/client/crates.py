@@ -23,7 +23,7 @@ def check(package, target):
     folder, stem = pathlib.Path(package["manifest_path"]).parent, f"{package['name']}-{package['version']}"
     with tarfile.open(f"{target}/package/{stem}.crate") as archive:
         packed = {folder / each.name.removeprefix(f"{stem}/"): archive.extractfile(each).read() for each in archive}
-    code = [*folder.glob("src/**/*.rs"), *folder.glob("examples/*.rs"), *folder.glob("proto/**/*.proto")]
+    code = [*folder.glob("src/**/*.rs"), *folder.glob("examples/*.rs"), *folder.glob("schema/**/*.proto")]
     needed = code + [folder / name for name in ("README.md", "LICENSE", *CRATES[package["name"]])]
     for file in code:
         included = re.findall(r'(?:include\w*!\(\s*|#\[path = )"(\S+\.\w+)"', file.read_text())

@@ -189,7 +189,7 @@ def write_all(root):
 def missing_kinds(directories):
     """Returns the kinds of files, requests and rows that no directory has."""
     lines = [line for directory in directories.iterdir() if directory.is_dir() for line in dump(directory)]
-    oneofs = "".join(re.findall(r"oneof \w+ \{(.*?)\}", (ROOT / "proto/proto/nezha/log/v1/request.proto").read_text(), re.DOTALL))
+    oneofs = "".join(re.findall(r"oneof \w+ \{(.*?)\}", (ROOT / "proto/schema/nezha/log/v1/request.proto").read_text(), re.DOTALL))
     requests = {name.title().replace("_", "") for name in re.findall(r"(\w+) = \d+;", oneofs)}
     code = "".join(file.read_text() for file in ROOT.glob("src/store/system/**/*.rs"))
     tables = set(re.findall(r'const NAME: &str = "(.+)"', code))
