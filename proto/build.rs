@@ -8,7 +8,7 @@ use protox::prost::Message;
 /// routes the others itself.
 const SERVERS: [&str; 4] = ["PeerService", "KvService", "PipelineService", "WatchService"];
 
-/// Generates tonic's clients, the [`SERVERS`], and a constant for each method (`src/client/rpc.rs`).
+/// Generates tonic's clients, the [`SERVERS`], and a constant for each method (`codec::Method`).
 struct Generator {
     /// tonic's generators without and with a server.
     tonic: [Box<dyn ServiceGenerator>; 2],
@@ -22,7 +22,7 @@ impl ServiceGenerator for Generator {
             proto_name,
             ..
         } = &service;
-        *code += &format!("pub(crate) enum {name}Methods {{}} impl {name}Methods {{");
+        *code += &format!("#[doc(hidden)] pub enum {name}Methods {{}} impl {name}Methods {{");
         for method in &service.methods {
             let (constant, request, response) = (
                 method.name.to_uppercase(),
@@ -30,8 +30,8 @@ impl ServiceGenerator for Generator {
                 &method.output_type,
             );
             let path = format!("/{package}.{proto_name}/{}", method.proto_name);
-            *code += &format!("pub const {constant}: crate::client::Method<{request}, {response}> =");
-            *code += &format!("crate::client::Method::new({path:?});");
+            *code += &format!("pub const {constant}: crate::codec::Method<{request}, {response}> =");
+            *code += &format!("crate::codec::Method::new({path:?});");
         }
         *code += "}";
         self.tonic[usize::from(SERVERS.contains(&&**name))].generate(service, code);

@@ -11,7 +11,7 @@ use crate::tls::TlsArgs;
 
 /// Version of this build.
 pub const VERSION: &str =
-    nezha_api::version::of_build(env!("CARGO_PKG_VERSION"), option_env!("NEZHA_VERSION"));
+    nezha_support::version::of_build(env!("CARGO_PKG_VERSION"), option_env!("NEZHA_VERSION"));
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -226,8 +226,8 @@ pub struct ConditionArgs {
 }
 
 impl ConditionArgs {
-    pub fn condition(&self) -> nezha_api::client::Condition {
-        use nezha_api::client::Condition;
+    pub fn condition(&self) -> nezha_client::Condition {
+        use nezha_client::Condition;
         match self.if_revision {
             Some(revision) => Condition::ModRevision(revision),
             None if self.if_absent => Condition::Absent,

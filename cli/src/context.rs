@@ -4,8 +4,7 @@ use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::client::{Client, ClientError, ClientOptions, Credentials};
-
+use nezha_client::{Client, ClientError, ClientOptions, Credentials};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -175,20 +174,20 @@ impl Context {
     }
 
     fn print_settings(&self, endpoints_from: &str) {
-        nezha_api::errln!("debug: version {VERSION}");
-        nezha_api::errln!(
+        nezha_support::errln!("debug: version {VERSION}");
+        nezha_support::errln!(
             "debug: endpoints {} (from {endpoints_from})",
             self.endpoints.join(",")
         );
-        nezha_api::errln!("debug: connections {:?}", self.options.dialer);
-        nezha_api::errln!("debug: timeout {}", humantime::format_duration(self.timeout));
-        nezha_api::errln!("debug: encoding {}", self.encoding.name());
+        nezha_support::errln!("debug: connections {:?}", self.options.dialer);
+        nezha_support::errln!("debug: timeout {}", humantime::format_duration(self.timeout));
+        nezha_support::errln!("debug: encoding {}", self.encoding.name());
         let format = match self.format {
             Some(format) => format!("{format:?}").to_lowercase(),
             None => "default of the command".into(),
         };
-        nezha_api::errln!("debug: format {format}");
-        nezha_api::errln!(
+        nezha_support::errln!("debug: format {format}");
+        nezha_support::errln!(
             "debug: terminal stdout={} stderr={}",
             self.stdout_is_terminal,
             self.stderr_is_terminal

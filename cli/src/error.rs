@@ -1,14 +1,12 @@
 //! Errors and exit codes.
 
-use std::fmt;
-use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
+use std::{fmt, io};
 
-use nezha_api::ClientError;
-use nezha_api::client::{EndpointFailure, FailureKind};
 use nezha_api::errors::Reason;
 use nezha_backup::BackupError;
+use nezha_client::{ClientError, EndpointFailure, FailureKind};
 use nezha_ycsb::BenchError;
 use tonic::Code;
 

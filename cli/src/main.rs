@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches};
-use nezha_api::{ClientError, signals};
+use nezha_client::ClientError;
+use nezha_support::signals;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind};
 
@@ -26,7 +27,7 @@ use context::{Context, Progress};
 use error::{CliError, Exit};
 
 fn main() -> ExitCode {
-    nezha_manual::write_if_requested(Cli::command);
+    nezha_support::manual::write_if_requested(Cli::command);
     let matches = Cli::command().get_matches();
     let endpoints_from = match matches.value_source("endpoints") {
         Some(ValueSource::CommandLine) => "--endpoints",
@@ -45,7 +46,7 @@ fn main() -> ExitCode {
         Err(error) => {
             let text = error.to_string();
             if !text.is_empty() {
-                nezha_api::errln!("{text}");
+                nezha_support::errln!("{text}");
             }
             ExitCode::from(error.exit() as u8)
         }
@@ -174,7 +175,7 @@ async fn exit_after(timeout: Duration, progress: Progress, writes: bool) {
         "the output is incomplete"
     };
     let text = progress.freeze();
-    nezha_api::errln!("{}", timed_out(timeout, text.as_deref().unwrap_or(usual)));
+    nezha_support::errln!("{}", timed_out(timeout, text.as_deref().unwrap_or(usual)));
     std::process::exit(Exit::Timeout as i32);
 }
 
@@ -193,7 +194,7 @@ async fn exit_when_interrupted(mut interrupt: Signal, progress: Option<Progress>
             None if writes => "; the request may still take effect".to_owned(),
             None => String::new(),
         };
-        nezha_api::errln!("\ninterrupted{note}");
+        nezha_support::errln!("\ninterrupted{note}");
         std::process::exit(Exit::Interrupted as i32);
     }
 }

@@ -11,7 +11,7 @@ use nezha_api::etcd;
 use nezha_api::v1::{KeyMetadata, ResponseHeader, Row};
 use serde::Serialize;
 
-pub use nezha_api::status::{cluster_id, format_bytes};
+pub use nezha_status::{cluster_id, format_bytes};
 
 use crate::args::Format;
 use crate::context::Context;

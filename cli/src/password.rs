@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use nezha_api::client::Credentials;
+use nezha_client::Credentials;
 
 use crate::error::CliError;
 
@@ -81,7 +81,7 @@ pub fn read_new(name: &str, file: Option<&Path>) -> Result<String, CliError> {
     };
     let password = first_line(&text)?;
     if password.len() < ADVISED_BYTES_MIN {
-        nezha_api::errln!("warning: a password of fewer than {ADVISED_BYTES_MIN} bytes is easy to guess");
+        nezha_support::errln!("warning: a password of fewer than {ADVISED_BYTES_MIN} bytes is easy to guess");
     }
     Ok(password.to_owned())
 }

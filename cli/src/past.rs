@@ -13,7 +13,7 @@ pub struct PastArgs {
     #[arg(long, visible_alias = "rev", value_name = "N")]
     revision: Option<u64>,
     /// Read the state at this time, to within a second: '10 minutes ago', or 2026-12-24T18:30:00Z
-    #[arg(long, value_name = "TIME", value_parser = nezha_api::time::parse_time)]
+    #[arg(long, value_name = "TIME", value_parser = nezha_support::time::parse_time)]
     at: Option<u64>,
 }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nezha_api::client::{ConnectorOptions, Dialer, TlsError};
+use nezha_client::{ConnectorOptions, Dialer, TlsError};
 
 /// Options of the connections to the servers.
 #[derive(Debug, Args)]

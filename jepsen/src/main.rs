@@ -123,7 +123,7 @@ fn main() -> ExitCode {
     match done {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            nezha_api::errln!("nezha-jepsen: {error:#}");
+            nezha_support::errln!("nezha-jepsen: {error:#}");
             ExitCode::from(FAILED)
         }
     }
@@ -131,7 +131,7 @@ fn main() -> ExitCode {
 
 fn run_once(options: &Options) -> anyhow::Result<u8> {
     let ran = run::run(options)?;
-    nezha_api::outln!("{}", ran.summary);
+    nezha_support::outln!("{}", ran.summary);
     Ok(ran.outcome.exit_code())
 }
 
@@ -164,7 +164,7 @@ fn check_one(file: &Path, json: bool) -> u8 {
     let history = match jsonl::read(file) {
         Ok(history) => history,
         Err(error) => {
-            nezha_api::errln!("{}: {error}", file.display());
+            nezha_support::errln!("{}: {error}", file.display());
             return FAILED;
         }
     };
@@ -188,32 +188,32 @@ fn check_one(file: &Path, json: bool) -> u8 {
             "file": file, "verdict": word, "findings": findings,
             "undecided": report.undecided, "counts": report.counts
         });
-        nezha_api::outln!("{line}");
+        nezha_support::outln!("{line}");
     } else {
-        nezha_api::outln!("{}: {word}", file.display());
-        nezha_api::outln!("{}", report.to_string().trim_end());
+        nezha_support::outln!("{}: {word}", file.display());
+        nezha_support::outln!("{}", report.to_string().trim_end());
     }
     code
 }
 
 fn list() {
-    nezha_api::outln!("Faults (--only)");
+    nezha_support::outln!("Faults (--only)");
     for kind in FaultKind::all() {
-        nezha_api::outln!(
+        nezha_support::outln!(
             "  {:<14} {:<11} {}",
             kind.name(),
             kind.group().name(),
             kind.about()
         );
     }
-    nezha_api::outln!("\nWorkloads (--workload)");
+    nezha_support::outln!("\nWorkloads (--workload)");
     for workload in workload::all() {
-        nezha_api::outln!("  {:<26} {}", workload.name(), workload.about());
+        nezha_support::outln!("  {:<26} {}", workload.name(), workload.about());
     }
-    nezha_api::outln!("  {:<26} all of these in one cluster", workload::MIXED);
-    nezha_api::outln!("\nPlanted bugs (bugs --only)");
+    nezha_support::outln!("  {:<26} all of these in one cluster", workload::MIXED);
+    nezha_support::outln!("\nPlanted bugs (bugs --only)");
     for recipe in bugs::RECIPES {
-        nezha_api::outln!(
+        nezha_support::outln!(
             "  {:<26} {}; {} under {}",
             recipe.bug,
             recipe.about,

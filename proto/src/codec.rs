@@ -24,6 +24,15 @@ use crate::{SUBMESSAGES_MAX, errors};
 const OF_TXN: &[u32] = &[2, 3];
 const OF_OPERATION: &[u32] = &[4];
 
+/// The path of a method with requests `Q` and responses `A`. `build.rs` defines one for each method.
+pub struct Method<Q, A>(pub &'static str, PhantomData<fn(Q) -> A>);
+
+impl<Q, A> Method<Q, A> {
+    pub(crate) const fn new(path: &'static str) -> Self {
+        Self(path, PhantomData)
+    }
+}
+
 /// A message of any type. Cheap to clone.
 #[derive(Clone)]
 pub struct AnyMessage(Arc<dyn Encode>);

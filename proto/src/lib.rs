@@ -1,52 +1,18 @@
-//! The Rust client of Nezha, a Raft-replicated, strongly consistent key-value store with the API of etcd.
-//!
-//! Start a cluster with `kvd local --data-dir demo`, add `nezha-api` and `tokio` to your dependencies, and
-//! run this program:
-//!
-//! ```no_run
-#![doc = include_str!("../examples/hello.rs")]
-//! ```
-//!
-//! | Task | Start at | Program in `examples/` |
-//! |---|---|---|
-//! | Read many keys | [`Client::scan`] | `files.rs` |
-//! | Change several keys atomically | [`Client::txn`], [`etcd::TxnRequest::when`] | `files.rs` |
-//! | Follow changes | [`Client::watch`] | `discovery.rs` |
-//! | Write keys that end with their process | [`Client::session`] | `discovery.rs` |
-//! | Take a lock, or elect a leader | [`Session::lock`] | `election.rs` |
-//! | Set timeouts, TLS and the user | [`ClientOptions`] | |
-//!
-//! The client finds the leader, and [retries](client) each request for which that is safe. A write that fails
-//! with [`ClientError::OutcomeUnknown`] may still take effect: use a [`Condition`] if you must repeat it.
+//! The messages and errors of Nezha's gRPC API, generated from the .proto files in `schema/`. Applications
+//! use the crate nezha-client, which exports them.
 #![forbid(unsafe_code)]
 
 #[doc(hidden)]
 pub mod chunks;
-pub mod client;
 #[doc(hidden)]
 pub mod codec;
 pub mod errors;
 #[doc(hidden)]
 pub mod import;
-mod print_macros;
+mod messages;
 mod redacted;
-#[doc(hidden)]
-pub mod replicas;
-#[cfg(unix)]
-#[doc(hidden)]
-pub mod signals;
-#[doc(hidden)]
-pub mod status;
-#[doc(hidden)]
-pub mod time;
-#[doc(hidden)]
-pub mod usage;
-#[doc(hidden)]
-pub mod version;
 
-pub use client::{Client, ClientError, ClientOptions, Condition, Lock, Session};
-#[doc(no_inline)]
-pub use v1::Consistency;
+pub use messages::prefix_range;
 
 /// One module for each package.
 #[allow(missing_docs, dead_code, clippy::all, reason = "generated code")]

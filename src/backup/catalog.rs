@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
+use nezha_support::time::format_time;
 use object_store::ObjectMeta;
 
 use crate::error::BackupError;

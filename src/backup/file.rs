@@ -10,8 +10,8 @@
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
+use nezha_support::time::format_time;
 use object_store::ObjectMeta;
 use object_store::path::Path;
 

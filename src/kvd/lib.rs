@@ -19,8 +19,7 @@ pub use node::{NodeParts, run_as_etcd, run_process};
 
 /// Parts of the node for `benches/baselines`, `jepsen/sim` and the tests. This interface is not stable.
 pub mod internals {
-    // Configuration and console output.
-    pub use nezha_api::{errln, outln};
+    // Configuration.
     pub use nezha_server::config::{HistoryConfig, HistoryMode, Retention, parse_bytes};
 
     // A node, its Raft, and the interfaces that a simulation replaces.

@@ -16,7 +16,8 @@ use rustix::fs::Mode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Printed by `--version`, and returned in the status of the node.
-const VERSION: &str = nezha_api::version::of_build(env!("CARGO_PKG_VERSION"), option_env!("NEZHA_VERSION"));
+const VERSION: &str =
+    nezha_support::version::of_build(env!("CARGO_PKG_VERSION"), option_env!("NEZHA_VERSION"));
 
 const EXAMPLES: &str = "\
 Examples:
@@ -146,7 +147,7 @@ struct Offline {
 }
 
 fn main() {
-    nezha_manual::write_if_requested(Cli::command);
+    nezha_support::manual::write_if_requested(Cli::command);
     // All new files are private to the user, also those of RocksDB, which has no option for this.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
@@ -186,7 +187,7 @@ fn check(offline: &Offline) -> i32 {
     } else {
         report.to_string()
     };
-    nezha_api::outln!("{text}");
+    nezha_support::outln!("{text}");
     if report.is_sound() { 0 } else { exit::DATA_REFUSED }
 }
 
@@ -197,7 +198,7 @@ fn recover(offline: &Offline, options: &RecoverOptions) -> i32 {
     };
     if offline.json {
         let text = serde_json::to_string_pretty(&recovered).unwrap_or_else(|error| error.to_string());
-        nezha_api::outln!("{text}");
+        nezha_support::outln!("{text}");
         return 0;
     }
     let Recovered {
@@ -210,9 +211,9 @@ fn recover(offline: &Offline, options: &RecoverOptions) -> i32 {
         ..
     } = recovered;
     if let Some(lost) = lost {
-        nezha_api::outln!("Lost: {lost}.");
+        nezha_support::outln!("Lost: {lost}.");
     }
-    nezha_api::outln!(
+    nezha_support::outln!(
         "{name} is now the only member of the new cluster {cluster_id}, with the writes up to log index \
          {last_index}.\nIts revision is {revision}.\n\
          Start it with the same options as before. Members of the old cluster {old_cluster_id} cannot join: \
@@ -243,11 +244,11 @@ fn exit_code(result: anyhow::Result<()>) -> i32 {
     let Err(error) = result else {
         return 0;
     };
-    nezha_api::errln!("kvd: {error:#}");
+    nezha_support::errln!("kvd: {error:#}");
     exit::OTHER
 }
 
 fn refuse(error: &OfflineError) -> i32 {
-    nezha_api::errln!("kvd: {error}");
+    nezha_support::errln!("kvd: {error}");
     error.exit_code()
 }

@@ -9,16 +9,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nezha_api::log::request::Request;
-use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
 use nezha_backup::{BackupError, BackupFile, Catalog, Item, JUMP_MS, RestorePoint, Target};
+use nezha_raft::{MemberAddrs, NodeId, OfflineStore, decode_entries};
+use nezha_server::config::RestoreOptions;
 use nezha_store::{StoreError, command, log_position};
+use nezha_support::time::format_time;
 use nezha_vlog::{Entry, Payload};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-
-use nezha_raft::{MemberAddrs, NodeId, OfflineStore, decode_entries};
-use nezha_server::config::RestoreOptions;
 
 /// Interval of reports about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);

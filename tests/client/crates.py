@@ -12,7 +12,7 @@ import tempfile
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 # The crates, and the files that each one needs besides its code, README and licence.
-CRATES = {"nezha-api": ["NOTICE", "build.rs"], "nezha-transport": []}
+CRATES = {"nezha-api": ["NOTICE", "build.rs"], "nezha-client": [], "nezha-transport": []}
 
 
 def cargo(*words, **env):
@@ -40,7 +40,7 @@ def main():
     packages = json.loads(cargo("metadata", "--format-version=1", "--no-deps"))["packages"]
     public = {package["name"]: package for package in packages if package["publish"] != []}
     assert public.keys() == CRATES.keys(), f"only {list(CRATES)} may lack `publish = false`, found {list(public)}"
-    # In a used directory, cargo could compile nezha-api with an older archive of nezha-transport.
+    # In a used directory, cargo could compile nezha-client with an older archive of nezha-transport.
     with tempfile.TemporaryDirectory(dir=ROOT / "target") as target:
         selection = [f"--target-dir={target}", *(f"--package={name}" for name in CRATES)]
         cargo("package", "--allow-dirty", *selection, *([] if options.all else ["--no-verify"]))

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the programs of proto/examples/ against three members, and kills and pauses them.
+"""Runs the programs of proto/client/examples/ against three members, and kills and pauses them.
 
 On an overloaded machine, a running program may lose its lease. The checks therefore hold for any number of elections.
 """
@@ -20,7 +20,7 @@ sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "etcd"))
 import gateway_client
 from servers import GO, ROOT, Nezha, clusters, start
 
-SOURCES = ROOT / "proto/examples"
+SOURCES = ROOT / "proto/client/examples"
 MIB = 1 << 20
 # Seconds after which a test stops waiting for a program.
 TIMEOUT = 180
@@ -85,7 +85,7 @@ class Fixture(contextlib.ExitStack):
 
 
 def hello(fixture):
-    assert 'include_str!("../examples/hello.rs")' in (ROOT / "proto/src/lib.rs").read_text(), "not on the first page"
+    assert 'include_str!("../examples/hello.rs")' in (ROOT / "proto/client/src/lib.rs").read_text(), "not on the first page"
     # The second run finds the key of the first one.
     for _ in range(2):
         lines = fixture.run("hello", text=True).splitlines()

@@ -27,7 +27,7 @@ pub use runner::run_workload;
 
 use anyhow::Context;
 use futures::future::LocalBoxFuture;
-use nezha_api::client::ClientOptions;
+use nezha_client::ClientOptions;
 
 use crate::args::BenchCommand;
 use crate::probes::{disk, echo};

@@ -1,4 +1,4 @@
-use nezha_api::ClientOptions;
+use nezha_client::ClientOptions;
 
 use crate::context::Context;
 use crate::error::CliError;

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use nezha_api::client::{Client, ClientOptions, Condition, Credentials, Watch};
 use nezha_api::errors::Reason;
 use nezha_api::etcd::{RangeRequest, WatchCreateRequest};
 use nezha_api::v1::ScanRequest;
+use nezha_client::{Client, ClientOptions, Condition, Credentials, Watch};
 use tempfile::NamedTempFile;
 use tokio::time::{Instant, sleep};
 

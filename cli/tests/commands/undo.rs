@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Command, Stdio};
 
-use nezha_api::client::{Client, ClientOptions, Condition};
+use nezha_client::{Client, ClientOptions, Condition};
 use serde_json::json;
 
 use crate::auth::{enable, run_as, with_users};

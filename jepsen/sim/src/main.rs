@@ -77,28 +77,32 @@ fn main() -> ExitCode {
                 bug.is_empty() || nezha_vlog::planted!(&bug),
                 "this build has no planted bugs"
             );
-            nezha_api::outln!("seeds {}..{}", seeds.start, seeds.end);
+            nezha_support::outln!("seeds {}..{}", seeds.start, seeds.end);
             let sum = many::all(seeds.clone(), args.jobs, load, args.until_found)?;
             let first = sum.failed.iter().map(|line| line.seed).min();
             if args.until_found {
                 match first {
-                    Some(seed) => nezha_api::outln!("| {bug} | found | {} seeds |", seed + 1 - seeds.start),
-                    None => nezha_api::outln!("| {bug} | not found | {} seeds |", seeds.end - seeds.start),
+                    Some(seed) => {
+                        nezha_support::outln!("| {bug} | found | {} seeds |", seed + 1 - seeds.start)
+                    }
+                    None => {
+                        nezha_support::outln!("| {bug} | not found | {} seeds |", seeds.end - seeds.start)
+                    }
                 }
                 return Ok(first.is_some());
             }
             for line in &sum.failed {
-                nezha_api::outln!("replay: {}", replay(line.seed, load, &BTreeSet::new()));
+                nezha_support::outln!("replay: {}", replay(line.seed, load, &BTreeSet::new()));
             }
             if let Some(seed) = first {
-                nezha_api::outln!("repeating seed {seed}:");
+                nezha_support::outln!("repeating seed {seed}:");
                 many::show(seed, load)?;
             }
             Ok(first.is_none())
         }),
         (None, true) => args.seed.context("--shrink needs --seed").and_then(|seed| {
             let without = many::shrink(seed, load)?;
-            nezha_api::outln!("replay: {}", replay(seed, load, &without));
+            nezha_support::outln!("replay: {}", replay(seed, load, &without));
             Ok(false)
         }),
         (None, false) => Ok(play(&args, load)),
@@ -107,7 +111,7 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            nezha_api::errln!("nezha-sim: {error:#}");
+            nezha_support::errln!("nezha-sim: {error:#}");
             ExitCode::from(2)
         }
     }
@@ -168,21 +172,21 @@ fn play(args: &Args, load: Load) -> bool {
         run(&options)
     });
     let Ok(ran) = simulation.join() else {
-        nezha_api::errln!("nezha-sim: the simulation panicked");
+        nezha_support::errln!("nezha-sim: the simulation panicked");
         return false;
     };
     let line = SeedResult::of(seed, &ran);
     let passed = line.violations.is_empty();
     if args.json {
-        nezha_api::outln!("{}", serde_json::to_string(&line).expect("a line of JSON"));
+        nezha_support::outln!("{}", serde_json::to_string(&line).expect("a line of JSON"));
         return passed;
     }
     if args.timeline || !passed {
         for line in &ran.timeline {
-            nezha_api::outln!("{line}");
+            nezha_support::outln!("{line}");
         }
     }
-    nezha_api::outln!(
+    nezha_support::outln!(
         "seed {seed}: {} operations ({} ok), {} watch events, {:.1} s simulated, faults {:?}, trace {}",
         line.operations,
         line.ok,
@@ -192,10 +196,10 @@ fn play(args: &Args, load: Load) -> bool {
         line.trace
     );
     for violation in &line.violations {
-        nezha_api::outln!("VIOLATION {violation}");
+        nezha_support::outln!("VIOLATION {violation}");
     }
     if !passed {
-        nezha_api::outln!("replay: {}", replay(seed, load, &without));
+        nezha_support::outln!("replay: {}", replay(seed, load, &without));
     }
     passed
 }

@@ -175,14 +175,14 @@ pub fn all(seeds: Range<u64>, jobs: usize, load: Load, until_found: bool) -> Res
                     match (&mut *sum, line) {
                         (Ok(sum), Ok(line)) => {
                             if let Some(first) = line.violations.first() {
-                                nezha_api::outln!("seed {seed} FAILED: {first}");
+                                nezha_support::outln!("seed {seed} FAILED: {first}");
                                 if until_found {
                                     next.store(seeds.end, Ordering::Relaxed);
                                 }
                             }
                             sum.add(line);
                             if sum.seeds.is_multiple_of(PROGRESS_SEEDS) {
-                                nezha_api::outln!("progress: {sum}; faults: {:?}", sum.faults);
+                                nezha_support::outln!("progress: {sum}; faults: {:?}", sum.faults);
                             }
                         }
                         (Ok(_), Err(error)) => *sum = Err(error),
@@ -193,11 +193,11 @@ pub fn all(seeds: Range<u64>, jobs: usize, load: Load, until_found: bool) -> Res
         }
     });
     let sum = sum.into_inner()?;
-    nezha_api::outln!(
+    nezha_support::outln!(
         "{sum}, {:.2} CPU s per seed",
         cpu_seconds()? / sum.seeds.max(1) as f64
     );
-    nezha_api::outln!("faults: {:?}", sum.faults);
+    nezha_support::outln!("faults: {:?}", sum.faults);
     Ok(sum)
 }
 
@@ -233,7 +233,7 @@ pub fn shrink(seed: u64, load: Load) -> Result<BTreeSet<usize>> {
             tried.extend(part);
             if !one(seed, load, &tried)?.violations.is_empty() {
                 without = tried;
-                nezha_api::outln!(
+                nezha_support::outln!(
                     "still fails with {} of {} faults",
                     whole.planned - without.len(),
                     whole.planned

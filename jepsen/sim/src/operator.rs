@@ -4,9 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::client::{ClientError, MemberRef};
 use nezha_api::errors::Reason;
-use nezha_api::{Client, ClientOptions};
+use nezha_client::{Client, ClientError, ClientOptions, MemberRef};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 

@@ -74,7 +74,7 @@ static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 pub(crate) fn record_panics() {
     std::panic::set_hook(Box::new(|info| {
         let text = format!("panic: {info}");
-        nezha_api::errln!("{text}");
+        nezha_support::errln!("{text}");
         PANICS.lock().push(text.replace('\n', " "));
     }));
 }

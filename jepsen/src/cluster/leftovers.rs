@@ -78,7 +78,7 @@ fn name_of(path: &Path) -> String {
 
 fn report(result: anyhow::Result<String>) {
     if let Err(error) = result {
-        nezha_api::errln!("cannot remove leftovers of an earlier run: {error:#}");
+        nezha_support::errln!("cannot remove leftovers of an earlier run: {error:#}");
     }
 }
 

@@ -4,9 +4,8 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use nezha_api::client::ClientError;
-use nezha_api::client::{Client, ClientOptions, Condition, MemberRef};
 use nezha_api::v1::Member as Listed;
+use nezha_client::{Client, ClientError, ClientOptions, Condition, MemberRef};
 use thiserror::Error;
 
 use super::{Cluster, Member, tls};

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result};
-use nezha_api::client::Dialer;
+use nezha_client::Dialer;
 use nezha_transport::ClusterCertificates;
 
 static CERTIFICATES: OnceLock<ClusterCertificates> = OnceLock::new();

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use nezha_api::v1::Role;
-use nezha_api::{Client, ClientOptions};
+use nezha_client::{Client, ClientOptions};
 use nezha_transport::TlsConnector;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -287,7 +287,7 @@ impl Api for ApiClient {
     }
 
     fn transfer(&self, name: &str) -> Result<()> {
-        let to = nezha_api::client::MemberRef::Name(name.to_owned());
+        let to = nezha_client::MemberRef::Name(name.to_owned());
         let moved = self.runtime.block_on(self.client.leader_transfer(Some(&to)));
         moved.map(drop).context("cannot transfer leadership")
     }

@@ -91,7 +91,7 @@ pub fn attend(options: &AttendOptions) -> Result<()> {
             }
             _ => bail!("unknown command {line:?}; known commands: mark, outage, check MEMBERS"),
         };
-        nezha_api::outln!("{response}");
+        nezha_support::outln!("{response}");
     }
     Ok(())
 }

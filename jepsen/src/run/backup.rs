@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use nezha_api::v1::ScanRequest;
-use nezha_api::{Client, ClientOptions};
 use nezha_checker::check_restore;
 use nezha_checker::history::{History, Outcome, Response, Row};
+use nezha_client::{Client, ClientOptions};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};

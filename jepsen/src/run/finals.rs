@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures::StreamExt;
-use nezha_api::client::Dialer;
+use nezha_checker::history::{History, Outcome};
+use nezha_client::Dialer;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
@@ -15,7 +16,6 @@ use tokio::time::Instant;
 use super::load::collector;
 use crate::workload::client::connection::Connection;
 use crate::workload::{Client, FinalRead, Parts, Recorder, Workload, key_range, txn};
-use nezha_checker::history::{History, Outcome};
 
 /// Timeout of a read.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -56,14 +56,14 @@ pub fn hunt(what: &Hunt<'_>) -> Result<bool> {
     let seed = what.seed.unwrap_or_else(|| rand::random::<u32>().into());
     pick(&mut recipes, what.pick, seed);
     let budget = Duration::from_secs(minutes * 60);
-    nezha_api::outln!(
+    nezha_support::outln!(
         "seed {seed}, {} bugs, at most {minutes} min for each",
         recipes.len()
     );
     let mut lines = Vec::new();
     for recipe in &recipes {
         let line = hunt_one(recipe, kvd, dir, seed, budget)?;
-        nezha_api::outln!("{}", row(&line));
+        nezha_support::outln!("{}", row(&line));
         lines.push(line);
     }
     let control = run(&bugs::control(kvd, dir, seed, CONTROL_SECONDS)).context("control run failed")?;
@@ -73,8 +73,8 @@ pub fn hunt(what: &Hunt<'_>) -> Result<bool> {
     } else {
         format!("FAILED\n{}", control.summary)
     };
-    nezha_api::outln!("\n{}", table(&lines));
-    nezha_api::outln!("control without a bug: {what}, {} operations", control.operations);
+    nezha_support::outln!("\n{}", table(&lines));
+    nezha_support::outln!("control without a bug: {what}, {} operations", control.operations);
     Ok(passed && lines.iter().all(|line| line.found.is_ok()))
 }
 

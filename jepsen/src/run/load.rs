@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use nezha_api::client::Dialer;
+use nezha_client::Dialer;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::runtime::Handle;
@@ -133,15 +133,16 @@ impl Load {
 
 /// Creates the client with which workloads start gc.
 pub fn collector(endpoints: &[String], dialer: &Dialer) -> Result<Collector> {
-    let options = nezha_api::ClientOptions {
+    let options = nezha_client::ClientOptions {
         timeout: Duration::from_secs(1),
         connect_timeout: Duration::from_millis(500),
         sync_interval: None,
         dialer: dialer.clone(),
-        ..nezha_api::ClientOptions::default()
+        ..nezha_client::ClientOptions::default()
     };
     Ok(Collector {
-        client: nezha_api::Client::connect(endpoints, options).context("cannot create the client for gc")?,
+        client: nezha_client::Client::connect(endpoints, options)
+            .context("cannot create the client for gc")?,
         endpoints: Arc::new(endpoints.to_vec()),
     })
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use nezha_api::{Client, ClientOptions};
+use nezha_client::{Client, ClientOptions};
 use tokio::runtime::Handle;
 
 use crate::cluster::tls;

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use nezha_api::replicas::{Addressee, Comparer, HashComparison, HashResult, compare_hashes};
 use nezha_api::v1::HashRequest;
-use nezha_api::{Client, ClientOptions};
+use nezha_client::{Client, ClientOptions};
+use nezha_status::replicas::{Addressee, Comparer, HashComparison, HashResult, compare_hashes};
 use tokio::runtime::Handle;
 
 use crate::cluster::tls;

@@ -2,8 +2,8 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use nezha_api::client::Condition;
 use nezha_checker::history::{Call, LeaseStep, Outcome, Response};
+use nezha_client::Condition;
 use rand::RngExt;
 use tokio::time::Instant;
 

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::ClientError;
 use nezha_api::errors::Reason;
 use nezha_api::etcd::event::EventType;
 use nezha_api::etcd::watch_create_request::FilterType;
 use nezha_api::etcd::{self, WatchCreateRequest};
 use nezha_api::v1::ScanRequest;
 use nezha_checker::history::{Canceled, Event, Filter, Update, Watch};
+use nezha_client::ClientError;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -46,9 +46,9 @@ pub struct Watcher {
     /// Records the watches.
     pub recorder: Arc<Recorder>,
     /// Client that resumes a watch on any member.
-    pub cluster: nezha_api::Client,
+    pub cluster: nezha_client::Client,
     /// Name of each member, and a client that resumes a watch only there.
-    pub members: Vec<(String, nezha_api::Client)>,
+    pub members: Vec<(String, nezha_client::Client)>,
     /// Names of the workloads.
     pub workloads: Vec<&'static str>,
     /// Whether each watch covers all keys, and lasts until the run ends or the server cancels it.
@@ -59,7 +59,7 @@ pub struct Watcher {
 
 /// A watch of the client, and its record.
 struct RunningWatch {
-    watch: nezha_api::client::Watch,
+    watch: nezha_client::Watch,
     record: Watch,
 }
 

@@ -1,11 +1,10 @@
-use std::error::Error as StdError;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use super::{DOMAIN, LEADER_ENDPOINT_TRAILER, RESUME_KEY_TRAILER, Reason, field};
+use super::{DOMAIN, LEADER_ENDPOINT_TRAILER, RESUME_KEY_TRAILER, Reason, field, is_connect_error};
 
 /// The leader, as far as the responding member knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,28 +89,10 @@ impl ApiError {
     }
 }
 
-/// Whether connecting failed, so that nothing was sent.
-pub fn is_connect_error(status: &Status) -> bool {
-    sources(status).any(|error| error.is::<tonic::ConnectError>())
-}
-
-/// Whether `status` is a timeout: of the call, on either side, or of the connection's keep-alive.
-pub fn is_timeout(status: &Status) -> bool {
-    // tonic reports its timer by this code and text on both sides, hyper its keep-alive by an error in the
-    // source chain.
-    status.code() == Code::DeadlineExceeded
-        || status.code() == Code::Cancelled && status.message() == "Timeout expired"
-        || sources(status).any(|error| error.to_string() == "keep-alive timed out")
-}
-
 /// Whether the request certainly had no effect, so that a write may be retried: connecting failed, or the
 /// server states that nothing was proposed.
 pub fn is_safe_to_retry(status: &Status) -> bool {
     is_connect_error(status) || ApiError::from_status(status).proposed == Some(false)
-}
-
-fn sources(status: &Status) -> impl Iterator<Item = &(dyn StdError + 'static)> {
-    std::iter::successors(status.source(), |&error| error.source())
 }
 
 #[cfg(test)]
@@ -234,22 +215,6 @@ mod tests {
         );
         let expired = ApiError::from_status(&scan_expired("n1", &Bytes::from_static(b"k\xff")));
         assert_eq!(expired.resume_key.unwrap().as_ref(), b"k\xff");
-    }
-
-    #[test]
-    fn timeouts_of_calls_and_keep_alive() {
-        #[derive(Debug, thiserror::Error)]
-        #[error("{0}")]
-        struct Because(&'static str);
-
-        for text in ["keep-alive timed out", "connection reset"] {
-            let status = Status::from_error(Box::new(Because(text)));
-            assert_eq!(is_timeout(&status), text.starts_with("keep-alive"), "{text}");
-        }
-        assert!(is_timeout(&Status::cancelled("Timeout expired")));
-        assert!(is_timeout(&Status::deadline_exceeded("")));
-        assert!(!is_timeout(&Status::cancelled("operation was canceled")));
-        assert!(!is_timeout(&Status::unavailable("keep-alive timed out")));
     }
 
     #[test]

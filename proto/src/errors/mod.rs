@@ -10,11 +10,15 @@
 mod api_error;
 mod build;
 mod reason;
+mod transport;
 
-pub use api_error::{ApiError, LeaderHint, is_connect_error, is_safe_to_retry, is_timeout};
+pub use api_error::{ApiError, LeaderHint, is_safe_to_retry};
 #[doc(hidden)]
 pub use build::*;
 pub use reason::Reason;
+#[doc(hidden)]
+pub use transport::{cause_of, describe_status, is_transport_error};
+pub use transport::{is_connect_error, is_timeout};
 
 /// `google.rpc.ErrorInfo.domain` of every error of this API.
 pub const DOMAIN: &str = "nezha";

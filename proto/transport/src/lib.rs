@@ -1,4 +1,5 @@
-//! Connections of servers and clients: TLS, and the timeout of connections without progress.
+//! Connections of servers and clients: TLS, the timeout of connections without progress, and the check that a
+//! connection leads to the right member. A [`Dialer`] opens connections.
 //!
 //! Certificates, trusted CAs and revocation lists are files, and are read again without a restart: by a
 //! server when a connection arrives, at most once per second, and by a client for each connection. A
@@ -12,9 +13,11 @@ mod cipher_suites;
 mod cluster;
 mod connector;
 mod diagnosis;
+mod dial;
 mod error;
 mod files;
 mod http2_stream;
+mod member_channel;
 mod progress;
 mod trusted_certificates;
 
@@ -29,8 +32,10 @@ pub use authority::{Authority, IssuedCertificate, is_host, self_signed};
 pub use cipher_suites::CipherPolicy;
 pub use cluster::{ADMIN_NAME, ClusterCertificates, MEMBER_NAME, member_options};
 pub use connector::{ConnectorOptions, TlsConnector};
+pub use dial::{Dial, Dialer};
 pub use error::TlsError;
 pub use http2_stream::Http2Stream;
+pub use member_channel::{CLUSTER_ID_HEADER, FROM_HEADER, MemberChannel, TO_HEADER, header_number};
 pub use progress::{Interceptor, PONG_TIMEOUT, PROGRESS_TIMEOUT, ProgressTimeout, set_socket_options};
 
 use cipher_suites::provider;

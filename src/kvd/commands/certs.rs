@@ -5,10 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use clap::Args;
-use nezha_api::outln;
-use nezha_transport::{ADMIN_NAME, Authority, MEMBER_NAME, is_host, member_options};
-
 use nezha_server::config::name_problem;
+use nezha_support::outln;
+use nezha_transport::{ADMIN_NAME, Authority, MEMBER_NAME, is_host, member_options};
 
 /// Options of `kvd certs`.
 #[derive(Debug, Args)]

@@ -34,7 +34,7 @@ pub fn check_backup(options: &CheckBackupOptions) -> i32 {
     let Err(error) = check(options) else {
         return 0;
     };
-    nezha_api::errln!("kvd: {error}");
+    nezha_support::errln!("kvd: {error}");
     exit::restore_exit(&error)
 }
 
@@ -55,7 +55,7 @@ fn check(options: &CheckBackupOptions) -> Result<(), RestoreError> {
     let problem = catalog.missing_files().pop().or(catalog.bad_files().next());
     problem.map_or(Ok(()), Err)?;
     if options.json {
-        nezha_api::outln!("{}", serde_json::json!(periods));
+        nezha_support::outln!("{}", serde_json::json!(periods));
     } else {
         periods.iter().for_each(Period::print);
     }
@@ -77,13 +77,15 @@ impl Period {
     fn print(&self) {
         let (from, to) = (self.from_revision, self.to_revision);
         let (snapshot, hashed) = (self.snapshot_revision, self.hashed_revision);
-        nezha_api::outln!("the backup can be restored from revision {from} to {to}. Equal to the cluster:");
-        nezha_api::outln!("  at revision {snapshot}: the state hash (last snapshot)");
+        nezha_support::outln!(
+            "the backup can be restored from revision {from} to {to}. Equal to the cluster:"
+        );
+        nezha_support::outln!("  at revision {snapshot}: the state hash (last snapshot)");
         if hashed > snapshot {
-            nezha_api::outln!("  at revision {hashed}: the state hash, but values only by length");
+            nezha_support::outln!("  at revision {hashed}: the state hash, but values only by length");
         }
         if to > hashed {
-            nezha_api::outln!("  at revision {to}: only the number and the size of the keys");
+            nezha_support::outln!("  at revision {to}: only the number and the size of the keys");
         }
     }
 }
@@ -120,7 +122,7 @@ fn check_span(target: &Target, span: &Span<'_>, temp_dir: &Path) -> Result<u64, 
             Default::default(),
         )?;
         let name = target.name_of(snapshot);
-        let report = |percent| nezha_api::errln!("restoring {name} and its log: {percent}%");
+        let report = |percent| nezha_support::errln!("restoring {name} and its log: {percent}%");
         let mut reader = BackupReader::new(target, &files, &report);
         let stated = reader.install_snapshot(&mut store)?;
         compare(snapshot, "this snapshot", state_hash(&store)?, &stated)?;

@@ -6,23 +6,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::client::Dialer;
 use nezha_gc::plan::Limits;
+use nezha_raft::{OfflineStore, RaftHandle, RaftSettings};
+use nezha_server::config::{Bootstrap, Config, GcMode, MIB};
+use nezha_server::membership::bootstrap::{self, BootstrapError, auto_join};
+use nezha_server::tasks::gc;
+use nezha_server::{Phase, StartPhase};
+use nezha_store::data_dir::{DataDir, DataDirError, Identity, has_etcd_data};
+use nezha_store::{Executor, Store, StoreOptions};
+use nezha_transport::Dialer;
 use nezha_vlog::fs::{DiskSpace, Fs};
 
 use super::replacement::replaced_identity;
 use super::{NodeParts, systemd};
 use crate::node::exit::NodeError;
 use crate::restore::restore;
-use nezha_raft::{OfflineStore, RaftHandle, RaftSettings};
-use nezha_server::config::{Bootstrap, Config, GcMode, MIB};
-use nezha_server::membership::bootstrap;
-use nezha_server::membership::bootstrap::{BootstrapError, auto_join};
-use nezha_server::tasks::gc;
-use nezha_server::{Phase, StartPhase};
-use nezha_store::Executor;
-use nezha_store::data_dir::{DataDir, DataDirError, Identity, has_etcd_data};
-use nezha_store::{Store, StoreOptions};
 
 /// Free disk space that a node needs to start with a new data directory.
 const START_FREE_BYTES_MIN: u64 = 64 * MIB;

@@ -45,7 +45,7 @@ pub(super) fn restart_if_corrupt(error: &NodeError) {
     let mut args = std::env::args_os();
     let mut command = Command::new(args.next().unwrap_or_default());
     let failure = command.args(args).env(REPLACE, must_replace.to_string()).exec();
-    nezha_api::errln!("{error}; restarting failed: {failure}");
+    nezha_support::errln!("{error}; restarting failed: {failure}");
 }
 
 /// Returns the identity that this process must replace, if any. `found` is the one in the data directory.

@@ -37,18 +37,18 @@ pub fn run_as_etcd(version: &str, parts: impl FnOnce(&Config) -> NodeParts) -> i
         Ok(EtcdCommand::Version) => format!("etcd Version: {ETCD_VERSION}\nNezha Version: {version}"),
         Err(error) => return refuse("etcd", error),
     };
-    nezha_api::outln!("{text}");
+    nezha_support::outln!("{text}");
     0
 }
 
 fn refuse(program: &str, error: impl Display) -> i32 {
-    nezha_api::errln!("{program}: {error}");
+    nezha_support::errln!("{program}: {error}");
     exit::USAGE
 }
 
 fn run_configured(program: &str, config: Config, parts: impl FnOnce(&Config) -> NodeParts) -> i32 {
     // Logging starts the first threads. They must inherit the blocked signals.
-    nezha_api::signals::block_stop_signals();
+    nezha_support::signals::block_stop_signals();
     if let Err(error) = logging::start(&config) {
         return refuse(program, format!("--log-level {}: {error}", config.log_level));
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 
-use nezha_api::signals::{block_stop_signals, listen};
+use nezha_support::signals::{block_stop_signals, listen};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};

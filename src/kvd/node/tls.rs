@@ -1,11 +1,9 @@
 //! TLS of the ports of a node, and of its connections to other members.
 
-use nezha_api::client::Dialer;
-use nezha_transport::{
-    AcceptorOptions, AllowedNames, ConnectorOptions, TlsAcceptor, TlsConnector, TlsError, self_signed,
-};
-
 use nezha_server::config::{Config, PortTls};
+use nezha_transport::{
+    AcceptorOptions, AllowedNames, ConnectorOptions, Dialer, TlsAcceptor, TlsConnector, TlsError, self_signed,
+};
 
 /// Returns the acceptor of a port with the address `advertised`; `None` without TLS.
 pub fn acceptor(tls: &PortTls, advertised: &str) -> Result<Option<TlsAcceptor>, TlsError> {

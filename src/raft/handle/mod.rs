@@ -12,7 +12,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use nezha_api::client::Dialer;
+use nezha_store::index::feature_level;
+use nezha_store::txn::Refusal;
+use nezha_store::{ApplyResult, FatalCause, Store, command};
+use nezha_transport::Dialer;
 use nezha_vlog::{Command, Writer};
 use openraft::errors::ClientWriteError;
 use openraft::metrics::WaitError;
@@ -40,9 +43,6 @@ use super::types::errors::{AdminError, ReadError, StartError, WriteError, leader
 use super::types::responder::CallbackResponder;
 use super::types::{NodeId, TypeConfig};
 use crate::Applier;
-use nezha_store::index::feature_level;
-use nezha_store::txn::Refusal;
-use nezha_store::{ApplyResult, FatalCause, Store, command};
 
 planted!(mod "../../../jepsen/planted/propose.rs");
 

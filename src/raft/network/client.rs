@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::{FutureExt, Stream, StreamExt, stream};
-use nezha_api::client::{Dialer, MemberChannel, describe_status};
+use nezha_api::errors::describe_status;
 use nezha_api::peer;
 use nezha_api::peer::peer_service_client::PeerServiceClient;
+use nezha_transport::{Dialer, MemberChannel};
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -31,8 +32,7 @@ use super::scoped_stream::scoped;
 use crate::leader_contact::LeaderContact;
 use crate::log::purge_limit::PurgeLimit;
 use crate::metrics::{PEER_ROUND_TRIP_SECONDS, PEER_SEND_FAILURES};
-use crate::snapshot::{Snapshot, SnapshotData, SnapshotTransport};
-use crate::snapshot::{SnapshotSender, TransferLimits};
+use crate::snapshot::{Snapshot, SnapshotData, SnapshotSender, SnapshotTransport, TransferLimits};
 use crate::types::codec::{
     append_result, entry_bytes, entry_to_peer, invalid_data, log_id_to_peer, vote_from_message,
     vote_to_message, vote_to_peer,

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use nezha_api::client::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER};
+use nezha_store::Executor;
+use nezha_store::data_dir::{Identity, PeerError, Peers};
+use nezha_transport::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER};
 use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
 use crate::types::{MemberAddrs, NodeId};
-use nezha_store::Executor;
-use nezha_store::data_dir::{Identity, PeerError, Peers};
 
 /// Exit code if the cluster rejects the data directory.
 pub const EXIT_REFUSED: i32 = 13;

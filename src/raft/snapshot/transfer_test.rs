@@ -67,7 +67,7 @@ pub(crate) fn network(limits: TransferLimits) -> NetworkFactory {
         identity(1),
         80 << 20,
         limits,
-        nezha_api::client::Dialer::default(),
+        nezha_transport::Dialer::default(),
         PurgeLimit::new(0),
         crate::leader_contact::LeaderContact::new(&openraft::Config::default()),
     )

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::client::Dialer;
+use nezha_transport::Dialer;
 
 use crate::config::{Config, PortTls};
 use crate::gate::Gate;

@@ -1,8 +1,8 @@
 //! The options that start a new cluster from a backup.
 
 use clap::{ArgAction, Args};
-use nezha_api::time::{format_time, parse_time};
 use nezha_backup::RestorePoint;
+use nezha_support::time::{format_time, parse_time};
 
 use super::error::ConfigError;
 use super::membership::Bootstrap;

@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, Bytes};
 use futures::future::OptionFuture;
-use nezha_api::client::Dialer;
 use nezha_api::codec::{AnyCodec, AnyMessage, Decode};
 use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
+use nezha_transport::Dialer;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tonic::client::Grpc;
-use tonic::codegen::http::{self, uri::PathAndQuery};
+use tonic::codegen::http;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Response, Status};
 use tower::util::MapResponse;
 

@@ -4,10 +4,9 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use nezha_api::client::prefix_range;
-use nezha_api::errors;
 use nezha_api::etcd::WatchCreateRequest;
 use nezha_api::v1::{ListChildrenRequest, ScanRequest};
+use nezha_api::{errors, prefix_range};
 use nezha_store::KEY_BYTES_MAX;
 use nezha_store::index::ScanRange;
 use tonic::Status;

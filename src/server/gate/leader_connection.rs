@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::client::{Dialer, MemberChannel};
 use nezha_api::errors;
+use nezha_raft::PeerIdentity;
+use nezha_transport::{Dialer, MemberChannel};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tonic::Status;
 use tonic::transport::Endpoint;
 
 use super::write_stream::{self, WriteStream};
 use crate::memory::admission::RESPONSE_WINDOW_BYTES;
-use nezha_raft::PeerIdentity;
 
 /// Timeout of connecting to the leader.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);

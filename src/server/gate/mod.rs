@@ -21,9 +21,9 @@ use std::sync::Arc;
 
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
-use nezha_api::client::Dialer;
 use nezha_api::codec::{AnyMessage, Decode};
 use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
+use nezha_transport::Dialer;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;

@@ -1,13 +1,12 @@
 //! Client of the `MaintenanceService` of another member, on its peer port.
 
-use nezha_api::client::Dialer;
 use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
+use nezha_raft::{MemberInfo, RaftHandle};
+use nezha_transport::Dialer;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
-
-use nezha_raft::{MemberInfo, RaftHandle};
 
 /// A connection to one member.
 pub type MemberClient = MaintenanceServiceClient<InterceptedService<Channel, Signer>>;

@@ -8,8 +8,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
-use nezha_api::client::Dialer;
-use nezha_transport::set_socket_options;
+use nezha_transport::{Dialer, set_socket_options};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener, UnixStream, lookup_host};
 

@@ -13,7 +13,7 @@ use bytes::{BufMut, Bytes};
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{Ping, Reason, RecvStream, SendStream};
 use http_body::Body as HttpBody;
-use nezha_api::client::FROM_HEADER;
+use nezha_transport::FROM_HEADER;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{sleep, timeout};
 use tonic::Code;

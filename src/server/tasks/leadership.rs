@@ -8,15 +8,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::client::Dialer;
 use nezha_api::v1::{GcSpace, GcStatusRequest, StatusRequest};
+use nezha_raft::MemberInfo;
+use nezha_transport::Dialer;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use crate::membership::member_client;
 use crate::node_state::NodeState;
 use crate::space::WriteController;
-use nezha_raft::MemberInfo;
 
 /// Interval between checks of this node.
 const INTERVAL: Duration = Duration::from_millis(250);

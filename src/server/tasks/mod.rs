@@ -12,7 +12,7 @@ mod upgrade;
 
 use std::sync::Arc;
 
-use nezha_api::client::Dialer;
+use nezha_transport::Dialer;
 use tokio::spawn;
 
 use crate::config::{Config, InitialClusterState};

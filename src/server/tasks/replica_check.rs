@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
-use nezha_api::client::Dialer;
 use nezha_api::errors::{ApiError, Reason};
-use nezha_api::replicas::majority_hash;
 use nezha_api::v1::{Agreement, HashRequest, HashResponse};
+use nezha_status::replicas::majority_hash;
+use nezha_store::Difference;
+use nezha_transport::Dialer;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use crate::membership::member_client;
 use crate::node_state::NodeState;
-use nezha_store::Difference;
 
 /// Mean delay between two ranges. It varies, so that the members do not compete for the slots of their
 /// hashers.

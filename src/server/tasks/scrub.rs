@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use nezha_api::client::Dialer;
 use nezha_api::v1::{ScrubRequest, ScrubStatus, StatusRequest};
+use nezha_raft::{MemberInfo, NodeId};
+use nezha_store::LastScrub;
+use nezha_store::gc::scrub;
+use nezha_transport::Dialer;
 use tokio::sync::Notify;
 
 use crate::membership::member_client;
 use crate::node_state::NodeState;
 use crate::platform::Mutex;
-use nezha_raft::{MemberInfo, NodeId};
-use nezha_store::LastScrub;
-use nezha_store::gc::scrub;
 
 /// Interval at which the schedule is compared with the clock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

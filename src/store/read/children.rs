@@ -2,7 +2,7 @@
 
 use std::ops::{Bound, ControlFlow};
 
-use nezha_api::client::prefix_range;
+use nezha_api::prefix_range;
 use nezha_api::v1::{Child, ListChildrenRequest, ListChildrenResponse};
 
 use crate::index::{IndexError, IndexView, ScanRange};

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
-use nezha_api::client::prefix_range;
-use nezha_api::usage::Usage;
+use nezha_api::prefix_range;
 use nezha_api::v1::{Child, ListChildrenRequest};
+use nezha_status::usage::Usage;
 use nezha_vlog::{SegmentId, ValueRef};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -62,7 +62,7 @@ fn full_key<R: Row>(key: &[u8]) -> Vec<u8> {
 }
 
 fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    nezha_api::client::prefix_range(prefix).1.into()
+    nezha_api::prefix_range(prefix).1.into()
 }
 
 pub(super) fn decode<R: Row>(key: &[u8], value: &[u8]) -> Result<R, IndexError> {

@@ -3,102 +3,58 @@
 
 use crate::graph::{Graph, metadata};
 
-/// Allowed dependencies of each workspace crate. Any other dependency is a violation, and so is a crate
-/// without a row.
-const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    (
-        "nezha",
-        &[
-            "nezha-server",
-            "nezha-raft",
-            "nezha-store",
-            "nezha-gc",
-            "nezha-vlog",
-            "nezha-api",
-            "nezha-backup",
-            "nezha-etcd-snapshot",
-            "nezha-manual",
-            "nezha-transport",
-        ],
-    ),
+/// Allowed dependencies of each workspace crate, without the prefix `nezha-`. Any other dependency is a
+/// violation, and so is a crate without a row.
+const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
+    ("nezha", "server raft store gc vlog backup support api transport"),
     (
         "nezha-server",
-        &[
-            "nezha-raft",
-            "nezha-store",
-            "nezha-gc",
-            "nezha-vlog",
-            "nezha-api",
-            "nezha-backup",
-            "nezha-etcd-snapshot",
-            "nezha-transport",
-        ],
+        "raft store gc vlog backup etcd-snapshot status support api transport",
     ),
-    (
-        "nezha-raft",
-        &["nezha-store", "nezha-gc", "nezha-vlog", "nezha-api"],
-    ),
-    ("nezha-store", &["nezha-gc", "nezha-vlog", "nezha-api"]),
-    ("nezha-gc", &["nezha-vlog"]),
-    ("nezha-vlog", &[]),
-    ("nezha-api", &["nezha-transport"]),
-    ("nezha-transport", &[]),
-    ("nezha-ycsb", &["nezha-api"]),
-    ("nezha-ycsb-etcd", &["nezha-api", "nezha-ycsb"]),
-    ("nezha-etcd-snapshot", &["nezha-api"]),
-    ("nezha-backup", &["nezha-api", "nezha-vlog"]),
-    (
-        "kvctl",
-        &[
-            "nezha-api",
-            "nezha-backup",
-            "nezha-etcd-snapshot",
-            "nezha-manual",
-            "nezha-ycsb",
-        ],
-    ),
-    ("nezha-manual", &[]),
-    (
-        "nezha-baselines",
-        &["nezha", "nezha-store", "nezha-gc", "nezha-vlog"],
-    ),
-    ("nezha-micro", &["nezha-store", "nezha-vlog", "nezha-api"]),
-    ("nezha-checker", &[]),
-    ("nezha-jepsen", &["nezha-api", "nezha-checker", "nezha-transport"]),
+    ("nezha-raft", "store gc vlog api transport"),
+    ("nezha-store", "gc vlog api"),
+    ("nezha-gc", "vlog"),
+    ("nezha-vlog", ""),
+    ("nezha-backup", "vlog support api"),
+    ("nezha-etcd-snapshot", "api"),
+    ("nezha-status", "client api"),
+    ("nezha-support", ""),
+    ("nezha-client", "api transport"),
+    ("nezha-api", ""),
+    ("nezha-transport", ""),
+    ("kvctl", "ycsb backup etcd-snapshot status support client api"),
+    ("nezha-ycsb", "support client api"),
+    ("nezha-ycsb-etcd", "ycsb support client"),
+    ("nezha-baselines", "nezha store gc vlog"),
+    ("nezha-micro", "store vlog api"),
+    ("nezha-checker", ""),
+    ("nezha-jepsen", "checker status support client api transport"),
     (
         "nezha-sim",
-        &[
-            "nezha",
-            "nezha-store",
-            "nezha-vlog",
-            "nezha-api",
-            "nezha-jepsen",
-            "nezha-checker",
-        ],
+        "nezha jepsen checker store vlog support client api transport",
     ),
-    ("nezha-architecture", &[]),
-    (
-        "nezha-fuzz",
-        &["nezha-etcd-snapshot", "nezha-gc", "nezha-vlog", "nezha-api"],
-    ),
+    ("nezha-architecture", ""),
+    ("nezha-fuzz", "etcd-snapshot gc vlog api"),
+    ("nezha-seeds", "vlog"),
 ];
 
-/// Dependencies that are allowed only as development dependencies.
-const ALLOWED_DEV_DEPENDENCIES: &[(&str, &str)] = &[
-    ("nezha", "nezha-jepsen"),
-    ("kvctl", "nezha-jepsen"),
-    ("nezha-baselines", "nezha-jepsen"),
-];
+/// Crates that the tests of each crate may use in addition.
+const ALLOWED_DEV_DEPENDENCIES: &str = "jepsen checker seeds status client";
+
+fn is_listed(list: &str, name: &str) -> bool {
+    list.split(' ')
+        .any(|listed| listed == name.trim_start_matches("nezha-"))
+}
 
 /// Crates that a workspace crate must not depend on, directly or indirectly.
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("nezha-vlog", STORAGE_CORE),
     ("nezha-gc", STORAGE_CORE),
     ("nezha-store", &["openraft"]),
-    ("nezha-api", &["openraft", "rocksdb", "librocksdb-sys"]),
+    ("nezha-client", &["openraft", "rocksdb", "librocksdb-sys"]),
     (
         "nezha-transport",
-        &["openraft", "rocksdb", "librocksdb-sys", "tonic"],
+        &["openraft", "rocksdb", "librocksdb-sys", "prost"],
     ),
     ("nezha-ycsb", &["openraft", "rocksdb", "librocksdb-sys"]),
     // etcd-client needs protoc, which `make run` does not install.
@@ -125,9 +81,9 @@ fn violations(graph: &Graph) -> Vec<String> {
         };
         let links = graph.links.get(member).into_iter().flatten();
         let dev = graph.dev.get(member).into_iter().flatten();
-        let dev = dev.filter(|to| !ALLOWED_DEV_DEPENDENCIES.contains(&(member.as_str(), to.as_str())));
+        let dev = dev.filter(|to| !is_listed(ALLOWED_DEV_DEPENDENCIES, to));
         for to in links.chain(dev) {
-            if graph.members.contains(to) && to != member && !allowed.contains(&to.as_str()) {
+            if graph.members.contains(to) && to != member && !is_listed(allowed, to) {
                 found.push(format!("{member} -> {to} is not an allowed dependency"));
             }
         }

@@ -2,9 +2,9 @@
 //! Method: the test sends an empty request to each method of the .proto files, with and without forwarding.
 
 use etcd_client::{Client, Compare, CompareOp, DeleteOptions, PutOptions, Txn, TxnOp, TxnOpResponse};
-use nezha_api::client::Dialer;
 use nezha_api::codec::SizedCodec;
 use nezha_api::etcd::DefragmentResponse;
+use nezha_client::Dialer;
 use prost::Message;
 use prost_reflect::DescriptorPool;
 use tonic::client::Grpc;

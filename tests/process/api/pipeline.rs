@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::v1::pipeline_request::Operation;
-use nezha_api::v1::pipeline_response;
 use nezha_api::v1::pipeline_service_client::PipelineServiceClient;
 use nezha_api::v1::precondition::Condition;
 use nezha_api::v1::{
     Consistency, DeleteRequest, GetRequest, PipelineRequest, PipelineResponse, Precondition, PutRequest,
+    pipeline_response,
 };
-use nezha_api::{Client, ClientError, ClientOptions, client};
+use nezha_client;
+use nezha_client::{Client, ClientError, ClientOptions};
 use nezha_jepsen::cluster::tls;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use etcd_client::Client;
 use futures::future::join_all;
-use nezha_api::ClientOptions;
 use nezha_api::v1::{Consistency, ScanRequest};
+use nezha_client::ClientOptions;
 use nezha_jepsen::cluster::trace::Tracer;
 use rustix::process::Signal;
 use tonic::Code;
@@ -133,7 +133,7 @@ fn a_follower_that_lags_sends_the_client_to_the_leader() {
         let error = etcd.get("key", None).await.unwrap_err().to_string();
         assert!(error.contains("etcdserver: request timed out"), "{error}");
         assert_eq!(http(&endpoint, "/readyz").await.0, 503);
-        let client = nezha_api::Client::connect([&endpoint], ClientOptions::default()).unwrap();
+        let client = nezha_client::Client::connect([&endpoint], ClientOptions::default()).unwrap();
         let got = client.get("key", Consistency::Linearizable).await.unwrap();
         assert_eq!(got.found.unwrap().value, "new");
 

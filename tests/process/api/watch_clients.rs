@@ -5,8 +5,9 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use nezha_api::client::{Client, ClientError, ClientOptions, Condition, Lock, Watch, prefix_range};
 use nezha_api::etcd::{RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
+use nezha_api::prefix_range;
+use nezha_client::{Client, ClientError, ClientOptions, Condition, Lock, Watch};
 use nezha_jepsen::cluster::tls;
 use rustix::process::Signal;
 use serde_json::{Value, json};

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http_body_util::{BodyExt, Full};
 use nezha::internals::ROWS;
-use nezha_api::client::{ConnectorOptions, Dialer};
+use nezha_client::{ConnectorOptions, Dialer};
 use nezha_jepsen::cluster::tls;
 use nezha_jepsen::neighbour::{expand_template, find_method};
 use prost::Message;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::client::Dialer;
 use nezha_api::errors::ApiError;
 use nezha_api::v1::cluster_service_client::ClusterServiceClient;
 use nezha_api::v1::kv_service_client::KvServiceClient;
 use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
 use nezha_api::v1::*;
+use nezha_client::Dialer;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::Duration;
 
-use nezha_api::client::Dialer;
 use nezha_api::v1::{Role, StatusResponse};
+use nezha_client::Dialer;
 use nezha_jepsen::cluster::loopback::{claim_subnet, loopback_host};
 use nezha_jepsen::cluster::{Network, tls};
 use rustix::process::Signal;

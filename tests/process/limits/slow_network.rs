@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use nezha_api::v1::Consistency;
-use nezha_api::{Client, ClientOptions};
+use nezha_client::{Client, ClientOptions};
 use nezha_jepsen::cluster::{CLIENT_PORT, Network, PEER_PORT, tls};
 
 use crate::harness::client::Conn;

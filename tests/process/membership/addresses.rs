@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use nezha_api::client::{Client, ClientOptions, Condition};
+use nezha_client::{Client, ClientOptions, Condition};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 

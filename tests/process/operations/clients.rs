@@ -2,9 +2,9 @@
 //! Method: real clusters with TLS, the Rust client and the real kvctl.
 
 use futures::{StreamExt, stream};
-use nezha_api::client::{Client, ClientOptions};
 use nezha_api::etcd::{LeaseGrantRequest, WatchCreateRequest};
 use nezha_api::v1::lease_service_client::LeaseServiceClient;
+use nezha_client::{Client, ClientOptions};
 use nezha_jepsen::cluster::tls;
 use serde_json::Value;
 

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use nezha_api::client::{ConnectorOptions, Dialer};
+use nezha_client::{ConnectorOptions, Dialer};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use tonic::transport::Endpoint;
 

@@ -8,10 +8,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use nezha_api::client::{Client, ClientOptions, Condition, ConnectorOptions, Dialer};
 use nezha_api::peer::peer_service_client::PeerServiceClient;
 use nezha_api::peer::{IdentifyRequest, VoteRequest};
 use nezha_api::v1::Consistency;
+use nezha_client::{Client, ClientOptions, Condition, ConnectorOptions, Dialer};
 use nezha_jepsen::cluster::tls;
 use nezha_transport::{Authority, ClusterCertificates, IssuedCertificate};
 use tokio::io::AsyncWriteExt;

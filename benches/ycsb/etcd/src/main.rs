@@ -6,7 +6,7 @@ mod driver;
 use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
-use nezha_api::client::{ClientOptions, Dialer};
+use nezha_client::{ClientOptions, Dialer};
 use nezha_ycsb::{NezhaDriver, YCSB_EXAMPLES, YcsbArgs, exit_code, run_workload};
 
 use crate::driver::{EtcdDriver, Members};
@@ -72,7 +72,7 @@ async fn main() -> ExitCode {
     match run(Cli::parse()).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            nezha_api::errln!("error: {error:#}");
+            nezha_support::errln!("error: {error:#}");
             ExitCode::from(exit_code(&error))
         }
     }

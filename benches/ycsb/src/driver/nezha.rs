@@ -3,15 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::client::{ClientOptions, Condition, FailureKind};
 use nezha_api::v1;
-use nezha_api::{Client, ClientError};
+use nezha_client::{Client, ClientError, ClientOptions, Condition, FailureKind};
 
 use super::{Driver, Row};
-use crate::{
-    args::{Consistency, YcsbArgs},
-    errors::{NOT_CONNECTED, OpError},
-};
+use crate::args::{Consistency, YcsbArgs};
+use crate::errors::{NOT_CONNECTED, OpError};
 
 /// The driver for Nezha's own API.
 #[derive(Clone)]
@@ -113,7 +110,7 @@ fn error_of_client(error: &ClientError) -> OpError {
 
 #[cfg(test)]
 mod tests {
-    use nezha_api::client::EndpointFailure;
+    use nezha_client::EndpointFailure;
 
     use super::*;
 

@@ -48,9 +48,9 @@ struct DiskReport {
 pub(crate) fn run(args: &DiskArgs) -> anyhow::Result<()> {
     let report = probe(args)?;
     if args.json {
-        nezha_api::outln!("{}", serde_json::to_string(&report)?);
+        nezha_support::outln!("{}", serde_json::to_string(&report)?);
     } else {
-        nezha_api::outln!(
+        nezha_support::outln!(
             "raw disk, {}{}: {} writers, records of {}, {:.1} s\n{:.0} syncs/s   {:.2} MB/s\n{}",
             if args.overwrite {
                 "overwriting allocated blocks"
@@ -139,7 +139,7 @@ struct TemporaryFile<'a>(&'a Path);
 impl Drop for TemporaryFile<'_> {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_file(self.0) {
-            nezha_api::errln!("cannot remove {}: {error}", self.0.display());
+            nezha_support::errln!("cannot remove {}: {error}", self.0.display());
         }
     }
 }

@@ -71,9 +71,9 @@ struct EchoReport {
 pub(crate) async fn run(args: &EchoArgs) -> anyhow::Result<()> {
     let report = probe(args).await?;
     if args.json {
-        nezha_api::outln!("{}", serde_json::to_string(&report)?);
+        nezha_support::outln!("{}", serde_json::to_string(&report)?);
     } else {
-        nezha_api::outln!(
+        nezha_support::outln!(
             "echo over tonic, {}: {} in flight on {} connections, messages of {}, answers of {}, {:.1} s; \
              one process, a runtime each for client and server\n{:.0} ops/s   {:.2} MB/s one way\n{}",
             report.mode,
@@ -287,7 +287,7 @@ async fn serve(
         .serve_with_incoming(incoming);
     tokio::select! {
         ended = serving => if let Err(error) = ended {
-            nezha_api::errln!("the echo server ended: {error}");
+            nezha_support::errln!("the echo server ended: {error}");
         },
         _ = stopped => {}
     }

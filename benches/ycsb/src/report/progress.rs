@@ -103,7 +103,7 @@ async fn sample(
             if done || since + Duration::from_millis(100) >= status_line.interval {
                 let interval = std::mem::take(&mut unshown);
                 let line = format_status_line(status_line, now - began, since, samples.total.ops, &interval);
-                nezha_api::errln!("{} {line}", timestamp(unix_us() / 1_000));
+                nezha_support::errln!("{} {line}", timestamp(unix_us() / 1_000));
                 shown = now;
             }
         } else {

@@ -39,7 +39,7 @@ use crate::{
 pub async fn run_workload<D: Driver>(args: &YcsbArgs, name: &str, drivers: Vec<D>) -> anyhow::Result<()> {
     let (settings, notes) = Settings::resolve(args)?;
     for note in notes {
-        nezha_api::errln!("note: {note}");
+        nezha_support::errln!("note: {note}");
     }
     let runner = Runner {
         args,
@@ -48,12 +48,12 @@ pub async fn run_workload<D: Driver>(args: &YcsbArgs, name: &str, drivers: Vec<D
     let mut result = runner.measure(drivers).await?;
     if args.json {
         let line = report::Json::new(args, name, &settings, &result);
-        nezha_api::outln!("{}", serde_json::to_string(&line)?);
+        nezha_support::outln!("{}", serde_json::to_string(&line)?);
     } else {
-        nezha_api::outln!("{}", report::text(&settings, &result).trim_end());
+        nezha_support::outln!("{}", report::text(&settings, &result).trim_end());
     }
     for line in result.samples.total.errors.lines() {
-        nezha_api::errln!("{line}");
+        nezha_support::errln!("{line}");
     }
     verdict(&settings, &mut result)
 }
@@ -70,7 +70,7 @@ fn verdict(settings: &Settings, result: &mut RunResult) -> anyhow::Result<()> {
         return Err(error);
     }
     if result.left > 0 {
-        nezha_api::errln!(
+        nezha_support::errln!(
             "note: maxexecutiontime ended the load; {} of {} records were not inserted",
             result.left,
             settings.workload.span.count
@@ -188,7 +188,9 @@ impl Runner<'_> {
             let loaded = (scans && span.count <= RECORDS_MAX)
                 .then(|| LoadedKeys::new(&records, span.first..span.first + span.count));
             if scans && loaded.is_none() {
-                nezha_api::errln!("note: scans do not notice missing records above {RECORDS_MAX} records");
+                nezha_support::errln!(
+                    "note: scans do not notice missing records above {RECORDS_MAX} records"
+                );
             }
             let first = match phase {
                 Phase::Load => span.first,

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::future::join_all;
-use nezha_api::client::{Client, ClientError};
-use nezha_api::errln;
-use nezha_api::replicas::Addressee;
-use nezha_api::status::client_rates;
 use nezha_api::v1::{ClientConnection, ClientsResponse, Member};
+use nezha_client::{Client, ClientError};
+use nezha_status::client_rates;
+use nezha_status::replicas::Addressee;
+use nezha_support::errln;
 use serde::Serialize;
 
 use super::members::members;

@@ -1,7 +1,7 @@
 //! Output of the commands that send one request to each endpoint.
 
 use futures::future::join_all;
-use nezha_api::ClientError;
+use nezha_client::ClientError;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -67,7 +67,7 @@ pub async fn print_each(context: &Context, call: impl AsyncFn(&str) -> Outcome) 
             for (endpoint, outcome) in each {
                 match &outcome.error {
                     None => print_line(&format!("{endpoint}: {}", outcome.text))?,
-                    Some(error) => nezha_api::errln!("{error}"),
+                    Some(error) => nezha_support::errln!("{error}"),
                 }
             }
         }

@@ -1,10 +1,10 @@
-use futures::future::try_join_all;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use nezha_api::client::strip_scheme;
+use futures::future::try_join_all;
 use nezha_api::errors::Reason;
-use nezha_api::replicas::Addressee;
+use nezha_client::strip_scheme;
+use nezha_status::replicas::Addressee;
 use serde::Serialize;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
@@ -110,7 +110,7 @@ async fn check(context: &Context, endpoint: String, service: bool) -> Result<End
     let status = match read.map_err(|error| (error.reason(), error)) {
         Ok(_) | Err((Some(Reason::PermissionDenied), _)) => client.service_status(&endpoint).await,
         Err((Some(Reason::UserRequired), _)) => {
-            nezha_api::errln!("{endpoint}: writes are not checked without a user; set --user");
+            nezha_support::errln!("{endpoint}: writes are not checked without a user; set --user");
             return Ok(check_service(context, endpoint).await);
         }
         Err((Some(Reason::LoginFailed), error)) => return Err(error.into()),

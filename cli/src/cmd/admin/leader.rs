@@ -1,5 +1,5 @@
 use clap::Subcommand;
-use nezha_api::client::MemberRef;
+use nezha_client::MemberRef;
 use serde::Serialize;
 
 use super::member::find;
@@ -44,7 +44,7 @@ pub async fn run(context: &Context, command: LeaderCommand) -> Result<(), CliErr
         LeaderCommand::Show => {
             let leader = members.iter().find(|member| member.id == header.leader_id);
             let Some(leader) = leader else {
-                nezha_api::errln!("no leader; check `kvctl status`");
+                nezha_support::errln!("no leader; check `kvctl status`");
                 return Err(CliError::Reported(Exit::Unreachable));
             };
             show(

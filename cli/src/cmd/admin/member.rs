@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use nezha_api::client::MemberRef;
 use nezha_api::v1::{Member, MemberAddRequest, ResponseHeader};
+use nezha_client::MemberRef;
 use serde::Serialize;
 
 use crate::args::Format;
@@ -148,7 +148,7 @@ pub fn find<'a>(members: &'a [Member], who: &str) -> Result<&'a Member, CliError
             .iter()
             .map(|member| format!("{} (id {})", member.name, member.id))
             .collect();
-        nezha_api::errln!("member {who} not found; members are: {}", known.join(", "));
+        nezha_support::errln!("member {who} not found; members are: {}", known.join(", "));
         CliError::Reported(Exit::Refused)
     })
 }
@@ -224,7 +224,7 @@ async fn add(context: &Context, args: AddArgs) -> Result<(), CliError> {
         print_line(&format!("  {start_command}"))?;
     }
     let Member { name, id, .. } = &member;
-    nezha_api::errln!("if the other members have TLS options or --insecure, {name} needs them too");
+    nezha_support::errln!("if the other members have TLS options or --insecure, {name} needs them too");
     let promotion = (!member.read_replica).then(|| format!("promote it with: kvctl member promote {name}"));
     let next_step = |separator| {
         promotion
@@ -237,9 +237,9 @@ async fn add(context: &Context, args: AddArgs) -> Result<(), CliError> {
             next_step(", and then ")
         ));
         wait_until_caught_up(context, &member).await?;
-        nezha_api::errln!("{name} has caught up{}", next_step("; "));
+        nezha_support::errln!("{name} has caught up{}", next_step("; "));
     } else if let Some(promotion) = &promotion {
-        nezha_api::errln!("after it has caught up, {promotion}");
+        nezha_support::errln!("after it has caught up, {promotion}");
     }
     Ok(())
 }
@@ -270,7 +270,7 @@ async fn wait_until_caught_up(context: &Context, member: &Member) -> Result<(), 
         let (header, members) = context.client.member_list().await?;
         let Some(now) = members.iter().find(|other| other.id == member.id) else {
             bar.finish_and_clear();
-            nezha_api::errln!("{} was removed before it had caught up", member.name);
+            nezha_support::errln!("{} was removed before it had caught up", member.name);
             return Err(CliError::Reported(Exit::Refused));
         };
         let last = last_log_index(context, &header).await.max(now.matched_index);
@@ -283,7 +283,7 @@ async fn wait_until_caught_up(context: &Context, member: &Member) -> Result<(), 
         }
         if !context.stderr_is_terminal && printed != Some(now.matched_index) {
             printed = Some(now.matched_index);
-            nezha_api::errln!("{}: {} of {last} log entries", member.name, now.matched_index);
+            nezha_support::errln!("{}: {} of {last} log entries", member.name, now.matched_index);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

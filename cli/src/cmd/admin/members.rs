@@ -1,8 +1,8 @@
 //! Finds the members that a command calls one by one.
 
 use futures::future::join_all;
-use nezha_api::client::{Client, ClientError};
 use nezha_api::v1::{Member, ResponseHeader};
+use nezha_client::{Client, ClientError};
 
 /// Returns the started members, from the list of the endpoint that has applied most, and the header of its
 /// response. Endpoints that responded keep their address; the others have the one in the list. Needs no

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use nezha_api::ClientError;
-use nezha_api::status::corruption;
+use nezha_client::ClientError;
+use nezha_status::corruption;
 use serde_json::json;
 
 use super::each_endpoint::{Outcome, print_each};

@@ -1,10 +1,10 @@
-use futures::future::join_all;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use nezha_api::client::{Client, ClientError, FailureKind};
-use nezha_api::status::{ClockOffset, EndpointStatus, MemberReport, NoStatus, ProblemKind, Report};
+use futures::future::join_all;
 use nezha_api::v1::{Member, ResponseHeader, StatusResponse};
+use nezha_client::{Client, ClientError, FailureKind};
+use nezha_status::{ClockOffset, EndpointStatus, MemberReport, NoStatus, ProblemKind, Report};
 use serde_json::{Value, json};
 
 use crate::args::Format;

@@ -81,7 +81,9 @@ async fn can(context: &Context, name: &str, access: &str, key: &str) -> Result<(
     let json = json!({ "roles": found.roles, "enabled": found.enabled });
     show(context, &json, &format!("{roles} {name} to {access} {key}"))?;
     if !found.enabled {
-        nezha_api::errln!("authentication is off: all clients have full access until `kvctl auth enable`");
+        nezha_support::errln!(
+            "authentication is off: all clients have full access until `kvctl auth enable`"
+        );
     }
     result.map_err(CliError::Reported)
 }

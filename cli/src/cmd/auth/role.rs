@@ -1,7 +1,7 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use nezha_api::client::prefix_range;
 use nezha_api::etcd::{Permission, RangeRequest, permission};
+use nezha_api::prefix_range;
 use serde_json::json;
 
 use super::show_change;

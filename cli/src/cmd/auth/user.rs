@@ -84,7 +84,9 @@ pub async fn run(context: &Context, command: UserCommand, password: Option<&str>
             client.user_add(&user.name, password).await?;
             for role in role {
                 client.user_grant_role(&user.name, &role).await.inspect_err(|_| {
-                    nezha_api::errln!("user added, but granting {role} failed; use `kvctl user grant-role`");
+                    nezha_support::errln!(
+                        "user added, but granting {role} failed; use `kvctl user grant-role`"
+                    );
                 })?;
             }
             show_change(context, "user", &user.name, "is added")

@@ -7,9 +7,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use clap::Args;
-use nezha_api::signals::listen;
 use nezha_api::v1::{LogPosition, ReadLogRequest};
 use nezha_backup::{BackupError, Catalog, Header, IndexHash, Target, TargetLock, chain_name};
+use nezha_support::signals::listen;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};

@@ -1,8 +1,8 @@
 //! `kvctl backup list` and `kvctl backup verify`. They need no cluster.
 
-use nezha_api::time::format_time;
 use nezha_api::v1::LogPosition;
 use nezha_backup::{Catalog, Item, JUMP_MS, Target};
+use nezha_support::time::format_time;
 use serde::Serialize;
 
 use super::ByteProgress;
@@ -92,7 +92,7 @@ pub async fn list(context: &Context, target: &Target) -> Result<(), CliError> {
     let catalog = Catalog::read(target).await?;
     catalog
         .bad_files()
-        .for_each(|error| nezha_api::errln!("warning: {error}"));
+        .for_each(|error| nezha_support::errln!("warning: {error}"));
     let (periods, format) = (periods(&catalog), context.table_format());
     if matches!(format, Format::Json | Format::Jsonl) {
         return print_json_list(format, &periods);
@@ -143,7 +143,7 @@ pub async fn verify(context: &Context, target: &Target) -> Result<(), CliError> 
     );
     for jump in &jumps {
         let (from, to) = (jump.from_revision, jump.to_revision);
-        nezha_api::errln!(
+        nezha_support::errln!(
             "warning: clock jump from {} at revision {from} to {} at revision {to}; choose a state near it \
              with --restore-revision",
             jump.from_time,
@@ -151,8 +151,10 @@ pub async fn verify(context: &Context, target: &Target) -> Result<(), CliError> 
         );
     }
     if !problems.is_empty() {
-        problems.iter().for_each(|problem| nezha_api::errln!("{problem}"));
-        nezha_api::errln!(
+        problems
+            .iter()
+            .for_each(|problem| nezha_support::errln!("{problem}"));
+        nezha_support::errln!(
             "Next: replace these files from a copy. Otherwise remove corrupt files and restart `kvctl backup \
              run`; the missing period is then reported until the retention has passed"
         );

@@ -95,7 +95,7 @@ async fn adopt(context: &Context, target: &Target) -> Result<(), CliError> {
 
 /// Prints an event with its time to stderr.
 fn print_event(event: impl std::fmt::Display) {
-    nezha_api::errln!("{} {event}", humantime::format_rfc3339_seconds(SystemTime::now()));
+    nezha_support::errln!("{} {event}", humantime::format_rfc3339_seconds(SystemTime::now()));
 }
 
 /// A progress bar on a terminal, and otherwise a line in each [`PROGRESS_INTERVAL`].

@@ -1,9 +1,9 @@
 //! Copies a snapshot from a member to a target; `kvctl backup save`.
 
-use nezha_api::ClientError;
-use nezha_api::time::format_time;
 use nezha_api::v1::{LogPosition, ReadSnapshotRequest, ReadSnapshotResponse};
 use nezha_backup::{EXTENSION, Header, Target, chain_name};
+use nezha_client::ClientError;
+use nezha_support::time::format_time;
 use tokio::time::Instant;
 
 use super::source::{Member, Source, retry};

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use nezha_api::client::{EndpointFailure, FailureKind};
 use nezha_api::v1::{Agreement, GetPositionRequest, HashRequest, LogPosition, RecordBackupRequest};
-use nezha_api::{Client, ClientError, ClientOptions};
 use nezha_backup::IndexHash;
+use nezha_client::{Client, ClientError, ClientOptions, EndpointFailure, FailureKind};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::RETRY_DELAY;

@@ -1,6 +1,7 @@
 use clap::Args;
-use nezha_api::client::{Condition, prefix_range};
 use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
+use nezha_api::prefix_range;
+use nezha_client::Condition;
 use serde::Serialize;
 
 use super::put::condition_not_met;

@@ -4,7 +4,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use nezha_api::client::VersionedValue;
+use nezha_client::VersionedValue;
 use serde::Serialize;
 
 use crate::args::{Consistency, Format};

@@ -1,5 +1,6 @@
 use clap::Args;
 use nezha_api::v1::KeyVersion;
+use nezha_support::time::format_time;
 use serde::Serialize;
 
 use crate::args::Format;
@@ -7,7 +8,6 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{format_bytes, format_table, lease_id, print, print_json_list};
 use crate::past::PastArgs;
-use nezha_api::time::format_time;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -81,9 +81,9 @@ pub async fn run(context: &Context, args: HistoryArgs) -> Result<(), CliError> {
         }
     }
     match (versions.get(limit), versions.last()) {
-        (Some(next), _) => nezha_api::errln!("more: --revision {}", next.revision.max(oldest)),
+        (Some(next), _) => nezha_support::errln!("more: --revision {}", next.revision.max(oldest)),
         (_, Some(last)) if last.revision < oldest => {
-            nezha_api::errln!(
+            nezha_support::errln!(
                 "the history starts at revision {oldest}; to read the oldest version, use --revision {oldest}"
             );
         }

@@ -1,7 +1,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use nezha_api::ClientError;
+use nezha_client::ClientError;
 use serde::Serialize;
 
 use crate::context::Context;
@@ -139,7 +139,7 @@ async fn keep_alive(context: &Context, id: i64, once: bool) -> Result<(), CliErr
             Err(error @ ClientError::Unavailable { .. })
                 if renewed.is_some_and(|(at, ttl)| at.elapsed() < ttl) =>
             {
-                nezha_api::errln!("lease not renewed, retrying: {error}");
+                nezha_support::errln!("lease not renewed, retrying: {error}");
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }

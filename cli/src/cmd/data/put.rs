@@ -1,8 +1,8 @@
 use std::io::Read;
 
 use clap::Args;
-use nezha_api::client::Condition;
-use nezha_api::{ClientError, VALUE_BYTES_CEILING};
+use nezha_api::VALUE_BYTES_CEILING;
+use nezha_client::{ClientError, Condition};
 use serde::Serialize;
 
 use super::lease::{parse_id, parse_ttl};

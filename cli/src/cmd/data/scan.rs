@@ -100,7 +100,7 @@ pub async fn run(context: &Context, args: ScanArgs) -> Result<(), CliError> {
     if let Err(error) = result {
         printer.flush()?;
         if let Some(key) = &last_key {
-            nezha_api::errln!("to continue: {}", continuation(context, &args, revision, key));
+            nezha_support::errln!("to continue: {}", continuation(context, &args, revision, key));
         }
         return Err(error.into());
     }
@@ -108,7 +108,7 @@ pub async fn run(context: &Context, args: ScanArgs) -> Result<(), CliError> {
     if let Some(key) = last_key
         && scan.more() == Some(true)
     {
-        nezha_api::errln!("more: {}", continuation(context, &args, revision, &key));
+        nezha_support::errln!("more: {}", continuation(context, &args, revision, &key));
     }
     Ok(())
 }

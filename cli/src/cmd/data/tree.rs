@@ -1,8 +1,8 @@
 //! `kvctl ls` and `kvctl du`: one level of a tree of keys.
 
 use clap::Args;
-use nezha_api::usage::Usage;
 use nezha_api::v1::{self, Child, ListChildrenRequest};
+use nezha_status::usage::Usage;
 use serde::Serialize;
 use serde_json::json;
 
@@ -108,7 +108,7 @@ pub async fn du(context: &Context, args: DuArgs) -> Result<(), CliError> {
     }
     if children == 1 && largest[0].is_prefix {
         let prefix = context.encoding.encode(&largest[0].key);
-        nezha_api::errln!("all keys start with {prefix}; use this prefix to see the next level");
+        nezha_support::errln!("all keys start with {prefix}; use this prefix to see the next level");
     }
     let row = |size: u64, keys: u64, name: String| {
         let share = format!("{:.1}%", 100.0 * size as f64 / bytes.max(1) as f64);

@@ -2,10 +2,10 @@ use std::io::ErrorKind;
 use std::process::{ExitCode, ExitStatus, Stdio};
 
 use clap::Args;
-use nezha_api::ClientError;
-use nezha_api::client::prefix_range;
 use nezha_api::etcd::event::EventType;
 use nezha_api::etcd::{Event, KeyValue, WatchCreateRequest};
+use nezha_api::prefix_range;
+use nezha_client::ClientError;
 use serde::Serialize;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -96,14 +96,14 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<ExitCode, CliErro
     // current revision.
     let current = context.client.watch(request.clone()).next().await?.revision;
     request.start_revision = args.from_revision.unwrap_or(current.cast_signed() + 1);
-    nezha_api::errln!("watching from revision {}", request.start_revision);
+    nezha_support::errln!("watching from revision {}", request.start_revision);
 
     let mut watch = context.client_without_deadline()?.watch(request);
     loop {
         let events = match watch.next().await {
             Ok(update) => update.events,
             Err(error @ ClientError::Unavailable { .. }) => {
-                nezha_api::errln!("watch interrupted, retrying: {error}");
+                nezha_support::errln!("watch interrupted, retrying: {error}");
                 continue;
             }
             Err(error) => return Err(error.into()),
@@ -117,7 +117,7 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<ExitCode, CliErro
             let status = change.exec(context, command).await?;
             if !status.success() {
                 let revision = change.kv.mod_revision;
-                nezha_api::errln!("command failed ({status}); to continue: --from-revision {revision}");
+                nezha_support::errln!("command failed ({status}); to continue: --from-revision {revision}");
                 return Ok(exit_code_of(status));
             }
         }

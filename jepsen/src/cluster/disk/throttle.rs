@@ -71,7 +71,7 @@ impl Drop for Throttle {
         // Otherwise delayed writes would continue to wait in a removed group.
         let (file, lifted) = &self.lift;
         if let Err(error) = write(&self.group.join(file), lifted) {
-            nezha_api::errln!("{error:#}");
+            nezha_support::errln!("{error:#}");
         }
         remove(&self.group, Path::new(self.root));
     }
@@ -95,7 +95,7 @@ fn remove(group: &Path, root: &Path) {
         let _ = std::fs::write(root.join("cgroup.procs"), pid);
     }
     if let Err(error) = std::fs::remove_dir(group) {
-        nezha_api::errln!("cannot remove {}: {error}", group.display());
+        nezha_support::errln!("cannot remove {}: {error}", group.display());
     }
 }
 

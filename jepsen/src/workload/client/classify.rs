@@ -3,15 +3,14 @@
 //! A call of the Rust client is one operation, including its retries. This is sound because the client
 //! retries a write only if it was certainly not proposed (no connection was made, or the server reports
 //! `proposed=false`). Otherwise it returns `OutcomeUnknown` immediately: `judge` in
-//! `proto/src/client/call.rs`. A definite failure therefore never hides an earlier attempt with an unknown
+//! `proto/client/src/call.rs`. A definite failure therefore never hides an earlier attempt with an unknown
 //! outcome. The client falls back from a pipeline to a unary call only if nothing was sent on the stream, or
 //! the server refused the stream before it read from it.
 
-use nezha_api::ClientError;
 use nezha_api::errors::{ApiError, Reason, is_safe_to_retry};
-use tonic::{Code, Status};
-
 use nezha_checker::history::Outcome;
+use nezha_client::ClientError;
+use tonic::{Code, Status};
 
 /// What an error proves about a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

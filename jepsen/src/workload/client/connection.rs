@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::client::{Condition, Dialer};
+use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::etcd::{LeaseGrantRequest, LeaseKeepAliveRequest, TxnRequest, TxnResponse};
 use nezha_api::v1::kv_service_client::KvServiceClient;
 use nezha_api::v1::lease_service_client::LeaseServiceClient;
@@ -11,7 +11,7 @@ use nezha_api::v1::txn_service_client::TxnServiceClient;
 use nezha_api::v1::{
     Consistency, DeleteRequest, GetRequest, KeyMetadata, PutRequest, ResponseHeader, Row, ScanRequest,
 };
-use nezha_api::{ClientError, ClientOptions, MESSAGE_BYTES_MAX};
+use nezha_client::{ClientError, ClientOptions, Condition, Dialer};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
@@ -35,7 +35,7 @@ pub enum Style {
 #[derive(Clone)]
 pub enum Connection {
     /// The Rust client. Its retries are part of the operation: see [`super::classify`].
-    Client(nezha_api::Client),
+    Client(nezha_client::Client),
     /// Calls to one member without the Rust client.
     Pinned {
         /// Channel to the member.
@@ -119,7 +119,7 @@ impl Connection {
             dialer: dialer.clone(),
             ..ClientOptions::default()
         };
-        nezha_api::Client::connect(endpoints, options).map(Connection::Client)
+        nezha_client::Client::connect(endpoints, options).map(Connection::Client)
     }
 
     /// Connects to the member at `endpoint`, without retries.

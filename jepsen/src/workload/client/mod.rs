@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nezha_api::client::Condition;
 use nezha_api::v1::{KeyMetadata, ScanRequest};
+use nezha_checker::history::{Call, Expected, Found, Outcome, Response, Row, Stamp};
+use nezha_client::Condition;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
 use super::{Recorder, value};
 use connection::{Connection, Failed, WriteResponse};
-use nezha_checker::history::{Call, Expected, Found, Outcome, Response, Row, Stamp};
 
 /// Longest pause after a failed operation, so that an outage does not fill the history with errors.
 const REFUSED_PAUSE_MAX: Duration = Duration::from_millis(120);
@@ -45,7 +45,7 @@ pub struct Client {
 #[derive(Clone)]
 pub struct Collector {
     /// The client.
-    pub client: nezha_api::Client,
+    pub client: nezha_client::Client,
     /// Client addresses of all members.
     pub endpoints: Arc<Vec<String>>,
 }

@@ -9,13 +9,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use clap::Args;
-use nezha_api::client::{Dialer, MemberChannel};
 use nezha_api::etcd::AuthStatusRequest;
 use nezha_api::v1::GetRequest;
 use nezha_api::v1::auth_service_client::AuthServiceClient;
 use nezha_api::v1::kv_service_client::KvServiceClient;
-use nezha_api::{errln, outln};
-use nezha_transport::{ClusterCertificates, MEMBER_NAME};
+use nezha_store::data_dir::{DataDir, DataDirError, read_cluster_id};
+use nezha_support::{errln, outln};
+use nezha_transport::{ClusterCertificates, Dialer, MEMBER_NAME, MemberChannel};
 use nezha_vlog::fs::{OsFs, create_dir_durable};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -25,7 +25,6 @@ use tonic::transport::Endpoint;
 
 use crate::node::exit;
 use crate::node::signals::{SUPERVISED, StopSignals};
-use nezha_store::data_dir::{DataDir, DataDirError, read_cluster_id};
 
 /// Delay before a restart, initially and at most; it doubles with each restart.
 const RESTART_DELAY: Duration = Duration::from_millis(250);

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::join_all;
 use maud::Markup;
-use nezha_api::client::Dialer;
 use nezha_api::errors::{ApiError, Reason};
-use nezha_api::status::{ClockOffset, EndpointStatus, NoStatus, Report};
 use nezha_api::v1::{ClientsRequest, ClientsResponse, GcStatusRequest, StatusRequest, StatusResponse};
+use nezha_raft::MemberInfo;
+use nezha_status::{ClockOffset, EndpointStatus, NoStatus, Report};
+use nezha_transport::Dialer;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -20,7 +21,6 @@ use crate::api::{Services, cluster};
 use crate::gate::call_context::CallContext;
 use crate::membership::member_client::{self, MemberClient};
 use crate::platform::Mutex;
-use nezha_raft::MemberInfo;
 
 /// Timeout for one member. Its check of reads and writes may take two seconds.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);

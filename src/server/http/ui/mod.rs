@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maud::{DOCTYPE, Markup, html};
-use nezha_api::client::Dialer;
 use nezha_api::errors;
+use nezha_transport::Dialer;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::body::Body;

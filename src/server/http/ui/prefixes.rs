@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use lru::LruCache;
 use maud::{Markup, html};
-use nezha_api::usage::Usage;
 use nezha_api::v1::{Child, Consistency, ListChildrenRequest};
+use nezha_status::usage::Usage;
 use tonic::Status;
 
 use super::widgets::{bar, duration, note, number, size};

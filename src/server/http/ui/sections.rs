@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 
 use maud::{Markup, html};
-use nezha_api::status::{MemberReport, Problem, ProblemKind, Report, client_rates};
 use nezha_api::v1::{ClientsResponse, ScrubStatus};
+use nezha_status::{MemberReport, Problem, ProblemKind, Report, client_rates};
 use nezha_store::Store;
 
 use super::widgets::{bar, duration, fact, note, number, prose, size};

@@ -1,7 +1,7 @@
 //! Elements that several sections use. Sizes are attributes of SVG, because the page forbids inline styles.
 
 use maud::{Markup, Render, html};
-use nezha_api::status::format_bytes;
+use nezha_status::format_bytes;
 
 /// Returns a section with a title.
 pub(super) fn card(id: &str, title: &str, subtitle: &str, content: &Markup) -> Markup {

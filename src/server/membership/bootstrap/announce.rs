@@ -9,8 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use nezha_api::client::Dialer;
 use nezha_api::peer::{AnnounceStartRequest, IdentifyRequest, IdentifyResponse, KnownMember};
+use nezha_raft::{MemberAddrs, MemberInfo, NodeId, PeerIdentity, RaftHandle, RaftStatus, ServerState};
+use nezha_store::data_dir::{Identity, OlderCopy, PeerRecords, Peers, RecordError, StartRecord};
+use nezha_store::index::feature_level;
+use nezha_transport::Dialer;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
@@ -19,9 +22,6 @@ use super::discovery::{CALL_INTERVAL, RETRY_DELAY, WAIT_LOG_INTERVAL, identify, 
 use super::{BootstrapError, configured_hash};
 use crate::config::Config;
 use crate::platform::Mutex;
-use nezha_raft::{MemberAddrs, MemberInfo, NodeId, PeerIdentity, RaftHandle, RaftStatus, ServerState};
-use nezha_store::data_dir::{Identity, OlderCopy, PeerRecords, Peers, RecordError, StartRecord};
-use nezha_store::index::feature_level;
 
 /// After this many intervals, it asks all members whether it was removed: the leader sends nothing to a
 /// removed member.

@@ -6,10 +6,11 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use nezha_api::client::Dialer;
 use nezha_api::errors::{ApiError, Reason};
 use nezha_api::peer::join_service_client::JoinServiceClient;
 use nezha_api::peer::{JoinRequest, JoinResponse};
+use nezha_store::data_dir::{DataDir, Identity};
+use nezha_transport::Dialer;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Status};
 
@@ -19,7 +20,6 @@ use super::{BootstrapError, Established, configured_hash, create_identity, reque
 use crate::config::{Bootstrap, Config};
 use crate::membership::cluster_size::ClusterSize;
 use crate::node_state::Phase;
-use nezha_store::data_dir::{DataDir, Identity};
 
 /// Timeout of a request to join, for which the leader changes the membership up to twice.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use nezha_api::client::Dialer;
 use nezha_api::peer::peer_service_client::PeerServiceClient;
 use nezha_api::peer::{IdentifyRequest, IdentifyResponse};
 use nezha_api::v1::cluster_service_client::ClusterServiceClient;
 use nezha_api::v1::{Member, MemberListRequest};
+use nezha_transport::Dialer;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tonic::transport::{Channel, Endpoint};

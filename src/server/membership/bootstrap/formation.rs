@@ -9,8 +9,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use nezha_api::client::Dialer;
 use nezha_api::peer::{IdentifyRequest, IdentifyResponse, KnownMember};
+use nezha_raft::NodeId;
+use nezha_store::data_dir::Identity;
+use nezha_transport::Dialer;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -19,8 +21,6 @@ use super::discovery::{CALL_INTERVAL, Peer, WAIT_LOG_INTERVAL, configured_peers,
 use crate::config::{Bootstrap, Config, InitialClusterState, InitialMember};
 use crate::membership::kubernetes;
 use crate::node_state::{Phase, StartPhase};
-use nezha_raft::NodeId;
-use nezha_store::data_dir::Identity;
 
 /// Time for which all initial members must be up and empty. Members that have lost contact with them call in
 /// this time.

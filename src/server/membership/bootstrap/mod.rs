@@ -17,16 +17,16 @@ mod formation;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nezha_api::client::Dialer;
 use nezha_api::peer::IdentifyRequest;
 use nezha_api::v1::Member;
+use nezha_raft::{MemberAddrs, NodeId};
+use nezha_store::data_dir::{DataDir, Identity, Peers};
+use nezha_store::index::feature_level;
+use nezha_transport::Dialer;
 use tokio::time::{Instant, sleep};
 
 use crate::config::{Bootstrap, Config, InitialMember};
 use crate::node_state::Phase;
-use nezha_raft::{MemberAddrs, NodeId};
-use nezha_store::data_dir::{DataDir, Identity, Peers};
-use nezha_store::index::feature_level;
 
 pub use discovery::identify;
 use discovery::{

@@ -4,8 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
-use nezha_api::client::Dialer;
-use nezha_transport::ConnectorOptions;
+use nezha_transport::{ConnectorOptions, Dialer};
 use serde_json::Value;
 use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, header};

@@ -8,7 +8,7 @@ use anyhow::Context;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
-use nezha_api::{errln, outln};
+use nezha_support::{errln, outln};
 use nezha_transport::{ADMIN_NAME, Authority, MEMBER_NAME};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};

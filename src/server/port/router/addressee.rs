@@ -1,12 +1,13 @@
 //! Rejects requests for another member or cluster, and states the identity of this member in the responses.
-//! The caller can then resolve the name again: see [`nezha_api::client::MemberChannel`].
+//! The caller can then resolve the name again: see [`nezha_transport::MemberChannel`].
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
-use nezha_api::client::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER, header_number};
 use nezha_api::errors;
+use nezha_store::data_dir::Identity;
+use nezha_transport::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER, header_number};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
@@ -14,7 +15,6 @@ use tonic::codegen::http::{HeaderMap, Request, Response};
 
 use super::{ResponseFuture, reject};
 use crate::node_state::StartPhase;
-use nezha_store::data_dir::Identity;
 
 /// Wraps the router of a port. Requests that state no cluster, such as those of etcd's clients, pass
 /// unchanged.

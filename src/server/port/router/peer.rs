@@ -6,10 +6,11 @@ use std::sync::atomic::Ordering;
 use std::task::{Context as TaskContext, Poll};
 
 use http_body_util::BodyExt;
-use nezha_api::client::{FROM_HEADER, header_number};
 use nezha_api::codec::SizedCodec;
 use nezha_api::errors;
 use nezha_api::peer::CallMessage;
+use nezha_raft::call_stream;
+use nezha_transport::{FROM_HEADER, header_number};
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderMap, Request, Response};
@@ -27,7 +28,6 @@ use crate::memory::response_body::OpenCall;
 use crate::memory::{Account, Accountant, ClientId};
 use crate::port::connection_limit::Activity;
 use crate::port::peer_port::PeerPort;
-use nezha_raft::call_stream;
 
 /// Routes the calls of the peer port: Raft messages, and calls of clients that other members forward.
 #[derive(Clone)]

@@ -18,24 +18,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use nezha_api::client::Dialer;
 use nezha_api::errors;
 use nezha_api::peer::{IdentifyRequest, JoinRequest, JoinResponse, Promotion};
 use nezha_api::v1::{StatusRequest, StatusResponse};
+use nezha_raft::{MemberAddrs, MemberInfo, RaftHandle, ServerState};
 use nezha_store::data_dir::Identity;
+use nezha_transport::Dialer;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
 use super::scrub::{Scrubber, VoterScrubs};
 use crate::config::Config;
-use crate::membership::bootstrap;
 use crate::membership::changes::{MemberChanges, check_node};
 use crate::membership::cluster_size::ClusterSize;
-use crate::membership::member_client;
+use crate::membership::{bootstrap, member_client};
 use crate::node_state::NodeState;
 use checks::{check_address, check_majority, check_no_learner, check_role, is_or_becomes_voter};
-use nezha_raft::{MemberAddrs, MemberInfo, RaftHandle, ServerState};
 
 planted!(mod "../../../../jepsen/planted/membership.rs");
 

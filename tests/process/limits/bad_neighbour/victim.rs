@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use futures::stream;
-use nezha_api::client::prefix_range;
 use nezha_api::etcd::kv_client::KvClient;
 use nezha_api::etcd::lease_client::LeaseClient;
 use nezha_api::etcd::watch_client::WatchClient;
@@ -14,6 +13,7 @@ use nezha_api::etcd::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, WatchCreateRequest,
     WatchRequest, WatchResponse,
 };
+use nezha_api::prefix_range;
 use tonic::Streaming;
 
 use crate::harness::client::Conn;

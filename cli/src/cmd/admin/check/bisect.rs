@@ -1,5 +1,5 @@
-use nezha_api::replicas::{Comparer, HashComparison, HashResult, compare_hashes};
 use nezha_api::v1::{HashRequest, Member};
+use nezha_status::replicas::{Comparer, HashComparison, HashResult, compare_hashes};
 
 /// A key that differs between members.
 pub struct DifferingKey {

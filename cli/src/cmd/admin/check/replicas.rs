@@ -1,9 +1,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use nezha_api::client::ClientError;
-use nezha_api::replicas::{Addressee, Comparer, HashComparison, HashResult, compare_hashes, majority_hash};
 use nezha_api::v1::{HashRequest, HashResponse, Member};
+use nezha_client::ClientError;
+use nezha_status::replicas::{
+    Addressee, Comparer, HashComparison, HashResult, compare_hashes, majority_hash,
+};
 use serde::Serialize;
 use tonic::Code;
 

@@ -1,7 +1,7 @@
 use nezha_api::v1::{GcJob, GcSpace, GcStatusResponse, HistoryStatus};
+use nezha_support::time::format_time;
 
 use crate::output::format_bytes;
-use nezha_api::time::format_time;
 
 /// Formats the gc status of a member as one line.
 pub fn summary(status: &GcStatusResponse) -> String {

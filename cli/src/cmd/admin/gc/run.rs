@@ -1,6 +1,6 @@
 use clap::Args;
 use indicatif::{MultiProgress, ProgressDrawTarget};
-use nezha_api::client::{Client, ClientError};
+use nezha_client::{Client, ClientError};
 use serde_json::json;
 
 use super::format;

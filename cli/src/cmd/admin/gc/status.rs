@@ -1,6 +1,7 @@
 use futures::future::join_all;
-use nezha_api::client::ClientError;
 use nezha_api::v1::{GcLevel, GcStatusResponse, ResponseHeader};
+use nezha_client::ClientError;
+use nezha_support::time::format_time;
 use serde::Serialize;
 
 use super::format;
@@ -8,7 +9,6 @@ use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, cause};
 use crate::output::{HeaderJson, format_bytes, format_table, print, print_json_list};
-use nezha_api::time::format_time;
 
 /// Shown by `kvctl gc status --help`.
 pub const EXAMPLES: &str = "\

@@ -1,8 +1,8 @@
 use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use nezha_api::client::{Client, ClientError};
 use nezha_api::v1::{GcJob, GcStatusResponse};
+use nezha_client::{Client, ClientError};
 use tokio::time::Instant;
 
 use super::format;
@@ -157,7 +157,7 @@ impl GcProgress {
             .set_message(format!("{}: {}", job.reason, format::progress(job)));
         let text = format::job(job);
         if !self.terminal && self.printed != text {
-            nezha_api::errln!("{}: {text}", self.endpoint);
+            nezha_support::errln!("{}: {text}", self.endpoint);
             self.printed = text;
         }
     }

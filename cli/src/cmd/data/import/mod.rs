@@ -106,7 +106,7 @@ pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         if source.is_some() {
             return Err(read_error(Error::Checksum));
         }
-        nezha_api::errln!(
+        nezha_support::errln!(
             "warning: {name} has no checksum. A file from etcd's data directory lacks the last writes unless \
              its member was up to date and has stopped normally"
         );
@@ -148,7 +148,7 @@ fn show(context: &Context, imported: &ImportJson) -> Result<(), CliError> {
         return print_json(format, imported);
     }
     if imported.auth_enabled {
-        nezha_api::errln!("authentication is on: log in with the users and passwords of the source");
+        nezha_support::errln!("authentication is on: log in with the users and passwords of the source");
     }
     let header = [
         "KEYS",

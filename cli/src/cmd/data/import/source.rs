@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use nezha_api::client::{Client, ClientError, ClientOptions, ConnectorOptions, Dialer};
 use nezha_api::etcd::event::EventType;
 use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{RangeRequest, WatchCreateRequest, WatchRequest};
+use nezha_client::{Client, ClientError, ClientOptions, ConnectorOptions, Dialer};
 use nezha_etcd_snapshot::{Lease, Snapshot};
 use tonic::{Code, Status, Streaming};
 
@@ -114,7 +114,7 @@ impl<'a> Source<'a> {
             return Err(changed("users or roles differ"));
         }
         if self.auth_status.is_none() && snapshot.auth.enabled {
-            nezha_api::errln!("warning: etcd before 3.5 does not report whether its users have changed");
+            nezha_support::errln!("warning: etcd before 3.5 does not report whether its users have changed");
         }
         let last = revision(&self.client).await?;
         let listed = self

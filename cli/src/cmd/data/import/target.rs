@@ -13,7 +13,8 @@ use nezha_api::import::KeysHash;
 use nezha_api::v1::{
     ImportLease, ImportRequest, ImportResponse, ImportRole, ImportStep, ImportUser, StatusResponse,
 };
-use nezha_api::{Client, DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX, SUBMESSAGES_MAX};
+use nezha_api::{DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX, SUBMESSAGES_MAX};
+use nezha_client::Client;
 use nezha_etcd_snapshot::{Lease, Snapshot};
 use prost::Message;
 

@@ -3,7 +3,7 @@
 use nezha_api::errors::Reason;
 use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::{KeyValue, PutRequest, RequestOp, TxnRequest};
-use nezha_api::{Client, ClientError};
+use nezha_client::{Client, ClientError};
 
 /// Maximum number of puts in a transaction: the default of `--max-txn-ops`.
 pub const TXN_PUTS_MAX: usize = 128;

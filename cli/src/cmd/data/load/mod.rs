@@ -18,7 +18,8 @@ use futures::{StreamExt, stream};
 use indicatif::ProgressBar;
 use nezha_api::errors::Reason;
 use nezha_api::etcd::KeyValue;
-use nezha_api::{Client, ClientError, ClientOptions, errln};
+use nezha_client::{Client, ClientError, ClientOptions};
+use nezha_support::errln;
 use serde::Serialize;
 
 use crate::context::Context;

@@ -6,7 +6,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::Args;
-use nezha_api::{ClientError, Session, errln};
+use nezha_client::{ClientError, Session};
+use nezha_support::errln;
 use tokio::time::Instant;
 
 use super::lease::parse_ttl;

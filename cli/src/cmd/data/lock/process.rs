@@ -20,7 +20,7 @@ pub struct Signals {
 
 impl Signals {
     pub fn new() -> Result<Signals, CliError> {
-        let handle = |kind| nezha_api::signals::listen(kind).map_err(CliError::io("handle signals"));
+        let handle = |kind| nezha_support::signals::listen(kind).map_err(CliError::io("handle signals"));
         Ok(Signals {
             interrupt: handle(SignalKind::interrupt())?,
             terminate: handle(SignalKind::terminate())?,

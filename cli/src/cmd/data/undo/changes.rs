@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use clap::Args;
 use indicatif::ProgressBar;
 use nezha_api::v1::{Row, ScanRequest};
-use nezha_api::{Client, ClientError};
+use nezha_client::{Client, ClientError};
 use prost::bytes::Bytes;
 
 use crate::context::Context;

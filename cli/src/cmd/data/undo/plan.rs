@@ -4,7 +4,8 @@
 use std::collections::HashMap;
 use std::io::{self, Read, Seek, Write};
 
-use nezha_api::{Client, ClientError, errln};
+use nezha_client::{Client, ClientError};
+use nezha_support::errln;
 use prost::Message;
 use prost::bytes::Bytes;
 use tempfile::SpooledTempFile;

@@ -2,12 +2,13 @@ use std::io::{IsTerminal, stdin};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use nezha_api::client::prefix_range;
 use nezha_api::errors::Reason;
 use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::response_op::Response;
 use nezha_api::etcd::{Compare, PutRequest, RequestOp, TxnRequest};
-use nezha_api::{ClientError, errln};
+use nezha_api::prefix_range;
+use nezha_client::ClientError;
+use nezha_support::errln;
 use serde::Serialize;
 
 use super::changes::{Changes, ChangesArgs};

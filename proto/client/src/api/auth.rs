@@ -1,0 +1,91 @@
+use bytes::Bytes;
+use nezha_api::etcd;
+use nezha_api::v1::{self, AuthServiceMethods};
+
+use crate::call::CallKind;
+use crate::{Client, ClientError};
+
+/// Defines methods that each send one request to a method of `AuthService`.
+macro_rules! calls {
+    ($($(#[$doc:meta])* $kind:ident $name:ident($($arg:ident: $ty:ty),*) -> $out:ty =
+        $method:ident($request:expr);)*) => {
+        $($(#[$doc])*
+        pub async fn $name(&self, $($arg: $ty),*) -> Result<$out, ClientError> {
+            self.call_unary(CallKind::$kind, AuthServiceMethods::$method, $request).await
+        })*
+    };
+}
+
+/// Users and roles. While authentication is on, a call needs the role root, unless it states otherwise.
+///
+/// Errors: as [`Client::put`]; `PERMISSION_DENIED`, `INVALID_AUTH_REQUEST`, `INVALID_AUTH_STATE`.
+impl Client {
+    calls! {
+        /// Enables authentication. The user root must have the role root.
+        Write auth_enable() -> etcd::AuthEnableResponse = AUTH_ENABLE(etcd::AuthEnableRequest {});
+        /// Disables authentication. Users and roles remain.
+        Write auth_disable() -> etcd::AuthDisableResponse = AUTH_DISABLE(etcd::AuthDisableRequest {});
+        /// Returns whether authentication is on. Needs no user.
+        Read auth_status() -> etcd::AuthStatusResponse = AUTH_STATUS(etcd::AuthStatusRequest {});
+        /// Replaces the key that signs tokens. All earlier tokens become invalid.
+        Write auth_rotate_key() -> v1::RotateKeyResponse = ROTATE_KEY(v1::RotateKeyRequest {});
+        /// Checks a password and returns a token, which this client does not use. Needs no user.
+        Read authenticate(name: &str, password: &str) -> etcd::AuthenticateResponse =
+            AUTHENTICATE(etcd::AuthenticateRequest { name: name.into(), password: password.into() });
+        /// Returns the roles that allow `user` to write `key`, or to read it. That user may call it, too.
+        Read can(user: &str, key: Bytes, write: bool) -> v1::CanResponse =
+            CAN(v1::CanRequest { user: user.into(), key, write });
+        /// Adds a user. Without a password, the user needs a client certificate.
+        Write user_add(name: &str, password: Option<&str>) -> etcd::AuthUserAddResponse =
+            USER_ADD(etcd::AuthUserAddRequest {
+                name: name.into(),
+                password: password.unwrap_or_default().into(),
+                options: Some(etcd::UserAddOptions { no_password: password.is_none() }),
+                hashed_password: String::new(),
+            });
+        /// Changes the password of a user, which invalidates its tokens.
+        Write user_change_password(name: &str, password: &str) -> etcd::AuthUserChangePasswordResponse =
+            USER_CHANGE_PASSWORD(etcd::AuthUserChangePasswordRequest {
+                name: name.into(),
+                password: password.into(),
+                hashed_password: String::new(),
+            });
+        /// Returns the roles of a user. That user may call it, too.
+        Read user_get(name: &str) -> etcd::AuthUserGetResponse =
+            USER_GET(etcd::AuthUserGetRequest { name: name.into() });
+        /// Returns the names of all users.
+        Read user_list() -> etcd::AuthUserListResponse = USER_LIST(etcd::AuthUserListRequest {});
+        /// Deletes a user.
+        Write user_delete(name: &str) -> etcd::AuthUserDeleteResponse =
+            USER_DELETE(etcd::AuthUserDeleteRequest { name: name.into() });
+        /// Grants a role to a user.
+        Write user_grant_role(user: &str, role: &str) -> etcd::AuthUserGrantRoleResponse =
+            USER_GRANT_ROLE(etcd::AuthUserGrantRoleRequest { user: user.into(), role: role.into() });
+        /// Revokes a role from a user.
+        Write user_revoke_role(user: &str, role: &str) -> etcd::AuthUserRevokeRoleResponse =
+            USER_REVOKE_ROLE(etcd::AuthUserRevokeRoleRequest { name: user.into(), role: role.into() });
+        /// Adds a role without permissions.
+        Write role_add(role: &str) -> etcd::AuthRoleAddResponse =
+            ROLE_ADD(etcd::AuthRoleAddRequest { name: role.into() });
+        /// Returns the permissions of a role. The users of that role may call it, too.
+        Read role_get(role: &str) -> etcd::AuthRoleGetResponse =
+            ROLE_GET(etcd::AuthRoleGetRequest { role: role.into() });
+        /// Returns the names of all roles.
+        Read role_list() -> etcd::AuthRoleListResponse = ROLE_LIST(etcd::AuthRoleListRequest {});
+        /// Deletes a role, and revokes it from all users.
+        Write role_delete(role: &str) -> etcd::AuthRoleDeleteResponse =
+            ROLE_DELETE(etcd::AuthRoleDeleteRequest { role: role.into() });
+        /// Grants a permission to a role; see [`prefix_range`](nezha_api::prefix_range).
+        Write role_grant_permission(role: &str, permission: etcd::Permission)
+            -> etcd::AuthRoleGrantPermissionResponse =
+            ROLE_GRANT_PERMISSION(etcd::AuthRoleGrantPermissionRequest {
+                name: role.into(), perm: Some(permission)
+            });
+        /// Revokes the permission with exactly this range from a role.
+        Write role_revoke_permission(role: &str, key: Bytes, range_end: Bytes)
+            -> etcd::AuthRoleRevokePermissionResponse =
+            ROLE_REVOKE_PERMISSION(etcd::AuthRoleRevokePermissionRequest {
+                role: role.into(), key, range_end
+            });
+    }
+}

@@ -1,0 +1,80 @@
+//! The calls of `kvctl import`, to its target and to its source.
+
+use futures::{StreamExt, stream};
+use nezha_api::etcd::maintenance_client::MaintenanceClient;
+use nezha_api::etcd::watch_client::WatchClient;
+use nezha_api::etcd::{self, AuthMethods, KvMethods, LeaseMethods, SnapshotResponse, WatchResponse};
+use nezha_api::v1::{ImportRequest, ImportResponse, ImportServiceMethods, ResponseHeader};
+use tonic::Streaming;
+
+use crate::call::CallKind;
+use crate::{Client, ClientError};
+
+impl Client {
+    /// Runs one step of an import. Repeats it if its outcome is unknown.
+    #[doc(hidden)]
+    pub async fn import(
+        &self,
+        request: &ImportRequest,
+    ) -> Result<(ResponseHeader, ImportResponse), ClientError> {
+        self.call_with_header(CallKind::Read, ImportServiceMethods::IMPORT, request.clone())
+            .await
+    }
+}
+
+/// These calls use the etcd API, so that the server can be etcd or Nezha. Their errors have no
+/// [`Reason`](nezha_api::errors::Reason). The timeout limits only the start of a stream.
+#[doc(hidden)]
+impl Client {
+    pub async fn etcd_range(&self, request: etcd::RangeRequest) -> Result<etcd::RangeResponse, ClientError> {
+        self.call_unary(CallKind::Read, KvMethods::RANGE, request).await
+    }
+
+    pub async fn etcd_leases(
+        &self,
+        request: etcd::LeaseLeasesRequest,
+    ) -> Result<etcd::LeaseLeasesResponse, ClientError> {
+        self.call_unary(CallKind::Read, LeaseMethods::LEASE_LEASES, request)
+            .await
+    }
+
+    pub async fn etcd_auth_status(
+        &self,
+        request: etcd::AuthStatusRequest,
+    ) -> Result<etcd::AuthStatusResponse, ClientError> {
+        self.call_unary(CallKind::Read, AuthMethods::AUTH_STATUS, request)
+            .await
+    }
+
+    pub async fn etcd_snapshot(
+        &self,
+        request: etcd::SnapshotRequest,
+    ) -> Result<Streaming<SnapshotResponse>, ClientError> {
+        let opening = self.call_raw(CallKind::Read, 0, |connection, _| async move {
+            let service = MaintenanceClient::new(connection.channel.clone());
+            service
+                .max_decoding_message_size(usize::MAX)
+                .snapshot(request)
+                .await
+        });
+        Ok(opening.await?.1)
+    }
+
+    pub async fn etcd_watch(
+        &self,
+        request: etcd::WatchRequest,
+    ) -> Result<Streaming<WatchResponse>, ClientError> {
+        let opening = self.call_raw(CallKind::Read, 0, |connection, _| {
+            // The stream stays open after its only message.
+            let requests = stream::iter([request.clone()]).chain(stream::pending());
+            let service = WatchClient::new(connection.channel.clone());
+            async move {
+                service
+                    .max_decoding_message_size(usize::MAX)
+                    .watch(requests)
+                    .await
+            }
+        });
+        Ok(opening.await?.1)
+    }
+}

@@ -1,0 +1,274 @@
+use bytes::Bytes;
+use nezha_api::v1::{self, Consistency, KeyMetadata, KvServiceMethods, ResponseHeader, precondition};
+
+use crate::call::{CallKind, HasHeader};
+use crate::{Client, ClientError};
+
+/// Condition of a write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Condition {
+    /// No condition.
+    #[default]
+    None,
+    /// The key must not exist.
+    Absent,
+    /// The key must have this `mod_revision` (above 0).
+    ModRevision(u64),
+}
+
+impl Condition {
+    /// Returns the wire form.
+    pub fn to_proto(self) -> Option<v1::Precondition> {
+        let condition = match self {
+            Condition::None => return None,
+            Condition::Absent => precondition::Condition::Absent(true),
+            Condition::ModRevision(revision) => precondition::Condition::ModRevision(revision),
+        };
+        Some(v1::Precondition {
+            condition: Some(condition),
+        })
+    }
+}
+
+/// Result of a put.
+#[derive(Clone, Debug)]
+pub struct PutResult {
+    /// State of the cluster.
+    pub header: ResponseHeader,
+    /// False: the condition did not hold and nothing was written.
+    pub succeeded: bool,
+    /// `mod_revision` of the key after the call; 0 if it does not exist.
+    pub mod_revision: u64,
+}
+
+/// Result of a delete.
+#[derive(Clone, Debug)]
+pub struct DeleteResult {
+    /// State of the cluster.
+    pub header: ResponseHeader,
+    /// False: the condition did not hold and nothing was deleted.
+    pub succeeded: bool,
+    /// True: the key existed and was deleted.
+    pub deleted: bool,
+    /// `mod_revision` of the key after the call; 0 if it does not exist.
+    pub mod_revision: u64,
+}
+
+/// Result of a get.
+#[derive(Clone, Debug)]
+pub struct GetResult {
+    /// State of the cluster.
+    pub header: ResponseHeader,
+    /// The key's value and metadata; `None` if it does not exist.
+    pub found: Option<VersionedValue>,
+}
+
+/// A value with its metadata.
+#[derive(Clone, Debug)]
+pub struct VersionedValue {
+    /// The value; empty if only metadata was requested.
+    pub value: Bytes,
+    /// Revisions and version.
+    pub metadata: KeyMetadata,
+}
+
+impl Client {
+    /// Writes one key. Returns when the write is durable on a majority.
+    ///
+    /// Errors: [`ClientError::OutcomeUnknown`] if the write may or may not take effect.
+    pub async fn put(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        condition: Condition,
+    ) -> Result<PutResult, ClientError> {
+        self.put_with_lease(key, value, condition, 0).await
+    }
+
+    /// Writes one key that the server deletes when `lease` ends; see [`Client::lease_grant`].
+    ///
+    /// Errors: as [`Client::put`].
+    pub async fn put_with_lease(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        condition: Condition,
+        lease: i64,
+    ) -> Result<PutResult, ClientError> {
+        let request = v1::PutRequest {
+            key: key.into(),
+            value: value.into(),
+            precondition: condition.to_proto(),
+            lease,
+        };
+        let (header, response) = self
+            .call(CallKind::Write, request.value.len(), |connection, timeout| {
+                let request = request.clone();
+                async move { connection.send(request, timeout).await }
+            })
+            .await?;
+        Ok(PutResult {
+            header,
+            succeeded: response.succeeded,
+            mod_revision: response.mod_revision,
+        })
+    }
+
+    /// Deletes one key. Returns when the delete is durable on a majority. Deleting an absent key is not an
+    /// error.
+    ///
+    /// Errors: as [`Client::put`].
+    pub async fn delete(
+        &self,
+        key: impl Into<Bytes>,
+        condition: Condition,
+    ) -> Result<DeleteResult, ClientError> {
+        let request = v1::DeleteRequest {
+            key: key.into(),
+            precondition: condition.to_proto(),
+        };
+        let (header, response) = self
+            .call(CallKind::Write, 0, |connection, timeout| {
+                let request = request.clone();
+                async move { connection.send(request, timeout).await }
+            })
+            .await?;
+        Ok(DeleteResult {
+            header,
+            succeeded: response.succeeded,
+            deleted: response.deleted,
+            mod_revision: response.mod_revision,
+        })
+    }
+
+    /// Reads one key. Linearizable reads go to the leader, stale ones to the configured endpoints,
+    /// round-robin.
+    pub async fn get(
+        &self,
+        key: impl Into<Bytes>,
+        consistency: Consistency,
+    ) -> Result<GetResult, ClientError> {
+        self.get_at(key, 0, consistency).await
+    }
+
+    /// Reads one key as it was at `revision`; 0: the current one.
+    ///
+    /// Errors: `REVISION_COMPACTED`, `REVISION_IN_FUTURE`.
+    pub async fn get_at(
+        &self,
+        key: impl Into<Bytes>,
+        revision: u64,
+        consistency: Consistency,
+    ) -> Result<GetResult, ClientError> {
+        self.get_request(key.into(), revision, consistency, false).await
+    }
+
+    /// Reads revisions and version of one key, without its value.
+    pub async fn get_metadata(
+        &self,
+        key: impl Into<Bytes>,
+        consistency: Consistency,
+    ) -> Result<GetResult, ClientError> {
+        self.get_request(key.into(), 0, consistency, true).await
+    }
+
+    /// Returns one page of the children of a prefix.
+    pub async fn list_children(
+        &self,
+        request: v1::ListChildrenRequest,
+    ) -> Result<v1::ListChildrenResponse, ClientError> {
+        let kind = read_kind(request.consistency());
+        self.call_unary(kind, KvServiceMethods::LIST_CHILDREN, request)
+            .await
+    }
+
+    /// Checks whether the member at `endpoint` serves linearizable reads, by reading `key`. Not retried.
+    ///
+    /// Errors: the member is unreachable, still replays its Raft log, or knows no leader with a majority.
+    pub async fn check_linearizable_read(
+        &self,
+        endpoint: &str,
+        key: impl Into<Bytes>,
+    ) -> Result<ResponseHeader, ClientError> {
+        let request = v1::GetRequest {
+            key: key.into(),
+            consistency: Consistency::Linearizable.into(),
+            keys_only: true,
+            revision: 0,
+        };
+        let response = self.call_endpoint(endpoint, CallKind::Read, KvServiceMethods::GET, request);
+        Ok(response.await?.0)
+    }
+
+    async fn get_request(
+        &self,
+        key: Bytes,
+        revision: u64,
+        consistency: Consistency,
+        keys_only: bool,
+    ) -> Result<GetResult, ClientError> {
+        let request = v1::GetRequest {
+            key,
+            consistency: consistency.into(),
+            keys_only,
+            revision,
+        };
+        let (header, response) = self
+            .call(read_kind(consistency), 0, |connection, timeout| {
+                let request = request.clone();
+                async move { connection.send(request, timeout).await }
+            })
+            .await?;
+        let found = response.found.then(|| VersionedValue {
+            value: response.value,
+            metadata: response.metadata.unwrap_or_default(),
+        });
+        Ok(GetResult { header, found })
+    }
+}
+
+/// Returns how calls of this consistency are retried.
+pub(crate) fn read_kind(consistency: Consistency) -> CallKind {
+    match consistency {
+        Consistency::Stale => CallKind::StaleRead,
+        Consistency::Unspecified | Consistency::Linearizable => CallKind::Read,
+    }
+}
+
+macro_rules! has_header {
+    ($($response:ident),*) => {
+        $(impl HasHeader for v1::$response {
+            fn take_header(&mut self) -> Option<ResponseHeader> {
+                self.header.take()
+            }
+        })*
+    };
+}
+
+has_header!(
+    PutResponse,
+    DeleteResponse,
+    GetResponse,
+    ScanResponse,
+    GetPositionResponse,
+    ReadSnapshotResponse,
+    ReadLogResponse,
+    RecordBackupResponse,
+    ImportResponse,
+    StatusResponse,
+    PurgeResponse,
+    LogLevelResponse,
+    ClientsResponse,
+    MemberListResponse,
+    MemberAddResponse,
+    MemberPromoteResponse,
+    MemberRemoveResponse,
+    MemberUpdateResponse,
+    LeaderTransferResponse,
+    GcStatusResponse,
+    GcRunResponse,
+    GcPauseResponse,
+    GcResumeResponse,
+    ScrubResponse,
+    HashResponse
+);

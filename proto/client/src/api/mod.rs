@@ -1,0 +1,15 @@
+//! The public methods of the client, one file for each subject.
+
+pub(crate) mod auth;
+pub(crate) mod backup;
+pub(crate) mod cluster;
+pub(crate) mod history;
+mod import;
+pub(crate) mod kv;
+pub(crate) mod lease;
+pub(crate) mod lock;
+pub(crate) mod maintenance;
+pub(crate) mod scan;
+pub(crate) mod session;
+pub(crate) mod txn;
+pub(crate) mod watch;

@@ -1,0 +1,284 @@
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use futures::Stream;
+use nezha_api::MESSAGE_BYTES_MAX;
+use nezha_api::errors::{ApiError, Reason, describe_status, is_transport_error};
+use nezha_api::v1::kv_service_client::KvServiceClient;
+use nezha_api::v1::{Consistency, ResponseHeader, Row, ScanRequest, ScanResponse};
+use tokio::time::Instant;
+use tonic::{Status, Streaming};
+
+use super::kv::read_kind;
+use crate::call::{full_jitter, is_redirected_read};
+use crate::connection::Connection;
+use crate::endpoint::Endpoint;
+use crate::{Client, ClientError, EndpointFailure, FailureKind, ScanPosition};
+
+/// A running scan: rows in key order, from one consistent state.
+///
+/// Flow control blocks the server while the caller does not read rows.
+///
+/// If the connection fails, the scan continues on another one, provided that no row was returned yet or the
+/// revision is still the same. Otherwise it fails with [`ClientError::ScanInterrupted`] and the key to
+/// continue from.
+pub struct Scan {
+    client: Client,
+    request: ScanRequest,
+    stream: Option<ScanStream>,
+    /// Received rows that were not returned yet.
+    buffer: VecDeque<Row>,
+    position: ScanPosition,
+    header: Option<ResponseHeader>,
+    /// Whether more rows exist beyond the limit; set by the last chunk.
+    more: Option<bool>,
+    failed: bool,
+    /// Consecutive failures without a new chunk.
+    failures: u32,
+}
+
+struct ScanStream {
+    endpoint: Arc<Endpoint>,
+    connection: Arc<Connection>,
+    responses: Streaming<ScanResponse>,
+}
+
+/// Consecutive failures after which a scan gives up.
+const FAILURES_MAX: u32 = 5;
+
+impl Client {
+    /// Creates a scan. [`Scan::next`] sends the request.
+    pub fn scan(&self, request: ScanRequest) -> Scan {
+        Scan {
+            client: self.clone(),
+            request,
+            stream: None,
+            buffer: VecDeque::new(),
+            position: ScanPosition::default(),
+            header: None,
+            more: None,
+            failed: false,
+            failures: 0,
+        }
+    }
+}
+
+impl Scan {
+    /// Returns the next row, `None` after the last.
+    ///
+    /// Errors: an error ends the scan; later calls return `None`.
+    pub async fn next(&mut self) -> Result<Option<Row>, ClientError> {
+        if self.failed {
+            return Ok(None);
+        }
+        loop {
+            if let Some(row) = self.buffer.pop_front() {
+                self.position.rows += 1;
+                self.position.bytes += (row.key.len() + row.value.len()) as u64;
+                self.position.resume_key = row.key.clone();
+                return Ok(Some(row));
+            }
+            if self.more.is_some() {
+                return Ok(None);
+            }
+            if let Err(error) = self.receive().await {
+                self.failed = true;
+                self.stream = None;
+                return Err(error);
+            }
+        }
+    }
+
+    /// Returns the number of rows that [`Scan::next`] can return without waiting.
+    pub fn buffered(&self) -> usize {
+        self.buffer.len()
+    }
+
+    /// Returns the progress of the scan.
+    pub fn position(&self) -> &ScanPosition {
+        &self.position
+    }
+
+    /// Returns whether more rows exist beyond the limit; `None` before the last row.
+    pub fn more(&self) -> Option<bool> {
+        self.more
+    }
+
+    /// Returns the header of the first chunk, once it has arrived.
+    pub fn header(&self) -> Option<&ResponseHeader> {
+        self.header.as_ref()
+    }
+
+    /// Turns the scan into a [`Stream`] of rows that ends after the first error.
+    pub fn into_stream(self) -> impl Stream<Item = Result<Row, ClientError>> {
+        futures::stream::unfold(self, |mut scan| async move {
+            let item = scan.next().await.transpose()?;
+            Some((item, scan))
+        })
+    }
+
+    /// Receives one chunk, and opens the stream if necessary.
+    async fn receive(&mut self) -> Result<(), ClientError> {
+        if self.stream.is_none() {
+            if self.limit_reached() {
+                // All requested rows have arrived, but not whether more rows exist.
+                self.more = Some(true);
+                return Ok(());
+            }
+            self.stream = Some(self.open().await?);
+        }
+        let Some(stream) = &mut self.stream else {
+            return Ok(());
+        };
+        let (timeout, deadline) = {
+            let options = &self.client.inner.options;
+            (options.timeout, options.deadline)
+        };
+        let endpoint = stream.endpoint.clone();
+        let next = stream.responses.message();
+        let cause = match stream.connection.wait(timeout, deadline, next).await {
+            Some(Ok(Some(chunk))) => return self.accept(&endpoint, chunk),
+            Some(Ok(None)) => "the stream ended before the last chunk".to_owned(),
+            Some(Err(status)) if stream.connection.expire_login(&status, Instant::now()) => {
+                describe_status(&status)
+            }
+            Some(Err(status)) => self.stream_error(&endpoint, &status)?,
+            None if deadline.is_some_and(|deadline| deadline <= Instant::now()) => {
+                let cause = "the timeout has expired".to_owned();
+                return Err(self.interrupted(&endpoint, FailureKind::TimedOut, cause));
+            }
+            None => {
+                self.client.inner.pool.failed(&endpoint);
+                format!("no rows within {} ms", timeout.as_millis())
+            }
+        };
+        self.stream = None;
+        self.failures += 1;
+        if self.failures >= FAILURES_MAX {
+            return Err(self.interrupted(&endpoint, FailureKind::Broken, cause));
+        }
+        let options = &self.client.inner.options;
+        tokio::time::sleep(full_jitter(
+            options.backoff_base,
+            options.backoff_max,
+            self.failures,
+        ))
+        .await;
+        Ok(())
+    }
+
+    fn limit_reached(&self) -> bool {
+        let reached = |limit: u64, done: u64| limit > 0 && done >= limit;
+        reached(self.request.limit_rows, self.position.rows)
+            || reached(self.request.limit_bytes, self.position.bytes)
+    }
+
+    /// Sends the request, to continue after the last returned key.
+    async fn open(&self) -> Result<ScanStream, ClientError> {
+        let mut request = self.request.clone();
+        if self.position.rows > 0 {
+            request.resume_key = self.position.resume_key.clone();
+            if request.limit_rows > 0 {
+                request.limit_rows -= self.position.rows;
+            }
+            if request.limit_bytes > 0 {
+                request.limit_bytes -= self.position.bytes;
+            }
+        }
+        let consistency = Consistency::try_from(request.consistency).unwrap_or_default();
+        // No grpc-timeout: the timeout is for each chunk.
+        let (endpoint, (connection, responses)) = self
+            .client
+            .call_raw(read_kind(consistency), 0, |connection, _| {
+                let request = request.clone();
+                async move {
+                    let service = KvServiceClient::new(connection.channel.clone());
+                    let response = service
+                        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                        .scan(request)
+                        .await?;
+                    Ok(response.map(|responses| (connection, responses)))
+                }
+            })
+            .await?;
+        Ok(ScanStream {
+            endpoint,
+            connection,
+            responses,
+        })
+    }
+
+    fn accept(&mut self, endpoint: &Endpoint, mut chunk: ScanResponse) -> Result<(), ClientError> {
+        let header = self.client.take_header(endpoint, &mut chunk)?;
+        if let Some(first) = &self.header
+            && (first.revision, first.cluster_id) != (header.revision, header.cluster_id)
+        {
+            if self.position.rows > 0 {
+                let cause = format!(
+                    "connection lost, and the data has changed since (revision {}, now {})",
+                    first.revision, header.revision
+                );
+                return Err(self.interrupted(endpoint, FailureKind::Broken, cause));
+            }
+            self.header = None;
+        }
+        self.position.revision = header.revision;
+        self.header.get_or_insert(header);
+        self.failures = 0;
+        if chunk.done {
+            self.more = Some(chunk.more);
+            self.stream = None;
+        }
+        self.buffer.extend(chunk.rows);
+        Ok(())
+    }
+
+    /// Returns the cause if the scan may continue on another connection.
+    fn stream_error(&self, endpoint: &Endpoint, status: &Status) -> Result<String, ClientError> {
+        let error = ApiError::from_status(status);
+        if is_transport_error(status) {
+            self.client.inner.pool.failed(endpoint);
+            return Ok(describe_status(status));
+        }
+        let kind = read_kind(self.request.consistency());
+        match error.reason {
+            Some(Reason::ScanExpired) => Err(self.interrupted(endpoint, FailureKind::Broken, error.message)),
+            Some(reason) if reason.is_transient() || is_redirected_read(kind, &error) => {
+                if let Some(leader) = &error.leader {
+                    self.client.inner.pool.set_leader(
+                        leader.id,
+                        &leader.endpoint,
+                        &self.client.inner.options,
+                    );
+                }
+                Ok(error.message)
+            }
+            _ => {
+                let endpoint = endpoint.address().to_owned();
+                Err(ClientError::Refused {
+                    endpoint,
+                    error: Box::new(error),
+                })
+            }
+        }
+    }
+
+    fn interrupted(&self, endpoint: &Endpoint, kind: FailureKind, cause: String) -> ClientError {
+        if self.position.rows == 0 {
+            let endpoint = endpoint.address().to_owned();
+            let failure = EndpointFailure {
+                endpoint,
+                kind,
+                cause,
+            };
+            return ClientError::Unavailable {
+                failures: vec![failure],
+            };
+        }
+        ClientError::ScanInterrupted {
+            endpoint: endpoint.address().to_owned(),
+            cause,
+            at: Box::new(self.position.clone()),
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Sessions: leases that are renewed in the background.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use nezha_api::errors::Reason;
+use nezha_api::etcd::LeaseGrantResponse;
+use tokio::sync::{Mutex, watch};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::{Client, ClientError, Condition};
+
+/// Maximum of [`Session::grace_period`]; also stated in `kvctl lock --help`.
+const GRACE_PERIOD_MAX: Duration = Duration::from_secs(10);
+
+/// Maximum time for [`Session::close`].
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Pause after a failed request.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A lease that a background task renews three times per TTL. The server deletes its keys one TTL after the
+/// last renewal.
+///
+/// During an outage, a session repeats its requests without a limit, or until
+/// [`ClientOptions::deadline`](crate::ClientOptions::deadline). The lease of a dropped session expires after
+/// its TTL; [`Session::close`] revokes it at once.
+pub struct Session {
+    pub(super) retrier: Retrier,
+    lease: i64,
+    ttl: Duration,
+    /// When the last successful grant or keep-alive was sent. The lease lasts at least `ttl` from then.
+    renewed_at: watch::Receiver<Instant>,
+    /// One task, which returns why it cannot renew the lease.
+    renewing: Mutex<JoinSet<ClientError>>,
+}
+
+impl Client {
+    /// Starts a session whose lease expires `ttl_seconds` after its last renewal. With less than four
+    /// times [`ClientOptions::attempt_timeout`](crate::ClientOptions::attempt_timeout), by default 10 s, one
+    /// member that hangs can cost the session its locks.
+    ///
+    /// Errors: as [`Client::lease_grant`].
+    pub async fn session(&self, ttl_seconds: i64) -> Result<Session, ClientError> {
+        Session::new(self.clone(), self.lease_grant(ttl_seconds, 0), |_| {}).await
+    }
+}
+
+impl Session {
+    /// As [`Client::session`], with the lease of `grant`: a call of [`Client::lease_grant`] that has not
+    /// started yet. The session calls `on_outage` whenever no endpoint has served one of its requests.
+    #[doc(hidden)]
+    pub async fn new(
+        client: Client,
+        grant: impl Future<Output = Result<LeaseGrantResponse, ClientError>>,
+        on_outage: fn(&ClientError),
+    ) -> Result<Session, ClientError> {
+        let (renewals, renewed_at) = watch::channel(Instant::now());
+        let granted = grant.await?;
+        let (lease, ttl) = (granted.id, Duration::from_secs(granted.ttl.cast_unsigned()));
+        let retrier = Retrier { client, on_outage };
+        let renewing = JoinSet::from_iter([keep_alive(retrier.clone(), lease, ttl, renewals)]);
+        Ok(Session {
+            retrier,
+            lease,
+            ttl,
+            renewed_at,
+            renewing: Mutex::new(renewing),
+        })
+    }
+
+    /// Returns the id of the lease.
+    pub fn lease(&self) -> i64 {
+        self.lease
+    }
+
+    /// Writes a key that the server deletes when the session ends. After an unknown outcome, the session
+    /// repeats the write, so it may take effect twice.
+    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), ClientError> {
+        let (key, value) = (key.into(), value.into());
+        let put =
+            |client| Client::put_with_lease(client, key.clone(), value.clone(), Condition::None, self.lease);
+        self.retrier.run(put).await.map(drop)
+    }
+
+    /// Waits until the server rejects a renewal, and returns the cause. Does not return during an outage,
+    /// because the lease may survive it. Cancel-safe. Only the first caller receives the cause, and all
+    /// others receive [`ClientError::SessionEnded`].
+    pub async fn ended(&self) -> ClientError {
+        let cause = self.renewing.lock().await.join_next().await;
+        cause.and_then(Result::ok).unwrap_or(ClientError::SessionEnded)
+    }
+
+    /// Revokes the lease, which deletes the keys and releases the locks of the session.
+    ///
+    /// Errors: the server rejects the request, or does not respond within 5 s. The lease then expires.
+    pub async fn close(self) -> Result<(), ClientError> {
+        let revoke = self.retrier.run(|client| client.lease_revoke(self.lease));
+        match tokio::time::timeout(CLOSE_TIMEOUT.min(self.ttl), revoke).await {
+            Ok(Err(error)) if error.reason() != Some(Reason::LeaseNotFound) => Err(error),
+            Ok(_) => Ok(()),
+            Err(_) => Err(ClientError::LeaseNotRevoked),
+        }
+    }
+
+    /// Returns how long before the possible expiry of the lease a lock counts as lost: a fifth of the TTL,
+    /// and at most 10 s. The owner has this time to stop its work.
+    pub fn grace_period(&self) -> Duration {
+        (self.ttl / 5).min(GRACE_PERIOD_MAX)
+    }
+
+    /// Waits until no renewal is due.
+    pub(super) async fn wait_renewed(&self) -> Result<(), ClientError> {
+        let is_recent = |at: &Instant| at.elapsed() < self.ttl / 3;
+        if self.renewed_at.clone().wait_for(is_recent).await.is_ok() {
+            return Ok(());
+        }
+        Err(self.ended().await)
+    }
+
+    /// Waits until only the grace period of the lease is guaranteed.
+    pub(super) async fn wait_expiring(&self) -> ClientError {
+        let (ttl, elapsed) = (self.ttl, self.ttl - self.grace_period());
+        let end = || *self.renewed_at.borrow() + elapsed;
+        while Instant::now() < end() {
+            tokio::time::sleep_until(end()).await;
+        }
+        ClientError::LeaseNotRenewed { elapsed, ttl }
+    }
+}
+
+async fn keep_alive(
+    retrier: Retrier,
+    lease: i64,
+    ttl: Duration,
+    renewals: watch::Sender<Instant>,
+) -> ClientError {
+    loop {
+        let due = *renewals.borrow() + ttl / 3;
+        tokio::time::sleep_until(due).await;
+        let sent_at = Instant::now();
+        match retrier.run(|client| client.lease_keep_alive(lease)).await {
+            Ok(response) if response.ttl > 0 => renewals.send_replace(sent_at),
+            Ok(_) => return ClientError::SessionEnded,
+            Err(error) => return error,
+        };
+    }
+}
+
+/// Repeats idempotent requests.
+#[derive(Clone)]
+pub(super) struct Retrier {
+    pub(super) client: Client,
+    on_outage: fn(&ClientError),
+}
+
+impl Retrier {
+    /// Repeats a request until it succeeds, the server rejects it, or the deadline of the client has passed.
+    pub(super) async fn run<'a, T, F>(&'a self, request: impl Fn(&'a Client) -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<T, ClientError>>,
+    {
+        let deadline = self.client.inner.options.deadline;
+        loop {
+            match request(&self.client).await {
+                result if deadline.is_some_and(|at| at <= Instant::now() + RETRY_DELAY) => return result,
+                Err(error @ ClientError::Unavailable { .. }) => (self.on_outage)(&error),
+                Err(ClientError::OutcomeUnknown { .. }) => {}
+                result => return result,
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}

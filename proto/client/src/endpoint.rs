@@ -1,0 +1,204 @@
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use nezha_api::errors::cause_of;
+use nezha_transport::{Dialer, MemberChannel};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::connection::Connection;
+use super::{ClientError, ClientOptions, Credentials};
+
+/// Flow-control window of one stream, in bytes: a few scan chunks, or thirty values of 64 KiB.
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+
+/// Flow-control window of one connection, in bytes.
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+
+/// Largest accepted HTTP/2 frame, in bytes. The default of 16 KiB splits a value of 64 KiB into five frames,
+/// each with a cost on both sides.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
+
+/// How long a failed endpoint has the lowest priority; doubles with each consecutive failure.
+const PENALTY_BASE: Duration = Duration::from_secs(1);
+
+/// Maximum number of doublings of [`PENALTY_BASE`].
+const PENALTY_DOUBLINGS_MAX: u32 = 4;
+
+/// A server address with at most one connection, which is opened on first use.
+pub(crate) struct Endpoint {
+    /// `host:port`.
+    address: String,
+    transport: tonic::transport::Endpoint,
+    dialer: Dialer,
+    /// Bytes that the connections have sent and received.
+    transferred: Arc<AtomicU64>,
+    /// The cluster of the client; 0 until it is known.
+    cluster_id: Arc<AtomicU64>,
+    /// The member that has this address according to the cluster; 0 if unknown.
+    node_id: AtomicU64,
+    pipelined: bool,
+    credentials: Option<Credentials>,
+    /// Connecting is separate from sending, so that a caller knows whether its request was sent.
+    state: Mutex<ConnectionState>,
+    penalty: parking_lot::Mutex<Penalty>,
+}
+
+#[derive(Default)]
+struct Penalty {
+    consecutive_failures: u32,
+    until: Option<Instant>,
+}
+
+#[derive(Default)]
+struct ConnectionState {
+    /// Number of the connection: a late error of an old connection must not close the new one.
+    generation: u64,
+    connection: Option<Arc<Connection>>,
+    last_failure: Option<(Instant, String)>,
+}
+
+impl Endpoint {
+    /// Parses `address` (`host:port`, with or without a scheme); does not connect.
+    pub(crate) fn new(
+        address: &str,
+        options: &ClientOptions,
+        cluster_id: Arc<AtomicU64>,
+    ) -> Result<Endpoint, ClientError> {
+        let invalid = |reason: &str| ClientError::InvalidEndpoint {
+            endpoint: address.to_owned(),
+            reason: reason.to_owned(),
+        };
+        let plain = strip_scheme(address);
+        let Some((host, port)) = plain.rsplit_once(':') else {
+            return Err(invalid("no port"));
+        };
+        if host.is_empty() || host.contains('/') {
+            return Err(invalid("no host"));
+        }
+        if !port.parse::<u16>().is_ok_and(|port| port > 0) {
+            return Err(invalid("the port is not a number from 1 to 65535"));
+        }
+        let transport = tonic::transport::Endpoint::from_shared(format!("http://{plain}"))
+            .map_err(|error| invalid(&cause_of(&error)))?
+            .connect_timeout(options.connect_timeout)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES_MAX);
+        let transferred = Arc::<AtomicU64>::default();
+        Ok(Endpoint {
+            address: plain.to_owned(),
+            transport,
+            dialer: options.dialer.clone().with_counter(transferred.clone()),
+            transferred,
+            cluster_id,
+            node_id: AtomicU64::new(0),
+            pipelined: options.pipelined,
+            credentials: options.credentials.clone(),
+            state: Mutex::default(),
+            penalty: parking_lot::Mutex::default(),
+        })
+    }
+
+    /// Returns `host:port`.
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Records that the cluster lists this address for member `node_id`.
+    pub(crate) fn expect_member(&self, node_id: u64) {
+        self.node_id.store(node_id, Ordering::Relaxed);
+    }
+
+    /// Returns the open connection and its generation. Drops a connection that leads to another member or
+    /// cluster.
+    fn open_connection(&self, state: &mut ConnectionState) -> Option<(Arc<Connection>, u64)> {
+        let channel = &state.connection.as_ref()?.channel;
+        if channel.is_misdirected(self.node_id.load(Ordering::Relaxed)) {
+            state.connection = None;
+            // The id may be outdated, because a new member can take over an address. The next leader hint or
+            // member list sets it again.
+            self.expect_member(0);
+        }
+        Some((state.connection.clone()?, state.generation))
+    }
+
+    /// Returns the open connection, or opens one; also returns its generation.
+    ///
+    /// Concurrent callers share one attempt and its error.
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<(Arc<Connection>, u64), String> {
+        if let Ok(mut state) = self.state.try_lock()
+            && let Some(open) = self.open_connection(&mut state)
+        {
+            return Ok(open);
+        }
+        let requested_at = Instant::now();
+        let waiting = async {
+            let mut state = self.state.lock().await;
+            if let Some(open) = self.open_connection(&mut state) {
+                return Ok(open);
+            }
+            if let Some((at, cause)) = &state.last_failure
+                && *at >= requested_at
+            {
+                return Err(cause.clone());
+            }
+            match self.dialer.connect(self.transport.clone()).await {
+                Ok(channel) => {
+                    let channel = MemberChannel::with_shared_cluster(channel, self.cluster_id.clone());
+                    let (transferred, user) = (self.transferred.clone(), self.credentials.clone());
+                    let connection = Arc::new(Connection::new(channel, transferred, self.pipelined, user));
+                    state.generation += 1;
+                    state.connection = Some(connection.clone());
+                    state.last_failure = None;
+                    Ok((connection, state.generation))
+                }
+                Err(error) => {
+                    let cause = cause_of(&error);
+                    state.last_failure = Some((Instant::now(), cause.clone()));
+                    Err(cause)
+                }
+            }
+        };
+        match tokio::time::timeout(timeout, waiting).await {
+            Ok(result) => result,
+            // The transport has the same timeout, and either of them may expire first.
+            Err(elapsed) => Err(cause_of(&elapsed)),
+        }
+    }
+
+    /// Drops the connection if it still has this generation; the next call opens a new one.
+    pub(crate) async fn disconnect(&self, generation: u64) {
+        let mut state = self.state.lock().await;
+        if state.generation == generation {
+            state.connection = None;
+        }
+    }
+
+    /// Lowers the priority of this endpoint for a while.
+    pub(crate) fn penalize(&self) {
+        let mut penalty = self.penalty.lock();
+        let doublings = penalty.consecutive_failures.min(PENALTY_DOUBLINGS_MAX);
+        penalty.consecutive_failures += 1;
+        penalty.until = Some(Instant::now() + PENALTY_BASE * (1 << doublings));
+    }
+
+    pub(crate) fn clear_penalty(&self) {
+        *self.penalty.lock() = Penalty::default();
+    }
+
+    pub(crate) fn is_penalized(&self) -> bool {
+        let until = self.penalty.lock().until;
+        until.is_some_and(|until| until > Instant::now())
+    }
+}
+
+/// Strips the scheme and a trailing slash.
+pub fn strip_scheme(address: &str) -> &str {
+    let address = address.trim();
+    let scheme = ["http://", "https://"]
+        .into_iter()
+        .find(|scheme| address.starts_with(scheme));
+    address[scheme.map_or(0, str::len)..].trim_end_matches('/')
+}

@@ -1,0 +1,167 @@
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use nezha_api::errors::{ApiError, Reason};
+
+/// Error of a client call.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClientError {
+    /// An endpoint that is not `host:port`.
+    #[error("endpoint {endpoint:?}: {reason}; write it as host:port")]
+    InvalidEndpoint {
+        /// As given.
+        endpoint: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// A certificate file is missing or invalid.
+    #[error(transparent)]
+    Tls(#[from] nezha_transport::TlsError),
+    /// The server rejected the request, which had no effect.
+    #[error("{endpoint}: {}", error.message)]
+    Refused {
+        /// Endpoint that responded.
+        endpoint: String,
+        /// Its error.
+        error: Box<ApiError>,
+    },
+    /// The write was sent, and may or may not take effect. It was not retried.
+    #[error(
+        "{endpoint}: outcome unknown: {cause}; the write may or may not take effect, read before retrying"
+    )]
+    OutcomeUnknown {
+        /// Endpoint that received the write.
+        endpoint: String,
+        /// Why there is no definite response.
+        cause: String,
+    },
+    /// No endpoint served the request before the timeout. The request had no effect.
+    #[error("no endpoint could serve the request:{}", Causes(failures))]
+    Unavailable {
+        /// The last failure of each endpoint that was tried, in order of first trial.
+        failures: Vec<EndpointFailure>,
+    },
+    /// A scan failed after it had returned rows, and cannot continue at the same revision.
+    #[error(
+        "{endpoint}: scan interrupted after {} rows: {cause}; the returned rows are consistent at revision \
+         {}; start a new scan from the resume key",
+        at.rows, at.revision
+    )]
+    ScanInterrupted {
+        /// Endpoint that served the scan last.
+        endpoint: String,
+        /// Why the scan failed.
+        cause: String,
+        /// Progress of the scan.
+        at: Box<ScanPosition>,
+    },
+    /// The lease of a session has expired, was revoked, or is no longer renewed.
+    #[error("the session is over: its lease has ended, or is no longer renewed")]
+    SessionEnded,
+    /// A session no longer owns its lock, or no longer waits for it.
+    #[error("the key of the lock was deleted, or its lease has ended")]
+    LockLost,
+    /// The lease of a lock may expire soon.
+    #[error("the lease was not renewed for {elapsed:?}, and its TTL is {ttl:?}")]
+    LeaseNotRenewed {
+        /// Minimum time since the last renewal.
+        elapsed: Duration,
+        /// Time to live of the lease.
+        ttl: Duration,
+    },
+    /// A session was closed during an outage. Its lease expires after the TTL.
+    #[error("no response to the revocation of the lease")]
+    LeaseNotRevoked,
+    /// Another member than the intended one has responded.
+    #[error(
+        "{endpoint}: {found} has responded instead of {expected}; correct --advertise-client of {expected}, \
+         or list its address in --endpoints"
+    )]
+    WrongMember {
+        /// Endpoint that responded.
+        endpoint: String,
+        /// Name of the intended member.
+        expected: String,
+        /// The member that responded.
+        found: String,
+    },
+    /// The response violates the API.
+    #[error("{endpoint}: malformed response: {what}")]
+    Malformed {
+        /// Endpoint that responded.
+        endpoint: String,
+        /// What is missing or wrong.
+        what: String,
+    },
+}
+
+impl ClientError {
+    /// Returns the error of the server, if it rejected the request.
+    pub fn api_error(&self) -> Option<&ApiError> {
+        match self {
+            ClientError::Refused { error, .. } => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Returns the reason of the server, if it rejected the request.
+    pub fn reason(&self) -> Option<Reason> {
+        self.api_error().and_then(|error| error.reason)
+    }
+}
+
+/// Progress of a scan.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScanPosition {
+    /// Returned rows.
+    pub rows: u64,
+    /// Returned key and value bytes.
+    pub bytes: u64,
+    /// Revision of the state that is read.
+    pub revision: u64,
+    /// Last returned key: pass it as `resume_key` to continue.
+    pub resume_key: Bytes,
+}
+
+/// Why one endpoint did not serve a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EndpointFailure {
+    /// `host:port`.
+    pub endpoint: String,
+    /// Kind of failure.
+    pub kind: FailureKind,
+    /// Description of the cause.
+    pub cause: String,
+}
+
+/// Kinds of failures of one endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FailureKind {
+    /// Connecting failed.
+    Unreachable,
+    /// No response before the timeout.
+    TimedOut,
+    /// Not the leader, or no known leader.
+    NoLeader,
+    /// Temporarily unavailable: starting, stopping or overloaded.
+    NotServing,
+    /// The connection or the call failed.
+    Broken,
+}
+
+struct Causes<'a>(&'a [EndpointFailure]);
+
+impl fmt::Display for Causes<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0.is_empty() {
+            return write!(f, " timed out before the first attempt");
+        }
+        for failure in self.0 {
+            write!(f, "\n  {}: {}", failure.endpoint, failure.cause)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,124 @@
+//! The Rust client of Nezha, a Raft-replicated, strongly consistent key-value store with the API of etcd.
+//!
+//! Start a cluster with `kvd local --data-dir demo`, add `nezha-client` and `tokio` to your dependencies, and
+//! run this program:
+//!
+//! ```no_run
+#![doc = include_str!("../examples/hello.rs")]
+//! ```
+//!
+//! | Task | Start at | Program in `examples/` |
+//! |---|---|---|
+//! | Read many keys | [`Client::scan`] | `files.rs` |
+//! | Change several keys atomically | [`Client::txn`], [`etcd::TxnRequest::when`] | `files.rs` |
+//! | Follow changes | [`Client::watch`] | `discovery.rs` |
+//! | Write keys that end with their process | [`Client::session`] | `discovery.rs` |
+//! | Take a lock, or elect a leader | [`Session::lock`] | `election.rs` |
+//! | Set timeouts, TLS and the user | [`ClientOptions`] | |
+//!
+//! The client finds the leader, and retries each request for which that is safe. A write that fails
+//! with [`ClientError::OutcomeUnknown`] may still take effect: use a [`Condition`] if you must repeat it.
+//!
+//! - Every call has a timeout ([`ClientOptions::timeout`]) for all its attempts. Large values may take
+//!   longer.
+//! - Writes are retried only if nothing was proposed: connecting failed, or the server returned
+//!   `proposed=false`. Other failures of a write are [`ClientError::OutcomeUnknown`].
+//! - Reads are always retried, at another endpoint if there is one.
+//! - Watches resume at the next revision, on any member.
+//! - A client stays with the cluster that has served its first call. If a name leads to another member or
+//!   cluster, the client resolves it again. After `kvd recover`, which gives the cluster a new id, create a
+//!   new client.
+//! - Errors state the cause for each endpoint.
+#![forbid(unsafe_code)]
+
+mod api;
+mod call;
+mod connection;
+mod endpoint;
+mod error;
+mod login;
+mod options;
+mod pipeline;
+mod pool;
+mod rpc;
+
+use std::sync::Arc;
+
+pub use api::cluster::MemberRef;
+pub use api::kv::{Condition, DeleteResult, GetResult, PutResult, VersionedValue};
+pub use api::lock::Lock;
+pub use api::scan::Scan;
+pub use api::session::Session;
+pub use api::watch::{Watch, WatchUpdate};
+#[doc(hidden)]
+pub use endpoint::strip_scheme;
+pub use error::{ClientError, EndpointFailure, FailureKind, ScanPosition};
+pub use login::Credentials;
+#[doc(no_inline)]
+pub use nezha_api::v1::Consistency;
+pub use nezha_api::{errors, etcd, prefix_range, v1};
+pub use nezha_transport::{ConnectorOptions, Dialer, TlsConnector, TlsError};
+pub use options::ClientOptions;
+
+use parking_lot::Mutex;
+use pool::Pool;
+use tokio::time::Instant;
+
+/// A client of one cluster. Clones share connections (one per endpoint) and what is known about the leader;
+/// callers that need more connections make more clients.
+#[derive(Clone)]
+pub struct Client {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    pool: Pool,
+    options: ClientOptions,
+    /// When the member list was last requested.
+    synced_at: Mutex<Option<Instant>>,
+}
+
+impl Client {
+    /// Creates a client for `endpoints` (`host:port` each), which connects on first use. If one of them
+    /// starts with `https://`, all connections use TLS, by default with the CAs of the operating system.
+    ///
+    /// Errors: [`ClientError::InvalidEndpoint`] if an endpoint is invalid or the list is empty;
+    /// [`ClientError::Tls`].
+    pub fn connect<E: AsRef<str>>(
+        endpoints: impl IntoIterator<Item = E>,
+        mut options: ClientOptions,
+    ) -> Result<Client, ClientError> {
+        let endpoints: Vec<String> = endpoints
+            .into_iter()
+            .map(|endpoint| endpoint.as_ref().to_owned())
+            .collect();
+        options.dialer = options.dialer.for_endpoints(&endpoints)?;
+        let pool = Pool::new(&endpoints, &options)?;
+        Ok(Client {
+            inner: Arc::new(Inner {
+                pool,
+                options,
+                synced_at: Mutex::default(),
+            }),
+        })
+    }
+
+    /// Fetches the member list in the background if [`ClientOptions::sync_interval`] has passed.
+    fn sync_if_due(&self) {
+        let Some(interval) = self.inner.options.sync_interval else {
+            return;
+        };
+        {
+            let mut synced_at = self.inner.synced_at.lock();
+            if synced_at.is_some_and(|at| at.elapsed() < interval) {
+                return;
+            }
+            *synced_at = Some(Instant::now());
+        }
+        let client = self.clone();
+        tokio::spawn(async move {
+            // On failure the client keeps the endpoints that it has.
+            let _ = client.member_list().await;
+        });
+    }
+}

@@ -1,0 +1,177 @@
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use nezha_api::v1::Member;
+use parking_lot::RwLock;
+
+use super::endpoint::{Endpoint, strip_scheme};
+use super::{ClientError, ClientOptions};
+
+/// The known endpoints of a cluster, and its leader.
+pub(crate) struct Pool {
+    /// Endpoints from the caller. Never empty.
+    configured: Vec<Arc<Endpoint>>,
+    /// Endpoint to try first if the leader is unknown; advances when that endpoint fails.
+    start: AtomicUsize,
+    discovered: RwLock<Discovered>,
+    /// The cluster that has served the first call; 0 until then.
+    cluster_id: Arc<AtomicU64>,
+}
+
+#[derive(Default)]
+struct Discovered {
+    /// Leader in the last response.
+    leader: Option<Arc<Endpoint>>,
+    /// Endpoints that are not configured, by address.
+    others: BTreeMap<String, Arc<Endpoint>>,
+}
+
+impl Pool {
+    pub(crate) fn new(endpoints: &[String], options: &ClientOptions) -> Result<Pool, ClientError> {
+        let mut configured: Vec<Arc<Endpoint>> = Vec::new();
+        let cluster_id = Arc::<AtomicU64>::default();
+        for address in endpoints {
+            let endpoint = Endpoint::new(address, options, cluster_id.clone())?;
+            if configured
+                .iter()
+                .all(|known| known.address() != endpoint.address())
+            {
+                configured.push(Arc::new(endpoint));
+            }
+        }
+        if configured.is_empty() {
+            return Err(ClientError::InvalidEndpoint {
+                endpoint: String::new(),
+                reason: "the list of endpoints is empty".into(),
+            });
+        }
+        let start = AtomicUsize::new(rand::random_range(0..configured.len()));
+        Ok(Pool {
+            configured,
+            start,
+            discovered: RwLock::default(),
+            cluster_id,
+        })
+    }
+
+    /// Returns the next endpoint that is not in `tried`.
+    ///
+    /// With `follow_leader` the order is leader, configured endpoints; without it, the configured ones,
+    /// round-robin. With `use_discovered`, the discovered endpoints follow. Endpoints that failed recently
+    /// come last.
+    pub(crate) fn next(
+        &self,
+        follow_leader: bool,
+        use_discovered: bool,
+        tried: &[Arc<Endpoint>],
+    ) -> Option<Arc<Endpoint>> {
+        let mut candidates: Vec<Arc<Endpoint>> = Vec::with_capacity(self.configured.len() + 2);
+        let start = if follow_leader {
+            self.start.load(Ordering::Relaxed)
+        } else {
+            self.start.fetch_add(1, Ordering::Relaxed)
+        };
+        if follow_leader {
+            candidates.extend(self.discovered().leader.clone());
+        }
+        let first = start % self.configured.len();
+        candidates.extend(
+            self.configured
+                .iter()
+                .cycle()
+                .skip(first)
+                .take(self.configured.len())
+                .cloned(),
+        );
+        if use_discovered {
+            candidates.extend(self.discovered().others.values().cloned());
+        }
+        candidates.retain(|candidate| tried.iter().all(|done| done.address() != candidate.address()));
+        let healthy = candidates.iter().find(|candidate| !candidate.is_penalized());
+        healthy.or(candidates.first()).cloned()
+    }
+
+    /// Returns the endpoint with this address, or creates one outside of the pool.
+    pub(crate) fn get(&self, address: &str, options: &ClientOptions) -> Result<Arc<Endpoint>, ClientError> {
+        let plain = strip_scheme(address);
+        if let Some(known) = self.configured.iter().find(|known| known.address() == plain) {
+            return Ok(known.clone());
+        }
+        if let Some(known) = self.discovered().others.get(plain) {
+            return Ok(known.clone());
+        }
+        Endpoint::new(address, options, self.cluster_id.clone()).map(Arc::new)
+    }
+
+    /// Remembers the leader. Ignores an invalid address, because it came from the network.
+    pub(crate) fn set_leader(&self, id: u64, address: &str, options: &ClientOptions) {
+        let plain = strip_scheme(address);
+        if plain.is_empty() {
+            return;
+        }
+        if let Some(known) = &self.discovered().leader
+            && known.address() == plain
+        {
+            return known.expect_member(id);
+        }
+        let Ok(leader) = self.get(plain, options) else {
+            return;
+        };
+        leader.expect_member(id);
+        let mut discovered = self.discovered.write();
+        if self
+            .configured
+            .iter()
+            .all(|configured| configured.address() != plain)
+        {
+            discovered.others.insert(plain.to_owned(), leader.clone());
+        }
+        discovered.leader = Some(leader);
+    }
+
+    /// Replaces the discovered endpoints with the client addresses of the members.
+    pub(crate) fn set_members(&self, members: &[Member], options: &ClientOptions) {
+        let mut others = BTreeMap::new();
+        for member in members {
+            let Ok(endpoint) = self.get(&member.client_endpoint, options) else {
+                continue;
+            };
+            endpoint.expect_member(member.id);
+            if !self
+                .configured
+                .iter()
+                .any(|configured| Arc::ptr_eq(configured, &endpoint))
+            {
+                others.insert(endpoint.address().to_owned(), endpoint);
+            }
+        }
+        self.discovered.write().others = others;
+    }
+
+    /// Lowers the priority of an endpoint that failed, and forgets it as the leader.
+    pub(crate) fn failed(&self, endpoint: &Endpoint) {
+        endpoint.penalize();
+        self.forget_leader(endpoint);
+        let start = self.start.load(Ordering::Relaxed);
+        if self.configured[start % self.configured.len()].address() == endpoint.address() {
+            self.start.store(start.wrapping_add(1), Ordering::Relaxed);
+        }
+    }
+
+    /// Forgets the leader if it is `endpoint`.
+    pub(crate) fn forget_leader(&self, endpoint: &Endpoint) {
+        let mut discovered = self.discovered.write();
+        if discovered
+            .leader
+            .as_ref()
+            .is_some_and(|leader| leader.address() == endpoint.address())
+        {
+            discovered.leader = None;
+        }
+    }
+
+    fn discovered(&self) -> parking_lot::RwLockReadGuard<'_, Discovered> {
+        self.discovered.read()
+    }
+}

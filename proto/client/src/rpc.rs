@@ -1,0 +1,71 @@
+//! Sends unary requests, with one copy of the code for all methods.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use nezha_api::codec::{AnyCodec, AnyMessage, Decode, Method};
+use nezha_api::{LARGE_REQUEST_BYTES, MESSAGE_BYTES_MAX};
+use nezha_transport::MemberChannel;
+use prost::Message;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::{Request, Response, Status};
+
+/// Only the server limits the responses of these methods. A limit here could hide that a transaction took
+/// effect, and a range or a lease may have a million keys.
+const UNLIMITED_PATHS: [&str; 3] = [
+    "/nezha.v1.TxnService/",
+    "/nezha.v1.LeaseService/",
+    "/etcdserverpb.",
+];
+
+/// A request of any unary method.
+pub(crate) struct UnaryRequest {
+    path: &'static str,
+    pub(crate) message: AnyMessage,
+    decode: Decode,
+}
+
+impl UnaryRequest {
+    /// Erases the types of a request and of its response.
+    pub(crate) fn new<Q, A>(method: Method<Q, A>, request: Q) -> Self
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        Self {
+            path: method.0,
+            message: AnyMessage::new(request),
+            decode: AnyMessage::decode::<A>,
+        }
+    }
+
+    /// Sends the request once. The server receives the timeout, too (`grpc-timeout`), except with large
+    /// messages: they may need longer to arrive.
+    pub(crate) fn send(
+        &self,
+        channel: &MemberChannel,
+        timeout: Option<Duration>,
+    ) -> BoxFuture<'static, Result<Response<AnyMessage>, Status>> {
+        let mut request = Request::new(self.message.clone());
+        if let Some(timeout) = timeout.filter(|_| self.message.encoded_len() <= LARGE_REQUEST_BYTES) {
+            request.set_timeout(timeout);
+        }
+        let is_unlimited = UNLIMITED_PATHS.iter().any(|prefix| self.path.starts_with(prefix));
+        // The log entry in a backup is larger than its request.
+        let bytes_max = if is_unlimited {
+            usize::MAX
+        } else {
+            2 * MESSAGE_BYTES_MAX
+        };
+        let mut grpc = Grpc::new(channel.clone())
+            .max_decoding_message_size(bytes_max)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let (path, codec) = (PathAndQuery::from_static(self.path), AnyCodec(self.decode));
+        Box::pin(async move {
+            let ready = grpc.ready().await;
+            ready.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
+            grpc.unary(request, path, codec).await
+        })
+    }
+}

@@ -1,0 +1,449 @@
+//! Goal: the client retries only requests that are safe to retry.
+//! Method: fake servers count the requests that they receive.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use nezha_api::errors::{self, LeaderHint, Reason};
+use nezha_api::v1::{Consistency, GetResponse};
+use nezha_client::{Client, ClientError, ClientOptions, Condition, FailureKind, PutResult};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::support::{
+    Script, Server, advance_clock, closed_endpoint, hang, header, listen_apart, respond, wait_for,
+    without_pings, written,
+};
+
+/// Short retry delays; a long timeout.
+fn options() -> ClientOptions {
+    ClientOptions {
+        timeout: Duration::from_secs(50),
+        attempt_timeout: Duration::from_secs(20),
+        connect_timeout: Duration::from_secs(20),
+        dialer: without_pings(),
+        backoff_base: Duration::from_millis(1),
+        backoff_max: Duration::from_millis(20),
+        sync_interval: None,
+        ..ClientOptions::default()
+    }
+}
+
+fn client(endpoints: &[&str]) -> Client {
+    Client::connect(endpoints, options()).unwrap()
+}
+
+/// Writes a key with a new client.
+async fn put_at(endpoints: &[&str]) -> Result<PutResult, ClientError> {
+    client(endpoints).put("k", "v", Condition::None).await
+}
+
+fn not_leader(endpoint: &str) -> Status {
+    errors::not_leader(
+        "n1",
+        2,
+        Some(LeaderHint {
+            id: 2,
+            endpoint: endpoint.to_owned(),
+        }),
+    )
+}
+
+fn value(text: &'static str) -> GetResponse {
+    GetResponse {
+        header: header(""),
+        found: true,
+        value: text.into(),
+        metadata: None,
+    }
+}
+
+#[tokio::test]
+async fn leader_hint_is_followed_and_remembered() {
+    let leader = Server::with_put(respond(|_, _| Ok(written("")))).await;
+    let hint = leader.endpoint.clone();
+    let follower = Server::with_put(respond(move |_, _| Err(not_leader(&hint)))).await;
+    let client = client(&[&follower.endpoint]);
+    for _ in 0..3 {
+        let put = client.put("k", "v", Condition::None).await.unwrap();
+        assert!(put.succeeded);
+    }
+    assert_eq!((follower.puts(), leader.puts()), (1, 3));
+}
+
+#[tokio::test]
+async fn next_request_goes_to_the_leader_in_the_header() {
+    let leader = Server::with_put(respond(|_, _| Ok(written("")))).await;
+    let named = leader.endpoint.clone();
+    let follower = Server::with_put(respond(move |_, _| Ok(written(&named)))).await;
+    let client = client(&[&follower.endpoint]);
+    for _ in 0..3 {
+        client.put("k", "v", Condition::None).await.unwrap();
+    }
+    assert_eq!((follower.puts(), leader.puts()), (1, 2));
+}
+
+#[tokio::test]
+async fn retries_during_an_election() {
+    let put = respond(|nth, _| {
+        if nth < 4 {
+            Err(errors::not_leader("n1", 2, None))
+        } else {
+            Ok(written(""))
+        }
+    });
+    let server = Server::with_put(put).await;
+    put_at(&[&server.endpoint]).await.unwrap();
+    assert_eq!(server.puts(), 4);
+}
+
+#[tokio::test]
+async fn write_is_retried_if_not_proposed() {
+    let put = respond(|nth, _| match nth {
+        1 => Err(errors::overloaded(
+            "n1",
+            "too much in flight",
+            Duration::from_millis(1),
+        )),
+        2 => Err(errors::timed_out("n1", "admission")),
+        3 => Err(errors::stopping("n1")),
+        _ => Ok(written("")),
+    });
+    let server = Server::with_put(put).await;
+    put_at(&[&server.endpoint]).await.unwrap();
+    assert_eq!(server.puts(), 4);
+}
+
+#[tokio::test]
+async fn write_with_unknown_outcome_is_not_retried() {
+    let statuses: [fn() -> Status; 7] = [
+        || errors::outcome_unknown("n1", "leadership was lost"),
+        || errors::internal("n1", "lost the leader", true),
+        || Status::unavailable("rejected by a proxy"),
+        || Status::deadline_exceeded("too late"),
+        || Status::cancelled("Timeout expired"),
+        || Status::internal("h2 protocol error"),
+        || Status::unknown("?"),
+    ];
+    for status in statuses {
+        let failing = Server::with_put(respond(move |_, _| Err(status()))).await;
+        let error = put_at(&[&failing.endpoint]).await.expect_err("no response");
+        assert!(
+            matches!(error, ClientError::OutcomeUnknown { .. }),
+            "{:?}: {error:?}",
+            status()
+        );
+        assert_eq!(failing.puts(), 1, "{:?}", status());
+    }
+}
+
+/// Writes to a server that hangs. The paused clock advances only after the request has arrived.
+async fn put_until_timeout(client: &Client, server: &Server, value_bytes: usize) -> ClientError {
+    let put = client.put("k", vec![7; value_bytes], Condition::None);
+    let arrival = wait_for(server, |counts| counts.puts.load(Ordering::SeqCst) > 0);
+    tokio::join!(put, arrival).0.unwrap_err()
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_timeout_is_outcome_unknown() {
+    let server = Server::with_put(hang()).await;
+    let start = Instant::now();
+    let error = put_until_timeout(&client(&[&server.endpoint]), &server, 1).await;
+    assert_eq!(start.elapsed().as_secs(), options().timeout.as_secs());
+    assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error:?}");
+    assert_eq!(server.puts(), 1);
+}
+
+/// A large value has more time than the timeout, but never more than the deadline.
+#[tokio::test(start_paused = true)]
+async fn a_large_value_extends_the_timeout_and_not_the_deadline() {
+    let server = Server::with_put(hang()).await;
+    let start = Instant::now();
+    let options = ClientOptions {
+        timeout: Duration::from_millis(100),
+        deadline: Some(start + Duration::from_millis(700)),
+        ..options()
+    };
+    let client = Client::connect([&server.endpoint], options).unwrap();
+    put_until_timeout(&client, &server, 2 << 20).await;
+    assert_eq!(start.elapsed(), Duration::from_millis(700));
+    let late = client.put("k", "v", Condition::None).await.unwrap_err();
+    assert!(
+        matches!(&late, ClientError::Unavailable { failures } if failures.is_empty()),
+        "{late:?}"
+    );
+}
+
+/// Regression test: a put of 2 MiB to a closed port was silent for two minutes.
+#[tokio::test(start_paused = true)]
+async fn a_large_value_has_no_more_time_to_connect() {
+    let (client, start) = (client(&[&closed_endpoint().await]), Instant::now());
+    let error = client
+        .put("k", vec![0; 2 << 20], Condition::None)
+        .await
+        .unwrap_err();
+    assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
+    assert!(start.elapsed() <= options().timeout * 2, "{:?}", start.elapsed());
+}
+
+#[tokio::test]
+async fn write_is_not_retried_shortly_before_the_deadline() {
+    let server = Server::with_put(respond(|_, _| {
+        Err(errors::overloaded("n1", "too much in flight", Duration::ZERO))
+    }))
+    .await;
+    let options = ClientOptions {
+        timeout: Duration::from_millis(600),
+        ..options()
+    };
+    let client = Client::connect([&server.endpoint], options).unwrap();
+    // On an overloaded machine, a call may end before it has sent anything.
+    for _ in (0..100).take_while(|_| server.puts() < 2) {
+        client.put("k", "v", Condition::None).await.unwrap_err();
+    }
+    let timeouts = server.counts.put_timeouts.lock();
+    let shortest = timeouts.iter().min().unwrap();
+    assert!(*shortest >= Duration::from_millis(50), "{shortest:?}");
+}
+
+/// The server reads the whole request and closes the connection without a response.
+#[tokio::test]
+async fn connection_lost_after_sending_is_outcome_unknown() {
+    const VALUE_BYTES: usize = 10_000;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = listener.local_addr().unwrap().to_string();
+    let requests = Arc::new(AtomicU32::new(0));
+    let seen = requests.clone();
+    tokio::spawn(async move {
+        loop {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let empty_settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+            socket.write_all(&empty_settings).await.unwrap();
+            let mut received = 0;
+            let mut buffer = [0; 4096];
+            while received < VALUE_BYTES {
+                match socket.read(&mut buffer).await {
+                    Ok(0) | Err(_) => break,
+                    Ok(count) => received += count,
+                }
+            }
+            if received >= VALUE_BYTES {
+                seen.fetch_add(1, Ordering::SeqCst);
+            }
+        }
+    });
+    let error = client(&[&endpoint])
+        .put("k", vec![1; VALUE_BYTES], Condition::None)
+        .await
+        .unwrap_err();
+    assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error:?}");
+    assert!(error.to_string().contains("connection lost"), "{error}");
+    assert_eq!(requests.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn permanent_error_is_not_retried() {
+    let put = respond(|_, _| Err(errors::value_too_large(20, 16)));
+    let server = Server::with_put(put).await;
+    let error = put_at(&[&server.endpoint]).await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::ValueTooLarge));
+    assert_eq!(error.api_error().unwrap().limit, Some(16));
+    assert_eq!(server.puts(), 1);
+}
+
+#[tokio::test]
+async fn refused_connection_is_retried_at_another_endpoint() {
+    let closed = closed_endpoint().await;
+    let server = Server::with_put(respond(|_, _| Ok(written("")))).await;
+    // Clients start at a random endpoint: several clients cover both orders.
+    for _ in 0..8 {
+        put_at(&[&closed, &server.endpoint]).await.unwrap();
+    }
+    assert_eq!(server.puts(), 8);
+}
+
+#[tokio::test]
+async fn retries_until_a_server_starts() {
+    let endpoint = closed_endpoint().await;
+    let client = client(&[&endpoint]);
+    let writing = tokio::spawn(async move { client.put("k", "v", Condition::None).await });
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    let listener = TcpListener::bind(&endpoint).await.unwrap();
+    let script = Script {
+        put: respond(|_, _| Ok(written(""))),
+        ..Script::default()
+    };
+    let server = Server::start_on(listener, script);
+    writing.await.unwrap().unwrap();
+    assert_eq!(server.puts(), 1);
+}
+
+#[tokio::test]
+async fn reconnects_after_a_server_restart() {
+    let script = || Script {
+        put: respond(|_, _| Ok(written(""))),
+        ..Script::default()
+    };
+    let first = Server::start_on(listen_apart().await, script());
+    let endpoint = first.endpoint.clone();
+    let client = client(&[&endpoint]);
+    client.put("k", "1", Condition::None).await.unwrap();
+    drop(first);
+    // The port is free after the old listener is closed.
+    let listener = loop {
+        match TcpListener::bind(&endpoint).await {
+            Ok(listener) => break listener,
+            Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
+        }
+    };
+    let second = Server::start_on(listener, script());
+    let read = client.get("k", Consistency::Linearizable).await;
+    assert!(
+        matches!(read, Err(ClientError::Refused { .. })),
+        "the second server must respond: {read:?}"
+    );
+    client.put("k", "2", Condition::None).await.unwrap();
+    assert_eq!(second.puts(), 1);
+}
+
+#[tokio::test]
+async fn read_timeout_is_retried_at_another_endpoint() {
+    let hanging = Server::with_get(hang()).await;
+    let named = hanging.endpoint.clone();
+    let get = respond(move |_, _| {
+        Ok(GetResponse {
+            header: header(&named),
+            ..value("v")
+        })
+    });
+    let healthy = Server::with_get(get).await;
+    let client = client(&[&healthy.endpoint]);
+    // The first response names the hanging server as the leader, so the second read goes there first.
+    client.get("k", Consistency::Linearizable).await.unwrap();
+    let (get, ()) = tokio::join!(client.get("k", Consistency::Linearizable), async {
+        wait_for(&hanging, |counts| counts.gets.load(Ordering::SeqCst) > 0).await;
+        advance_clock(options().attempt_timeout).await;
+    });
+    assert_eq!(get.unwrap().found.unwrap().value, "v");
+    assert_eq!((hanging.gets(), healthy.gets()), (1, 2));
+}
+
+#[tokio::test]
+async fn stale_reads_use_the_configured_endpoints() {
+    let leader = Server::with_get(respond(|_, _| Ok(value("new")))).await;
+    let named = leader.endpoint.clone();
+    let get = respond(move |_, _| {
+        Ok(GetResponse {
+            header: header(&named),
+            ..value("old")
+        })
+    });
+    let given = Server::with_get(get).await;
+    let client = client(&[&given.endpoint]);
+    for _ in 0..2 {
+        let get = client.get("k", Consistency::Stale).await.unwrap();
+        assert_eq!(get.found.unwrap().value, "old");
+    }
+    assert_eq!((leader.gets(), given.gets()), (0, 2));
+}
+
+#[tokio::test]
+async fn stale_reads_avoid_a_member_that_is_not_ready() {
+    let not_ready = Server::with_get(respond(|_, _| Err(errors::in_minority("n1")))).await;
+    let ready = Server::with_get(respond(|_, _| Ok(value("v")))).await;
+    let client = client(&[&not_ready.endpoint, &ready.endpoint]);
+    for _ in 0..100 {
+        client.get("k", Consistency::Stale).await.unwrap();
+    }
+    assert!((1..20).contains(&not_ready.gets()), "{}", not_ready.gets());
+}
+
+#[tokio::test]
+async fn error_has_the_cause_for_each_endpoint() {
+    let closed = [closed_endpoint().await, closed_endpoint().await];
+    let mut options = options();
+    options.timeout = Duration::from_millis(500);
+    // On an overloaded machine, the call may time out before or while it connects.
+    let error = loop {
+        let client = Client::connect(&closed, options.clone()).unwrap();
+        let error = client.put("k", "v", Condition::None).await.unwrap_err();
+        if error.to_string().matches("refused").count() == 2 || options.timeout.as_secs() > 30 {
+            break error;
+        }
+        options.timeout *= 2;
+        // Only one round of attempts, so that none starts shortly before the timeout.
+        (options.backoff_base, options.backoff_max) = (options.timeout * 1000, options.timeout * 1000);
+    };
+    let ClientError::Unavailable { failures } = &error else {
+        panic!("{error:?}")
+    };
+    for endpoint in &closed {
+        let failure = failures
+            .iter()
+            .find(|failure| &failure.endpoint == endpoint)
+            .unwrap();
+        assert_eq!(failure.kind, FailureKind::Unreachable);
+        assert!(failure.cause.contains("refused"), "{failure:?}");
+        assert!(error.to_string().contains(endpoint), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_accepts_connections_but_hangs_is_named() {
+    // The kernel accepts the connections.
+    let hanging = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = hanging.local_addr().unwrap().to_string();
+    let options = ClientOptions {
+        timeout: Duration::from_secs(1),
+        connect_timeout: Duration::from_millis(300),
+        ..options()
+    };
+    let client = Client::connect([&endpoint], options).unwrap();
+    let error = client.log_level(&endpoint, "").await.unwrap_err().to_string();
+    assert!(
+        error.contains(&format!("{endpoint}: the server does not respond")),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn values_above_the_default_grpc_limit() {
+    let big = Bytes::from(vec![7; 20 << 20]);
+    let stored = big.clone();
+    let script = Script {
+        put: respond(|_, request: nezha_api::v1::PutRequest| {
+            assert_eq!(request.value.len(), 20 << 20);
+            Ok(written(""))
+        }),
+        get: respond(move |_, _| {
+            Ok(GetResponse {
+                value: stored.clone(),
+                ..value("")
+            })
+        }),
+        ..Script::default()
+    };
+    let server = Server::start(script).await;
+    let client = client(&[&server.endpoint]);
+    client.put("k", big.clone(), Condition::None).await.unwrap();
+    let get = client.get("k", Consistency::Linearizable).await.unwrap();
+    assert!(get.found.unwrap().value == big);
+}
+
+#[tokio::test]
+async fn invalid_endpoints_are_rejected() {
+    for wrong in ["", "host", "host:", "host:0", "host:99999", ":7379", "a/b:1"] {
+        let error = Client::connect([wrong], options()).err().expect(wrong);
+        assert!(
+            matches!(error, ClientError::InvalidEndpoint { .. }),
+            "{wrong}: {error:?}"
+        );
+    }
+    let none: [&str; 0] = [];
+    assert!(Client::connect(none, options()).is_err());
+    assert!(Client::connect(["http://127.0.0.1:1/", "[::1]:2", "localhost:3"], options()).is_ok());
+}

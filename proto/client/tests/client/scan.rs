@@ -1,0 +1,199 @@
+//! Goal: a scan returns each row once, and all rows of one revision.
+//! Method: a fake server whose streams fail.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use nezha_api::errors::{self, LeaderHint, Reason};
+use nezha_api::v1::{Consistency, GetResponse, ResponseHeader, Row, ScanRequest, ScanResponse};
+use nezha_client::{Client, ClientError, ClientOptions};
+use tonic::Status;
+
+use crate::support::{Chunks, Script, Server, header, respond};
+
+fn client(server: &Server) -> Client {
+    let options = ClientOptions {
+        backoff_base: Duration::from_millis(1),
+        sync_interval: None,
+        ..ClientOptions::default()
+    };
+    Client::connect([&server.endpoint], options).unwrap()
+}
+
+fn chunk(revision: u64, keys: &[&'static str], done: bool) -> Result<ScanResponse, Status> {
+    let rows: Vec<Row> = keys
+        .iter()
+        .map(|key| Row {
+            key: (*key).into(),
+            value: "v".into(),
+            metadata: None,
+        })
+        .collect();
+    let resume_key = rows.last().map(|row| row.key.clone()).unwrap_or_default();
+    let header = header("").map(|header| ResponseHeader { revision, ..header });
+    Ok(ScanResponse {
+        header,
+        rows,
+        done,
+        more: false,
+        resume_key,
+    })
+}
+
+/// A stream that ends without the last chunk, as if the connection had failed.
+fn chunks(items: Vec<Result<ScanResponse, Status>>) -> Chunks {
+    Box::pin(tokio_stream::iter(items))
+}
+
+async fn collect(client: &Client, request: ScanRequest) -> (Vec<Bytes>, Option<ClientError>) {
+    let mut scan = client.scan(request);
+    let mut keys = Vec::new();
+    loop {
+        match scan.next().await {
+            Ok(Some(row)) => keys.push(row.key),
+            Ok(None) => return (keys, None),
+            Err(error) => {
+                assert!(scan.next().await.unwrap().is_none(), "an error ends the scan");
+                return (keys, Some(error));
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn all_chunks_are_returned() {
+    let scan = respond(|_, _| Ok(chunks(vec![chunk(5, &["a", "b"], false), chunk(5, &["c"], true)])));
+    let server = Server::with_scan(scan).await;
+    let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
+    assert!(error.is_none(), "{error:?}");
+    assert_eq!(keys, ["a", "b", "c"]);
+    assert_eq!(server.scans(), 1);
+}
+
+#[tokio::test]
+async fn failure_before_the_first_row_is_retried() {
+    let scan = respond(|nth, _| match nth {
+        1 => Ok(chunks(vec![])),
+        2 => Ok(chunks(vec![chunk(5, &[], false)])),
+        // Another revision: no row of the old one was returned.
+        _ => Ok(chunks(vec![chunk(6, &["a"], true)])),
+    });
+    let server = Server::with_scan(scan).await;
+    let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
+    assert!(error.is_none(), "{error:?}");
+    assert_eq!(keys, ["a"]);
+}
+
+#[tokio::test]
+async fn continues_on_the_same_revision_without_repeating_rows() {
+    let scan = respond(|nth, request: ScanRequest| {
+        if nth == 1 {
+            return Ok(chunks(vec![chunk(5, &["a", "b"], false)]));
+        }
+        assert_eq!(request.resume_key, "b");
+        assert_eq!(request.limit_rows, 8);
+        Ok(chunks(vec![chunk(5, &["c"], true)]))
+    });
+    let server = Server::with_scan(scan).await;
+    let request = ScanRequest {
+        limit_rows: 10,
+        ..ScanRequest::default()
+    };
+    let (keys, error) = collect(&client(&server), request).await;
+    assert!(error.is_none(), "{error:?}");
+    assert_eq!(keys, ["a", "b", "c"]);
+    assert_eq!(server.scans(), 2);
+}
+
+#[tokio::test]
+async fn revisions_are_not_mixed() {
+    let scan = respond(|nth, _| match nth {
+        1 => Ok(chunks(vec![chunk(5, &["a", "b"], false)])),
+        _ => Ok(chunks(vec![chunk(6, &["c"], true)])),
+    });
+    let server = Server::with_scan(scan).await;
+    let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
+    assert_eq!(keys, ["a", "b"]);
+    let Some(ClientError::ScanInterrupted { at, .. }) = error else {
+        panic!("{error:?}")
+    };
+    assert_eq!((at.rows, at.revision, at.resume_key), (2, 5, "b".into()));
+}
+
+#[tokio::test]
+async fn expired_scan_has_the_resume_key() {
+    let scan = respond(|_, _| {
+        let expired = errors::scan_expired("n1", &"a".into());
+        Ok(chunks(vec![chunk(5, &["a"], false), Err(expired)]))
+    });
+    let server = Server::with_scan(scan).await;
+    let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
+    assert_eq!(keys, ["a"]);
+    let Some(ClientError::ScanInterrupted { at, .. }) = error else {
+        panic!("{error:?}")
+    };
+    assert_eq!(at.resume_key, "a");
+    assert_eq!(server.scans(), 1);
+}
+
+#[tokio::test]
+async fn corruption_is_not_retried() {
+    let scan = respond(|_, _| {
+        Ok(chunks(vec![Err(errors::data_corrupt(
+            "n1",
+            "vlog/1",
+            9,
+            "CRC differs",
+        ))]))
+    });
+    let server = Server::with_scan(scan).await;
+    let (_, error) = collect(&client(&server), ScanRequest::default()).await;
+    assert_eq!(error.unwrap().reason(), Some(Reason::DataCorrupt));
+    assert_eq!(server.scans(), 1);
+}
+
+#[tokio::test]
+async fn linearizable_reads_continue_at_the_leader_that_a_corrupt_follower_names() {
+    let leader = Server::start(Script {
+        get: respond(|_, _| {
+            let header = header("");
+            Ok(GetResponse {
+                header,
+                ..GetResponse::default()
+            })
+        }),
+        scan: respond(|_, _| Ok(chunks(vec![chunk(10, &["a"], true)]))),
+        ..Script::default()
+    })
+    .await;
+    let endpoint = leader.endpoint.clone();
+    let corrupt = errors::data_corrupt("n2", "index", 9, "CRC differs");
+    let corrupt = errors::with_leader(corrupt, Some(LeaderHint { id: 1, endpoint }));
+    let in_stream = corrupt.clone();
+    let follower = Server::start(Script {
+        get: respond(move |_, _| Err(corrupt.clone())),
+        scan: respond(move |_, _| Ok(chunks(vec![Err(in_stream.clone())]))),
+        ..Script::default()
+    })
+    .await;
+    let (keys, error) = collect(&client(&follower), ScanRequest::default()).await;
+    assert!(keys == ["a"] && error.is_none(), "{error:?}");
+    client(&follower)
+        .get("a", Consistency::Linearizable)
+        .await
+        .unwrap();
+    let stale = client(&follower).get("a", Consistency::Stale).await;
+    assert_eq!(stale.unwrap_err().reason(), Some(Reason::DataCorrupt));
+}
+
+#[tokio::test]
+async fn scan_fails_if_every_stream_fails() {
+    let scan = respond(|_, _| Ok(chunks(vec![])));
+    let server = Server::with_scan(scan).await;
+    let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
+    assert!(keys.is_empty());
+    assert!(
+        matches!(error, Some(ClientError::Unavailable { .. })),
+        "{error:?}"
+    );
+}

@@ -1,0 +1,238 @@
+//! Compares the hashes of replicas, in the same way in kvd, kvctl and the fault harness.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use nezha_api::errors::Reason;
+use nezha_api::v1::{HashRequest, HashResponse, Member, ResponseHeader};
+use nezha_client::{Client, ClientError, FailureKind};
+use tokio::time::{Instant, sleep};
+
+/// Attempts to hash all members at a common log index.
+const ATTEMPTS_MAX: u32 = 6;
+/// How far in the future the log index of the first attempt is; doubles with each further attempt.
+const LEAD: Duration = Duration::from_millis(250);
+/// Interval between the two samples that measure the apply rate.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a member waits until it has applied the log index.
+const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The response of one member.
+pub type HashResult = Result<HashResponse, ClientError>;
+
+/// Hashes all replicas at one log index.
+pub struct Comparer {
+    /// Client for hashes, with a long timeout.
+    pub hash_client: Client,
+    /// Client for other requests.
+    pub client: Client,
+    /// The members, in the order of the results.
+    pub members: Vec<Addressee>,
+}
+
+/// A member that a tool calls. Its address may be wrong, or belong to several members.
+#[derive(Clone, Debug)]
+pub struct Addressee {
+    /// `None` accepts any cluster.
+    pub cluster_id: Option<u64>,
+    /// Name of the member.
+    pub name: String,
+    /// Its client address.
+    pub endpoint: String,
+}
+
+impl Addressee {
+    /// Returns the `member` of the list that came with `header`.
+    pub fn new(header: &ResponseHeader, member: &Member) -> Self {
+        Self {
+            cluster_id: Some(header.cluster_id),
+            name: member.name.clone(),
+            endpoint: member.client_endpoint.clone(),
+        }
+    }
+
+    /// Checks that a response with `header` and `name` is from this member. Errors: `WrongMember`.
+    pub fn check(&self, header: &ResponseHeader, name: &str) -> Result<(), ClientError> {
+        let found = if self.cluster_id.is_some_and(|id| id != header.cluster_id) {
+            "a member of another cluster"
+        } else if name != self.name {
+            name
+        } else {
+            return Ok(());
+        };
+        Err(ClientError::WrongMember {
+            endpoint: self.endpoint.clone(),
+            expected: self.name.clone(),
+            found: found.to_owned(),
+        })
+    }
+}
+
+/// Result of a comparison.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HashComparison {
+    /// All members have the same hash.
+    Equal,
+    /// Two members have different hashes.
+    Inconsistent,
+    /// The available hashes are equal, but not all members have one.
+    Inconclusive,
+}
+
+impl Comparer {
+    /// Returns the hash of a range at one log index, for each replica.
+    ///
+    /// During writes, members apply at different times. So the index is slightly ahead of all members, and
+    /// further ahead if a member has already passed it.
+    pub async fn hashes(&self, range: &HashRequest) -> Vec<HashResult> {
+        let mut lead = LEAD;
+        let mut results = Vec::new();
+        let mut sample = self.sample().await;
+        for _ in 0..ATTEMPTS_MAX {
+            let before = sample;
+            sleep(SAMPLE_INTERVAL).await;
+            sample = self.sample().await;
+            results = self.hashes_at(range, sample.target_index(&before, lead)).await;
+            lead *= 2;
+            if !results.iter().any(is_retryable) {
+                break;
+            }
+        }
+        results
+    }
+
+    async fn hashes_at(&self, range: &HashRequest, index: u64) -> Vec<HashResult> {
+        let request = HashRequest {
+            applied_index: index,
+            wait_ms: INDEX_TIMEOUT.as_millis() as u64,
+            ..range.clone()
+        };
+        let hash = async |member: &Addressee| {
+            let (header, hash) = self.hash_client.hash(&member.endpoint, request.clone()).await?;
+            member.check(&header, &hash.name).map(|()| hash)
+        };
+        join_all(self.members.iter().map(hash)).await
+    }
+
+    /// Returns the highest applied index of all members.
+    async fn sample(&self) -> Sample {
+        let requests = self
+            .members
+            .iter()
+            .map(|member| self.client.status(&member.endpoint));
+        let statuses = join_all(requests).await;
+        let applied = statuses.iter().flatten().map(|(_, status)| status.applied_index);
+        Sample {
+            applied: applied.max().unwrap_or(0),
+            at: Instant::now(),
+        }
+    }
+}
+
+/// The highest applied index of all members at a time.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    applied: u64,
+    at: Instant,
+}
+
+impl Sample {
+    /// Extrapolates the index that will be applied after `lead`, from the apply rate since `before`.
+    fn target_index(&self, before: &Sample, lead: Duration) -> u64 {
+        let entries = self.applied.saturating_sub(before.applied);
+        let elapsed = self.at.duration_since(before.at).as_secs_f64().max(0.001);
+        let ahead = (entries as f64 / elapsed * lead.as_secs_f64()).ceil();
+        // 0 would request the current state.
+        self.applied.saturating_add(ahead as u64).max(1)
+    }
+}
+
+/// Whether a later log index may succeed.
+fn is_retryable(result: &HashResult) -> bool {
+    match result {
+        Ok(_) => false,
+        Err(ClientError::Unavailable { failures }) => failures
+            .iter()
+            .any(|failure| matches!(failure.kind, FailureKind::TimedOut | FailureKind::NotServing)),
+        Err(error) => error.reason() == Some(Reason::InvalidState),
+    }
+}
+
+/// Compares the hashes of all members.
+pub fn compare_hashes(results: &[HashResult]) -> HashComparison {
+    let mut hashes = results.iter().flatten();
+    let Some(first) = hashes.next() else {
+        return HashComparison::Inconclusive;
+    };
+    if hashes.any(|other| other.hash != first.hash) {
+        HashComparison::Inconsistent
+    } else if results.iter().any(Result::is_err) {
+        HashComparison::Inconclusive
+    } else {
+        HashComparison::Equal
+    }
+}
+
+/// Returns the hash that more than half of the voters have. Each item has whether a member is a voter, and
+/// its response.
+///
+/// A voter counts even without a response, because it may have the only correct data. A learner does not
+/// count: it may have received its data from a wrong leader.
+pub fn majority_hash<'a>(
+    members: impl Iterator<Item = (bool, Option<&'a HashResponse>)>,
+) -> Option<&'a Bytes> {
+    let counted = members.filter(|(is_voter, _)| *is_voter);
+    let hashes: Vec<Option<&Bytes>> = counted.map(|(_, response)| Some(&response?.hash)).collect();
+    let count = |hash| hashes.iter().filter(|other| **other == Some(hash)).count();
+    let mut known = hashes.iter().flatten().copied();
+    known.find(|hash| count(*hash) * 2 > hashes.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_difference_counts_although_a_member_has_no_hash() {
+        let hashed = |hash: u8| {
+            Ok(HashResponse {
+                hash: vec![hash].into(),
+                ..HashResponse::default()
+            })
+        };
+        let silent = || Err(ClientError::Unavailable { failures: Vec::new() });
+        assert_eq!(compare_hashes(&[hashed(1), hashed(1)]), HashComparison::Equal);
+        assert_eq!(
+            compare_hashes(&[hashed(1), silent(), hashed(2)]),
+            HashComparison::Inconsistent
+        );
+        assert_eq!(
+            compare_hashes(&[hashed(1), silent()]),
+            HashComparison::Inconclusive
+        );
+        assert_eq!(
+            compare_hashes(&[silent(), silent()]),
+            HashComparison::Inconclusive
+        );
+    }
+
+    #[test]
+    fn target_index_follows_the_apply_rate() {
+        let start = Instant::now();
+        let sample = |applied, ms| Sample {
+            applied,
+            at: start + Duration::from_millis(ms),
+        };
+        assert_eq!(sample(70, 100).target_index(&sample(70, 0), LEAD), 70, "idle");
+        // 1000 per second.
+        assert_eq!(sample(200, 100).target_index(&sample(100, 0), LEAD), 450);
+        assert_eq!(sample(200, 100).target_index(&sample(100, 0), LEAD * 2), 700);
+        assert_eq!(sample(0, 100).target_index(&sample(0, 0), LEAD), 1, "no entries");
+        assert_eq!(
+            sample(50, 100).target_index(&sample(70, 0), LEAD),
+            50,
+            "the most up-to-date member is unreachable now"
+        );
+    }
+}

@@ -1,0 +1,63 @@
+//! Generates man pages, shell completions and the option reference from the command line of a program.
+
+mod markdown;
+
+use std::path::Path;
+use std::{env, fs, io};
+
+use clap::Command;
+use clap::error::ErrorKind;
+use clap_complete::Shell;
+use clap_mangen::Man;
+use clap_mangen::roff::{Roff, roman};
+
+/// Writes all files and ends the process, if its arguments are `--write-manual DIR`. `DIR` gets the layout of
+/// /usr/share. The flag is not a part of `command`, because completions offer even hidden flags.
+pub fn write_if_requested(command: fn() -> Command) {
+    if let [_, flag, dir] = &Vec::from_iter(env::args_os())[..]
+        && flag == "--write-manual"
+    {
+        if let Err(error) = write(command(), Path::new(dir)) {
+            let message = format!("cannot write into {}: {error}\n", dir.display());
+            clap::Error::raw(ErrorKind::Io, message).exit();
+        }
+        std::process::exit(0);
+    }
+}
+
+fn write(command: Command, dir: &Path) -> io::Result<()> {
+    let name = command.get_name().to_owned();
+    // `--help` omits the options for tuning.
+    let mut command = command.disable_help_subcommand(true).mut_args(|arg| {
+        if arg.is_hide_set() {
+            arg.hide(false).help_heading("Tuning")
+        } else {
+            arg
+        }
+    });
+    command.build();
+    let create = |folder| fs::create_dir_all(dir.join(folder)).map(|()| dir.join(folder));
+    for (shell, folder) in [
+        (Shell::Bash, "bash-completion/completions"),
+        (Shell::Zsh, "zsh/vendor-completions"),
+        (Shell::Fish, "fish/vendor_completions.d"),
+    ] {
+        clap_complete::generate_to(shell, &mut command, &name, create(folder)?)?;
+    }
+    write_man_pages(&command, &create("man/man1")?)?;
+    fs::write(dir.join(format!("{name}-options.md")), markdown::page(&command))
+}
+
+fn write_man_pages(command: &Command, dir: &Path) -> io::Result<()> {
+    // clap_mangen would join the lines of the examples into one paragraph.
+    let man = Man::new(command.clone().after_help(None));
+    let mut file = fs::File::create(dir.join(man.get_filename()))?;
+    man.render(&mut file)?;
+    if let Some(notes) = command.get_after_help() {
+        let mut roff = Roff::new();
+        roff.control("SH", ["NOTES"]).control("nf", []);
+        roff.text([roman(notes.to_string())]).to_writer(&mut file)?;
+    }
+    let mut subcommands = command.get_subcommands();
+    subcommands.try_for_each(|subcommand| write_man_pages(subcommand, dir))
+}

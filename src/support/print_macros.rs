@@ -1,0 +1,20 @@
+//! Like `println!` and `eprintln!`, but without a panic if stdout or stderr is closed (`| head`) or on a full
+//! disk.
+
+/// Prints to stdout, followed by a newline. Ignores errors.
+#[macro_export]
+macro_rules! outln {
+    ($($text:tt)*) => {{
+        use ::std::io::Write;
+        let _ = writeln!(::std::io::stdout(), $($text)*);
+    }};
+}
+
+/// Prints to stderr, followed by a newline. Ignores errors.
+#[macro_export]
+macro_rules! errln {
+    ($($text:tt)*) => {{
+        use ::std::io::Write;
+        let _ = writeln!(::std::io::stderr(), $($text)*);
+    }};
+}
