@@ -95,7 +95,7 @@ verify: deps-lint
 fix: deps-lint
 	cargo fmt --all
 	cargo clippy $(CARGO_SELECT) --profile test --all-targets --fix --allow-dirty --allow-staged
-	cargo build $(CARGO_SELECT) --profile test --bin kvd --bin kvctl
+	cargo build $(CARGO_SELECT) --profile test --features nezha/testing --bin kvd --bin kvctl
 	deploy/package/options.sh write target/debug
 
 # The optimized kvd and kvctl, in target/release.
@@ -112,7 +112,7 @@ package-test: package
 
 # The fault harness, kvctl, and a kvd with planted bugs, in target/debug.
 tools: deps-lint
-	cargo build $(CARGO_SELECT) --profile test --bin kvd --bin kvctl --bin nezha-jepsen
+	cargo build $(CARGO_SELECT) --profile test --features nezha/testing --bin kvd --bin kvctl --bin nezha-jepsen
 
 # Repeats runs of five minutes until HOURS have passed or a run fails. Each run has a folder with a report in
 # target/jepsen.
@@ -129,7 +129,7 @@ sim: deps-build
 	target/release/nezha-sim --seeds "$(SEEDS)"
 
 sim-bugs: deps-build
-	cargo build --profile planted $(CARGO_SELECT) --bin nezha-sim
+	cargo build --profile planted $(CARGO_SELECT) --features nezha-sim/testing --bin nezha-sim
 	jepsen/sim/bugs.sh
 
 MINUTES ?= 10

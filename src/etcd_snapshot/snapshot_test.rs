@@ -14,7 +14,7 @@ use crate::*;
 const PAGE: usize = 512;
 
 fn seeds(count: u64) -> impl Iterator<Item = (u64, StdRng)> {
-    let first: u64 = std::env::var("NEZHA_SEED").map_or(0, |seed| seed.parse().unwrap_or(0));
+    let first = nezha_seeds::replayed_seed().unwrap_or(0);
     let seeds = (0..count).map(move |n| first.wrapping_add(n));
     seeds.map(|seed| (seed, StdRng::seed_from_u64(seed)))
 }

@@ -22,13 +22,10 @@ mod snapshot;
 mod state_machine;
 mod types;
 
-#[cfg(all(test, debug_assertions))]
+#[cfg(all(test, feature = "testing"))]
 mod planted_bugs_test;
 #[cfg(test)]
 mod raft_test;
-#[cfg(test)]
-#[path = "../store/tests/seeds.rs"]
-mod test_seeds;
 
 pub use handle::status::{MemberDisk, MemberInfo, RaftStatus};
 pub use handle::{Purgeable, RaftHandle};
@@ -44,4 +41,5 @@ pub use types::codec::{decode_entries, encode_entries};
 pub use types::errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
 pub use types::{MemberAddrs, NodeId, addr_problem};
 
-planted!(mod "../../jepsen/planted/raft.rs");
+#[cfg(feature = "testing")]
+mod planted_bugs;

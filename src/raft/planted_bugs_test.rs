@@ -2,7 +2,7 @@
 //! process with one line missing (`NEZHA_PLANTED_BUG`), for three seeds; it must fail with the bug and pass
 //! without it.
 
-use crate::test_seeds::is_caught;
+use nezha_seeds::is_caught;
 
 #[test]
 fn purge_past_flushed_is_caught() {

@@ -13,6 +13,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures::StreamExt;
+use nezha_seeds::{PrintSeedOnPanic, seeds};
 use nezha_vlog::fs::{CrashFs, Fs};
 use nezha_vlog::{Command, Options, Writer};
 use openraft::EntryPayload;
@@ -32,7 +33,6 @@ use super::log::writer::LogWriter;
 use super::snapshot::SnapshotData;
 use super::state_machine::{FlushPolicy, StateMachine};
 use super::types::{Entry, LogId, TypeConfig, Vote};
-use crate::test_seeds::{PrintSeedOnPanic, seeds};
 
 /// Without watches.
 impl crate::Applier for Store {

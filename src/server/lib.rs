@@ -25,9 +25,6 @@ pub mod platform;
 mod port;
 mod space;
 pub mod tasks;
-#[cfg(test)]
-#[path = "../store/tests/seeds.rs"]
-mod test_seeds;
 mod watch;
 
 pub use api::Services;

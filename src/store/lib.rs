@@ -43,7 +43,7 @@ use crate::index::{Engine, Index, IndexEntry};
 use crate::system::auth::{Auth, AuthState};
 use crate::system::{Alarms, Backups, ImportState};
 
-#[cfg(any(test, debug_assertions))]
+#[cfg(any(test, feature = "testing"))]
 pub use apply::apply_entries;
 pub use apply::{ApplyContext, ApplyResult, Change, Relocation};
 pub use data_dir::disk_budget::{Disk, DiskBudget, PendingWrite, WriteKind};

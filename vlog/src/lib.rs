@@ -14,9 +14,28 @@
 #![deny(clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::indexing_slicing))]
 
+/// Plants a bug: a deliberate defect that the tests must find. It is compiled only with the feature `testing`
+/// of the calling crate. `planted.rs` lists the bugs.
+///
+/// - `planted!("name")` is true if the bug is enabled.
+/// - `planted!("name" => statements)` runs the statements if the bug is enabled.
 #[doc(hidden)]
-#[macro_use]
-pub mod planted;
+#[macro_export]
+macro_rules! planted {
+    ($name:expr) => {{
+        #[cfg(feature = "testing")]
+        let is_enabled = $crate::planted::is_enabled($name);
+        #[cfg(not(feature = "testing"))]
+        let is_enabled = false;
+        is_enabled
+    }};
+    ($name:expr => $($statements:tt)+) => {
+        #[cfg(feature = "testing")]
+        if $crate::planted::is_enabled($name) {
+            $($statements)+;
+        }
+    };
+}
 
 mod copy;
 mod entry;
@@ -27,6 +46,8 @@ mod ids;
 pub mod inspect;
 mod log;
 mod options;
+#[cfg(feature = "testing")]
+pub mod planted;
 mod read;
 pub mod recover;
 mod write;

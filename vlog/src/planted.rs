@@ -1,39 +1,103 @@
-//! The macro behind which each planted bug stands. `jepsen/planted/` lists the bugs, and has the logic of the
-//! larger ones.
+//! The list of planted bugs. The environment variable `NEZHA_PLANTED_BUG` enables one by its name.
+//!
+//! A search for the name finds its line in the product. A file `planted_bugs.rs` next to it has the logic that
+//! does not fit in this line.
 
-#[cfg(debug_assertions)]
-#[path = "../../jepsen/planted/mod.rs"]
-pub mod list;
+use std::io::Write;
+use std::sync::LazyLock;
 
-/// Plants a bug: a deliberate defect that the tests must find. Builds without debug assertions contain none.
-///
-/// - `planted!("name")` is true if the bug is enabled.
-/// - `planted!("name" => statements)` runs the statements if the bug is enabled.
-/// - `planted!(mod "path")` includes a file of `jepsen/planted/` as the module `bugs`.
-#[cfg(debug_assertions)]
-#[macro_export]
-macro_rules! planted {
-    (mod $path:literal) => {
-        #[path = $path]
-        mod bugs;
-    };
-    ($name:expr) => {
-        $crate::planted::list::is_enabled($name)
-    };
-    ($name:expr => $($statements:tt)+) => {
-        if $crate::planted::list::is_enabled($name) {
-            $($statements)+;
+const NAMES: &[&str] = &[
+    // The callbacks of the log run before the sync.
+    "ack-before-fsync",
+    // Later entries are written before a vote.
+    "vote-unordered",
+    // The checksum of a value record is not verified.
+    "skip-crc",
+    // Recovery truncates a corrupt last group like an unfinished write.
+    "corrupt-as-torn",
+    // Gc relocates a key even if a client has overwritten it.
+    "relocate-without-compare",
+    // The index is not flushed between relocating keys and deleting files.
+    "unlink-before-flush",
+    // Obsolete files are deleted while readers pin them.
+    "unlink-pinned",
+    // A repair receives the current value of a key instead of the corrupt version.
+    "repair-other-version",
+    // CURRENT is deleted before the new one is written.
+    "install-not-atomic",
+    // The comparisons of a transaction see its first write.
+    "txn-compares-own-write",
+    // An installed snapshot lacks the rows of the history.
+    "snapshot-misses-history",
+    // A view of the index does not keep the buckets of the history.
+    "bucket-dropped-under-reader",
+    // The values of a dropped bucket are not subtracted from the live bytes.
+    "history-bytes-kept",
+    // Entries are applied as soon as they are appended.
+    "apply-before-commit",
+    // Apply, and thereby the index flush, does not wait for the log's sync.
+    "flush-without-log",
+    // Building a snapshot does not flush the index, but allows a purge up to the snapshot.
+    "purge-past-flushed",
+    // A linearizable read does not confirm with a quorum that this node is still the leader.
+    "stale-read-deposed",
+    // A read that arrives during a round uses the result of the previous round instead of the next one.
+    "read-index-reused",
+    // A follower reuses a read index that it has requested before the read arrived.
+    "follower-reuses-read-index",
+    // The target of a leader transfer does not wait for the leader's log, and a write whose entry was
+    // replaced by another leader's entry is reported as applied.
+    "write-lost-on-transfer",
+    // A snapshot lacks its last batch of values.
+    "snapshot-misses-last",
+    // A restored cluster continues with the revision of the backup.
+    "restore-keeps-revision",
+    // A missing log file of a backup is not reported.
+    "backup-gap-hidden",
+    // A scan uses a new SuperVersion for each chunk.
+    "scan-two-revisions",
+    // Each member measures the time of all leases from their grant on, and uses it when it becomes the
+    // leader. It then ignores the renewals by other leaders.
+    "lease-local-clock",
+    // A progress notification has the revision of the store, even if the watch has unread events.
+    "progress-overtakes-event",
+    // A watch skips one revision when it has fallen behind and continues in the history.
+    "slow-watch-loses-event",
+    // The leader publishes a put when it proposes the put.
+    "event-before-commit",
+    // A watch with a past start revision starts after the current one.
+    "watch-misses-start",
+    // The leader replaces a member without checking the other ones.
+    "replace-two-at-once",
+    // The leader treats a member that does not respond as surplus.
+    "remove-restarting-member",
+    // The permissions of a nested transaction are not checked.
+    "nested-branch-unchecked",
+    // A watch is checked only when it is created.
+    "watch-outlives-permission",
+    // An installed snapshot lacks the users.
+    "snapshot-misses-users",
+];
+
+/// Exit code of a process that was started with an unknown bug. It differs from that of a failed test, so
+/// that a misspelled bug does not count as found.
+pub const UNKNOWN_BUG_EXIT_CODE: i32 = 2;
+
+/// Whether the bug `name` is enabled. The first call reads the environment, and ends the process if the
+/// environment names an unknown bug.
+pub fn is_enabled(name: &str) -> bool {
+    static ENABLED: LazyLock<String> = LazyLock::new(|| {
+        let name = std::env::var("NEZHA_PLANTED_BUG").unwrap_or_default();
+        if !name.is_empty() && !NAMES.contains(&name.as_str()) {
+            let known = NAMES.join(", ");
+            let _ = writeln!(
+                std::io::stderr(),
+                "unknown planted bug {name:?}; known bugs: {known}"
+            );
+            std::process::exit(UNKNOWN_BUG_EXIT_CODE);
         }
-    };
-}
-
-/// Plants no bug, because this build has no debug assertions.
-#[cfg(not(debug_assertions))]
-#[macro_export]
-macro_rules! planted {
-    (mod $path:literal) => {};
-    ($name:expr) => {
-        false
-    };
-    ($name:expr => $($statements:tt)+) => {};
+        name
+    });
+    // `cargo build --release --all-targets` would also set the feature.
+    cfg!(debug_assertions) && *ENABLED == name
 }

@@ -180,8 +180,7 @@ fn a_user_with_one_prefix_finishes_a_failed_revert() {
 
 #[tokio::test]
 async fn random_reverts_equal_a_model() {
-    let seed =
-        std::env::var("NEZHA_SEED").map_or(RandomState::new().hash_one(0), |seed| seed.parse().unwrap());
+    let seed = nezha_seeds::replayed_seed().unwrap_or(RandomState::new().hash_one(0));
     println!("NEZHA_SEED={seed}");
     let mut state = seed;
     let mut below = |end: usize| {

@@ -2,13 +2,13 @@
 //! Method: random segments and limits, most of them unrealistic, and `check_job`.
 
 use bytes::Bytes;
+use nezha_seeds::{PrintSeedOnPanic, seeds};
 use nezha_vlog::SegmentId;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::sim::check_job;
-use super::sim::workload::{PrintSeed, seeds};
 use super::{KeyRange, LEVEL_BOTTOM, LEVEL_LOG, Limits, SegmentStat, Usage, plan};
 
 const SEGMENT: u64 = 1000;
@@ -16,7 +16,7 @@ const SEGMENT: u64 = 1000;
 #[test]
 fn any_statistics_give_a_valid_job() {
     for seed in seeds(3000) {
-        let _print_seed = PrintSeed(seed);
+        let _print_seed = PrintSeedOnPanic(seed);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut stats: Vec<SegmentStat> = (0..rng.random_range(0..40))
             .map(|number| random_stat(&mut rng, number))

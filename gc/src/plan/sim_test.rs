@@ -35,10 +35,11 @@
 //! With the defaults, the write amplification stays at least a tenth below 2.5 at every size and for both
 //! workloads. Lower limits on debt or overlap make scans more sequential, but use up this margin.
 
+use nezha_seeds::{PrintSeedOnPanic, seeds};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::sim::workload::{Keys, PrintSeed, keys_of, load, overwrite, overwritten, seeds, spread};
+use super::sim::workload::{Keys, keys_of, load, overwrite, overwritten, spread};
 use super::sim::{SEGMENT_BYTES, Sim};
 use super::{GcReason, Limits};
 
@@ -114,7 +115,7 @@ fn metrics() {
 #[test]
 fn overwrites_keep_the_space_limit_with_low_write_amplification() {
     for seed in seeds(2) {
-        let _print_seed = PrintSeed(seed);
+        let _print_seed = PrintSeedOnPanic(seed);
         for (segments, zipfian) in [
             (32, false),
             (32, true),
@@ -182,7 +183,7 @@ fn long_records() -> Limits {
 fn other_limits_are_kept() {
     let base = Sim::limits();
     for seed in seeds(3) {
-        let _print_seed = PrintSeed(seed);
+        let _print_seed = PrintSeedOnPanic(seed);
         for (bound, floor, garbage, overlap) in [
             (1300, 16, 700, 12),
             (1500, 16, 300, 4),
@@ -209,7 +210,7 @@ fn other_limits_are_kept() {
 #[test]
 fn writes_are_delayed_before_the_limit_is_exceeded() {
     for seed in seeds(3) {
-        let _print_seed = PrintSeed(seed);
+        let _print_seed = PrintSeedOnPanic(seed);
         let (_, metrics) = overwritten(seed, &Sim::limits(), 64, false, 0.3);
         println!("{}", metrics.summary());
         assert!(metrics.delayed > 0, "{}", metrics.summary());
@@ -274,7 +275,7 @@ fn deletes_free_space() {
 #[test]
 fn ineligible_segments_do_not_block_others() {
     for seed in seeds(4) {
-        let _print_seed = PrintSeed(seed);
+        let _print_seed = PrintSeedOnPanic(seed);
         let mut sim = Sim::new(seed, Sim::limits());
         // A low limit on the debt, so that there is always a job.
         sim.limits.l0_debt_per_mille = 100;
@@ -313,7 +314,7 @@ fn ineligible_segments_do_not_block_others() {
 #[test]
 fn a_manual_run_leaves_one_value_segment_per_key() {
     for seed in seeds(6) {
-        let _print_seed = PrintSeed(seed);
+        let _print_seed = PrintSeedOnPanic(seed);
         let mut sim = Sim::new(seed, Sim::limits());
         load(&mut sim, 150);
         overwrite(&mut sim, &Keys::zipfian(keys_of(150)), keys_of(150));
@@ -333,7 +334,7 @@ fn a_manual_run_leaves_one_value_segment_per_key() {
 #[test]
 fn random_workloads() {
     for seed in seeds(40) {
-        let _print_seed = PrintSeed(seed);
+        let _print_seed = PrintSeedOnPanic(seed);
         let mut rng = StdRng::seed_from_u64(!seed);
         let base = Sim::limits();
         let limits = Limits {

@@ -44,7 +44,8 @@ use super::types::responder::CallbackResponder;
 use super::types::{NodeId, TypeConfig};
 use crate::Applier;
 
-planted!(mod "../../../jepsen/planted/propose.rs");
+#[cfg(feature = "testing")]
+mod planted_bugs;
 
 /// Maximum time to wait for Raft to stop before the log is closed.
 const STOP_WAIT: Duration = Duration::from_secs(5);

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use nezha_seeds::{PrintSeedOnPanic, seeds};
 use nezha_vlog::fs::CrashFs;
 use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::raft_test::{MemberAddrs, put, run};
-use crate::test_seeds::{PrintSeedOnPanic, seeds};
 
 #[test]
 fn a_purge_up_to_a_snapshot_survives_power_cuts() {

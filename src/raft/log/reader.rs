@@ -125,7 +125,7 @@ impl LogReader {
     ///
     /// Errors: the log writer stopped, or the first entry is missing, because apply must never skip one.
     async fn durable_entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
-        planted!("flush-without-log" => return crate::bugs::undurable_entries(&self.log, range));
+        planted!("flush-without-log" => return crate::planted_bugs::undurable_entries(&self.log, range));
         let first = range.start;
         let seq = self.log.seq_of(range.clone()).map_err(to_io)?;
         let mut durable = self.durable.clone();

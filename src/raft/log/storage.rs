@@ -139,7 +139,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             stages.durable(last_index, queued);
             callback.io_completed(result.map_err(to_io));
         });
-        planted!("apply-before-commit" => crate::bugs::apply_now(self.guard.as_deref(), &entries)?);
+        planted!("apply-before-commit" => crate::planted_bugs::apply_now(self.guard.as_deref(), &entries)?);
         self.log.append(entries, done).map_err(to_io)?;
         Ok(())
     }

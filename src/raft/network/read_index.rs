@@ -24,7 +24,8 @@ use crate::types::codec::vote_from_vlog;
 use crate::types::errors::ReadError;
 use crate::types::{NodeId, Vote};
 
-planted!(mod "../../../jepsen/planted/read_index.rs");
+#[cfg(feature = "testing")]
+mod planted_bugs;
 
 /// Maximum number of reads that wait for a round.
 const QUEUE: usize = 64 * 1024;
@@ -107,13 +108,13 @@ struct Rounds {
 impl Rounds {
     fn of_leader(member: Arc<Member>) -> Self {
         let start = move || member.clone().leader_round();
-        planted!("read-index-reused" => return bugs::reuse_last_round(Self::spawn(start)));
+        planted!("read-index-reused" => return planted_bugs::reuse_last_round(Self::spawn(start)));
         Self::spawn(start)
     }
 
     fn of_follower(member: Arc<Member>) -> Self {
         let start = move || member.clone().follower_round();
-        planted!("follower-reuses-read-index" => return bugs::reuse_last_round(Self::spawn(start)));
+        planted!("follower-reuses-read-index" => return planted_bugs::reuse_last_round(Self::spawn(start)));
         Self::spawn(start)
     }
 
@@ -168,7 +169,7 @@ struct Member {
 impl Member {
     async fn leader_round(self: Arc<Self>) -> RoundResult {
         let raft = &self.raft;
-        planted!("stale-read-deposed" => if let Some(at) = bugs::unconfirmed(raft).await? { return Ok(at) });
+        planted!("stale-read-deposed" => if let Some(at) = planted_bugs::unconfirmed(raft).await? { return Ok(at) });
         let by_nearest = async {
             let leader = LeaderState::read(raft).await?;
             leader

@@ -172,7 +172,7 @@ pub(super) mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::test_seeds::{PrintSeedOnPanic, seeds};
+    use nezha_seeds::{PrintSeedOnPanic, seeds};
 
     thread_local! {
         /// Number of keys that this thread has compared with the end of a range.

@@ -17,18 +17,18 @@ use nezha_api::etcd::{DeleteRangeRequest, Event, KeyValue, PutRequest, RequestOp
 use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
 use nezha_gc::plan::{Limits, plan};
+use nezha_raft::Applier;
+use nezha_seeds::{PrintSeedOnPanic, seeds};
+use nezha_store::data_dir::DataDir;
+use nezha_store::gc::rewrite;
+use nezha_store::index::MapEngine;
+use nezha_store::{ApplyContext, Store, StoreOptions, command, txn};
 use nezha_vlog::fs::CrashFs;
 use nezha_vlog::{Command, Entry, LogId, Payload, Vote, Writer};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::test_seeds::{PrintSeedOnPanic, seeds};
-use nezha_raft::Applier;
-use nezha_store::data_dir::DataDir;
-use nezha_store::gc::rewrite;
-use nezha_store::index::MapEngine;
-use nezha_store::{ApplyContext, Store, StoreOptions, command, txn};
 
 const UNLIMITED: u64 = 1 << 40;
 
@@ -548,10 +548,10 @@ async fn watches_share_the_encoding_of_an_event() {
     assert_eq!(encodings[0].parts[0].as_ptr(), encodings[1].parts[0].as_ptr());
 }
 
-#[cfg(debug_assertions)]
+#[cfg(feature = "testing")]
 #[test]
 fn bugs_of_watches_are_caught() {
-    use crate::test_seeds::is_caught;
+    use nezha_seeds::is_caught;
     for bug in ["progress-overtakes-event", "watch-misses-start"] {
         is_caught(bug, "watch::watch_test::watches_receive_the_events_of_the_model");
     }

@@ -15,7 +15,8 @@ use super::hub::{Hub, Notification, WatcherId};
 use super::selection::{Selection, Watch};
 use crate::metrics::{WATCH_STREAMS, WATCHES};
 
-planted!(mod "../../../jepsen/planted/watch.rs");
+#[cfg(feature = "testing")]
+mod planted_bugs;
 
 /// Revision 1 is the empty store, and has no events.
 const FIRST_EVENT_REVISION: u64 = 2;

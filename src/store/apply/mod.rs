@@ -196,7 +196,7 @@ fn conflicts_with_import(caller: Caller, request: &Request) -> bool {
 }
 
 /// Like [`Store::apply`], in one batch, for an index without a store.
-#[cfg(any(test, debug_assertions))]
+#[cfg(any(test, feature = "testing"))]
 pub fn apply_entries(
     index: &dyn Index,
     entries: Vec<Entry>,

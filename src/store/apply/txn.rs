@@ -18,7 +18,8 @@ use crate::txn::{
     Step, TxnResult, TxnState, Visitor, check_revision, collect_range, key_range,
 };
 
-planted!(mod "../../../jepsen/planted/txn.rs");
+#[cfg(feature = "testing")]
+mod planted_bugs;
 
 /// Maximum size of the previous values that one request returns.
 const PREVIOUS_BYTES_MAX: u64 = 64 << 20;

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use nezha_gc::plan::{GcJob, GcReason};
+use nezha_seeds::seeds;
 use nezha_vlog::fs::{CrashFs, FsOperation, InjectedError};
 use nezha_vlog::{Command, Entry, Payload, SegmentId};
 use rand::rngs::StdRng;
@@ -15,7 +16,6 @@ use rand::{RngExt, SeedableRng};
 use crate::gc::{GcStep, RewriteStats, rewrite};
 use crate::index::{MapEngine, ScanItem, ScanRange};
 use crate::snapshot::stager_test::{SNAPSHOT_AT, assert_exact_counts, snapshot, stage};
-use crate::tests::seeds::seeds;
 use crate::tests::store_test::{Node, Rows, id, options, rows};
 use crate::*;
 

@@ -255,8 +255,8 @@ fn random_write(rng: &mut StdRng) -> Op {
 
 #[test]
 fn gets_scans_counts_and_versions_equal_the_past() {
-    for seed in crate::tests::seeds::seeds(6) {
-        let _seed = crate::tests::seeds::PrintSeedOnPanic(seed);
+    for seed in nezha_seeds::seeds(6) {
+        let _seed = nezha_seeds::PrintSeedOnPanic(seed);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut store = Fixture::new(rng.random_range(20..100) << 10);
         let mut past = BTreeMap::from([(1, Rows::new())]);

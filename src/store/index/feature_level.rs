@@ -76,8 +76,8 @@ fn token_key(request: &Request) -> Option<&TokenKey> {
     }
 }
 
-/// Whether this is a test build of the next release, in which alarms are a new kind of entry. Needs debug
-/// assertions.
+/// Whether this is a test build of the next release, in which alarms are a new kind of entry. Needs the
+/// feature `testing`.
 fn has_next_level() -> bool {
-    cfg!(debug_assertions) && std::env::var_os("NEZHA_NEXT_FEATURE_LEVEL").is_some()
+    cfg!(feature = "testing") && std::env::var_os("NEZHA_NEXT_FEATURE_LEVEL").is_some()
 }

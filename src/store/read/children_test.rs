@@ -8,6 +8,7 @@ use std::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 use nezha_api::prefix_range;
 use nezha_api::v1::{Child, ListChildrenRequest};
+use nezha_seeds::{PrintSeedOnPanic, seeds};
 use nezha_status::usage::Usage;
 use nezha_vlog::{SegmentId, ValueRef};
 use rand::rngs::StdRng;
@@ -17,7 +18,6 @@ use super::children::list_children;
 use crate::index::{
     Index, IndexEntry, MapIndex, RocksIndex, RocksOptions, ScanRange, ValueLocation, WriteSet,
 };
-use crate::tests::seeds::{PrintSeedOnPanic, seeds};
 use crate::txn::key_range;
 
 /// The length of the value of each key.

@@ -3,9 +3,8 @@
 mod corruption_test;
 mod hash_test;
 pub mod metamorphic_test;
-#[cfg(debug_assertions)]
+#[cfg(feature = "testing")]
 mod planted_bugs_test;
 mod repair_test;
-pub mod seeds;
 pub mod steps_test;
 pub mod store_test;

@@ -1,6 +1,6 @@
 //! Goal: the tests of the store find its planted bugs.
 
-use super::seeds::is_caught;
+use nezha_seeds::is_caught;
 
 #[test]
 fn relocate_without_compare_is_caught() {

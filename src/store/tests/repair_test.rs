@@ -7,12 +7,12 @@ use std::os::unix::fs::FileExt;
 
 use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
+use nezha_seeds::{PrintSeedOnPanic, seeds};
 use nezha_vlog::Payload;
 use nezha_vlog::fs::{CrashFs, Fs};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::seeds::{PrintSeedOnPanic, seeds};
 use super::store_test::{Node, RocksBelow};
 use crate::gc::gc_test::{inputs, job, purge};
 use crate::gc::{Fetched, plan_repair, repair, rewrite, scrub, update_marks};

@@ -326,7 +326,7 @@ async fn write(client: &Client, keys: Range<u32>) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for key in keys.map(|n| format!("follow/{n}")) {
         match client
-            .put(key.clone(), key.clone(), client::Condition::None)
+            .put(key.clone(), key.clone(), nezha_client::Condition::None)
             .await
         {
             Ok(_) => acknowledged.push(key),

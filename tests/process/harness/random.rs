@@ -8,10 +8,7 @@ use rand::{RngExt, SeedableRng};
 /// Returns the seed of this run: `NEZHA_SEED` if set, else `default`. The default is fixed, so that CI runs
 /// are comparable.
 pub fn seed(test: &str, default: u64) -> u64 {
-    let seed = match std::env::var("NEZHA_SEED") {
-        Ok(text) => text.parse().expect("NEZHA_SEED is a decimal number"),
-        Err(_) => default,
-    };
+    let seed = nezha_seeds::replayed_seed().unwrap_or(default);
     println!(
         "{test}: seed {seed} (replay: NEZHA_SEED={seed} NEZHA_BIN_DIR=$PWD/target/release cargo test \
          --workspace --test process {test})"

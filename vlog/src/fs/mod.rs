@@ -1,13 +1,10 @@
 //! File system interface. All file operations of the log and of gc go through [`Fs`] and [`File`].
 //!
-//! [`OsFs`] is the file system of the operating system. [`CrashFs`] is an in-memory file system for tests,
-//! which loses unsynced writes in a crash and injects faults.
+//! [`OsFs`] is the file system of the operating system. `CrashFs` (feature `crash-fs`) is an in-memory file
+//! system for tests, which loses unsynced writes in a crash and injects faults.
 
-mod crash_disk;
+#[cfg(feature = "crash-fs")]
 mod crash_fs;
-#[cfg(test)]
-mod crash_fs_test;
-mod crash_image;
 mod direct_io;
 mod os_fs;
 mod preallocation;
@@ -18,8 +15,8 @@ use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use crash_disk::{FsOperation, InjectedError};
-pub use crash_fs::CrashFs;
+#[cfg(feature = "crash-fs")]
+pub use crash_fs::{CrashFs, FsOperation, InjectedError};
 pub use os_fs::OsFs;
 pub use preallocation::Preallocation;
 

@@ -8,7 +8,8 @@ use crate::error::Error;
 use crate::format::{FRAME_HEADER_LEN, FrameHeader, FrameKind};
 use crate::ids::{LogId, Seq, Vote};
 
-planted!(mod "../../../jepsen/planted/vote.rs");
+#[cfg(feature = "testing")]
+mod planted_bugs;
 
 /// The entries in flight are divided into about this many groups: one is written while the previous one is
 /// replicated.

@@ -59,11 +59,10 @@ fn histories_survive_crashes() {
 
 /// Goal: the harness detects real bugs. Method: a child process runs the same histories with a planted bug.
 /// Each of three batches must fail with the bug and pass without it.
-#[cfg(debug_assertions)]
 mod planted {
     use std::process::Command;
 
-    use nezha_vlog::planted::list::UNKNOWN_BUG_EXIT_CODE;
+    use nezha_vlog::planted::UNKNOWN_BUG_EXIT_CODE;
 
     /// Histories per batch. The bug has no effect in some of them.
     const BATCH: u64 = 25;

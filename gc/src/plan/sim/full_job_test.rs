@@ -1,9 +1,11 @@
 //! Goal: a full job copies each value once, and stalls no writes, even if it is interrupted.
 //! Method: the simulation, with a store that is not scanned.
 
+use nezha_seeds::{PrintSeedOnPanic, seeds};
+
 use super::super::{ExtraSpace, GcJob, LEVEL_BOTTOM, Limits, plan_full};
 use super::Sim;
-use super::workload::{Keys, PrintSeed, keys_of, load, overwrite, seeds};
+use super::workload::{Keys, keys_of, load, overwrite};
 
 const SEGMENTS: u64 = 64;
 
@@ -90,7 +92,7 @@ fn overwrites_during_a_full_job_do_not_stall() {
 #[test]
 fn gc_recovers_from_an_interrupted_full_job() {
     for seed in seeds(12) {
-        let _print_seed = PrintSeed(seed);
+        let _print_seed = PrintSeedOnPanic(seed);
         let mut sim = store(seed, seed % 3);
         start(&mut sim);
         sim.copy_budget = sim.live_bytes as f64 * 0.9;

@@ -83,21 +83,3 @@ pub(in crate::plan) fn overwritten(
     sim.assert_consistent();
     (loaded, metrics)
 }
-
-pub(in crate::plan) fn seeds(count: u64) -> Vec<u64> {
-    match std::env::var("NEZHA_SEED") {
-        Ok(seed) => vec![seed.parse().expect("NEZHA_SEED is a decimal number")],
-        Err(_) => (0..count).collect(),
-    }
-}
-
-/// Prints the seed if the test panics.
-pub(in crate::plan) struct PrintSeed(pub(in crate::plan) u64);
-
-impl Drop for PrintSeed {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("failed; replay with NEZHA_SEED={}", self.0);
-        }
-    }
-}

@@ -15,9 +15,12 @@ mod speed;
 /// Returns the first seed of a test. It is random only in `make test-all`, because an unlucky seed can miss a
 /// statistical bound or exceed the limit of a search.
 fn seed() -> u64 {
-    match std::env::var("NEZHA_SEED") {
-        Ok(seed) => seed.parse().expect("NEZHA_SEED is a decimal number"),
-        Err(_) if std::env::var_os("NEZHA_TEST_ALL").is_some() => rand::random_range(0..1 << 40),
-        Err(_) => 1,
-    }
+    let is_random = std::env::var_os("NEZHA_TEST_ALL").is_some();
+    nezha_seeds::replayed_seed().unwrap_or_else(|| {
+        if is_random {
+            rand::random_range(0..1 << 40)
+        } else {
+            1
+        }
+    })
 }

@@ -37,7 +37,8 @@ use nezha_store::index::{IndexEntry, IndexError, IndexView, ScanRange};
 use nezha_store::txn::{CountCache, RangeError, check_revision, key_range};
 use nezha_store::{StoreError, SuperVersion, ValueReader};
 
-planted!(mod "../../../../jepsen/planted/scan.rs");
+#[cfg(feature = "testing")]
+mod planted_bugs;
 
 /// Added to the size of each row.
 const ROW_OVERHEAD_BYTES: u64 = 64;

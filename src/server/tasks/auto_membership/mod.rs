@@ -36,7 +36,8 @@ use crate::membership::{bootstrap, member_client};
 use crate::node_state::NodeState;
 use checks::{check_address, check_majority, check_no_learner, check_role, is_or_becomes_voter};
 
-planted!(mod "../../../../jepsen/planted/membership.rs");
+#[cfg(feature = "testing")]
+mod planted_bugs;
 
 /// Interval at which the leader looks for learners to promote and for surplus members.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -33,7 +33,8 @@ use timers::{Timers, seconds_to_duration};
 
 use crate::platform::Mutex;
 
-planted!(mod "../../../../jepsen/planted/lease.rs");
+#[cfg(feature = "testing")]
+mod planted_bugs;
 
 /// Shortest TTL in seconds: shorter ones would end during an election.
 pub const TTL_MIN: i64 = 2;

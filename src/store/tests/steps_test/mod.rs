@@ -13,6 +13,7 @@ mod recorder;
 use std::ops::ControlFlow;
 
 use nezha_gc::plan::GcJob;
+use nezha_seeds::{PrintSeedOnPanic, seeds};
 use nezha_vlog::encode_record;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -23,11 +24,9 @@ use super::corruption_test::flip;
 use super::store_test::Node;
 use crate::gc::gc_test::{inputs, job, purge};
 use crate::gc::{GcStep, rewrite};
-use crate::index::AppliedState;
-use crate::index::{ScanItem, ScanRange};
+use crate::index::{AppliedState, ScanItem, ScanRange};
 use crate::snapshot::stager::SnapshotStager;
 use crate::snapshot::stager_test::{meta, snapshot, stage};
-use crate::tests::seeds::{PrintSeedOnPanic, seeds};
 use crate::*;
 
 /// Expected kinds of steps of one phase.

@@ -1,10 +1,10 @@
-//! The simulated disk and page cache of [`super::CrashFs`].
+//! The simulated disk and page cache of [`crate::fs::CrashFs`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::DiskSpace;
+use crate::fs::DiskSpace;
 
 /// Size of the blocks that the simulation tracks: the smallest sector of a disk, in bytes.
 pub(super) const BLOCK_LEN: u64 = 512;

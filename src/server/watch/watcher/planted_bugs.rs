@@ -1,4 +1,4 @@
-//! The bugs of watches, a part of `src/server/watch/watcher.rs`.
+//! The planted bugs of watches.
 
 use nezha_store::Change;
 use nezha_store::index::{IndexEntry, ValueLocation};

@@ -5,9 +5,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::crash_disk::{FsOperation, InjectedError};
-use super::crash_fs::CrashFs;
-use super::{File, Fs};
+use super::CrashFs;
+use super::disk::{FsOperation, InjectedError};
+use crate::fs::{File, Fs};
 
 fn with_file(bytes: &[u8]) -> (CrashFs, Arc<dyn File>, &'static Path) {
     let fs = CrashFs::new();

@@ -1,17 +1,23 @@
 //! Seeds of tests: a failed test prints its seed, and `NEZHA_SEED` repeats it.
+#![forbid(unsafe_code)]
 
 use std::process::{Command, Output};
 
+use nezha_vlog::planted::UNKNOWN_BUG_EXIT_CODE;
+
+/// Returns `NEZHA_SEED` if it is set. Panics if it is not a number.
+pub fn replayed_seed() -> Option<u64> {
+    let seed = std::env::var("NEZHA_SEED").ok()?;
+    Some(seed.parse().expect("NEZHA_SEED is a decimal number"))
+}
+
 /// Returns the seeds to run: only `NEZHA_SEED` if it is set, otherwise the first `count`.
-pub(crate) fn seeds(count: u64) -> Vec<u64> {
-    match std::env::var("NEZHA_SEED") {
-        Ok(seed) => vec![seed.parse().expect("NEZHA_SEED is a decimal number")],
-        Err(_) => (0..count).collect(),
-    }
+pub fn seeds(count: u64) -> Vec<u64> {
+    replayed_seed().map_or_else(|| (0..count).collect(), |seed| vec![seed])
 }
 
 /// Prints the seed if the test panics.
-pub(crate) struct PrintSeedOnPanic(pub(crate) u64);
+pub struct PrintSeedOnPanic(pub u64);
 
 impl Drop for PrintSeedOnPanic {
     fn drop(&mut self) {
@@ -42,10 +48,8 @@ fn reason(output: &Output) -> String {
 
 /// Runs `test` in a child process for each of [`SEEDS`]. It must fail with the planted `bug`, and pass
 /// without it.
-#[cfg(debug_assertions)]
 #[allow(clippy::print_stdout, reason = "the test runner captures the output")]
-pub(crate) fn is_caught(bug: &str, test: &str) {
-    use nezha_vlog::planted::list::UNKNOWN_BUG_EXIT_CODE;
+pub fn is_caught(bug: &str, test: &str) {
     for seed in SEEDS {
         let without = run(test, seed, None);
         let text = String::from_utf8_lossy(&without.stdout);

@@ -1,4 +1,4 @@
-//! `txn-compares-own-write`, a part of `src/store/apply/txn.rs`.
+//! The planted bug `txn-compares-own-write`.
 
 use bytes::Bytes;
 use nezha_api::log::Txn;

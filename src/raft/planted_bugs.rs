@@ -1,4 +1,4 @@
-//! The bugs that apply entries too early, a part of `src/raft/`.
+//! The planted bugs that apply entries too early.
 
 use std::io;
 

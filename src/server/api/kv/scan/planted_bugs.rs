@@ -1,4 +1,4 @@
-//! `scan-two-revisions`, a part of `src/server/api/kv/scan.rs`.
+//! The planted bug `scan-two-revisions`.
 
 use std::ops::{Bound, ControlFlow};
 

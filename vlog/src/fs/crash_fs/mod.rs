@@ -1,12 +1,19 @@
 //! An in-memory file system that simulates crashes and injects faults.
 
+mod disk;
+mod image;
+#[cfg(test)]
+mod tests;
+
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::crash_disk::{Disk, FsOperation, InjectedError, Inode, NameChange, PendingFault};
-use super::crash_image::{Rng, crash_image};
+use disk::{Disk, Inode, NameChange, PendingFault};
+use image::{Rng, crash_image};
+
 use super::{DiskSpace, File, Fs};
+pub use disk::{FsOperation, InjectedError};
 
 /// An in-memory file system for tests, which simulates crashes and injects faults.
 ///

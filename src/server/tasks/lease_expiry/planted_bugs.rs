@@ -1,4 +1,4 @@
-//! `lease-local-clock`, a part of `src/server/tasks/lease_expiry/`.
+//! The planted bug `lease-local-clock`.
 
 use tokio::time::Instant;
 

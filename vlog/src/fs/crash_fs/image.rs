@@ -1,6 +1,6 @@
-//! Simulates a power failure of a [`super::CrashFs`].
+//! Simulates a power failure of a [`crate::fs::CrashFs`].
 
-use super::crash_disk::{BLOCK_LEN, Disk, Inode};
+use super::disk::{BLOCK_LEN, Disk, Inode};
 
 /// A random number generator (splitmix64). A seed gives the same crash in every version.
 pub(super) struct Rng(u64);

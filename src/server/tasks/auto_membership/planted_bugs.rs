@@ -1,4 +1,4 @@
-//! `remove-restarting-member`, a part of `src/server/tasks/auto_membership/mod.rs`.
+//! The planted bug `remove-restarting-member`.
 
 use super::{AutoMembership, MemberInfo};
 

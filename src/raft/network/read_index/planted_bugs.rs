@@ -1,4 +1,4 @@
-//! The bugs of linearizable reads, a part of `src/raft/network/read_index.rs`.
+//! The planted bugs of linearizable reads.
 //!
 //! With the two bugs of the leader, a leader without a majority continues to serve calls, so that clients can
 //! notice them.

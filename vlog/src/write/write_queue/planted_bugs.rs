@@ -1,4 +1,4 @@
-//! `vote-unordered`, a part of `vlog/src/write/write_queue.rs`.
+//! The planted bug `vote-unordered`.
 
 use super::{LogWrite, Submission, WriteQueue};
 

@@ -1,11 +1,11 @@
-//! `write-lost-on-transfer`, a part of `src/raft/handle/mod.rs`.
+//! The planted bug `write-lost-on-transfer`.
 
 use nezha_store::ApplyResult;
 use nezha_vlog::Command;
 use openraft::errors::ClientWriteError;
 
 use super::{CallbackResponder, RaftHandle, WriteError, write_result};
-use crate::bugs::written_at;
+use crate::planted_bugs::written_at;
 
 impl RaftHandle {
     /// Proposes a write, and reports it as applied with the next revision if its entry was discarded.
