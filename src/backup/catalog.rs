@@ -336,3 +336,6 @@ impl Catalog {
         ))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -292,3 +292,6 @@ impl Target {
         items.boxed()
     }
 }
+
+#[cfg(test)]
+mod tests;

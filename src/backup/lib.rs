@@ -9,13 +9,9 @@
 extern crate nezha_vlog;
 
 mod catalog;
-#[cfg(test)]
-mod catalog_test;
 mod error;
 mod file;
 mod format;
-#[cfg(test)]
-mod format_test;
 mod lock;
 mod owner;
 mod retention;

@@ -12,10 +12,9 @@ mod error;
 mod reader;
 mod schema;
 mod sorter;
-mod writer;
-
 #[cfg(test)]
-mod snapshot_test;
+mod tests;
+mod writer;
 
 pub use bbolt::{Layout, Source};
 pub use error::Error;

@@ -22,11 +22,6 @@ mod snapshot;
 mod state_machine;
 mod types;
 
-#[cfg(all(test, feature = "testing"))]
-mod planted_bugs_test;
-#[cfg(test)]
-mod raft_test;
-
 pub use handle::status::{MemberDisk, MemberInfo, RaftStatus};
 pub use handle::{Purgeable, RaftHandle};
 pub use log::conflict::EXIT_CONFLICT;
@@ -43,3 +38,6 @@ pub use types::{MemberAddrs, NodeId, addr_problem};
 
 #[cfg(feature = "testing")]
 mod planted_bugs;
+
+#[cfg(test)]
+mod tests;

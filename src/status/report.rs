@@ -381,5 +381,4 @@ impl MemberReport {
 }
 
 #[cfg(test)]
-#[path = "report_test.rs"]
 mod tests;

@@ -9,9 +9,7 @@ mod classic;
 mod format;
 mod settings;
 #[cfg(test)]
-mod stores_test;
-#[cfg(test)]
-mod test_store;
+mod tests;
 
 use std::fmt;
 use std::sync::Arc;
@@ -141,32 +139,5 @@ impl fmt::Display for Baseline {
             self.storage,
             self.settings
         )
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_version_names_system_and_settings() {
-        let tuned = Baseline::new(Storage::OriginalSynced, Settings::Tuned);
-        assert!(tuned.to_string().ends_with(" baseline original-synced tuned"));
-        assert_eq!(tuned.parts(0).version, tuned.to_string());
-    }
-
-    #[test]
-    fn only_defaults_are_adjusted() {
-        let adjusted = |storage, options: Options| {
-            let mut options = options;
-            Baseline::new(storage, Settings::Tuned).adjust(&mut options);
-            options
-        };
-        let without_history = Options::from([("history", "off")]);
-        assert_eq!(adjusted(Storage::Nezha, Options::default()), without_history);
-        let without_gc = Options::from([("history", "off"), ("gc", "manual")]);
-        assert_eq!(adjusted(Storage::NezhaNogc, Options::default()), without_gc);
-        let stated = Options::from([("history", "on"), ("space-floor-bytes", "1GiB")]);
-        assert_eq!(adjusted(Storage::Pasv, stated.clone()), stated);
     }
 }

@@ -4,7 +4,7 @@ use super::segment_stat::{SegmentStat, to_per_mille};
 
 /// Limits that decide when gc runs, and how much one job collects.
 ///
-/// The defaults come from simulations, see the table in `plan/sim_test.rs`. A data set that is overwritten 5
+/// The defaults come from simulations, see the table in `plan/tests/scenarios.rs`. A data set that is overwritten 5
 /// times, uniform and zipfian, in stores of 32 to 1024 segments, takes less than 1.9 times its live bytes.
 /// Its write amplification is 1.8 to 2.25, the log included, if scans read all of it, and less without scans.
 #[derive(Debug, Clone, PartialEq, Eq)]

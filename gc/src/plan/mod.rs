@@ -35,15 +35,8 @@ mod levels;
 mod limits;
 mod segment_stat;
 mod stall_thresholds;
-
 #[cfg(test)]
-mod contract_test;
-#[cfg(test)]
-mod plan_test;
-#[cfg(test)]
-mod sim;
-#[cfg(test)]
-mod sim_test;
+mod tests;
 
 use nezha_vlog::SegmentId;
 

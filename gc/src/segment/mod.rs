@@ -9,7 +9,7 @@ mod error;
 pub mod format;
 mod reader;
 #[cfg(test)]
-mod segment_test;
+mod tests;
 mod writer;
 
 pub use directory::ValueSegments;

@@ -520,3 +520,6 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         self.rng.random()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -27,6 +27,3 @@ pub use schedule::{
     Target,
 };
 pub use target_cluster::{Api, Exit, Side, TargetCluster};
-
-#[cfg(test)]
-mod executor_test;

@@ -19,12 +19,9 @@ mod files;
 mod http2_stream;
 mod member_channel;
 mod progress;
+#[cfg(test)]
+mod tests;
 mod trusted_certificates;
-
-#[cfg(test)]
-mod compatibility_test;
-#[cfg(test)]
-mod handshake_test;
 
 pub use acceptor::{AcceptorOptions, CertificateWatch, REJECTION_GRACE, TlsAcceptor};
 pub use allowed_names::{AllowedNames, client_name};

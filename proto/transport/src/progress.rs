@@ -293,5 +293,4 @@ impl<S: AsyncWrite + Unpin, I: Interceptor> AsyncWrite for ProgressTimeout<S, I>
 }
 
 #[cfg(test)]
-#[path = "progress_test.rs"]
-mod progress_test;
+mod tests;

@@ -4,12 +4,10 @@ pub mod catch_up_limiter;
 pub mod conflict;
 pub mod offline_store;
 pub mod purge_limit;
-#[cfg(test)]
-mod purge_test;
 pub mod reader;
 pub mod storage;
-pub mod wait_for_space;
 #[cfg(test)]
-mod wait_for_space_test;
+mod tests;
+pub mod wait_for_space;
 pub mod write_stages;
 pub mod writer;

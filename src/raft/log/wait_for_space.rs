@@ -17,7 +17,7 @@
 //! has free space, because of a full device below it or a quota, the calls fail. The process then ends, so
 //! that another member can lead.
 //!
-//! `wait_for_space_test` tests each of these calls.
+//! `wait_for_space/tests.rs` tests each of these calls.
 
 use std::io;
 use std::sync::Arc;
@@ -123,3 +123,6 @@ pub async fn retry_until_space<T: Send + 'static>(
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -568,5 +568,4 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 }
 
 #[cfg(test)]
-#[path = "client_test.rs"]
 mod tests;

@@ -14,9 +14,8 @@ mod chunker;
 mod receiver;
 mod send_window;
 mod sender;
-
 #[cfg(test)]
-pub(super) mod transfer_test;
+pub(super) mod tests;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

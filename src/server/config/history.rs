@@ -125,8 +125,8 @@ impl HistoryOptions {
 
 #[cfg(test)]
 mod tests {
-    use super::super::config_test::resolve;
     use super::*;
+    use crate::config::tests::resolve;
 
     #[test]
     fn the_retention_has_the_syntax_of_etcd() {

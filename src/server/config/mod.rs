@@ -15,10 +15,9 @@ mod memory;
 mod options;
 mod restore;
 mod sources;
-mod tls;
-
 #[cfg(test)]
-mod config_test;
+mod tests;
+mod tls;
 
 pub use addresses::{InitialMember, PortAddr, TlsMode, UNIX_PREFIX, name_problem};
 pub use auth::AuthOptions;

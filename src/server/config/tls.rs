@@ -163,8 +163,8 @@ impl PortOptions {
 
 #[cfg(test)]
 mod tests {
-    use super::super::config_test::resolve;
     use super::*;
+    use crate::config::tests::resolve;
 
     #[test]
     fn each_port_has_its_own_options() {

@@ -468,5 +468,4 @@ impl HttpBody for AdmittedBody {
 }
 
 #[cfg(test)]
-#[path = "admission_test.rs"]
 mod tests;

@@ -21,7 +21,7 @@ mod hub;
 mod range_index;
 mod selection;
 #[cfg(test)]
-mod watch_test;
+mod tests;
 mod watcher;
 
 pub use event::{EncodedEvent, EventReader, ReadError};

@@ -3,14 +3,14 @@
 //! Both take the same lock, so that neither overwrites a change of the other (I6). The effect of an entry
 //! depends on the log alone, and is the same with every index engine and on every replica (I11).
 
-#[cfg(test)]
-mod apply_test;
 pub(crate) mod barrier;
 mod batch;
 mod change;
 mod history;
 mod import;
 mod relocate;
+#[cfg(test)]
+mod tests;
 mod txn;
 
 use std::sync::Arc;

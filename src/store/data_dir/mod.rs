@@ -11,8 +11,6 @@
 //! ```
 
 mod checksummed_file;
-#[cfg(test)]
-mod data_dir_test;
 pub(crate) mod disk_budget;
 mod error;
 mod etcd;
@@ -22,6 +20,8 @@ mod marks_file;
 mod peers;
 mod permissions;
 mod stores;
+#[cfg(test)]
+mod tests;
 
 use std::fs;
 use std::io::{self, Write};

@@ -3,17 +3,15 @@
 //! A job copies the live records of some segments into value segments, and relocates their keys in the index.
 //! A scrub finds corrupt segments, and a repair is a job that replaces one.
 
-#[cfg(test)]
-pub(crate) mod gc_test;
 mod key_batch;
 mod live_entries;
-#[cfg(test)]
-mod many_segments_test;
 pub(crate) mod obsolete_files;
 mod repair;
 mod rewrite;
 mod scrub;
 pub(crate) mod segment_stats;
+#[cfg(test)]
+pub(crate) mod tests;
 
 pub use repair::{FetchRecords, Fetched, plan_repair, update_marks};
 pub use rewrite::{GcStep, RewriteStats, repair, rewrite};

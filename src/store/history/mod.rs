@@ -14,10 +14,10 @@
 //! keeps them.
 
 mod format;
-#[cfg(test)]
-pub(crate) mod history_test;
 mod reader;
 mod scan;
+#[cfg(test)]
+pub(crate) mod tests;
 mod writer;
 
 use bytes::Bytes;

@@ -354,5 +354,4 @@ fn expect_tag(what: &'static str, got: u8, expected: u8) -> Result<(), DecodeErr
 }
 
 #[cfg(test)]
-#[path = "format_test.rs"]
 mod tests;

@@ -15,9 +15,8 @@ mod history_state;
 mod live_bytes;
 mod map;
 mod rocks;
-
 #[cfg(test)]
-mod index_test;
+mod tests;
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, RangeBounds};

@@ -65,3 +65,6 @@ pub fn list_children(
         cost += SEEK_COST;
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -465,3 +465,6 @@ impl OpenSegment {
         self.0.as_ref().and_then(|(_, bytes)| bytes.as_ref())
     }
 }
+
+#[cfg(test)]
+mod tests;

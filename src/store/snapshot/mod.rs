@@ -5,9 +5,7 @@
 pub mod export;
 mod format;
 pub mod import;
-#[cfg(test)]
-mod import_test;
 pub mod pins;
 pub mod stager;
 #[cfg(test)]
-pub(crate) mod stager_test;
+pub(crate) mod tests;

@@ -1,10 +1,10 @@
 //! Tests of the whole store.
 
-mod corruption_test;
-mod hash_test;
-pub mod metamorphic_test;
+mod corruption;
+mod hash;
+pub mod metamorphic;
 #[cfg(feature = "testing")]
-mod planted_bugs_test;
-mod repair_test;
-pub mod steps_test;
-pub mod store_test;
+mod planted_bugs;
+mod repair;
+pub mod steps;
+pub mod store;

@@ -49,6 +49,11 @@ fn violations(tree: &Tree) -> Vec<String> {
                 found.insert(format!("{file} has {lines} lines, limit {limit}"));
             }
         }
+        if file.ends_with("_test.rs") || file.contains("_test/") {
+            found.insert(format!(
+                "{file}: unit tests are inline, or in tests.rs next to their module"
+            ));
+        }
         // The rows of a table cannot be broken.
         if file.ends_with(".rs") || file.ends_with(".proto") {
             let long = text
@@ -83,6 +88,7 @@ fn planted_violations_are_found() {
         ("docs/README.md", &"\n".repeat(300)),
         ("docs/long.md", &"\n".repeat(301)),
         ("docs/options.md", &"<!-- Generated -->\n".repeat(301)),
+        ("gc/lib_test.rs", ""),
         ("gc/lib.rs", "1234\n12345"),
     ]);
     for folder in ["src", "gc/testdata"] {
@@ -93,6 +99,7 @@ fn planted_violations_are_found() {
         "README.md has 120 lines, limit 119",
         "docs/long.md has 301 lines, limit 300",
         "gc/lib.rs:2: more than 4 columns",
+        "gc/lib_test.rs: unit tests are inline, or in tests.rs next to their module",
         "src/ has 16 entries, limit 15",
         "values does not belong to the top level",
     ];

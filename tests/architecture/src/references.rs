@@ -5,7 +5,8 @@
 
 mod names;
 mod paths;
-mod references_test;
+#[cfg(test)]
+mod tests;
 mod text;
 mod versions;
 
@@ -21,7 +22,7 @@ fn violations(tree: &Tree, allow_list: &str) -> Vec<String> {
     // The planted names must not count as code.
     for (file, content) in tree
         .iter()
-        .filter(|(file, _)| !file.ends_with("/references_test.rs"))
+        .filter(|(file, _)| !file.ends_with("/references/tests.rs"))
     {
         let parts = text::split(file, content);
         prose.insert(file.clone(), parts.0);

@@ -542,7 +542,7 @@ fn large_puts_leave_the_space_for_gc_and_deletes_on_every_member() {
 
 /// openraft stops permanently at the first storage error. A member on a completely full disk must therefore
 /// keep running: it votes and follows, and it purges and receives entries as soon as there is space.
-/// `src/raft/log/wait_for_space_test.rs` tests the part of RocksDB.
+/// `src/raft/log/wait_for_space/tests.rs` tests the part of RocksDB.
 #[test]
 fn a_disk_without_a_byte_left_stops_no_member() {
     let seed = random::seed("a_disk_without_a_byte_left_stops_no_member", 38);

@@ -3,6 +3,8 @@
 pub(crate) mod measurements;
 pub(crate) mod process;
 pub(crate) mod progress;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::BTreeMap, fmt::Write, time::Duration};
 
@@ -249,6 +251,3 @@ fn operations_of(latencies: &Latencies) -> Operations {
         returns: BTreeMap::new(),
     }
 }
-
-#[cfg(test)]
-mod report_test;

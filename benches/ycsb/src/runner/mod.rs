@@ -3,6 +3,8 @@
 pub(crate) mod arrivals;
 pub(crate) mod client;
 pub(crate) mod settings;
+#[cfg(test)]
+mod tests;
 
 use std::{
     io::IsTerminal,
@@ -243,8 +245,3 @@ async fn run_stage<D: Driver>(clients: Vec<Client<D>>, stage: &Arc<Stage>) -> an
     }
     Ok(clients)
 }
-
-#[cfg(test)]
-mod fake;
-#[cfg(test)]
-mod runner_test;

@@ -258,4 +258,4 @@ impl ScanLength {
 }
 
 #[cfg(test)]
-mod generators_test;
+mod tests;

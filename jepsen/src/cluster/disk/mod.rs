@@ -3,6 +3,8 @@
 //! A copy of the image contains all durable data, but nothing from the page cache.
 
 pub(crate) mod rot;
+#[cfg(test)]
+mod tests;
 pub(crate) mod throttle;
 
 use std::fs::OpenOptions;
@@ -371,6 +373,3 @@ fn copy_data(from: &LoopDisk, to: &LoopDisk) -> Result<()> {
     }
     Ok(())
 }
-
-#[cfg(test)]
-mod disk_test;

@@ -4,6 +4,8 @@
 pub(crate) mod namespace;
 pub(crate) mod proxy;
 pub(crate) mod rules;
+#[cfg(test)]
+mod tests;
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -296,6 +298,3 @@ impl Drop for Network {
         drop(Namespaces(members.chain([self.name.clone()]).collect()));
     }
 }
-
-#[cfg(test)]
-mod net_test;

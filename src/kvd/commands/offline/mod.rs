@@ -7,9 +7,8 @@ mod dump;
 mod records;
 mod recover;
 mod report;
-
 #[cfg(test)]
-mod offline_test;
+mod tests;
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -68,5 +68,4 @@ pub fn get(request: &GetRequest) -> Result<bool, Status> {
 }
 
 #[cfg(test)]
-#[path = "validate_test.rs"]
 mod tests;

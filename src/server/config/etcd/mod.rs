@@ -2,10 +2,9 @@
 
 mod flags;
 mod table;
-mod urls;
-
 #[cfg(test)]
-mod etcd_test;
+mod tests;
+mod urls;
 
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;

@@ -8,6 +8,8 @@ mod json;
 mod parse;
 mod request;
 mod response;
+#[cfg(test)]
+mod tests;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -133,7 +135,3 @@ where
         Ok(self::response(StatusCode::OK, "application/json", body))
     }
 }
-
-#[cfg(test)]
-#[path = "gateway_test.rs"]
-mod tests;

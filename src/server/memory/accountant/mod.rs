@@ -1,6 +1,8 @@
 //! The budget of memory for clients, their accounts, and the queue of tasks that wait for memory.
 
 mod shares;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -478,6 +480,3 @@ impl Drop for Reservation {
         self.resize(self.account.accountant().state.lock(), 0);
     }
 }
-
-#[cfg(test)]
-mod accountant_test;

@@ -5,6 +5,8 @@ mod expensive_call;
 mod grpc_call;
 mod handlers;
 mod peer;
+#[cfg(test)]
+mod tests;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -232,7 +234,3 @@ impl Router {
         })
     }
 }
-
-#[cfg(test)]
-#[path = "router_test.rs"]
-mod tests;

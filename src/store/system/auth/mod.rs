@@ -7,10 +7,9 @@ mod key_set;
 mod need;
 mod rows;
 mod state;
-pub mod token_key;
-
 #[cfg(test)]
-mod auth_test;
+mod tests;
+pub mod token_key;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,0 +1,266 @@
+//! Simulation of a store with gc. It keeps keys and record lengths, but no values.
+//!
+//! Each write is one step. Gc copies a certain number of bytes per byte written. As in the real store, writes
+//! overwrite and delete keys while a job runs, and the job relocates only unchanged records at its end. The
+//! simulation asserts every invariant.
+
+mod check;
+mod collector;
+mod full_job;
+mod metrics;
+mod segment;
+pub(super) mod workload;
+
+use std::collections::BTreeMap;
+
+use nezha_vlog::SegmentId;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::plan::segment_stat::to_per_mille;
+use crate::plan::{ExtraSpace, LEVEL_LOG, LEVEL_RUNS, Limits, Pressure, SegmentStat, Usage, pressure};
+
+pub(super) use check::check_job;
+pub(super) use metrics::Metrics;
+use segment::{OVERHEAD_BYTES, Record, RunningJob, Segment};
+pub(super) use segment::{RECORD_BYTES, SEGMENT_BYTES};
+
+/// Length of a delete record.
+const DELETE_BYTES: u64 = 64;
+const FRAME_BYTES: u64 = 48;
+
+#[derive(Debug, Clone, Copy)]
+struct IndexEntry {
+    segment: SegmentId,
+    revision: u64,
+    bytes: u64,
+}
+
+/// The simulated store.
+pub(super) struct Sim {
+    pub(super) rng: StdRng,
+    pub(super) limits: Limits,
+    /// Bytes that gc copies per byte written. Twice as many when gc has priority.
+    pub(super) gc_speed: f64,
+    pub(super) metrics: Metrics,
+    /// A lagging follower needs the log segments from this one on, so they are not purged.
+    pub(super) needed_from: Option<SegmentId>,
+    index: BTreeMap<u64, IndexEntry>,
+    segments: BTreeMap<SegmentId, Segment>,
+    active: SegmentId,
+    running: Option<RunningJob>,
+    extra_space: ExtraSpace,
+    revision: u64,
+    value_segments: u64,
+    live_bytes: u64,
+    file_bytes: u64,
+    /// Bytes that gc may copy now.
+    copy_budget: f64,
+    /// The statistics have changed since the last plan.
+    changed: bool,
+    /// A crash may have left overlapping segments in L2.
+    crashed: bool,
+}
+
+impl Sim {
+    pub(super) fn new(seed: u64, limits: Limits) -> Sim {
+        let mut sim = Sim {
+            rng: StdRng::seed_from_u64(seed),
+            limits,
+            gc_speed: 3.0,
+            metrics: Metrics::default(),
+            needed_from: None,
+            index: BTreeMap::new(),
+            segments: BTreeMap::new(),
+            active: SegmentId::new(0),
+            running: None,
+            extra_space: ExtraSpace::default(),
+            revision: 0,
+            value_segments: 0,
+            live_bytes: 0,
+            file_bytes: 0,
+            copy_budget: 0.0,
+            changed: true,
+            crashed: false,
+        };
+        sim.rotate_log();
+        sim
+    }
+
+    /// The default limits, scaled to the size of the simulated segments. All segments count as scanned.
+    pub(super) fn limits() -> Limits {
+        let scale = |bytes: u64| bytes / (Limits::default().segment_bytes / SEGMENT_BYTES);
+        let limits = Limits::default();
+        Limits {
+            l0_debt_bytes_min: scale(limits.l0_debt_bytes_min),
+            space_floor_bytes: scale(limits.space_floor_bytes),
+            job_bytes_max: scale(limits.job_bytes_max),
+            segment_bytes: SEGMENT_BYTES,
+            scanned_per_mille: 0,
+            ..limits
+        }
+    }
+
+    pub(super) fn put(&mut self, key: u64) {
+        let bytes = self.rng.random_range(RECORD_BYTES / 2..=RECORD_BYTES * 3 / 2);
+        self.step(key, Some(bytes));
+    }
+
+    pub(super) fn delete(&mut self, key: u64) {
+        self.step(key, None);
+    }
+
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.index.keys().next().copied()
+    }
+
+    pub(super) fn live_bytes(&self) -> u64 {
+        self.live_bytes
+    }
+
+    fn step(&mut self, key: u64, value: Option<u64>) {
+        self.admit(value.unwrap_or(DELETE_BYTES));
+        self.revision += 1;
+        let revision = self.revision;
+        if let Some(old) = self.index.remove(&key) {
+            self.segments.get_mut(&old.segment).unwrap().live -= old.bytes;
+            self.live_bytes -= old.bytes;
+        }
+        let segment = self.segments.get_mut(&self.active).unwrap();
+        let length = value.unwrap_or(DELETE_BYTES) + FRAME_BYTES;
+        segment.bytes += length;
+        self.file_bytes += length;
+        self.metrics.log_bytes += length;
+        self.metrics.logical_bytes += value.unwrap_or(DELETE_BYTES);
+        if let Some(bytes) = value {
+            segment.live += bytes;
+            segment.records.push(Record { key, revision, bytes });
+            self.live_bytes += bytes;
+            let entry = IndexEntry {
+                segment: self.active,
+                revision,
+                bytes,
+            };
+            self.index.insert(key, entry);
+        }
+        if segment.bytes >= 2 * SEGMENT_BYTES {
+            self.rotate_log();
+        }
+        self.sample();
+    }
+
+    fn rotate_log(&mut self) {
+        self.active = SegmentId::new(self.active.get() + 1);
+        self.segments.insert(self.active, Segment::new(LEVEL_LOG));
+        self.changed = true;
+    }
+
+    /// Pins some of the sealed segments, as scans and snapshots do, and unpins the others.
+    pub(super) fn pin(&mut self, per_mille: u64) {
+        let active = self.active;
+        for (id, segment) in &mut self.segments {
+            segment.pinned = *id != active && self.rng.random_range(0..1000) < per_mille;
+        }
+        self.changed = true;
+    }
+
+    /// A follower stops at the end of the log, or catches up.
+    pub(super) fn set_lagging(&mut self, lags: bool) {
+        self.needed_from = lags.then_some(self.active);
+        self.changed = true;
+    }
+
+    pub(super) fn stats(&self) -> Vec<SegmentStat> {
+        let sealed = self.segments.iter().filter(|(id, _)| **id != self.active);
+        let busy = |id: &SegmentId| {
+            let running = self.running.as_ref();
+            running.is_some_and(|running| running.job.inputs.contains(id))
+        };
+        let needed = |id: &SegmentId| self.needed_from.is_some_and(|first| *id >= first);
+        let stats = sealed.map(|(id, segment)| SegmentStat {
+            id: *id,
+            level: segment.level,
+            bytes: segment.bytes,
+            live_bytes: segment.live,
+            overhead_bytes: if id.is_log() { 0 } else { OVERHEAD_BYTES },
+            mean_record_bytes: 0,
+            scanned_bytes: 0,
+            history_value_bytes: 0,
+            keys: (!id.is_log()).then(|| segment.keys()),
+            eligible: !(segment.pinned || busy(id) || id.is_log() && needed(id)),
+        });
+        stats.collect()
+    }
+
+    fn usage(&self) -> Usage {
+        Usage {
+            file_bytes: self.file_bytes,
+            live_bytes: self.live_bytes,
+        }
+    }
+
+    fn pressure(&mut self) -> Pressure {
+        let normal = pressure(&[], self.usage(), &self.limits);
+        self.extra_space
+            .update(normal, self.running.as_ref().map(|running| &running.job))
+    }
+
+    fn sample(&mut self) {
+        let now = self.pressure();
+        let over = now.file_bytes.saturating_sub(now.live_bytes);
+        let metrics = &mut self.metrics;
+        let taken = to_per_mille(over, now.allowed_bytes());
+        metrics.allowance_max_per_mille = metrics.allowance_max_per_mille.max(taken);
+        if self.revision.is_multiple_of(64) {
+            let log = self
+                .segments
+                .values()
+                .filter(|segment| segment.level == LEVEL_LOG);
+            metrics.l0_sum +=
+                to_per_mille(log.map(|segment| segment.bytes).sum(), now.live_bytes).min(100_000);
+            metrics.samples += 1;
+            metrics.amplification_sum += now.amplification_per_mille.min(100_000);
+            if over > self.limits.space_floor_bytes {
+                let most = metrics.amplification_max_per_mille;
+                metrics.amplification_max_per_mille = most.max(now.amplification_per_mille);
+            }
+            metrics.files_max = metrics.files_max.max(self.segments.len() as u64);
+            if self.revision.is_multiple_of(1024) {
+                let overlap = self.overlap();
+                self.metrics.overlap_sum += overlap * 16;
+                self.metrics.overlap_max = self.metrics.overlap_max.max(overlap);
+            }
+        }
+    }
+
+    /// Largest number of value segments that cover one key.
+    pub(super) fn overlap(&self) -> u64 {
+        let sorted = self
+            .segments
+            .values()
+            .filter(|s| s.level >= LEVEL_RUNS && s.live > 0);
+        let mut ends: Vec<(u64, i64)> = Vec::new();
+        for (first, last) in sorted.map(Segment::first_and_last) {
+            ends.extend([(first * 2, 1), (last * 2 + 1, -1)]);
+        }
+        ends.sort_unstable();
+        let mut open = 0;
+        ends.iter()
+            .map(|(_, by)| {
+                open += by;
+                open
+            })
+            .max()
+            .unwrap_or(0) as u64
+    }
+
+    /// Resets the metrics.
+    pub(super) fn reset_metrics(&mut self) {
+        self.metrics = Metrics::default();
+    }
+
+    /// Number of files, and the number of full files with the same total length.
+    pub(super) fn files(&self) -> (u64, u64) {
+        (self.segments.len() as u64, self.file_bytes / SEGMENT_BYTES + 1)
+    }
+}

@@ -1,0 +1,182 @@
+//! Simulates gc during writes.
+
+use nezha_vlog::SegmentId;
+use rand::RngExt;
+use rand::seq::SliceRandom;
+
+use super::segment::{Record, RunningJob};
+use super::{RECORD_BYTES, SEGMENT_BYTES, Sim, check_job};
+use crate::plan::{GcJob, SpaceState, plan};
+
+impl Sim {
+    /// Runs gc for the share of one write, and delays or rejects the write by `pressure`, as the node does.
+    pub(super) fn admit(&mut self, bytes: u64) {
+        let now = self.pressure();
+        let speed = match now.state {
+            SpaceState::Calm => self.gc_speed,
+            _ => self.gc_speed * 2.0,
+        };
+        self.metrics.delayed += u64::from(now.state == SpaceState::Slow);
+        self.copy_budget += bytes as f64 * speed * 1000.0 / now.write_per_mille.max(1) as f64;
+        self.collect();
+        let mut waited = 0;
+        while self.pressure().state == SpaceState::Refuse {
+            let before = (self.metrics.copied_bytes, self.segments.len());
+            self.copy_budget = SEGMENT_BYTES as f64;
+            self.changed = true;
+            self.collect();
+            self.metrics.rejected += u64::from(waited == 0);
+            waited += 1;
+            if self.running.is_none() && before == (self.metrics.copied_bytes, self.segments.len()) {
+                // Only ineligible segments may prevent gc from freeing space.
+                assert!(self.has_ineligible(), "gc is stuck: {}", self.pressure());
+                break;
+            }
+        }
+    }
+
+    fn has_ineligible(&self) -> bool {
+        self.needed_from.is_some() || self.segments.values().any(|segment| segment.pinned)
+    }
+
+    /// Spends the copy budget on the running job and the next ones.
+    pub(super) fn collect(&mut self) {
+        loop {
+            if self.running.is_none() {
+                if !self.changed {
+                    self.copy_budget = self.copy_budget.min(RECORD_BYTES as f64);
+                    return;
+                }
+                self.changed = false;
+                let stats = self.stats();
+                let usage = self.usage();
+                let Some(job) = plan(&stats, usage, &self.limits) else {
+                    continue;
+                };
+                check_job(&job, &stats, usage, &self.limits);
+                let mut shuffled = stats;
+                shuffled.shuffle(&mut self.rng);
+                assert_eq!(
+                    plan(&shuffled, usage, &self.limits).as_ref(),
+                    Some(&job),
+                    "the plan depends on the order of the segments"
+                );
+                self.start(job);
+            }
+            while let Some(running) = &mut self.running {
+                let Some(record) = running.rest.last().copied() else {
+                    self.finish();
+                    break;
+                };
+                if self.copy_budget < record.bytes as f64 {
+                    return;
+                }
+                running.rest.pop();
+                let live = self.index.get(&record.key);
+                if live.is_some_and(|entry| entry.revision == record.revision) {
+                    self.copy_budget -= record.bytes as f64;
+                    self.metrics.copied_bytes += record.bytes;
+                    running.append(record);
+                }
+            }
+        }
+    }
+
+    pub(super) fn start(&mut self, job: GcJob) {
+        self.extra_space.start_job(&job);
+        *self.metrics.jobs.entry(job.reason).or_default() += 1;
+        let mut rest = Vec::new();
+        for id in &job.inputs {
+            rest.extend(self.live_records(*id));
+        }
+        rest.sort_by_key(|record| std::cmp::Reverse(record.key));
+        let total: u64 = rest.iter().map(|record| record.bytes).sum();
+        assert_eq!(total, job.copy_bytes, "{job:?}");
+        let reserved = job.copy_bytes;
+        self.file_bytes += reserved;
+        let split_keys = job.split_keys.iter().rev().cloned().collect();
+        self.running = Some(RunningJob {
+            job,
+            rest,
+            outputs: Vec::new(),
+            reserved,
+            split_keys,
+        });
+    }
+
+    pub(super) fn live_records(&self, id: SegmentId) -> impl Iterator<Item = Record> + '_ {
+        let live = move |record: &&Record| {
+            self.index
+                .get(&record.key)
+                .is_some_and(|entry| entry.segment == id && entry.revision == record.revision)
+        };
+        self.segments[&id].records.iter().filter(live).copied()
+    }
+
+    fn finish(&mut self) {
+        let running = self.running.take().unwrap();
+        let inputs = running.job.inputs.clone();
+        self.install(running, 1000);
+        for id in inputs {
+            assert_eq!(self.segments[&id].live, 0, "{id} is an input");
+            // A pinned segment stays until a later plan with reason `Empty`.
+            if !self.segments[&id].pinned {
+                self.file_bytes -= self.segments.remove(&id).unwrap().bytes;
+            }
+        }
+        self.assert_bottom_is_partitioned();
+    }
+
+    /// Simulates a crash during the running job: some outputs exist, and some of their records are relocated.
+    pub(in crate::plan) fn crash(&mut self) {
+        if let Some(running) = self.running.take() {
+            let relocated = self.rng.random_range(0..=1000);
+            self.install(running, relocated);
+            self.crashed = true;
+        }
+    }
+
+    /// Adds the outputs of a job, and relocates `per_mille` of their records, in key order.
+    fn install(&mut self, running: RunningJob, per_mille: u64) {
+        self.file_bytes -= running.reserved;
+        let records: usize = running.outputs.iter().map(|output| output.records.len()).sum();
+        let mut rest = records as u64 * per_mille / 1000;
+        for mut output in running.outputs {
+            self.value_segments += 1;
+            let id = SegmentId::value_segment(self.value_segments);
+            self.file_bytes += output.bytes;
+            for record in &output.records {
+                let entry = self.index.get_mut(&record.key);
+                let entry = entry.filter(|entry| entry.revision == record.revision && rest > 0);
+                rest = rest.saturating_sub(1);
+                if let Some(entry) = entry {
+                    self.segments.get_mut(&entry.segment).unwrap().live -= record.bytes;
+                    entry.segment = id;
+                    output.live += record.bytes;
+                }
+            }
+            self.segments.insert(id, output);
+        }
+        self.changed = true;
+    }
+
+    /// Runs gc without writes until there is no job left, and returns the number of jobs.
+    pub(in crate::plan) fn run_gc(&mut self) -> u64 {
+        let jobs = |sim: &Sim| sim.metrics.jobs.values().sum::<u64>();
+        let before = jobs(self);
+        self.changed = true;
+        while self.running.is_some() || self.changed {
+            self.copy_budget = SEGMENT_BYTES as f64;
+            self.collect();
+            let most = 20 * self.segments.len() as u64 + 100;
+            assert!(
+                jobs(self) - before < most,
+                "gc does not end: {:?}",
+                self.metrics.jobs
+            );
+        }
+        self.crashed &= self.has_ineligible();
+        self.assert_bottom_is_partitioned();
+        jobs(self) - before
+    }
+}

@@ -1,0 +1,89 @@
+//! Simulated segments and jobs.
+
+use bytes::Bytes;
+
+use crate::plan::{GcJob, KeyRange};
+
+/// Length of an output segment. A log segment is twice as long, as with the default options.
+pub(in crate::plan) const SEGMENT_BYTES: u64 = 64 * RECORD_BYTES;
+/// Average length of a record.
+pub(in crate::plan) const RECORD_BYTES: u64 = 4 << 10;
+/// Length of the header and the footer of an output segment.
+pub(super) const OVERHEAD_BYTES: u64 = 160;
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Record {
+    pub(super) key: u64,
+    pub(super) revision: u64,
+    pub(super) bytes: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Segment {
+    pub(super) level: u8,
+    pub(super) bytes: u64,
+    pub(super) live: u64,
+    pub(super) records: Vec<Record>,
+    pub(super) pinned: bool,
+}
+
+/// A running job.
+pub(super) struct RunningJob {
+    pub(super) job: GcJob,
+    /// Records that are not copied yet, in descending key order.
+    pub(super) rest: Vec<Record>,
+    pub(super) outputs: Vec<Segment>,
+    /// Expected length of the outputs, counted as used from the start.
+    pub(super) reserved: u64,
+    pub(super) split_keys: Vec<Bytes>,
+}
+
+impl RunningJob {
+    pub(super) fn append(&mut self, record: Record) {
+        let key = key_of(record.key);
+        let mut is_full = self
+            .outputs
+            .last()
+            .is_none_or(|output| output.bytes >= SEGMENT_BYTES);
+        while self.split_keys.last().is_some_and(|split| *split <= key) {
+            self.split_keys.pop();
+            is_full = true;
+        }
+        if is_full {
+            let mut output = Segment::new(self.job.output_level);
+            output.bytes = OVERHEAD_BYTES;
+            self.outputs.push(output);
+        }
+        let output = self.outputs.last_mut().unwrap();
+        output.bytes += record.bytes;
+        output.records.push(record);
+    }
+}
+
+impl Segment {
+    pub(super) fn new(level: u8) -> Segment {
+        Segment {
+            level,
+            bytes: 0,
+            live: 0,
+            records: Vec::new(),
+            pinned: false,
+        }
+    }
+
+    pub(super) fn first_and_last(&self) -> (u64, u64) {
+        (self.records[0].key, self.records[self.records.len() - 1].key)
+    }
+
+    pub(super) fn keys(&self) -> KeyRange {
+        let (first, last) = self.first_and_last();
+        KeyRange {
+            first: key_of(first),
+            last: key_of(last),
+        }
+    }
+}
+
+pub(super) fn key_of(key: u64) -> Bytes {
+    format!("{key:020}").into()
+}

@@ -1,0 +1,444 @@
+//! Goal: gc changes no read, loses nothing in a crash, keeps pinned files, and frees the space of garbage
+//! (I4, I5, I6).
+//! Method: the node without Raft of `tests/store.rs`, and jobs over all sealed segments. Jobs are stopped after
+//! each record, and race with writes. Crashes at each step of a job are in `tests/steps/`.
+
+mod many_segments;
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use nezha_gc::plan::{GcJob, GcReason};
+use nezha_seeds::seeds;
+use nezha_vlog::fs::{CrashFs, FsOperation, InjectedError};
+use nezha_vlog::{Command, Entry, Payload, SegmentId};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::gc::{GcStep, RewriteStats, rewrite};
+use crate::index::{MapEngine, ScanItem, ScanRange};
+use crate::snapshot::tests::{SNAPSHOT_AT, assert_exact_counts, snapshot, stage};
+use crate::tests::store::{Node, Rows, id, options, rows};
+use crate::*;
+
+fn open(fs: &CrashFs, engine: &Arc<MapEngine>) -> Node {
+    Node::open(Arc::new(fs.clone()), Arc::clone(engine) as Arc<dyn Engine>).unwrap()
+}
+
+fn expected(node: &Node) -> Rows {
+    node.history.last_key_value().unwrap().1.clone()
+}
+
+/// Flushes the index, and purges the log up to the applied index.
+pub(crate) fn purge(node: &mut Node) {
+    let applied = node.store.flush().unwrap().unwrap();
+    node.store
+        .log()
+        .purge(applied, Box::new(|done| done.unwrap()))
+        .unwrap();
+    node.step();
+}
+
+/// Creates a node with several segments of random writes, all applied and purged.
+fn filled(seed: u64) -> (CrashFs, Arc<MapEngine>, Node) {
+    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let node = fill(open(&fs, &engine), seed);
+    (fs, engine, node)
+}
+
+fn fill(mut node: Node, seed: u64) -> Node {
+    let mut rng = StdRng::seed_from_u64(seed);
+    while node.store.log().segments().len() < 5 {
+        node.write(&mut rng);
+        node.apply();
+    }
+    purge(&mut node);
+    node
+}
+
+pub(crate) fn inputs(node: &Node) -> BTreeSet<SegmentId> {
+    let logs = node.store.log().segments().into_iter();
+    let values = node.store.super_version().values().segments();
+    logs.filter(|segment| segment.sealed)
+        .map(|segment| segment.id)
+        .chain(values.iter().map(|segment| segment.summary().id))
+        .collect()
+}
+
+pub(crate) fn job(inputs: BTreeSet<SegmentId>, output_level: u8) -> GcJob {
+    GcJob {
+        reason: GcReason::Garbage,
+        inputs: inputs.into_iter().collect(),
+        output_level,
+        key_ranges: None,
+        split_keys: vec![Bytes::from_static(b"key-15"), Bytes::from_static(b"key-22")],
+        input_bytes: 0,
+        copy_bytes: 0,
+        freed_bytes: 0,
+    }
+}
+
+fn run_gc(node: &Node, level: u8) -> RewriteStats {
+    rewrite(
+        &node.store,
+        &job(inputs(node), level),
+        node.store.super_version().number,
+        &mut |_| ControlFlow::Continue(()),
+    )
+    .unwrap()
+}
+
+/// Returns the number of steps of a job over all segments.
+fn steps(node: &Node) -> u64 {
+    let mut steps = 0;
+    let mut on_step = |_| {
+        steps += 1;
+        ControlFlow::Continue(())
+    };
+    let number = node.store.super_version().number;
+    rewrite(&node.store, &job(inputs(node), 1), number, &mut on_step).unwrap();
+    steps
+}
+
+/// Asserts that the live bytes are exact, and returns all rows.
+pub(crate) fn verified_rows(node: &Node) -> Rows {
+    let super_version = node.store.super_version();
+    assert_exact_counts(&super_version);
+    rows(&super_version)
+}
+
+/// Deletes obsolete files, and asserts that no segment without live records is left.
+fn assert_no_obsolete_files(node: &Node) {
+    assert_eq!(node.store.delete_obsolete_files().unwrap().pinned, 0);
+    let live = node.store.index().live_bytes();
+    for id in inputs(node) {
+        assert!(
+            live.contains_key(&id),
+            "{id} has no live records, but still exists"
+        );
+    }
+}
+
+#[test]
+fn only_scans_of_clients_count_as_scanned_bytes() {
+    let (_fs, _engine, node) = filled(1);
+    let super_version = node.store.super_version();
+    let mut all = Vec::new();
+    let mut visit = |item| {
+        if let ScanItem::Row { key, entry } = item {
+            all.push((key, entry));
+        }
+        ControlFlow::Continue(())
+    };
+    super_version.index().scan(&ScanRange::all(), &mut visit).unwrap();
+    let scanned_after = |mut reader: ValueReader, range: std::ops::Range<usize>| {
+        let mut pending = all[range].iter().cloned();
+        while reader.next_of(&mut pending).unwrap().is_some() {}
+        let stats = node.store.segment_stats(u64::MAX).unwrap().segments;
+        stats.iter().map(|stat| stat.scanned_bytes).sum::<u64>()
+    };
+    let client = || ValueReader::new(Arc::clone(&super_version));
+    let local = ValueReader::local(Arc::clone(&super_version));
+    assert_eq!(scanned_after(local, 0..all.len()), 0);
+    assert!((0..all.len()).all(|at| scanned_after(client(), at..at + 1) == 0));
+    assert!(scanned_after(client(), 0..all.len()) > 0);
+}
+
+#[test]
+fn gc_changes_no_read_and_frees_space() {
+    let (fs, engine, mut node) = filled(1);
+    let before = node.store.log().segments().len();
+    let done = run_gc(&node, 1);
+    assert!(
+        done.finished && done.records > 0 && done.overtaken == 0,
+        "{done:?}"
+    );
+    assert_eq!(verified_rows(&node), expected(&node));
+    assert_no_obsolete_files(&node);
+    assert_eq!(
+        node.store.log().segments().len(),
+        1,
+        "only the active one of {before} segments is left"
+    );
+    // Again, with value segments among the inputs.
+    let mut rng = StdRng::seed_from_u64(2);
+    for _ in 0..200 {
+        node.write(&mut rng);
+    }
+    node.apply();
+    purge(&mut node);
+    run_gc(&node, 2);
+    assert_eq!(verified_rows(&node), expected(&node));
+    assert_no_obsolete_files(&node);
+    let history = std::mem::take(&mut node.history);
+    drop(node);
+    let mut node = open(&fs.crash(1), &engine);
+    node.history = history;
+    node.apply();
+    assert_eq!(verified_rows(&node), expected(&node));
+}
+
+/// Runs the same job over random log segments with lookups and with a scan of the index. A segment can have
+/// several records of a key, and records of deleted and overwritten keys.
+#[test]
+fn lookups_find_the_same_records_as_a_scan() {
+    for seed in seeds(30) {
+        let run = |gc_lookup_cost| {
+            let options = StoreOptions {
+                gc_lookup_cost,
+                ..options()
+            };
+            let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+            let node = fill(Node::open_with(Arc::new(fs), engine, options).unwrap(), seed);
+            let mut rng = StdRng::seed_from_u64(seed);
+            let inputs = inputs(&node).into_iter().filter(|_| rng.random_range(0..3) > 0);
+            let (job, number) = (job(inputs.collect(), 1), node.store.super_version().number);
+            let (mut searched, mut copied) = (0, 0);
+            let mut on_step = |step| {
+                match step {
+                    GcStep::Search(bytes) => searched += bytes,
+                    GcStep::Copy(bytes) => copied += bytes,
+                }
+                ControlFlow::Continue(())
+            };
+            let done = rewrite(&node.store, &job, number, &mut on_step).unwrap();
+            assert_eq!((done.finished, done.bytes), (true, copied));
+            let live = node.store.index().live_bytes();
+            ((done, live, verified_rows(&node)), searched)
+        };
+        let ((by_lookup, searched), (by_scan, _)) = (run(0), run(u64::MAX));
+        assert_eq!(by_lookup, by_scan, "seed {seed}");
+        assert!(searched > 0 || by_lookup.0.records == 0, "the job read no keys");
+    }
+}
+
+#[test]
+fn job_for_another_store_does_nothing() {
+    let (_fs, _engine, node) = filled(6);
+    let other = node.store.super_version().number + 1;
+    let done = rewrite(&node.store, &job(inputs(&node), 1), other, &mut |_| {
+        ControlFlow::Continue(())
+    })
+    .unwrap();
+    assert_eq!(done, RewriteStats::default());
+}
+
+/// Installs a snapshot before each step of a job.
+#[test]
+fn install_stops_a_running_job() {
+    let steps = steps(&filled(6).2);
+    let new_rows = snapshot(3, 30);
+    for at in 0..steps {
+        let (_fs, _engine, node) = filled(6);
+        let store = &node.store;
+        let old_number = store.super_version().number;
+        let mut staged = Some(stage(store, &new_rows).unwrap());
+        let mut step = 0;
+        let mut on_step = |_| {
+            if step == at {
+                store.install(&staged.take().unwrap()).unwrap();
+            }
+            step += 1;
+            ControlFlow::Continue(())
+        };
+        let done = rewrite(store, &job(inputs(&node), 1), old_number, &mut on_step).unwrap();
+        assert!(!done.finished, "installed before step {at}: {done:?}");
+        assert_eq!(store.index().state().applied, Some(id(SNAPSHOT_AT)));
+        assert_eq!(verified_rows(&node), new_rows, "installed before step {at}");
+        // The outputs of the job are deleted with the replaced store.
+        assert_eq!(store.delete_obsolete_files().unwrap().pinned, 0);
+        assert_eq!(store.data().stores().unwrap(), vec![store.super_version().number]);
+        assert_ne!(store.super_version().number, old_number);
+        assert_eq!(verified_rows(&node), new_rows);
+    }
+    assert!(steps > 10, "only {steps} steps");
+}
+
+#[test]
+fn unpurged_log_segments_are_deleted_after_the_purge() {
+    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let mut node = open(&fs, &engine);
+    let mut rng = StdRng::seed_from_u64(3);
+    while node.store.log().segments().len() < 4 {
+        node.write(&mut rng);
+    }
+    node.apply();
+    let segments = node.store.log().segments().len();
+    run_gc(&node, 1);
+    assert_eq!(node.store.delete_obsolete_files().unwrap().pinned, 0);
+    assert_eq!(
+        node.store.log().segments().len(),
+        segments,
+        "Raft may need them (I4)"
+    );
+    assert_eq!(node.store.log().entries(1..3, u64::MAX).unwrap().len(), 2);
+    purge(&mut node);
+    assert_no_obsolete_files(&node);
+    assert_eq!(node.store.log().segments().len(), 1);
+    assert_eq!(verified_rows(&node), expected(&node));
+}
+
+#[test]
+fn pinned_files_are_deleted_after_the_reader_ends() {
+    let (_fs, _engine, node) = filled(4);
+    let super_version = node.store.super_version();
+    let mut entries = Vec::new();
+    let mut visit = |item| {
+        if let ScanItem::Row { key, entry } = item {
+            entries.push((key, entry));
+        }
+        std::ops::ControlFlow::Continue(())
+    };
+    super_version.index().scan(&ScanRange::all(), &mut visit).unwrap();
+    for round in 1..=2 {
+        run_gc(&node, round);
+        assert_eq!(
+            node.store.delete_obsolete_files().unwrap().pinned,
+            usize::from(round),
+            "pinned by one reader"
+        );
+        for (key, entry) in &entries {
+            let value = super_version.read(entry, key).unwrap();
+            assert_eq!(expected(&node)[&key[..]].0, value);
+        }
+    }
+    drop(super_version);
+    assert_no_obsolete_files(&node);
+    assert_eq!(verified_rows(&node), expected(&node));
+}
+
+/// Clients overwrite keys between the copy and the relocation.
+#[test]
+fn concurrent_writes_win_over_relocation() {
+    let mut overtaken = 0;
+    let seeds = seeds(40);
+    for &seed in &seeds {
+        let (_fs, _engine, mut node) = filled(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let (jobs, mut rows) = (job(inputs(&node), 1), expected(&node));
+        let Node { store, writer, .. } = &mut node;
+        let store = &*store;
+        let mut on_step = |step| {
+            // Many writes during the search would leave nothing to copy.
+            let writes = if matches!(step, GcStep::Copy(_)) {
+                0.9
+            } else {
+                0.005
+            };
+            if rng.random_bool(writes) {
+                let key = format!("key-{}", rng.random_range(0..30)).into_bytes();
+                let index = store.log().last_log_id().unwrap().index + 1;
+                let command = Command::put(&key, &[7; 100]);
+                let entry = Entry {
+                    log_id: id(index),
+                    payload: Payload::Command(command.seal(index)),
+                };
+                store.log().append(vec![entry], Box::new(|_| {})).unwrap();
+                while writer.step().unwrap().is_some() {}
+                store
+                    .apply(
+                        store.log().entries_without_values(index..index + 1, 16).unwrap(),
+                        &ApplyContext::default(),
+                    )
+                    .unwrap();
+                rows.insert(key, (vec![7; 100], index));
+            }
+            ControlFlow::Continue(())
+        };
+        overtaken += rewrite(store, &jobs, store.super_version().number, &mut on_step)
+            .unwrap()
+            .overtaken;
+        assert_eq!(verified_rows(&node), rows, "seed {seed}");
+        // An output may be left without live records. The next job deletes it.
+        assert_eq!(node.store.delete_obsolete_files().unwrap().pinned, 0);
+        let remaining = inputs(&node);
+        assert!(jobs.inputs.iter().all(|input| !remaining.contains(input)));
+    }
+    assert!(
+        overtaken >= seeds.len() as u64 / 2,
+        "only {overtaken} writes raced with a job"
+    );
+}
+
+/// Stops a job after each step, then reopens the store and runs another job.
+#[test]
+fn stopped_job_loses_nothing() {
+    for stop in 0..=steps(&filled(5).2) {
+        let (fs, engine, mut node) = filled(5);
+        let mut left = stop;
+        let mut on_step = |_| match left {
+            0 => ControlFlow::Break(()),
+            _ => {
+                left -= 1;
+                ControlFlow::Continue(())
+            }
+        };
+        rewrite(
+            &node.store,
+            &job(inputs(&node), 1),
+            node.store.super_version().number,
+            &mut on_step,
+        )
+        .unwrap();
+        assert_eq!(
+            verified_rows(&node),
+            expected(&node),
+            "stopped after {stop} steps"
+        );
+        let history = std::mem::take(&mut node.history);
+        let crashed = fs.crash(stop);
+        drop(node);
+        engine.crash();
+        let mut node = open(&crashed, &engine);
+        node.history = history;
+        node.apply();
+        assert_eq!(verified_rows(&node), expected(&node), "opened after {stop} steps");
+        purge(&mut node);
+        run_gc(&node, 2);
+        assert_eq!(verified_rows(&node), expected(&node));
+        assert_no_obsolete_files(&node);
+    }
+}
+
+/// Injects one EIO or ENOSPC at each file operation of a job; the next job succeeds.
+#[test]
+fn failed_job_loses_nothing() {
+    for with in [InjectedError::Eio, InjectedError::Enospc] {
+        let mut failed = 0;
+        for skip in 0.. {
+            let (fs, engine, mut node) = filled(5);
+            fs.inject(FsOperation::Any, skip, with);
+            let (job, number) = (job(inputs(&node), 1), node.store.super_version().number);
+            let result = rewrite(&node.store, &job, number, &mut |_| ControlFlow::Continue(()));
+            let result = result.and_then(|_| node.store.delete_obsolete_files());
+            if fs.clear_fault() {
+                result.unwrap();
+                break;
+            }
+            failed += u64::from(result.is_err());
+            assert_eq!(
+                verified_rows(&node),
+                expected(&node),
+                "failed at operation {skip}"
+            );
+            run_gc(&node, 2);
+            assert_eq!(
+                verified_rows(&node),
+                expected(&node),
+                "after another job, failed at operation {skip}"
+            );
+            let history = std::mem::take(&mut node.history);
+            drop(node);
+            engine.crash();
+            let mut node = open(&fs.crash(skip), &engine);
+            node.history = history;
+            assert_eq!(
+                verified_rows(&node),
+                expected(&node),
+                "reopened, failed at operation {skip}"
+            );
+            assert_no_obsolete_files(&node);
+        }
+        assert!(failed > 20, "only {failed} operations failed");
+    }
+}

@@ -1,0 +1,114 @@
+//! Goal: gc stays fast with 10,000 segments, as a terabyte of data has, and can be stopped while it searches
+//! for live records.
+//! Method: log segments with one record each. Every part of gc runs over all of them. If one of them were
+//! quadratic, the test would take minutes instead of seconds.
+
+use std::ops::ControlFlow;
+
+use nezha_gc::plan::{GcReason, Limits, plan};
+use nezha_vlog::fs::CrashFs;
+use nezha_vlog::{Command, Entry, Payload};
+
+use crate::gc::{GcStep, RewriteStats, rewrite};
+use crate::index::MapEngine;
+use crate::tests::store::{id, open_store, options};
+use crate::*;
+
+const SEGMENTS: u64 = 10_000;
+const SEGMENT_BYTES: u64 = 4 << 10;
+
+struct Node {
+    store: Store,
+    writer: Writer,
+}
+
+fn open(fs: &CrashFs, engine: &Arc<MapEngine>) -> Node {
+    let options = StoreOptions {
+        value_segment_bytes: 1,
+        relocate_keys: 1000,
+        // All jobs scan the index.
+        gc_lookup_cost: u64::MAX,
+        log: nezha_vlog::Options::default().with_segment_bytes(SEGMENT_BYTES),
+        ..options()
+    };
+    let engine = Arc::clone(engine) as Arc<dyn Engine>;
+    let (store, writer) = open_store(Arc::new(fs.clone()), engine, options).unwrap();
+    Node { store, writer }
+}
+
+impl Node {
+    /// Writes `keys`, one log segment each, then applies and purges them.
+    fn fill(&mut self, keys: impl Iterator<Item = u64>) {
+        let log = self.store.log();
+        let first = log.last_log_id().map_or(1, |last| last.index + 1);
+        for (index, key) in (first..).zip(keys) {
+            let value = [7; SEGMENT_BYTES as usize];
+            let command = Command::put(format!("key-{key:06}").as_bytes(), &value);
+            let entry = Entry {
+                log_id: id(index),
+                payload: Payload::Command(command.seal(index)),
+            };
+            log.append(vec![entry], Box::new(|done| done.unwrap())).unwrap();
+            while self.writer.step().unwrap().is_some() {}
+        }
+        let metas = log.entries_without_values(first..u64::MAX, 0).unwrap();
+        self.store.apply(metas, &ApplyContext::default()).unwrap();
+        let applied = self.store.flush().unwrap().unwrap();
+        log.purge(applied, Box::new(|done| done.unwrap())).unwrap();
+        while self.writer.step().unwrap().is_some() {}
+    }
+
+    /// Plans and runs a job, and deletes its inputs.
+    fn run_next_job(&self) -> Option<(GcReason, usize, RewriteStats)> {
+        let found = self.store.segment_stats(u64::MAX).unwrap();
+        let limits = Limits {
+            segment_bytes: SEGMENT_BYTES,
+            ..Limits::default().manual()
+        };
+        let job = plan(&found.segments, found.usage, &limits)?;
+        let done = rewrite(&self.store, &job, found.store, &mut |_| ControlFlow::Continue(())).unwrap();
+        assert!(done.finished, "{done:?}");
+        let deleted = self.store.delete_obsolete_files().unwrap();
+        assert_eq!((deleted.pinned, deleted.files), (0, job.inputs.len() as u64));
+        Some((job.reason, job.inputs.len(), done))
+    }
+}
+
+#[test]
+fn gc_handles_ten_thousand_segments() {
+    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let mut node = open(&fs, &engine);
+    node.fill(0..SEGMENTS);
+    assert!(node.store.log().segments().len() as u64 > SEGMENTS);
+
+    // The first job stops before its first copy.
+    let found = node.store.segment_stats(u64::MAX).unwrap();
+    let job = plan(&found.segments, found.usage, &Limits::default().manual()).unwrap();
+    let mut steps = Vec::new();
+    let mut pause = |step| {
+        steps.push(step);
+        ControlFlow::Break(())
+    };
+    let done = rewrite(&node.store, &job, found.store, &mut pause).unwrap();
+    assert_eq!(done, RewriteStats::default());
+    assert!(matches!(steps[..], [GcStep::Copy(_) | GcStep::Search(_)]));
+
+    while node.run_next_job().is_some() {}
+    assert_eq!(node.store.log().segments().len(), 1);
+    assert!(node.store.super_version().values().segments().len() as u64 >= SEGMENTS);
+
+    // Half of the value segments become empty. One job frees all of them.
+    node.fill((0..SEGMENTS).step_by(2));
+    let operations = fs.operations();
+    let (reason, inputs, _) = node.run_next_job().unwrap();
+    assert_eq!((reason, inputs as u64), (GcReason::Empty, SEGMENTS / 2));
+    let operations = fs.operations() - operations;
+    assert!(
+        operations < SEGMENTS * 3 / 4,
+        "{operations} operations for {inputs} files"
+    );
+
+    drop(node);
+    let node = open(&fs, &engine);
+    assert_eq!(node.store.index().state().keys, SEGMENTS);
+}
